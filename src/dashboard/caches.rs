@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use crate::cache::PartitionStatus;
-use crate::cache::driver::{Caches, Hosted};
+use crate::cache::driver::{Caches, HostedCache};
 use crate::driver::Driver;
 use crate::types::Peer;
 
@@ -40,7 +40,7 @@ pub(super) fn rows(driver: &Driver) -> Vec<CacheRow> {
     caches.iter().flatten().take(MAX_CACHES).map(|cache| row(cache, &is_up)).collect()
 }
 
-fn row(cache: &Hosted, is_up: &impl Fn(&Peer) -> bool) -> CacheRow {
+fn row(cache: &HostedCache, is_up: &impl Fn(&Peer) -> bool) -> CacheRow {
     let all = cache.status();
     let mut shown: Vec<(State, &PartitionStatus)> =
         all.iter().map(|status| (state(status, is_up), status)).collect();

@@ -8,7 +8,7 @@ use serde::Serialize;
 #[cfg(feature = "cache")]
 use crate::cache::PartitionStatus;
 #[cfg(feature = "cache")]
-use crate::cache::driver::{CacheStats, Caches, Hosted};
+use crate::cache::driver::{CacheStats, Caches, HostedCache};
 use crate::driver::stats::Counters;
 use crate::muster::Muster;
 use crate::node::{Counts, Status};
@@ -103,7 +103,7 @@ pub struct Dump {
 
 impl Muster {
     #[cfg(feature = "cache")]
-    pub(crate) fn open_caches(&self) -> Vec<std::sync::Arc<Hosted>> {
+    pub(crate) fn open_caches(&self) -> Vec<std::sync::Arc<HostedCache>> {
         self.driver().extension::<Caches>().map(Caches::all).unwrap_or_default()
     }
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::{Cache, CallOptions, Partition};
-use crate::cache::driver::{Answer, Begun};
+use crate::cache::driver::{Answer, Started};
 use crate::cache::operation::{Command, Key, ReadCommand};
 use crate::cache::term::EncodedTerm;
 use crate::cache::{
@@ -81,14 +81,14 @@ impl Cache {
         let options = Options { write_mode, read_mode, at_least, deadline: Duration::ZERO };
         let answer = self.hosted.try_read(partition, read, &options)?;
         self.update_session(partition, &options.at_least, false, &answer);
-        self.hosted.stats.ended(&answer);
+        self.hosted.stats.record_result(&answer);
         Some(answer)
     }
 
     /// Reads the records of a key for the application, and counts a hit or a miss.
     pub(super) async fn get_in(&self, key: Key) -> Result<Vec<Record>, CacheError> {
         let found = self.read_key(key).await?;
-        self.hosted.stats.looked_up(!found.is_empty());
+        self.hosted.stats.record_lookup(!found.is_empty());
         Ok(found)
     }
 
@@ -135,18 +135,18 @@ impl Cache {
         operation: Command,
     ) -> impl Future<Output = Answer> {
         let is_write = operation.is_write();
-        let (asked, begun) = match self.check_open().and_then(|()| self.options()) {
+        let (asked, started) = match self.check_open().and_then(|()| self.options()) {
             Ok(options) => {
                 let options = self.options_for(partition, &operation, &options);
-                self.hosted.stats.began(&operation);
+                self.hosted.stats.record_start(&operation);
                 (options.at_least.clone(), self.hosted.begin(&self.driver, partition, operation, options))
             }
-            Err(error) => (Vec::new(), Begun::Done(Box::new(Err(error)))),
+            Err(error) => (Vec::new(), Started::Done(Box::new(Err(error)))),
         };
         async move {
-            let answer = begun.answer().await;
+            let answer = started.answer().await;
             self.update_session(partition, &asked, is_write, &answer);
-            self.hosted.stats.ended(&answer);
+            self.hosted.stats.record_result(&answer);
             answer
         }
     }
@@ -156,7 +156,7 @@ impl Cache {
         match self.check_open().and_then(|()| self.options()) {
             Ok(options) => self.call_all_with(operations, options).await,
             Err(error) => {
-                self.hosted.stats.ended::<()>(&Err(error.clone()));
+                self.hosted.stats.record_result::<()>(&Err(error.clone()));
                 operations.into_iter().map(|(partition, _)| (partition, Err(error.clone()))).collect()
             }
         }
@@ -188,7 +188,7 @@ impl Cache {
                 }
             }
         }
-        responses.iter().for_each(|(_, answer)| self.hosted.stats.ended(answer));
+        responses.iter().for_each(|(_, answer)| self.hosted.stats.record_result(answer));
         responses
     }
 
@@ -205,15 +205,15 @@ impl Cache {
         while operations.peek().is_some() {
             let mut partitions = Vec::new();
             let window = operations.by_ref().take(window_len).map(|(partition, operation)| {
-                self.hosted.stats.began(&operation);
+                self.hosted.stats.record_start(&operation);
                 let options = self.options_for(partition, &operation, options);
                 let is_write = operation.is_write();
                 partitions.push((partition, is_write, options.at_least.clone()));
                 (partition, operation, options)
             });
-            let begun = self.hosted.begin_all(&self.driver, window);
-            for ((partition, is_write, asked), begun) in partitions.into_iter().zip(begun) {
-                let answer = begun.answer().await;
+            let started = self.hosted.begin_all(&self.driver, window);
+            for ((partition, is_write, asked), started) in partitions.into_iter().zip(started) {
+                let answer = started.answer().await;
                 self.update_session(partition, &asked, is_write, &answer);
                 responses.push((partition, answer));
             }

@@ -173,7 +173,7 @@ where
     /// Reads the entry of a key, and counts a hit or a miss.
     async fn lookup(cache: &Cache, key: EncodedTerm) -> Result<Option<Record>, CacheError> {
         let found = cache.lookup(key).await?.pop();
-        cache.hosted.stats.looked_up(found.is_some());
+        cache.hosted.stats.record_lookup(found.is_some());
         Ok(found)
     }
 
@@ -286,7 +286,7 @@ where
             let found = Found::Records(found.into_iter().flatten().collect());
             return Err(CacheError::Partial { found, missing: missing.into_iter().collect() });
         }
-        found.iter().for_each(|record| self.cache.hosted.stats.looked_up(record.is_some()));
+        found.iter().for_each(|record| self.cache.hosted.stats.record_lookup(record.is_some()));
         found.iter().map(|record| record.as_ref().map(Self::value).transpose()).collect()
     }
 

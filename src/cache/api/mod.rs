@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::cache::driver::{CacheEvents, CacheStats, Caches, Hosted, report};
+use crate::cache::driver::{CacheEvents, CacheStats, Caches, HostedCache, report_conflicts};
 use crate::cache::node::{PartitionStatus, Readiness};
 use crate::cache::store::Loser;
 use crate::cache::{CacheConfig, CacheError, PartitionId, Term};
@@ -103,7 +103,7 @@ pub use ttl::TimeToLive;
 #[derive(Clone)]
 pub struct Cache {
     driver: Arc<Driver>,
-    hosted: Arc<Hosted>,
+    hosted: Arc<HostedCache>,
     options: CallOptions,
     session: Option<Arc<WriteVersions>>,
 }
@@ -319,7 +319,7 @@ impl Cache {
     /// ```
     pub fn status(&self, partition: PartitionId) -> Option<PartitionStatus> {
         (partition.get() < self.config().partitions)
-            .then(|| self.hosted.look(partition, |node| node.status(partition)))
+            .then(|| self.hosted.inspect(partition, |node| node.status(partition)))
     }
 
     /// Returns the cache's counters on this node.
@@ -378,7 +378,7 @@ impl Cache {
     /// ```
     pub fn on_conflict(&self, callback: impl Fn(PartitionId, &Loser) + Send + Sync + 'static) {
         let conflicts = self.hosted.events.conflicts();
-        self.driver.spawn_reply(report(conflicts, self.hosted.clone(), callback));
+        self.driver.spawn_reply(report_conflicts(conflicts, self.hosted.clone(), callback));
     }
 
     /// Resumes a stalled partition by giving up the writes that only its unreachable owners have.

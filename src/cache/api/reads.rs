@@ -288,7 +288,7 @@ impl Cache {
             self.check_open()?;
             let mut cursor: Option<Cursor> = None;
             loop {
-                let fetched = self.hosted.look(id, |node| {
+                let fetched = self.hosted.inspect(id, |node| {
                     let (store, active) = node.store(id)?;
                     Some((store.chunk(cursor.as_ref(), SCAN_BYTES), active))
                 });

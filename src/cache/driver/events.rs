@@ -1,4 +1,4 @@
-//! What a cache tells those who watch it on this node.
+//! The delivery of a cache's events and conflicts to its readers and callbacks on this node.
 
 use std::fmt;
 use std::pin::Pin;
@@ -16,10 +16,10 @@ use crate::cache::store::Loser;
 use crate::panics::catch;
 use crate::sync::Mutex;
 
-/// How many events wait for a reader; beyond, the oldest are dropped and counted.
-const CAPACITY: usize = 1024;
-/// How many conflicts wait for a callback; beyond, the newest are dropped and counted.
-const CONFLICTS: usize = 1 << 16;
+/// The number of events buffered for a reader. Beyond it, the oldest are dropped and counted.
+const EVENT_CAPACITY: usize = 1024;
+/// The number of conflicts buffered for a callback. Beyond it, the newest are dropped and counted.
+const CONFLICT_CAPACITY: usize = 1 << 16;
 
 /// A receiver for the events of a cache on this node, starting when the receiver is created.
 ///
@@ -96,14 +96,14 @@ impl CacheEvents {
     }
 }
 
-/// A write that lost when two sides came together, and where.
+/// A write that lost in the merge after a network split, with its partition.
 type Conflict = (PartitionId, Loser);
 
-/// The readers of one cache.
+/// Distributes the events of one cache.
 #[derive(Default)]
 pub(crate) struct CacheHub {
     readers: Mutex<Readers>,
-    /// Wakes those who wait for status or readiness to change.
+    /// Wakes the tasks that wait for a change of status or readiness.
     pub(crate) changed: Notify,
 }
 
@@ -119,10 +119,10 @@ impl CacheHub {
     pub(crate) fn subscribe(&self) -> CacheEvents {
         let mut readers = self.readers.lock();
         let receiver = if readers.closed {
-            // whose sender is gone at once
+            // The sender is dropped immediately, so the reader sees the end of the events.
             broadcast::channel(1).1
         } else {
-            readers.events.get_or_insert_with(|| broadcast::channel(CAPACITY).0).subscribe()
+            readers.events.get_or_insert_with(|| broadcast::channel(EVENT_CAPACITY).0).subscribe()
         };
         let waker = Arc::new(Mutex::new(None));
         readers.wakers.retain(|waker| waker.strong_count() > 0);
@@ -138,9 +138,9 @@ impl CacheHub {
         }
     }
 
-    /// Conflicts from now on, for a callback; ends when the cache does.
+    /// Returns a receiver of future conflicts, for a callback. It ends when the cache closes.
     pub(crate) fn conflicts(&self) -> mpsc::Receiver<Conflict> {
-        let (sender, receiver) = mpsc::channel(CONFLICTS);
+        let (sender, receiver) = mpsc::channel(CONFLICT_CAPACITY);
         let mut readers = self.readers.lock();
         if !readers.closed {
             readers.callbacks.push(sender);
@@ -150,7 +150,7 @@ impl CacheHub {
 
     pub(super) fn publish(&self, stats: &Stats, event: CacheEvent) {
         if let CacheEvent::Disagrees { error } = &event {
-            // it may be said before anybody can have asked for events, and it is for an operator
+            // Also logged, because an operator must see it and it can occur before any reader has subscribed.
             tracing::error!(%error, "a peer opened this cache with different options");
         }
         if let CacheEvent::DataLoss { partition, missing, records } = &event {
@@ -171,7 +171,7 @@ impl CacheHub {
             }
         }
         if let Some(events) = events {
-            // an error says that nobody reads now
+            // Sending fails only if there are no readers.
             let _ = events.send(event);
             // If the cache has closed meanwhile, this was the last sender, and the streams must see their end.
             drop(events);
@@ -191,10 +191,10 @@ impl CacheHub {
     }
 }
 
-/// Calls `callback` with each conflict. What it panics with is caught and counted.
-pub(crate) async fn report(
+/// Calls `callback` with each conflict. Its panics are caught and counted.
+pub(crate) async fn report_conflicts(
     mut conflicts: mpsc::Receiver<Conflict>,
-    hosted: Arc<super::Hosted>,
+    hosted: Arc<super::HostedCache>,
     callback: impl Fn(PartitionId, &Loser) + Send + Sync + 'static,
 ) {
     while let Some((partition, loser)) = conflicts.recv().await {

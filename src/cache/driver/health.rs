@@ -2,22 +2,22 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Hosted;
+use super::HostedCache;
 use crate::cache::replica::OwnerState;
 use crate::cache::{PartitionStatus, Readiness};
 use crate::driver::Driver;
 use crate::driver::readiness::Reason;
 
-impl Hosted {
+impl HostedCache {
     pub(crate) fn readiness(&self, driver: &Driver) -> Readiness {
         let suspect = driver.suspects();
-        let shards = self.look_at_all(|node| node.readiness_without(&suspect));
+        let shards = self.inspect_all(|node| node.readiness_without(&suspect));
         shards.into_iter().fold(Readiness::default(), Readiness::and)
     }
 
     /// Records that the cache has joined its cluster. A peer that arrives later with other options then no longer
     /// counts against this node.
-    pub(super) fn note_if_joined(&self, driver: &Driver) {
+    pub(super) fn update_joined(&self, driver: &Driver) {
         if !self.joined.load(Ordering::Relaxed) {
             let readiness = self.readiness(driver);
             if readiness.served > 0 && readiness.unknown.is_empty() && !is_outnumbered(&readiness) {
@@ -55,7 +55,7 @@ impl Hosted {
             return Some(Reason::CacheHandOver { cache, partitions });
         }
         #[cfg(feature = "consensus")]
-        if self.look_at_all(|node| node.lacks_spare_voter()).contains(&true) {
+        if self.inspect_all(|node| node.lacks_spare_voter()).contains(&true) {
             return Some(Reason::CacheNoSpareVoter { cache });
         }
         None

@@ -1,13 +1,14 @@
-//! The caches of a scope, driven: who is open, which peers they hear of, and what arrives for them.
+//! The driver of a scope's caches: it tracks the open caches and the connected peers, and dispatches incoming
+//! frames.
 //!
 //! ```text
-//!  Cache ──begin──▶ Hosted ─┬─ shard 0: lock, CacheNode ──effects──▶ After ─┬─▶ Outbound of a peer ─▶ transport
-//!  frames, peers, view ──▶  ├─ shard 1                     (under no lock) ├─▶ whoever waits for an answer
-//!  timer ─────────────────▶ └─ ...                                         └─▶ events
+//!  operations ──────────▶ HostedCache ─┬─ shard 0: lock, CacheNode ─▶ Effects ─┬─▶ a peer's Outbound ─▶ transport
+//!  frames, peers, view ─▶              ├─ shard 1                    (no lock) ├─▶ waiting callers
+//!  timer ───────────────▶              └─ ...                                  └─▶ events
 //! ```
 //!
-//! Locks, in this order: the list of open caches, one shard, the queue to one peer. None is held while frames are
-//! sent, while answers wake their waiters, and while a user's code runs.
+//! The lock order is: the registry, the map of open caches, one shard, the queue to one peer. No lock is held
+//! while frames are sent, waiting callers are woken or user code runs.
 
 mod events;
 mod health;
@@ -36,84 +37,88 @@ use crate::wire::capabilities::Capabilities;
 use crate::wire::{CacheHead, WireError};
 
 pub use events::CacheEvents;
-pub(crate) use events::report;
+pub(crate) use events::report_conflicts;
 use outbound::Outbound;
-pub(crate) use shards::{Answer, Begun, Hosted};
+pub(crate) use shards::{Answer, HostedCache, Started};
 pub use stats::CacheStats;
 pub(crate) use turns::Turn;
 
 /// The caches of one scope on this node.
 #[derive(Default)]
 pub(crate) struct Caches {
-    /// Held while a cache is opened, and while it is written down that a peer has come or gone: so a new cache hears of
-    /// each peer that is up from its opener or by its arrival, never twice and never not at all.
-    life: Mutex<Life>,
-    open: RwLock<BTreeMap<String, Arc<Hosted>>>,
+    /// Held while a cache is opened and while a peer is added or removed. A new cache therefore learns of each
+    /// connected peer exactly once: when it is opened, or from `peer_up`.
+    registry: Mutex<Registry>,
+    open: RwLock<BTreeMap<String, Arc<HostedCache>>>,
 }
 
+/// The state that opening a cache must read consistently.
 #[derive(Default)]
-struct Life {
-    up: BTreeMap<Peer, Arc<Outbound>>,
-    /// Names of caches that were closed on this node in this life.
+struct Registry {
+    /// The send queues of the connected peers.
+    links: BTreeMap<Peer, Arc<Outbound>>,
+    /// The names of the caches that this incarnation has closed.
     closed: Vec<String>,
     stopped: bool,
 }
 
-/// How many bytes of a batch go to one partition at a time.
+/// The size of the chunks in which a batch is sent to one partition.
 pub(crate) const BATCH_BYTES: usize = 512 << 10;
-/// How many caches may be opened in one life of a scope.
+/// The maximum number of caches that one incarnation of a scope may open.
 const MAX_CACHES: usize = 1024;
 
-/// How many bytes one message of a cache may have with this transport, if it can carry all that the options allow.
-fn largest_message(config: &CacheConfig, max_frame: usize) -> Result<usize, CacheError> {
+/// Returns the maximum size of a cache message on this transport, or an error if its frames are too small for
+/// the cache's options.
+fn max_message_len(config: &CacheConfig, max_frame: usize) -> Result<usize, CacheError> {
     let frame = ("max_frame of the transport", max_frame);
-    let room = max_frame.saturating_sub(outbound::FRAME_REST);
+    let max_message = max_frame.saturating_sub(outbound::FRAME_OVERHEAD);
     let why = "a frame must fit the largest message plus 256 KiB of other messages batched with it";
-    at_most(("max_record_len + 256 KiB", config.max_record_len + outbound::FRAME_REST), frame, why)?;
-    // names of nodes may be longer than the data
+    at_most(("max_record_len + 256 KiB", config.max_record_len + outbound::FRAME_OVERHEAD), frame, why)?;
+    // Doubled, because the node names in a chunk may be longer than its data.
     let chunks = config.chunk_bytes.saturating_mul(2);
-    at_most(("2 * chunk_bytes + 256 KiB", chunks + outbound::FRAME_REST), frame, why)?;
-    let pieces = ("the minimum frame size of a cache", BATCH_BYTES + outbound::FRAME_REST);
-    at_most(pieces, frame, "batches are sent in chunks of 512 KiB")?;
-    Ok(room)
+    at_most(("2 * chunk_bytes + 256 KiB", chunks + outbound::FRAME_OVERHEAD), frame, why)?;
+    let minimum = ("the minimum frame size of a cache", BATCH_BYTES + outbound::FRAME_OVERHEAD);
+    at_most(minimum, frame, "batches are sent in chunks of 512 KiB")?;
+    Ok(max_message)
 }
 
-/// The peers to whom something is to be said when a burst of frames has been taken in: so what follows from all of them
-/// travels together.
+/// The queues to flush after a burst of incoming frames, so that the responses to the whole burst share frames.
 #[derive(Default)]
-struct Late(Vec<(Peer, Arc<Outbound>)>);
+struct PendingFlushes(Vec<(Peer, Arc<Outbound>)>);
 
-impl Late {
-    fn add(&mut self, sends: shards::Sends) {
-        for (peer, link) in sends {
+impl PendingFlushes {
+    fn add(&mut self, destinations: shards::Destinations) {
+        for (peer, link) in destinations {
             if !self.0.iter().any(|(_, known)| Arc::ptr_eq(known, &link)) {
                 self.0.push((peer, link));
             }
         }
     }
 
-    fn carry_out(self, driver: &Driver) {
+    fn flush(self, driver: &Driver) {
         self.0.iter().for_each(|(peer, link)| link.flush(driver, peer));
     }
 }
 
 impl Caches {
-    /// Those that are open, in the order of their names.
-    pub(crate) fn all(&self) -> Vec<Arc<Hosted>> {
+    /// Returns the open caches, sorted by name.
+    pub(crate) fn all(&self) -> Vec<Arc<HostedCache>> {
         self.open.read().values().cloned().collect()
     }
 
-    /// The cache of this name.
-    pub(crate) fn get(&self, name: &str) -> Option<Arc<Hosted>> {
+    /// Returns the open cache of this name.
+    pub(crate) fn get(&self, name: &str) -> Option<Arc<HostedCache>> {
         self.open.read().get(name).cloned()
     }
-}
 
-impl Caches {
-    /// Opens a cache, or gives the one that is open with the same options.
-    pub(crate) fn open(&self, driver: &Arc<Driver>, config: CacheConfig) -> Result<Arc<Hosted>, CacheError> {
-        let life = self.life.lock();
-        if life.stopped || driver.is_stopped() {
+    /// Opens a cache, or returns it if it is already open with the same options.
+    pub(crate) fn open(
+        &self,
+        driver: &Arc<Driver>,
+        config: CacheConfig,
+    ) -> Result<Arc<HostedCache>, CacheError> {
+        let registry = self.registry.lock();
+        if registry.stopped || driver.is_stopped() {
             return Err(CacheError::Stopped);
         }
         if let Some(open) = self.get(&config.name) {
@@ -121,21 +126,21 @@ impl Caches {
             let (name, option) = (config.name, option.to_string());
             return Err(CacheError::AlreadyOpen { name, option, open, given });
         }
-        if life.closed.contains(&config.name) {
+        if registry.closed.contains(&config.name) {
             return Err(CacheError::Closed { name: config.name });
         }
         if driver.node.with_published(|published| published.draining) {
             return Err(CacheError::Draining);
         }
-        let opened = self.open.read().len() + life.closed.len();
+        let opened = self.open.read().len() + registry.closed.len();
         if opened >= MAX_CACHES {
             let (what, option) = ("the number of caches of a scope".into(), "this release".into());
             let (given, max) = (opened as u64 + 1, MAX_CACHES as u64);
             return Err(CacheError::TooLarge { what, given, max, option });
         }
-        let max_message = largest_message(&config, driver.carrier.max_frame())?;
+        let max_message = max_message_len(&config, driver.carrier.max_frame())?;
         let config = Arc::new(config);
-        let hosted = Arc::new(Hosted::new(
+        let hosted = Arc::new(HostedCache::new(
             config,
             max_message,
             driver.node.me(),
@@ -143,46 +148,53 @@ impl Caches {
             driver.now(),
             driver.started_at(),
         ));
-        let first_words = hosted.open(driver, &life.up);
+        let effects = hosted.open(driver, &registry.links);
         self.open.write().insert(hosted.config.name.clone(), hosted.clone());
-        drop(life);
-        let timed = hosted.clone();
-        driver.spawn_lasting("cache timer", move |driver| timed.clone().keep_time(driver));
-        first_words.carry_out(driver, &hosted);
+        drop(registry);
+        let cache = hosted.clone();
+        driver.spawn_lasting("cache timer", move |driver| cache.clone().run_timer(driver));
+        effects.carry_out(driver, &hosted);
         Ok(hosted)
     }
 
     /// Closes one cache. If it took part in its cluster, its name cannot be opened again in this incarnation:
     /// peers would take the new instance, which has forgotten its promises, for the old one.
-    pub(crate) fn close_one(&self, driver: &Driver, hosted: &Hosted) {
+    pub(crate) fn close_one(&self, driver: &Driver, hosted: &HostedCache) {
         let name = &hosted.config.name;
-        let mut life = self.life.lock();
+        let mut registry = self.registry.lock();
         // The handle may belong to an earlier opening of this name.
         let is_open = self.get(name).is_some_and(|open| std::ptr::eq(&*open, hosted));
         if is_open {
             self.open.write().remove(name);
-            life.closed.push(name.clone());
+            registry.closed.push(name.clone());
         }
-        drop(life);
+        drop(registry);
         let took_part = hosted.close(driver);
-        // Only now, so that the next opening's `Hello` follows this one's `Bye`.
+        // Release the name only now, so that the next opening's `Hello` follows this one's `Bye`.
         if is_open && !took_part {
-            self.life.lock().closed.retain(|closed| closed != name);
+            self.registry.lock().closed.retain(|closed| closed != name);
         }
     }
 
-    /// What is to be sent for it is the caller's to send, with what follows from other frames.
-    fn frame(&self, driver: &Driver, from: &Peer, head: &CacheHead, body: &Bytes, late: &mut Late) {
+    /// Handles one incoming frame. The caller flushes the responses, together with those to other frames.
+    fn handle_frame(
+        &self,
+        driver: &Driver,
+        from: &Peer,
+        head: &CacheHead,
+        body: &Bytes,
+        flushes: &mut PendingFlushes,
+    ) {
         let (CacheHead::Messages { cache: name } | CacheHead::NotOpen { cache: name }) = head;
-        let Some(hosted) = self.get(name).or_else(|| self.not_open(driver, from, head)) else {
+        let Some(hosted) = self.get(name).or_else(|| self.reply_not_open(driver, from, head)) else {
             return;
         };
         hosted.stats.frames_in.add(1);
         match head {
-            CacheHead::NotOpen { .. } => hosted.not_open(driver, from),
+            CacheHead::NotOpen { .. } => hosted.handle_not_open(driver, from),
             CacheHead::Messages { .. } => match Body::new(body, shards::SHARDS) {
                 Ok(body) => {
-                    let skipped = hosted.messages(driver, from, body, late);
+                    let skipped = hosted.handle_messages(driver, from, body, flushes);
                     if skipped > 0 {
                         hosted.stats.messages_skipped.add(skipped);
                         driver.log_once(from, WireError::UnknownCacheMessage);
@@ -196,23 +208,25 @@ impl Caches {
         }
     }
 
-    /// Says so, unless the cache has been opened meanwhile: then its own first words are on the way, and this one
-    /// must not come after them. On the control lane, as those are.
-    fn not_open(&self, driver: &Driver, from: &Peer, head: &CacheHead) -> Option<Arc<Hosted>> {
-        // an answer to it would be answered
+    /// Tells the peer that the cache is not open. If it has been opened meanwhile, returns it instead: its
+    /// `Hello` is then on the way, and a `NotOpen` must not follow that. Both use the control lane, which keeps
+    /// their order.
+    fn reply_not_open(&self, driver: &Driver, from: &Peer, head: &CacheHead) -> Option<Arc<HostedCache>> {
+        // Never reply to a `NotOpen`, or two nodes would exchange them forever.
         let CacheHead::Messages { cache } = head else { return None };
         if !NAME_LEN.contains(&cache.len()) {
-            // of no cache: nobody waits for an answer, and it would be as long
+            // No cache can have this name, so no peer awaits a reply, which would also repeat the oversized
+            // name.
             driver.ignore(from, WireError::Malformed);
             return None;
         }
-        let life = self.life.lock();
+        let registry = self.registry.lock();
         if let Some(open) = self.get(cache) {
             return Some(open);
         }
-        let link = life.up.get(from).cloned()?;
+        let link = registry.links.get(from).cloned()?;
         link.push_not_open(Lane::Control, cache.clone());
-        drop(life);
+        drop(registry);
         link.flush(driver, from);
         None
     }
@@ -226,31 +240,31 @@ impl Extension for Caches {
             let sender = sender.clone();
             async move { sender.run(&driver, &session).await }
         });
-        let mut life = self.life.lock();
-        let earlier = life.up.insert(session.peer.clone(), link.clone());
+        let mut registry = self.registry.lock();
+        let previous = registry.links.insert(session.peer.clone(), link.clone());
         let caches = self.all();
-        drop(life);
-        if let Some(earlier) = earlier {
-            earlier.end();
+        drop(registry);
+        if let Some(previous) = previous {
+            previous.end();
         }
         caches.iter().for_each(|hosted| hosted.peer_up(driver, &session.peer, &link));
     }
 
     fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
         // Under the lock, so that a cache that is being opened either reads them or is in the list.
-        let life = self.life.lock();
-        let Some(link) = life.up.get(&session.peer) else { return };
+        let registry = self.registry.lock();
+        let Some(link) = registry.links.get(&session.peer) else { return };
         link.capabilities.get_or_init(|| learned);
         let caches = self.all();
-        drop(life);
+        drop(registry);
         caches.iter().for_each(|hosted| hosted.capabilities_learned(driver, &session.peer, learned));
     }
 
     fn peer_down(&self, driver: &Driver, peer: &Peer) {
-        let mut life = self.life.lock();
-        let link = life.up.remove(peer);
+        let mut registry = self.registry.lock();
+        let link = registry.links.remove(peer);
         let caches = self.all();
-        drop(life);
+        drop(registry);
         if let Some(link) = link {
             link.end();
         }
@@ -264,16 +278,16 @@ impl Extension for Caches {
 
     fn view_changed(&self, driver: &Driver) {
         // Under the lock, so that a cache that is being opened either reads this view or is in the list.
-        let life = self.life.lock();
+        let registry = self.registry.lock();
         let caches = self.all();
-        drop(life);
-        caches.iter().for_each(|hosted| hosted.view(driver));
+        drop(registry);
+        caches.iter().for_each(|hosted| hosted.view_changed(driver));
     }
 
     fn cache_frames(&self, driver: &Driver, from: &Peer, frames: &mut Vec<(CacheHead, Bytes)>) {
-        let mut late = Late::default();
-        frames.drain(..).for_each(|(head, body)| self.frame(driver, from, &head, &body, &mut late));
-        late.carry_out(driver);
+        let mut flushes = PendingFlushes::default();
+        frames.drain(..).for_each(|(head, body)| self.handle_frame(driver, from, &head, &body, &mut flushes));
+        flushes.flush(driver);
     }
 
     fn drain(&self, driver: &Driver) {
@@ -298,10 +312,10 @@ impl Extension for Caches {
     }
 
     fn close(&self, driver: &Driver) {
-        let mut life = self.life.lock();
-        life.stopped = true;
+        let mut registry = self.registry.lock();
+        registry.stopped = true;
         let all = std::mem::take(&mut *self.open.write());
-        drop(life);
+        drop(registry);
         for hosted in all.into_values() {
             hosted.close(driver);
         }

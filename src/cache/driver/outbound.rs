@@ -1,9 +1,9 @@
-//! What the caches of a scope have to say to one peer, in order, for one session with it.
+//! The ordered queues of outgoing cache messages for one session with one peer, shared by all caches of a scope.
 //!
-//! Whoever has something to say writes it down while it holds the lock of the shard that says it, so that the order of a
-//! shard's messages is the order of its steps. Frames are sent afterwards, under no lock; messages that wait together travel
-//! together. One caller among many lets the others say theirs first ([`Outbound::flush_soon`]). When the transport has no
-//! room, the peer's sender task goes on.
+//! A thread queues a message while it holds the lock of the shard that produced it, so a shard's messages keep
+//! the order of its steps. Frames are sent afterwards, with no lock held, and messages that are queued together
+//! share a frame. With several callers, the flush is deferred until the others have queued their messages
+//! ([`Outbound::flush_soon`]). When the transport has no capacity, the peer's sender task takes over.
 
 use std::collections::VecDeque;
 use std::sync::OnceLock;
@@ -24,37 +24,37 @@ use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
 
-/// No further message goes into a frame that has so many bytes.
+/// A frame accepts no more messages once it has reached this size.
 const FRAME_BYTES: usize = codec::MAX_MESSAGES;
-/// What a frame may have besides its largest message: those before it, and what names and numbers take.
-pub(super) const FRAME_REST: usize = 2 * FRAME_BYTES;
-/// So many bytes of operations and answers may wait for one peer. Beyond, forwarded operations and reads are refused as
-/// busy: a peer that takes little must not make this node keep all that is asked of it, or that it asks.
-const BUDGET: usize = 64 << 20;
-/// Room for the first messages of a frame, so that a short one does not grow byte by byte.
-const BODY_BYTES: usize = 512;
-/// A queue that is empty keeps room for so many messages.
-const KEPT_ROOM: usize = 128;
+/// The bytes that a frame may need besides its largest message: the earlier messages, names and other fields.
+pub(super) const FRAME_OVERHEAD: usize = 2 * FRAME_BYTES;
+/// The limit on queued operations and answers for one peer. Above it, forwarded operations and reads fail with
+/// `Busy`, so that a slow peer cannot make this node buffer unbounded requests or responses.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// The minimum initial capacity of a frame body, which saves a short frame from repeated reallocation.
+const MIN_BODY_CAPACITY: usize = 512;
+/// The largest capacity, in frames, that an empty queue keeps for reuse.
+const MAX_IDLE_CAPACITY: usize = 128;
 
-/// A frame that is being filled.
-struct Filling {
+/// A queued frame. The last one in a queue can take more messages.
+struct QueuedFrame {
     head: Bytes,
     body: BodyWriter,
-    /// See [`Message::payload_len`].
-    weight: usize,
+    /// The sum of [`Message::payload_len`] over the frame's messages.
+    payload_len: usize,
 }
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Filling>,
-    /// How long the last bodies have become: the next one gets as much room.
-    length: usize,
-    /// Found no room; the sender task takes it.
+    frames: VecDeque<QueuedFrame>,
+    /// The recent maximum length of a body, used as the initial capacity of the next one.
+    capacity_hint: usize,
+    /// A frame that the transport refused. The sender task retries it.
     blocked: Option<Frame>,
-    /// Somebody makes and sends frames, and looks again before it stops.
+    /// True while a thread is sending this queue's frames. That thread checks the queue again before it stops.
     sending: bool,
-    /// The session is over.
-    over: bool,
+    /// True once the session has ended.
+    ended: bool,
 }
 
 /// The queues to one peer in one session, one for each lane that caches use.
@@ -64,28 +64,28 @@ pub(super) struct Outbound {
     pub(super) capabilities: OnceLock<Capabilities>,
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
-    /// What the messages that wait weigh together.
-    weight: AtomicUsize,
-    /// Something waits for [`Outbound::gathered`].
-    gathers: AtomicBool,
-    gather: Notify,
+    /// The payload bytes of the messages in both queues.
+    queued_bytes: AtomicUsize,
+    /// True from a call of [`Outbound::flush_soon`] until the sender task starts that flush.
+    flush_requested: AtomicBool,
+    flush_notifier: Notify,
     /// Wake the sender of a lane when the transport has refused a frame.
     control_blocked: Notify,
     bulk_blocked: Notify,
 }
 
 impl Queue {
-    /// Before all that has come since.
-    fn put_back(&mut self, mut rest: VecDeque<Filling>) {
-        if !self.over {
-            rest.append(&mut self.waiting);
-            self.waiting = rest;
+    /// Returns unsent frames to the front of the queue, ahead of those queued since.
+    fn put_back(&mut self, mut unsent: VecDeque<QueuedFrame>) {
+        if !self.ended {
+            unsent.append(&mut self.frames);
+            self.frames = unsent;
         }
     }
 }
 
 impl Outbound {
-    /// Caches say nothing on the data lane.
+    /// Returns the queue of a lane. Caches do not use the data lane.
     fn queue(&self, lane: Lane) -> &Mutex<Queue> {
         match lane {
             Lane::Control => &self.control,
@@ -93,68 +93,72 @@ impl Outbound {
         }
     }
 
-    /// Whether so much waits for the peer that nothing more is taken on for it.
+    /// Returns `true` if the queues have reached their limit, so that new requests and read results are
+    /// refused.
     pub(super) fn is_full(&self) -> bool {
-        self.weight.load(Ordering::Relaxed) >= BUDGET
+        self.queued_bytes.load(Ordering::Relaxed) >= MAX_QUEUED_BYTES
     }
 
-    /// Writes a message down behind what waits, for the frame with this head if there is room in it.
+    /// Appends a message to the last frame if that has the same head and is not full, or else to a new frame.
     pub(super) fn push(&self, lane: Lane, head: &Bytes, shard: u8, message: &Message) {
-        let weight = message.payload_len();
+        let payload_len = message.payload_len();
         let mut queue = self.queue(lane).lock();
-        if queue.over {
+        if queue.ended {
             return;
         }
-        self.weight.fetch_add(weight, Ordering::Relaxed);
-        let length = match queue.waiting.back_mut() {
+        self.queued_bytes.fetch_add(payload_len, Ordering::Relaxed);
+        let length = match queue.frames.back_mut() {
             Some(last) if last.head == *head && last.body.len() < FRAME_BYTES => {
-                last.weight += weight;
+                last.payload_len += payload_len;
                 last.body.add(shard, message)
             }
             _ => {
-                let mut body = BodyWriter::with_capacity(queue.length.clamp(BODY_BYTES, FRAME_BYTES));
-                queue.length -= queue.length / 8;
+                let mut body =
+                    BodyWriter::with_capacity(queue.capacity_hint.clamp(MIN_BODY_CAPACITY, FRAME_BYTES));
+                queue.capacity_hint -= queue.capacity_hint / 8;
                 let length = body.add(shard, message);
-                queue.waiting.push_back(Filling { head: head.clone(), body, weight });
+                queue.frames.push_back(QueuedFrame { head: head.clone(), body, payload_len });
                 length
             }
         };
-        queue.length = queue.length.max(length);
+        queue.capacity_hint = queue.capacity_hint.max(length);
     }
 
-    /// The peer has spoken of a cache that is not open here. It is told once, until it is told something else of it; and
-    /// if it speaks of more caches than it can have, and hears nothing, it is told of those only.
+    /// Queues a `NotOpen` for a cache that the peer has addressed, unless the last queued frame for that cache
+    /// is already one. At most [`MAX_CACHES`] are queued, which bounds the queue for a peer that names more
+    /// caches than it can have and reads no replies.
     pub(super) fn push_not_open(&self, lane: Lane, cache: String) {
         let Some(messages) = wire::encode_cache(&CacheHead::Messages { cache: cache.clone() }) else {
             return;
         };
         let Some(head) = wire::encode_cache(&CacheHead::NotOpen { cache }) else { return };
         let mut queue = self.queue(lane).lock();
-        let last = queue.waiting.iter().rfind(|waits| waits.head == head || waits.head == messages);
-        if queue.over || last.is_some_and(|last| last.head == head) {
+        let last = queue.frames.iter().rfind(|frame| frame.head == head || frame.head == messages);
+        if queue.ended || last.is_some_and(|last| last.head == head) {
             return;
         }
-        if queue.waiting.iter().filter(|waits| waits.body.len() == 0).count() < MAX_CACHES {
-            queue.waiting.push_back(Filling { head, body: BodyWriter::with_capacity(0), weight: 0 });
+        if queue.frames.iter().filter(|frame| frame.body.len() == 0).count() < MAX_CACHES {
+            queue.frames.push_back(QueuedFrame { head, body: BodyWriter::with_capacity(0), payload_len: 0 });
         }
     }
 
-    /// The session is over: what waits is lost, as what is in flight is.
+    /// Ends the session. Queued frames are dropped, like those in flight.
     pub(super) fn end(&self) {
         for queue in [&self.control, &self.bulk] {
-            let waiting = {
+            let frames = {
                 let mut queue = queue.lock();
-                queue.over = true;
-                (std::mem::take(&mut queue.waiting), queue.blocked.take())
+                queue.ended = true;
+                (std::mem::take(&mut queue.frames), queue.blocked.take())
             };
-            drop(waiting);
+            drop(frames);
         }
     }
 
-    /// Sends what waits when the tasks that are ready now have had their turn: they are about to add to it.
+    /// Requests a flush after the currently runnable tasks have run, because they are likely to queue more
+    /// messages.
     pub(super) fn flush_soon(&self) {
-        if !self.gathers.swap(true, Ordering::AcqRel) {
-            self.gather.notify_one();
+        if !self.flush_requested.swap(true, Ordering::AcqRel) {
+            self.flush_notifier.notify_one();
         }
     }
 
@@ -168,55 +172,55 @@ impl Outbound {
     }
 
     async fn flush_on_request(&self, driver: &Driver, peer: &Peer) {
-        let mut turn = BoundedYield::new();
+        let mut yielder = BoundedYield::new();
         loop {
-            self.gather.notified().await;
-            turn.yield_now().await;
+            self.flush_notifier.notified().await;
+            yielder.yield_now().await;
             // Reset before the flush: a later message is either sent by it or requests another.
-            self.gathers.swap(false, Ordering::AcqRel);
+            self.flush_requested.swap(false, Ordering::AcqRel);
             self.flush(driver, peer);
         }
     }
 
     async fn send_blocked(&self, driver: &Driver, session: &Session, lane: Lane) {
         loop {
-            while let Some(frame) = self.take(lane) {
+            while let Some(frame) = self.take_frame(lane) {
                 if !session.send(driver, frame).await {
                     return;
                 }
-                self.sent(lane);
+                self.finish_send(lane);
             }
-            self.blocked(lane).notified().await;
+            self.blocked_notifier(lane).notified().await;
         }
     }
 
-    fn blocked(&self, lane: Lane) -> &Notify {
+    fn blocked_notifier(&self, lane: Lane) -> &Notify {
         match lane {
             Lane::Control => &self.control_blocked,
             Lane::Data | Lane::Bulk => &self.bulk_blocked,
         }
     }
 
-    /// Sends what waits, as far as there is room.
+    /// Sends the queued frames until the transport has no more capacity.
     pub(super) fn flush(&self, driver: &Driver, peer: &Peer) {
         for lane in [Lane::Control, Lane::Bulk] {
-            while let Some(batch) = self.claim(lane) {
+            while let Some(batch) = self.take_batch(lane) {
                 if !self.send_batch(driver, peer, lane, batch) {
-                    self.blocked(lane).notify_one();
+                    self.blocked_notifier(lane).notify_one();
                     break;
                 }
             }
         }
     }
 
-    fn send_batch(&self, driver: &Driver, peer: &Peer, lane: Lane, mut batch: VecDeque<Filling>) -> bool {
+    fn send_batch(&self, driver: &Driver, peer: &Peer, lane: Lane, mut batch: VecDeque<QueuedFrame>) -> bool {
         while let Some(frame) = self.next_frame(lane, &mut batch) {
             match driver.try_send(peer, frame) {
                 Ok(()) => {}
                 Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {
                     let mut queue = self.queue(lane).lock();
                     queue.put_back(batch);
-                    queue.blocked = Some(frame).filter(|_| !queue.over);
+                    queue.blocked = Some(frame).filter(|_| !queue.ended);
                     queue.sending = false;
                     return false;
                 }
@@ -225,38 +229,38 @@ impl Outbound {
         }
         let mut queue = self.queue(lane).lock();
         queue.sending = false;
-        if queue.waiting.capacity() == 0 && batch.capacity() <= KEPT_ROOM {
-            queue.waiting = batch;
+        if queue.frames.capacity() == 0 && batch.capacity() <= MAX_IDLE_CAPACITY {
+            queue.frames = batch;
         }
         true
     }
 
-    /// All that waits, for one who then sends.
-    fn claim(&self, lane: Lane) -> Option<VecDeque<Filling>> {
+    /// Takes all queued frames and makes the caller the lane's only sender.
+    fn take_batch(&self, lane: Lane) -> Option<VecDeque<QueuedFrame>> {
         let mut queue = self.queue(lane).lock();
-        if queue.over || queue.sending || queue.blocked.is_some() || queue.waiting.is_empty() {
+        if queue.ended || queue.sending || queue.blocked.is_some() || queue.frames.is_empty() {
             return None;
         }
         queue.sending = true;
-        Some(std::mem::take(&mut queue.waiting))
+        Some(std::mem::take(&mut queue.frames))
     }
 
-    /// The next frame, for the sender task; [`Outbound::sent`] has to follow.
-    fn take(&self, lane: Lane) -> Option<Frame> {
+    /// Takes the next frame for the sender task, which must then call [`Outbound::finish_send`].
+    fn take_frame(&self, lane: Lane) -> Option<Frame> {
         let mut batch = {
             let mut queue = self.queue(lane).lock();
-            if queue.over || queue.sending {
+            if queue.ended || queue.sending {
                 return None;
             }
             if let Some(frame) = queue.blocked.take() {
                 queue.sending = true;
                 return Some(frame);
             }
-            if queue.waiting.is_empty() {
+            if queue.frames.is_empty() {
                 return None;
             }
             queue.sending = true;
-            std::mem::take(&mut queue.waiting)
+            std::mem::take(&mut queue.frames)
         };
         let frame = self.next_frame(lane, &mut batch);
         let mut queue = self.queue(lane).lock();
@@ -265,13 +269,13 @@ impl Outbound {
         frame
     }
 
-    fn sent(&self, lane: Lane) {
+    fn finish_send(&self, lane: Lane) {
         self.queue(lane).lock().sending = false;
     }
 
-    fn next_frame(&self, lane: Lane, batch: &mut VecDeque<Filling>) -> Option<Frame> {
-        let Filling { head, body, weight } = batch.pop_front()?;
-        self.weight.fetch_sub(weight, Ordering::Relaxed);
+    fn next_frame(&self, lane: Lane, batch: &mut VecDeque<QueuedFrame>) -> Option<Frame> {
+        let QueuedFrame { head, body, payload_len } = batch.pop_front()?;
+        self.queued_bytes.fetch_sub(payload_len, Ordering::Relaxed);
         Some(Frame::new(lane, head, body.finish()))
     }
 }
@@ -295,18 +299,18 @@ mod tests {
         shards
     }
 
-    fn say(out: &Outbound, lane: Lane, cache: &str, shard: u8) {
+    fn push_bye(out: &Outbound, lane: Lane, cache: &str, shard: u8) {
         out.push(lane, &head(cache), shard, &CacheMessage::Bye.into());
     }
 
     #[test]
-    fn messages_travel_together_and_keep_their_order() {
+    fn messages_share_frames_and_keep_their_order() {
         let out = Outbound::default();
-        [3, 3, 0, 3].into_iter().for_each(|shard| say(&out, Lane::Control, "one", shard));
-        say(&out, Lane::Control, "other", 1);
+        [3, 3, 0, 3].into_iter().for_each(|shard| push_bye(&out, Lane::Control, "one", shard));
+        push_bye(&out, Lane::Control, "other", 1);
         out.push_not_open(Lane::Control, "third".into());
-        say(&out, Lane::Control, "one", 1);
-        let mut batch = out.claim(Lane::Control).unwrap();
+        push_bye(&out, Lane::Control, "one", 1);
+        let mut batch = out.take_batch(Lane::Control).unwrap();
         let frame = out.next_frame(Lane::Control, &mut batch).unwrap();
         assert_eq!(shards_of(&frame), [3, 3, 0, 3]);
         let heads: Vec<_> = std::iter::from_fn(|| out.next_frame(Lane::Control, &mut batch))
@@ -318,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_full_gets_nothing_more() {
+    fn a_full_frame_accepts_no_more_messages() {
         let (out, head) = (Outbound::default(), head("c"));
         let text = "x".repeat(FRAME_BYTES / 2);
         let large = || CacheMessage::Answer {
@@ -327,61 +331,64 @@ mod tests {
             result: Ok(Reply { outcome: Outcome::Records(vec![record![text.clone()]]), version: None }),
         };
         (0..5).for_each(|_| out.push(Lane::Bulk, &head, 0, &large().into()));
-        let mut batch = out.claim(Lane::Bulk).unwrap();
+        let mut batch = out.take_batch(Lane::Bulk).unwrap();
         let frames = std::iter::from_fn(|| out.next_frame(Lane::Bulk, &mut batch));
         let counts: Vec<_> = frames.map(|frame| shards_of(&frame).len()).collect();
         assert_eq!(counts, [2, 2, 1]);
-        assert_eq!(out.weight.load(Ordering::Relaxed), 0);
+        assert_eq!(out.queued_bytes.load(Ordering::Relaxed), 0);
     }
 
     #[test]
-    fn what_waits_is_lost_with_its_session() {
+    fn ending_the_session_drops_queued_frames() {
         let out = Outbound::default();
-        say(&out, Lane::Bulk, "c", 1);
+        push_bye(&out, Lane::Bulk, "c", 1);
         out.end();
-        say(&out, Lane::Bulk, "c", 1);
-        assert!(out.take(Lane::Bulk).is_none() && out.claim(Lane::Bulk).is_none());
+        push_bye(&out, Lane::Bulk, "c", 1);
+        assert!(out.take_frame(Lane::Bulk).is_none() && out.take_batch(Lane::Bulk).is_none());
     }
 
-    // Catches: an answer for every name that a peer makes up while it reads none
+    // Catches: a queued reply for every name that a peer invents while it reads none.
     #[test]
-    fn a_peer_hears_once_that_a_cache_is_not_open() {
+    fn not_open_replies_are_deduplicated_and_bounded() {
         let out = Outbound::default();
-        let waiting = || out.control.lock().waiting.len();
+        let frames = || out.control.lock().frames.len();
         (0..3).for_each(|_| out.push_not_open(Lane::Control, "a".into()));
-        assert_eq!(waiting(), 1);
-        // opened and closed again meanwhile
-        say(&out, Lane::Control, "a", 1);
+        assert_eq!(frames(), 1);
+        // The cache was opened and closed again in between.
+        push_bye(&out, Lane::Control, "a", 1);
         (0..3).for_each(|_| out.push_not_open(Lane::Control, "a".into()));
-        assert_eq!(waiting(), 3);
+        assert_eq!(frames(), 3);
         (0..2 * MAX_CACHES).for_each(|name| out.push_not_open(Lane::Control, name.to_string()));
-        assert_eq!(waiting(), MAX_CACHES + 1);
+        assert_eq!(frames(), MAX_CACHES + 1);
     }
 
-    // Catches: a queue without a bound
+    // Catches: an unbounded queue.
     #[test]
-    fn a_peer_that_takes_nothing_is_full_until_it_takes_something() {
+    fn the_queue_is_full_until_a_frame_is_taken() {
         let (out, head) = (Outbound::default(), head("c"));
-        let text = "x".repeat(BUDGET / 2);
+        let text = "x".repeat(MAX_QUEUED_BYTES / 2);
         let result = Ok(Reply { outcome: Outcome::Records(vec![record![text]]), version: None });
-        let heavy = CacheMessage::Answer { request: 1, attempt: 1, result }.into();
-        out.push(Lane::Bulk, &head, 0, &heavy);
+        let large = CacheMessage::Answer { request: 1, attempt: 1, result }.into();
+        out.push(Lane::Bulk, &head, 0, &large);
         assert!(!out.is_full());
-        out.push(Lane::Control, &head, 0, &heavy);
+        out.push(Lane::Control, &head, 0, &large);
         assert!(out.is_full());
-        assert!(out.take(Lane::Bulk).is_some());
+        assert!(out.take_frame(Lane::Bulk).is_some());
         assert!(!out.is_full());
     }
 
     #[test]
-    fn one_at_a_time_sends_so_that_the_order_stays() {
+    fn a_lane_has_one_sender_at_a_time() {
         let out = Outbound::default();
-        say(&out, Lane::Control, "a", 1);
-        say(&out, Lane::Control, "b", 1);
-        assert!(out.take(Lane::Control).is_some());
-        assert!(out.take(Lane::Control).is_none() && out.claim(Lane::Control).is_none(), "one is on its way");
-        out.sent(Lane::Control);
-        assert_eq!(out.claim(Lane::Control).unwrap().len(), 1);
-        assert!(out.take(Lane::Bulk).is_none());
+        push_bye(&out, Lane::Control, "a", 1);
+        push_bye(&out, Lane::Control, "b", 1);
+        assert!(out.take_frame(Lane::Control).is_some());
+        assert!(
+            out.take_frame(Lane::Control).is_none() && out.take_batch(Lane::Control).is_none(),
+            "a frame is being sent"
+        );
+        out.finish_send(Lane::Control);
+        assert_eq!(out.take_batch(Lane::Control).unwrap().len(), 1);
+        assert!(out.take_frame(Lane::Bulk).is_none());
     }
 }

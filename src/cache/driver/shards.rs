@@ -1,4 +1,4 @@
-//! One cache on this node: its partitions in shards, each a sans-IO machine behind a lock.
+//! One cache on this node. Its partitions are divided among shards, each a sans-IO [`CacheNode`] behind a lock.
 
 mod memory;
 
@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::Late;
+use super::PendingFlushes;
 use super::events::CacheHub;
 use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
@@ -33,18 +33,18 @@ use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
 
-/// In how many shards the partitions of a cache lie, partition n in shard n % 16: part of the protocol.
+/// The number of shards of a cache. Partition `n` is in shard `n % 16`, which is part of the protocol.
 pub(crate) const SHARDS: u8 = 16;
 /// No timer is armed.
 const NEVER: u64 = u64::MAX;
 
-/// How an operation ended.
+/// The result of an operation.
 pub(crate) type Answer = Result<Reply, CacheError>;
 
 /// One cache on this node.
-pub(crate) struct Hosted {
+pub(crate) struct HostedCache {
     pub(crate) name: Arc<str>,
-    /// Of its frames.
+    /// The encoded head of this cache's frames.
     head: Bytes,
     pub(crate) config: Arc<CacheConfig>,
     pub(crate) stats: Stats,
@@ -60,15 +60,15 @@ pub(crate) struct Hosted {
     new_format: AtomicBool,
     shards: Vec<ShardCell>,
     tickets: AtomicU64,
-    /// Operations without an answer.
+    /// The number of operations that wait for their answer.
     pending: AtomicUsize,
     closed: AtomicBool,
     /// True once the cache has served with options that its cluster shares.
     pub(super) joined: AtomicBool,
-    /// Everything was handed over when it was closed.
+    /// True if the cache had handed over all of its data when it closed.
     handed_over: AtomicBool,
     timer: Notify,
-    /// When the timer task will wake by itself, in nanoseconds since the scope's start.
+    /// The timer task's current deadline, in nanoseconds since the scope's start.
     armed: AtomicU64,
     /// The origin of the shards' clock.
     started_at: Instant,
@@ -77,7 +77,7 @@ pub(crate) struct Hosted {
 
 struct ShardCell {
     state: Mutex<ShardState>,
-    /// When the machine wants to be woken, in nanoseconds since the scope's start.
+    /// The node's next timeout, in nanoseconds since the scope's start.
     due: AtomicU64,
     /// The shard's last [`CacheNode::memory_demand`].
     demand: AtomicU64,
@@ -85,49 +85,51 @@ struct ShardCell {
 
 struct ShardState {
     node: CacheNode,
-    /// The sessions that are open, as this shard has heard of them.
+    /// The send queues of the peers that this shard knows to be up.
     links: BTreeMap<Peer, Arc<Outbound>>,
-    waiting: IdMap<oneshot::Sender<Answer>>,
-    /// Reads that were answered at once: counted under the lock, which is taken in any case.
-    at_once: u64,
+    waiters: IdMap<oneshot::Sender<Answer>>,
+    /// The number of reads answered without waiting. It needs no atomic, because those reads hold the lock
+    /// anyway.
+    immediate_reads: u64,
     closed: bool,
 }
 
-/// To whom something is to be sent: mostly it is one.
-pub(super) type Sends = SmallVec<[(Peer, Arc<Outbound>); 2]>;
+/// The peers whose queues need a flush. There is usually one.
+pub(super) type Destinations = SmallVec<[(Peer, Arc<Outbound>); 2]>;
 
-/// What is to be done when no lock is held any more.
+/// The effects of one or more steps, to be carried out after all locks are released.
 #[derive(Default)]
-pub(super) struct After {
-    sends: Sends,
+pub(super) struct Effects {
+    destinations: Destinations,
     answers: Vec<(oneshot::Sender<Answer>, Answer)>,
-    /// The answer of an operation that ended in the step that began it, before anybody waited.
-    at_once: Option<Box<Answer>>,
+    /// The answer of an operation that completed in its first step, before a waiter was registered.
+    immediate_answer: Option<Box<Answer>>,
     events: Vec<CacheEvent>,
     changed: bool,
-    /// Others are about to say something too: it shall travel together.
-    gathers: bool,
+    /// True to defer the flush, so that the messages of other callers can share its frames.
+    defer_flush: bool,
 }
 
-/// An operation that has begun.
-pub(crate) enum Begun {
-    /// It was over at once.
+/// An operation that has been started.
+pub(crate) enum Started {
+    /// The operation completed immediately.
     Done(Box<Answer>),
-    /// The answer comes.
-    Waits(Waits),
+    /// The operation is in flight.
+    Pending(PendingAnswer),
 }
 
-/// The answer to come. Dropped before it has come, the operation is forgotten here; it may be carried out all the same.
-pub(crate) struct Waits {
+/// The answer of an operation in flight. Dropping it cancels the operation on this node, but the operation may
+/// still be applied.
+pub(crate) struct PendingAnswer {
     driver: Arc<Driver>,
-    hosted: Arc<Hosted>,
+    hosted: Arc<HostedCache>,
     partition: PartitionId,
     ticket: u64,
     is_write: bool,
     receiver: Option<oneshot::Receiver<Answer>>,
 }
 
-impl Drop for Waits {
+impl Drop for PendingAnswer {
     fn drop(&mut self) {
         if self.receiver.take().is_some() {
             self.hosted.cancel(&self.driver, self.partition, self.ticket);
@@ -135,17 +137,17 @@ impl Drop for Waits {
     }
 }
 
-impl Begun {
+impl Started {
     pub(crate) async fn answer(self) -> Answer {
         match self {
-            Begun::Done(answer) => *answer,
-            Begun::Waits(mut waits) => {
-                let Some(receiver) = &mut waits.receiver else { return Err(CacheError::Stopped) };
+            Started::Done(answer) => *answer,
+            Started::Pending(mut pending) => {
+                let Some(receiver) = &mut pending.receiver else { return Err(CacheError::Stopped) };
                 let answer = receiver.await;
-                waits.receiver = None;
+                pending.receiver = None;
                 match answer.unwrap_or(Err(CacheError::Stopped)) {
-                    // it was under way
-                    Err(CacheError::Stopped) if waits.is_write => Err(CacheError::Interrupted),
+                    // The write was in flight, so it may have been applied.
+                    Err(CacheError::Stopped) if pending.is_write => Err(CacheError::Interrupted),
                     answer => answer,
                 }
             }
@@ -154,7 +156,8 @@ impl Begun {
 }
 
 impl ShardState {
-    /// Under the lock, so that no older view comes after a newer one.
+    /// Passes the current view to the node. It is read under the shard's lock, so that an older view cannot
+    /// follow a newer one.
     fn read_view(&mut self, driver: &Driver) {
         let (members, settled) = driver.node.with_published(|published| {
             (published.view.peers().cloned().collect::<Vec<Peer>>(), published.settled)
@@ -162,20 +165,21 @@ impl ShardState {
         self.node.handle_view(&members, settled, driver.now());
     }
 
-    /// Passes on a message, unless its session is over.
+    /// Passes a message to the node, unless the session with its sender has ended.
     fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
         if self.links.contains_key(from) {
             self.node.receive(from, message, now);
         }
     }
 
-    /// Takes out what the machine asks for. Under the lock, so that messages are queued in the order of its steps.
-    fn collect(&mut self, hosted: &Hosted, driver: &Driver, shard: u8, after: &mut After) {
+    /// Drains the node's outputs. This runs under the shard's lock, so that messages are queued in the order of
+    /// the node's steps.
+    fn collect(&mut self, hosted: &HostedCache, driver: &Driver, shard: u8, effects: &mut Effects) {
         while let Some(output) = self.node.poll_output() {
             let effect = match output {
                 Output::Effect(effect) => effect,
                 Output::Send { to, lane, mut message } => {
-                    // to nobody who is not up: it would be lost in any case
+                    // A message to a peer that is down would be lost anyway.
                     let Some(link) = self.links.get(&to) else { continue };
                     if link.is_full() {
                         if let Some(request) = message.forwarded_request() {
@@ -185,8 +189,8 @@ impl ShardState {
                         message.shed_read_result();
                     }
                     link.push(lane, &hosted.head, shard, &message);
-                    if !after.sends.iter().any(|(peer, _)| *peer == to) {
-                        after.sends.push((to, link.clone()));
+                    if !effects.destinations.iter().any(|(peer, _)| *peer == to) {
+                        effects.destinations.push((to, link.clone()));
                     }
                     continue;
                 }
@@ -194,41 +198,41 @@ impl ShardState {
             match effect {
                 // Messages arrive as `Output::Send`.
                 CacheEffect::Send { .. } => {}
-                CacheEffect::Done { ticket, result } => match self.waiting.remove(ticket) {
+                CacheEffect::Done { ticket, result } => match self.waiters.remove(ticket) {
                     Some(waiter) => {
                         hosted.pending.fetch_sub(1, Ordering::Relaxed);
-                        after.answers.push((waiter, result));
+                        effects.answers.push((waiter, result));
                     }
-                    None => after.at_once = Some(Box::new(result)),
+                    None => effects.immediate_answer = Some(Box::new(result)),
                 },
-                // every shard hears of it, and one tells
+                // Every shard detects the mismatch, but only the first reports it.
                 CacheEffect::Event(CacheEvent::Disagrees { .. }) if shard != 0 => {}
-                CacheEffect::Event(event) => after.events.push(event),
-                CacheEffect::Changed => after.changed = true,
+                CacheEffect::Event(event) => effects.events.push(event),
+                CacheEffect::Changed => effects.changed = true,
             }
         }
     }
 }
 
-impl After {
-    /// Sends, answers and tells, under no lock.
-    pub(super) fn carry_out(self, driver: &Driver, hosted: &Hosted) {
-        for (peer, link) in &self.sends {
-            if self.gathers {
+impl Effects {
+    /// Flushes the send queues, wakes the callers and publishes the events. The caller must hold no lock.
+    pub(super) fn carry_out(self, driver: &Driver, hosted: &HostedCache) {
+        for (peer, link) in &self.destinations {
+            if self.defer_flush {
                 link.flush_soon();
             } else {
                 link.flush(driver, peer);
             }
         }
         for (waiter, answer) in self.answers {
-            // whoever waited may have gone
+            // The caller may have dropped its receiver.
             let _ = waiter.send(answer);
         }
         for event in self.events {
             hosted.events.publish(&hosted.stats, event);
         }
         if self.changed {
-            hosted.note_if_joined(driver);
+            hosted.update_joined(driver);
             hosted.events.changed.notify_waiters();
             driver.pulse.notify_waiters();
         }
@@ -237,7 +241,7 @@ impl After {
 }
 
 // Steps.
-impl Hosted {
+impl HostedCache {
     pub(super) fn new(
         config: Arc<CacheConfig>,
         max_message: usize,
@@ -252,16 +256,16 @@ impl Hosted {
             let seed = seed.wrapping_add(u64::from(index));
             let node = CacheNode::new(me.clone(), config.clone(), shard, seed, now);
             let node = node.within(budget.clone(), max_message);
-            let (links, waiting) = (BTreeMap::new(), IdMap::default());
-            let state = ShardState { node, links, waiting, at_once: 0, closed: false };
+            let (links, waiters) = (BTreeMap::new(), IdMap::default());
+            let state = ShardState { node, links, waiters, immediate_reads: 0, closed: false };
             ShardCell { state: Mutex::new(state), due: AtomicU64::new(NEVER), demand: AtomicU64::new(0) }
         };
         let cache = config.name.clone();
-        // it is always there: what cannot be written is no name of ours
+        // Encoding cannot fail for a validated cache name.
         let head = wire::encode_cache(&CacheHead::Messages { cache }).unwrap_or_default();
         Self {
             name: config.name.as_str().into(),
-            // of its own: the other lies in a block with others, which it would keep
+            // Copied, because the encoded head is a slice of a shared block, which it would keep allocated.
             head: Bytes::copy_from_slice(&head),
             stats: Stats::default(),
             events: CacheHub::default(),
@@ -290,8 +294,8 @@ impl Hosted {
         (index, &self.shards[usize::from(index)])
     }
 
-    /// Locks a shard for a read that is no input, and removes its expired records. The clock is read only if
-    /// some record has a deadline.
+    /// Locks a shard for a read outside a step, and removes its expired records. The clock is read only if some
+    /// record has a deadline.
     fn lock_to_read(&self, partition: PartitionId) -> MutexGuard<'_, ShardState> {
         let mut state = self.cell(partition).1.state.lock();
         if state.node.has_deadlines() {
@@ -300,18 +304,18 @@ impl Hosted {
         state
     }
 
-    /// One step of one shard.
+    /// Runs `input` on one shard under its lock, collects the effects and updates the timer.
     fn step<R>(
         &self,
         driver: &Driver,
         (index, cell): (u8, &ShardCell),
-        after: &mut After,
-        act: impl FnOnce(&mut ShardState) -> R,
+        effects: &mut Effects,
+        input: impl FnOnce(&mut ShardState) -> R,
     ) -> R {
         let mut state = cell.state.lock();
-        let result = act(&mut state);
-        state.collect(self, driver, index, after);
-        self.arm(cell, &state);
+        let result = input(&mut state);
+        state.collect(self, driver, index, effects);
+        self.update_timer(cell, &state);
         result
     }
 
@@ -319,23 +323,25 @@ impl Hosted {
         (0..).zip(&self.shards)
     }
 
-    /// One step of every shard.
-    fn each(&self, driver: &Driver, mut act: impl FnMut(&mut ShardState)) {
-        let mut after = After::default();
+    /// Runs `input` on each shard in turn, and then carries out the effects.
+    fn step_all(&self, driver: &Driver, mut input: impl FnMut(&mut ShardState)) {
+        let mut effects = Effects::default();
         for cell in self.cells() {
-            self.step(driver, cell, &mut after, &mut act);
+            self.step(driver, cell, &mut effects, &mut input);
         }
-        after.carry_out(driver, self);
+        effects.carry_out(driver, self);
     }
 
-    fn arm(&self, cell: &ShardCell, state: &ShardState) {
+    /// Publishes the shard's memory demand and next timeout, and wakes the timer task if that timeout is earlier
+    /// than its deadline.
+    fn update_timer(&self, cell: &ShardCell, state: &ShardState) {
         self.publish_demand(cell, &state.node);
         let due = state.node.poll_timeout().map_or(NEVER, nanoseconds);
-        // Only the holder of the shard's lock writes it.
+        // Only the holder of the shard's lock writes `due`.
         if due == cell.due.load(Ordering::Relaxed) {
             return;
         }
-        // sequentially consistent, here and in the timer: one of the two sees what the other has written
+        // `SeqCst` here and in the timer task, so that at least one of the two sees the other's store.
         cell.due.store(due, Ordering::SeqCst);
         if due < self.armed.load(Ordering::SeqCst) {
             self.timer.notify_one();
@@ -348,16 +354,16 @@ fn nanoseconds(time: Duration) -> u64 {
 }
 
 // Inputs.
-impl Hosted {
-    /// The first inputs: who is up, and the view as it is now. In this order: who can be reached and is not in the view yet
-    /// is to be waited for. What follows from them is carried out by the caller.
-    pub(super) fn open(&self, driver: &Driver, up: &BTreeMap<Peer, Arc<Outbound>>) -> After {
-        let mut after = After::default();
+impl HostedCache {
+    /// Gives a new cache the connected peers and then the current view. The peers come first, so that the cache
+    /// waits for one that is connected but not yet in the view. The caller carries out the effects.
+    pub(super) fn open(&self, driver: &Driver, links: &BTreeMap<Peer, Arc<Outbound>>) -> Effects {
+        let mut effects = Effects::default();
         for cell in self.cells() {
-            self.step(driver, cell, &mut after, |state| {
-                state.links.clone_from(up);
-                up.keys().for_each(|peer| state.node.handle_peer_up(peer, driver.now()));
-                for (peer, link) in up {
+            self.step(driver, cell, &mut effects, |state| {
+                state.links.clone_from(links);
+                links.keys().for_each(|peer| state.node.handle_peer_up(peer, driver.now()));
+                for (peer, link) in links {
                     if let Some(learned) = link.capabilities.get() {
                         state.node.handle_capabilities(peer, *learned, driver.now());
                     }
@@ -365,47 +371,53 @@ impl Hosted {
                 state.read_view(driver);
             });
         }
-        after
+        effects
     }
 
     pub(super) fn peer_up(&self, driver: &Driver, peer: &Peer, link: &Arc<Outbound>) {
-        self.each(driver, |state| {
+        self.step_all(driver, |state| {
             state.links.insert(peer.clone(), link.clone());
             state.node.handle_peer_up(peer, driver.now());
         });
     }
 
     pub(super) fn capabilities_learned(&self, driver: &Driver, peer: &Peer, learned: Capabilities) {
-        self.each(driver, |state| state.node.handle_capabilities(peer, learned, driver.now()));
+        self.step_all(driver, |state| state.node.handle_capabilities(peer, learned, driver.now()));
     }
 
     pub(super) fn peer_down(&self, driver: &Driver, peer: &Peer) {
-        self.each(driver, |state| {
+        self.step_all(driver, |state| {
             state.links.remove(peer);
             state.node.handle_peer_down(peer, driver.now());
         });
     }
 
-    /// The committed view has changed.
-    pub(super) fn view(&self, driver: &Driver) {
-        self.each(driver, |state| state.read_view(driver));
+    /// Handles a change of the committed view.
+    pub(super) fn view_changed(&self, driver: &Driver) {
+        self.step_all(driver, |state| state.read_view(driver));
     }
 
     /// Handles the messages of one frame in order. Returns the number of groups that were cut short.
-    pub(super) fn messages(&self, driver: &Driver, from: &Peer, body: Body<'_>, late: &mut Late) -> u64 {
-        let mut after = After::default();
+    pub(super) fn handle_messages(
+        &self,
+        driver: &Driver,
+        from: &Peer,
+        body: Body<'_>,
+        flushes: &mut PendingFlushes,
+    ) -> u64 {
+        let mut effects = Effects::default();
         let now = driver.now();
         let skipped = body.decode(|index, message| {
             let Some(cell) = self.shards.get(usize::from(index)) else { return };
-            self.step(driver, (index, cell), &mut after, |state| state.receive(from, message, now));
+            self.step(driver, (index, cell), &mut effects, |state| state.receive(from, message, now));
         });
-        late.add(std::mem::take(&mut after.sends));
-        after.carry_out(driver, self);
+        flushes.add(std::mem::take(&mut effects.destinations));
+        effects.carry_out(driver, self);
         skipped
     }
 
     pub(crate) fn drain(&self, driver: &Driver) {
-        self.each(driver, |state| state.node.drain(driver.now()));
+        self.step_all(driver, |state| state.node.drain(driver.now()));
     }
 
     /// Switches every shard to the new data format. Returns `false` if it is too early to tell whether that
@@ -416,28 +428,28 @@ impl Hosted {
                 return Ok(false);
             }
         }
-        self.each(driver, |state| state.node.switch_format(driver.now()));
+        self.step_all(driver, |state| state.node.switch_format(driver.now()));
         self.new_format.store(true, Ordering::Release);
         Ok(true)
     }
 
     pub(crate) fn accept_loss(&self, driver: &Driver, partition: PartitionId) -> Result<(), CacheError> {
-        let mut after = After::default();
+        let mut effects = Effects::default();
         let now = driver.now();
         let mut result = Ok(());
-        self.step(driver, self.cell(partition), &mut after, |state| {
+        self.step(driver, self.cell(partition), &mut effects, |state| {
             result = state.node.accept_loss(partition, now);
         });
-        after.carry_out(driver, self);
+        effects.carry_out(driver, self);
         result
     }
 
-    /// The peer has no such cache open.
-    pub(super) fn not_open(&self, driver: &Driver, from: &Peer) {
-        self.each(driver, |state| state.receive(from, CacheMessage::NotOpen.into(), driver.now()));
+    /// Handles a peer's notice that it does not have this cache open.
+    pub(super) fn handle_not_open(&self, driver: &Driver, from: &Peer) {
+        self.step_all(driver, |state| state.receive(from, CacheMessage::NotOpen.into(), driver.now()));
     }
 
-    /// The end: says goodbye, and every operation that waits ends with `Stopped`. Returns `false` only if
+    /// Closes the cache: sends `Bye`, and fails every waiting operation with `Stopped`. Returns `false` only if
     /// no shard [took part](CacheNode::took_part).
     pub(super) fn close(&self, driver: &Driver) -> bool {
         if !self.is_closed() && self.is_drained() {
@@ -445,27 +457,27 @@ impl Hosted {
         }
         self.closed.store(true, Ordering::Release);
         let (mut waiters, mut took_part) = (Vec::new(), false);
-        self.each(driver, |state| {
+        self.step_all(driver, |state| {
             took_part |= state.closed || state.node.took_part();
             if !state.closed {
                 state.closed = true;
                 state.node.close(driver.now());
             }
-            waiters.extend(std::mem::take(&mut state.waiting).into_values());
+            waiters.extend(std::mem::take(&mut state.waiters).into_values());
         });
         for waiter in waiters {
             self.pending.fetch_sub(1, Ordering::Relaxed);
             let _ = waiter.send(Err(CacheError::Stopped));
         }
         self.events.close();
-        // its task ends
+        // Wake the timer task, so that it exits.
         self.timer.notify_one();
         driver.pulse.notify_waiters();
         took_part
     }
 
-    /// Wakes the machines when they want to be woken, for as long as the cache is open.
-    pub(super) async fn keep_time(self: Arc<Self>, driver: Arc<Driver>) {
+    /// Runs the shards' timeouts until the cache closes.
+    pub(super) async fn run_timer(self: Arc<Self>, driver: Arc<Driver>) {
         while !self.is_closed() {
             self.armed.store(NEVER, Ordering::SeqCst);
             let due = self.shards.iter().map(|cell| cell.due.load(Ordering::SeqCst)).min();
@@ -483,20 +495,20 @@ impl Hosted {
     }
 
     fn handle_timeout(&self, driver: &Driver) {
-        let mut after = After::default();
+        let mut effects = Effects::default();
         let now = driver.now();
         for (index, cell) in self.cells() {
             if cell.due.load(Ordering::SeqCst) <= nanoseconds(now) {
-                self.step(driver, (index, cell), &mut after, |state| state.node.handle_timeout(now));
+                self.step(driver, (index, cell), &mut effects, |state| state.node.handle_timeout(now));
             }
         }
-        after.carry_out(driver, self);
+        effects.carry_out(driver, self);
     }
 }
 
 // Operations.
-impl Hosted {
-    /// The answer, if this node may give it at once.
+impl HostedCache {
+    /// Returns the answer to a read, if this node can serve it without waiting.
     pub(crate) fn try_read(
         &self,
         partition: PartitionId,
@@ -508,11 +520,11 @@ impl Hosted {
             return Some(Err(CacheError::Stopped));
         }
         let answer = state.node.try_command(partition, read, options)?;
-        state.at_once += 1;
+        state.immediate_reads += 1;
         Some(answer)
     }
 
-    /// The same for the records of a key.
+    /// Returns the records of a key, if this node can serve them without waiting.
     pub(crate) fn try_get(
         &self,
         partition: PartitionId,
@@ -522,17 +534,17 @@ impl Hosted {
     ) -> Option<Vec<Record>> {
         let mut state = self.lock_to_read(partition);
         let found = state.node.try_lookup(partition, key, read_mode, at_least)?;
-        state.at_once += 1;
+        state.immediate_reads += 1;
         Some(found)
     }
 
-    /// What it has done on this node.
+    /// Returns the cache's counters on this node.
     pub(crate) fn read_stats(&self) -> CacheStats {
         let mut stats = self.stats.read(self.pending());
-        let at_once: u64 = self.shards.iter().map(|cell| cell.state.lock().at_once).sum();
-        stats.reads += at_once;
-        stats.reads_at_once = at_once;
-        self.look_at_all(|node| {
+        let immediate_reads: u64 = self.shards.iter().map(|cell| cell.state.lock().immediate_reads).sum();
+        stats.reads += immediate_reads;
+        stats.reads_at_once = immediate_reads;
+        self.inspect_all(|node| {
             stats.evictions += node.evictions();
             stats.expirations += node.expirations();
             stats.memory_bytes += node.heap_bytes();
@@ -540,74 +552,74 @@ impl Hosted {
         stats
     }
 
-    /// Begins one operation.
+    /// Starts one operation.
     pub(crate) fn begin(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         partition: PartitionId,
         operation: Command,
         options: Options,
-    ) -> Begun {
-        let mut after = After::default();
-        let begun = self.begin_one(driver, &mut after, partition, operation, options);
-        // one caller alone has nobody to wait for
-        after.gathers = self.pending.load(Ordering::Relaxed) > 1;
-        after.carry_out(driver, self);
-        begun
+    ) -> Started {
+        let mut effects = Effects::default();
+        let started = self.begin_one(driver, &mut effects, partition, operation, options);
+        // A lone caller flushes immediately, because no other messages could join its frame.
+        effects.defer_flush = self.pending.load(Ordering::Relaxed) > 1;
+        effects.carry_out(driver, self);
+        started
     }
 
-    /// Begins operations, each on its partition; their messages travel together.
+    /// Starts several operations, each on its partition. Their messages share frames.
     pub(crate) fn begin_all(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         operations: impl IntoIterator<Item = (PartitionId, Command, Options)>,
-    ) -> Vec<Begun> {
-        let mut after = After::default();
-        let begun = operations
+    ) -> Vec<Started> {
+        let mut effects = Effects::default();
+        let started = operations
             .into_iter()
             .map(|(partition, operation, options)| {
-                self.begin_one(driver, &mut after, partition, operation, options)
+                self.begin_one(driver, &mut effects, partition, operation, options)
             })
             .collect();
-        after.carry_out(driver, self);
-        begun
+        effects.carry_out(driver, self);
+        started
     }
 
     fn begin_one(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
-        after: &mut After,
+        effects: &mut Effects,
         partition: PartitionId,
         operation: Command,
         options: Options,
-    ) -> Begun {
+    ) -> Started {
         if self.pending.load(Ordering::Relaxed) >= self.config.max_pending {
-            return Begun::Done(Box::new(Err(CacheError::Busy)));
+            return Started::Done(Box::new(Err(CacheError::Busy)));
         }
         let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
         let (index, cell) = self.cell(partition);
         let is_write = operation.is_write();
         let mut state = cell.state.lock();
         if state.closed {
-            return Begun::Done(Box::new(Err(CacheError::Stopped)));
+            return Started::Done(Box::new(Err(CacheError::Stopped)));
         }
         state.node.execute_command(ticket, partition, operation, options, driver.now());
-        state.collect(self, driver, index, after);
-        self.arm(cell, &state);
-        if let Some(answer) = after.at_once.take() {
-            return Begun::Done(answer);
+        state.collect(self, driver, index, effects);
+        self.update_timer(cell, &state);
+        if let Some(answer) = effects.immediate_answer.take() {
+            return Started::Done(answer);
         }
         let (waiter, receiver) = oneshot::channel();
-        state.waiting.insert(ticket, waiter);
+        state.waiters.insert(ticket, waiter);
         self.pending.fetch_add(1, Ordering::Relaxed);
         let (driver, hosted, receiver) = (driver.clone(), self.clone(), Some(receiver));
-        Begun::Waits(Waits { driver, hosted, partition, ticket, is_write, receiver })
+        Started::Pending(PendingAnswer { driver, hosted, partition, ticket, is_write, receiver })
     }
 
     fn cancel(&self, driver: &Driver, partition: PartitionId, ticket: u64) {
-        let mut after = After::default();
-        let waiter = self.step(driver, self.cell(partition), &mut after, |state| {
-            let waiter = state.waiting.remove(ticket);
+        let mut effects = Effects::default();
+        let waiter = self.step(driver, self.cell(partition), &mut effects, |state| {
+            let waiter = state.waiters.remove(ticket);
             if waiter.is_some() {
                 state.node.cancel(ticket);
             }
@@ -616,22 +628,23 @@ impl Hosted {
         if waiter.is_some() {
             self.pending.fetch_sub(1, Ordering::Relaxed);
         }
-        after.carry_out(driver, self);
+        effects.carry_out(driver, self);
     }
 }
 
 // Getters.
-impl Hosted {
+impl HostedCache {
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Whether nothing is to be handed over any more.
+    /// Returns `true` if the cache is closed or has no data left to hand over.
     pub(crate) fn is_drained(&self) -> bool {
         self.is_closed() || self.shards.iter().all(|cell| cell.state.lock().node.is_drained())
     }
 
-    /// Whether everything was handed over, and before it was closed if it is.
+    /// Returns `true` if all data has been handed over. For a closed cache, that must have happened before it
+    /// closed.
     pub(crate) fn is_handed_over(&self) -> bool {
         match self.is_closed() {
             true => self.handed_over.load(Ordering::Acquire),
@@ -639,7 +652,7 @@ impl Hosted {
         }
     }
 
-    /// Whether it drains and keeps records that nobody will take: no other node that takes part stays.
+    /// Returns `true` if the cache is draining and holds records that no other participant stays to take over.
     pub(crate) fn has_no_taker(&self) -> bool {
         !self.is_closed() && self.shards.iter().any(|cell| cell.state.lock().node.has_no_taker())
     }
@@ -650,26 +663,26 @@ impl Hosted {
 
     /// See [`CacheNode::is_mid_upgrade`]. All shards meet the same peers, so the first answers for them.
     pub(crate) fn is_mid_upgrade(&self) -> bool {
-        !self.has_new_format() && self.look(PartitionId::new(0), CacheNode::is_mid_upgrade)
+        !self.has_new_format() && self.inspect(PartitionId::new(0), CacheNode::is_mid_upgrade)
     }
 
     pub(crate) fn pending(&self) -> usize {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// Looks at the machine of a partition's shard. `look` is library code: the lock is held.
-    pub(crate) fn look<R>(&self, partition: PartitionId, look: impl FnOnce(&CacheNode) -> R) -> R {
-        look(&self.lock_to_read(partition).node)
+    /// Calls `read` on the node of a partition's shard. The lock is held, so `read` must not be user code.
+    pub(crate) fn inspect<R>(&self, partition: PartitionId, read: impl FnOnce(&CacheNode) -> R) -> R {
+        read(&self.lock_to_read(partition).node)
     }
 
-    /// All partitions, as this node sees them.
+    /// Returns the status of all partitions, as this node sees them.
     pub(crate) fn status(&self) -> Vec<PartitionStatus> {
         let all = PartitionId::all(self.config.partitions);
-        all.map(|partition| self.look(partition, |node| node.status(partition))).collect()
+        all.map(|partition| self.inspect(partition, |node| node.status(partition))).collect()
     }
 
-    /// Looks at all machines, one after the other.
-    pub(crate) fn look_at_all<R>(&self, mut look: impl FnMut(&CacheNode) -> R) -> Vec<R> {
-        self.shards.iter().map(|cell| look(&cell.state.lock().node)).collect()
+    /// Calls `read` on each shard's node, holding one lock at a time.
+    pub(crate) fn inspect_all<R>(&self, mut read: impl FnMut(&CacheNode) -> R) -> Vec<R> {
+        self.shards.iter().map(|cell| read(&cell.state.lock().node)).collect()
     }
 }

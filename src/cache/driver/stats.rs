@@ -1,4 +1,4 @@
-//! What a cache has done on this node, in numbers.
+//! A cache's counters on this node.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -11,7 +11,7 @@ use crate::driver::stats::Count;
 /// The number of stripes for the counters that every local read updates.
 const STRIPES: usize = 16;
 
-/// The lookups of some threads, on a cache line of their own.
+/// One stripe of the lookup counters, on its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Lookups {
@@ -50,7 +50,8 @@ macro_rules! counters {
         }
 
         impl Stats {
-            /// Without the reads that were answered at once, which are counted where they are answered.
+            /// Returns a snapshot of the counters. It omits the reads answered without waiting, which the
+            /// shards count.
             pub(crate) fn read(&self, pending: usize) -> CacheStats {
                 CacheStats {
                     $($name: self.$name.get(),)*
@@ -94,14 +95,14 @@ counters! {
 }
 
 impl Stats {
-    pub(crate) fn began(&self, operation: &Command) {
+    pub(crate) fn record_start(&self, operation: &Command) {
         match operation {
             Command::Read(_) => self.reads.add(1),
             Command::Write(_) => self.writes.add(1),
         }
     }
 
-    pub(crate) fn looked_up(&self, found: bool) {
+    pub(crate) fn record_lookup(&self, found: bool) {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES);
         if let Some(stripe) = self.lookups.get(STRIPE.with(|stripe| *stripe)) {
@@ -109,7 +110,7 @@ impl Stats {
         }
     }
 
-    pub(crate) fn ended<T>(&self, result: &Result<T, CacheError>) {
+    pub(crate) fn record_result<T>(&self, result: &Result<T, CacheError>) {
         let Err(error) = result else { return };
         if *error == CacheError::Busy {
             self.busy.add(1);
@@ -117,7 +118,7 @@ impl Stats {
         match error.applied() {
             Applied::Unknown => self.unknown.add(1),
             Applied::No => self.failed.add(1),
-            // it was done: what is missing is a count
+            // The operation was applied, and only its count is unknown.
             Applied::Yes => {}
         }
     }

@@ -119,7 +119,7 @@ fn traffic(table: &mut Table, driver: &Driver) {
 }
 
 #[cfg(feature = "cache")]
-fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::Hosted) {
+fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::HostedCache) {
     let (stats, readiness, partitions) = (cache.read_stats(), cache.readiness(driver), cache.status());
     let operations = [("read", stats.reads), ("write", stats.writes)];
     table.by("muster_cache_operations_total", "Operations started on this node.", "kind", &operations);

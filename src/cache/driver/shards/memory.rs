@@ -1,16 +1,17 @@
 //! Enforces `max_memory` across the shards of a cache. The shards decide what to evict; see `node::memory`.
 //!
-//! Whichever thread finds the node above its limit after a step evicts, so eviction keeps pace with the
-//! writes. A hand moves over the shards as in CLOCK, one lock at a time.
+//! A thread that finds the node above its limit after a step evicts, so eviction keeps pace with the writes. A
+//! hand moves over the shards as in CLOCK, one lock at a time.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use super::{After, Hosted, SHARDS, ShardCell};
+use super::{Effects, HostedCache, SHARDS, ShardCell};
 use crate::cache::node::CacheNode;
 use crate::driver::Driver;
 
-/// The most turns of the hand in one call. A partition with a single record gives it up after 64.
-const MAX_TURNS: usize = 64;
+/// The maximum number of passes over the shards in one call. A partition with a single record evicts it after
+/// 64.
+const MAX_PASSES: usize = 64;
 
 /// The eviction state of a cache on this node.
 #[derive(Debug, Default)]
@@ -23,7 +24,7 @@ pub(super) struct Eviction {
     running: AtomicBool,
 }
 
-impl Hosted {
+impl HostedCache {
     /// Records a shard's demand after a step. The caller holds its lock.
     pub(super) fn publish_demand(&self, cell: &ShardCell, node: &CacheNode) {
         if self.config.max_memory.is_some() {
@@ -44,19 +45,19 @@ impl Hosted {
         if self.excess().is_none() || self.eviction.running.swap(true, Ordering::Acquire) {
             return;
         }
-        let (mut after, mut idle, shards) = (After::default(), 0, usize::from(SHARDS));
-        for _ in 0..MAX_TURNS * shards {
+        let (mut effects, mut idle, shards) = (Effects::default(), 0, usize::from(SHARDS));
+        for _ in 0..MAX_PASSES * shards {
             let Some(fraction) = self.excess().filter(|_| idle < shards) else { break };
             let Some(cell) = self.cells().nth(self.eviction.hand.fetch_add(1, Ordering::Relaxed) % shards)
             else {
                 break;
             };
             let progress =
-                self.step(driver, cell, &mut after, |state| state.node.evict(fraction, driver.now()));
+                self.step(driver, cell, &mut effects, |state| state.node.evict(fraction, driver.now()));
             idle = if progress { 0 } else { idle + 1 };
         }
         // Still marked as running, because carrying out the effects calls this method again.
-        after.carry_out(driver, self);
+        effects.carry_out(driver, self);
         self.eviction.running.store(false, Ordering::Release);
     }
 }
