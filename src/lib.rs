@@ -110,6 +110,7 @@ mod sync;
 mod telemetry;
 #[cfg(feature = "conformance")]
 pub mod testing;
+mod timing;
 pub mod transport;
 mod types;
 mod view;

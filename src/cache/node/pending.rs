@@ -30,8 +30,8 @@ use crate::cache::error::CacheError;
 use crate::cache::id_map::IdMap;
 use crate::cache::operation::{Command, Options};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::earliest;
 use crate::cache::version::{Epoch, Version};
+use crate::timing::earliest;
 use crate::types::Peer;
 
 use super::quorum::Quorum;

@@ -94,6 +94,7 @@ use super::operation::{Reply, WriteCommand};
 use super::partition::PartitionId;
 use super::store::Store;
 use super::version::{Epoch, Version};
+use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 
@@ -704,12 +705,4 @@ impl Replica {
 fn initial_counter(ctx: Context<'_>) -> u64 {
     (ctx.me.incarnation.get() % INITIAL_COUNTER_LIMIT)
         .saturating_add(u64::try_from(ctx.now.as_micros()).unwrap_or(0).min(INITIAL_COUNTER_LIMIT / 4))
-}
-
-/// Returns the earlier of two optional deadlines.
-pub(crate) fn earliest(a: Option<Duration>, b: Option<Duration>) -> Option<Duration> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
-    }
 }

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::earliest;
 use crate::cache::operation::Outcome;
 use crate::cache::version::Version;
 use crate::node::hashing::shrink_queue;
+use crate::timing::earliest;
 
 /// A caller that waits for its write to be committed.
 #[derive(Debug)]

@@ -16,6 +16,7 @@ use super::step::{LinkStep, Place, Seen, Step};
 use crate::node::Time;
 use crate::testing::kit::{Checked, End};
 use crate::testing::oracle::Violation;
+use crate::timing::exponential;
 use crate::transport::link::{DownReason, Effect, LinkConfig, LinkRules, LinkStats, Links, Output, RawId};
 use crate::transport::{Frame, Lane, SendError, Terms};
 use crate::types::Peer;
@@ -27,7 +28,7 @@ const FRAME_EXPIRY: Time = Time::from_millis(7000);
 /// The most connections that one end may have with a peer and still dial.
 const MAX_CONNECTIONS: usize = 4;
 /// The base and the maximum of the exponential backoff between dials.
-const REDIAL_BASE: Time = Time::from_millis(5);
+const REDIAL_BASE: Time = Time::from_millis(10);
 const REDIAL_MAX: Time = Time::from_millis(80);
 
 /// The counters of the link layers and raw connections in a run.
@@ -155,12 +156,7 @@ impl LinkLayers {
     /// Records that `at` has lost a connection, and backs off its next dial.
     fn lost(&mut self, at: usize, raw: RawId, now: Time) {
         let (attempts, again) = self.redial.entry((at, Pipes::other_end(raw, at))).or_default();
-        *again = now
-            + if *attempts == 0 {
-                Time::ZERO
-            } else {
-                REDIAL_MAX.min(REDIAL_BASE * (1 << (*attempts).min(8)))
-            };
+        *again = now + exponential(REDIAL_BASE, REDIAL_MAX, *attempts);
         *attempts += 1;
         self.blocked[at].remove(&raw);
     }

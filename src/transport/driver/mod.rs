@@ -29,7 +29,6 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use smallvec::SmallVec;
 use tokio::sync::{Notify, watch};
@@ -46,15 +45,6 @@ pub(crate) use handle::{RawHandle, WriterStep, is_dialled};
 pub(crate) use slot::{Slot, StartGuard, next_incarnation};
 pub(crate) use startup::Awaited;
 pub(crate) use task::{Io, run};
-
-/// Returns the wait before a redial after `failures` consecutive failures: none at first, then from 10 ms,
-/// doubling up to 1 s.
-pub(crate) fn backoff(failures: u32) -> Duration {
-    match failures {
-        0 => Duration::ZERO,
-        n => Duration::from_secs(1).min(Duration::from_millis(5) * (1 << n.min(10))),
-    }
-}
 
 /// The progress of a start. Only `Starting` ever changes.
 #[derive(Clone, Debug, PartialEq, Eq)]

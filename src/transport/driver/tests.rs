@@ -1,6 +1,7 @@
 //! Tests of the driver's task, on a network that carries nothing.
 
 use std::sync::Weak;
+use std::time::Duration;
 
 use super::*;
 use crate::transport::{Receiver, Terms};

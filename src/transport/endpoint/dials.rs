@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::transport::driver::backoff;
+use crate::timing::Backoff;
 use crate::transport::link::Time;
 use crate::types::NodeId;
 
@@ -25,7 +25,7 @@ pub(super) struct Dials {
 #[derive(Debug, Default)]
 struct Dial {
     in_progress: bool,
-    failed: u32,
+    backoff: Backoff,
     not_before: Time,
 }
 
@@ -48,11 +48,8 @@ impl Dials {
     pub(super) fn end(&mut self, node: &NodeId, now: Time, seed: u64) {
         let Some(dial) = self.names.get_mut(node) else { return };
         dial.in_progress = false;
-        let wait = backoff(dial.failed);
-        dial.failed = dial.failed.saturating_add(1);
-        let jitter = xxh3_64_with_seed(node.as_bytes(), seed.wrapping_add(u64::from(dial.failed))) % 256;
-        // Between 75% and 100% of the nominal wait.
-        let wait = wait - wait * u32::try_from(jitter).unwrap_or(0) / 1024;
+        let random = xxh3_64_with_seed(node.as_bytes(), seed.wrapping_add(dial.backoff.failures().into()));
+        let wait = dial.backoff.fail_with_jitter(random);
         dial.not_before = dial.not_before.max(now + wait);
     }
 
@@ -67,7 +64,7 @@ impl Dials {
     /// Resets the backoff, because a session began or resumed.
     pub(super) fn linked(&mut self, node: &NodeId) {
         if let Some(dial) = self.names.get_mut(node) {
-            (dial.failed, dial.not_before) = (0, Time::ZERO);
+            (dial.backoff, dial.not_before) = (Backoff::default(), Time::ZERO);
         }
     }
 }

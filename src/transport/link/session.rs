@@ -14,6 +14,7 @@ use super::ack::PendingAck;
 use super::chunks::{Chunk, Reassembler, split};
 use super::packet::{ControlMessage, Packet, PerLane, encode_control};
 use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
+use crate::timing::earliest;
 use crate::transport::{Frame, Lane};
 use crate::types::Peer;
 
@@ -275,7 +276,7 @@ impl Session {
             return Some(self.last_received_at);
         }
         let stuck = self.outstanding().then_some(self.progress_at);
-        let due = earliest([self.ping_at, stuck])?;
+        let due = earliest(self.ping_at, stuck)?;
         Some(due.max(self.last_received_at))
     }
 
@@ -286,20 +287,20 @@ impl Session {
         let remind = (self.suspect && self.outstanding()).then_some(self.last_ping_at + reminder);
         let idle =
             config.ping_interval.filter(|_| self.ping_at.is_none()).map(|wait| self.last_received_at + wait);
-        earliest([remind, idle])
+        earliest(remind, idle)
     }
 
     /// Returns when the peer becomes suspect, unless it responds first.
     fn suspect_deadline(&self, config: &LinkConfig) -> Option<Time> {
         let stuck = self.outstanding().then_some(self.progress_at);
-        let since = earliest([self.ping_at, stuck]).filter(|_| !self.suspect)?;
+        let since = earliest(self.ping_at, stuck).filter(|_| !self.suspect)?;
         Some(since + config.suspect_after)
     }
 
     /// Returns when the session ends as stalled, unless an acknowledgement arrives first.
     fn stall_deadline(&self, config: &LinkConfig) -> Option<Time> {
         let plain = self.outstanding().then_some(self.progress_at + config.stall_timeout);
-        earliest([plain, self.total_stall_deadline(config)])
+        earliest(plain, self.total_stall_deadline(config))
     }
 
     /// Returns the stall deadline across reconnects. It allows for the worst case of one connection that
@@ -312,12 +313,13 @@ impl Session {
     /// Returns when [`Session::due`] must be called next, if at all.
     pub(crate) fn deadline(&self, config: &LinkConfig) -> Option<Time> {
         if let Some(at) = self.detached_at {
-            return earliest([Some(at + config.reconnect_grace), self.total_stall_deadline(config)]);
+            return earliest(Some(at + config.reconnect_grace), self.total_stall_deadline(config));
         }
         let silence = self.silent_since(config).map(|at| at + config.ping_timeout);
         let ack = self.pending_ack.and_then(|ack| ack.deadline);
-        let liveness = earliest([silence, self.suspect_deadline(config), self.stall_deadline(config)]);
-        earliest([ack, self.next_ping(config), liveness])
+        let liveness =
+            earliest(silence, earliest(self.suspect_deadline(config), self.stall_deadline(config)));
+        earliest(ack, earliest(self.next_ping(config), liveness))
     }
 
     /// Returns the most severe action that is due at `now`.
@@ -344,10 +346,6 @@ impl Session {
             Due::Nothing
         }
     }
-}
-
-fn earliest<const N: usize>(times: [Option<Time>; N]) -> Option<Time> {
-    times.into_iter().flatten().min()
 }
 
 #[cfg(test)]

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use super::Shared;
 use super::connection::{Arrival, Connection, Item, NodeState};
-use crate::transport::driver::{Awaited, Io, backoff};
+use crate::timing::Backoff;
+use crate::transport::driver::{Awaited, Io};
 use crate::transport::link::{Links, Output, RawId, Refusal, Time};
 use crate::types::NodeId;
 
@@ -27,7 +28,7 @@ pub(super) struct MemoryIo {
     last_late: u64,
     /// The time of the next dial to each node.
     redial: BTreeMap<NodeId, Time>,
-    attempts: BTreeMap<NodeId, u32>,
+    backoffs: BTreeMap<NodeId, Backoff>,
     /// Nodes whose handshake was refused. Their terms can change only by a restart, which reconnects them.
     refused: BTreeSet<NodeId>,
     awaited: Awaited,
@@ -74,7 +75,7 @@ impl Io for MemoryIo {
     }
 
     fn handle_linked(&mut self, node: &NodeId) {
-        self.attempts.remove(node);
+        self.backoffs.remove(node);
         self.refused.remove(node);
         self.awaited.handle_linked(node);
     }
@@ -91,7 +92,7 @@ impl Io for MemoryIo {
         self.redial.retain(|node, at| {
             // The network itself reconnects a partitioned pair when the partition heals.
             if *at <= now && !self.network.connect(&self.end, node) {
-                self.attempts.remove(node);
+                self.backoffs.remove(node);
             }
             *at > now
         });
@@ -133,7 +134,7 @@ impl MemoryIo {
             late: BTreeMap::new(),
             last_late: 0,
             redial: BTreeMap::new(),
-            attempts: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
             refused: BTreeSet::new(),
         }
     }
@@ -173,9 +174,8 @@ impl MemoryIo {
         if self.refused.contains(&node) {
             return;
         }
-        let attempts = self.attempts.entry(node.clone()).or_default();
-        self.redial.insert(node, self.end.driver.now() + backoff(*attempts));
-        *attempts = attempts.saturating_add(1);
+        let wait = self.backoffs.entry(node.clone()).or_default().fail();
+        self.redial.insert(node, self.end.driver.now() + wait);
     }
 
     fn write_one(&mut self, raw: RawId) {

@@ -25,7 +25,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::envelope::{Presence, PresenceKind};
 use super::subject::InstanceId;
-use crate::transport::driver::backoff;
+use crate::timing::Backoff;
 use crate::transport::link::Time;
 use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
@@ -68,7 +68,7 @@ struct RemoteInstance {
     epoch: u64,
     expires: Time,
     dial: Dial,
-    attempts: u32,
+    backoff: Backoff,
     /// The dialer number of the latest `Open`. Its `Accept` is valid until the next `Open` is sent.
     dialer: Option<u64>,
     /// The timeout for the reply to the next `Open`.
@@ -163,7 +163,7 @@ impl Directory {
             epoch: presence.epoch,
             expires: now,
             dial: if leads { Dial::Due(now) } else { Dial::Idle },
-            attempts: 0,
+            backoff: Backoff::default(),
             dialer: None,
             dial_timeout: DIAL_TIMEOUT,
             refused: false,
@@ -177,7 +177,7 @@ impl Directory {
         if reopened {
             known.epoch = presence.epoch;
             known.refused = false;
-            (known.attempts, known.dialer) = (0, None);
+            (known.backoff, known.dialer) = (Backoff::default(), None);
             known.dial = if leads { Dial::Due(now) } else { Dial::Idle };
         }
         let missed = !leads
@@ -206,13 +206,14 @@ impl Directory {
             return;
         };
         let redials = self.online && self.me.node < known.node;
-        known.dial = if redials { Dial::Due(now + known.back_off(jitter)) } else { Dial::Idle };
+        known.dial =
+            if redials { Dial::Due(now + known.backoff.fail_with_jitter(jitter)) } else { Dial::Idle };
     }
 
     /// Records that a session with `node` began or resumed, which resets its backoff.
     pub(super) fn linked(&mut self, node: &NodeId) {
         for known in self.known.values_mut().filter(|known| known.node == *node) {
-            (known.attempts, known.tried) = (0, true);
+            (known.backoff, known.tried) = (Backoff::default(), true);
             known.dial_timeout = DIAL_TIMEOUT.max(known.dial_timeout / 2);
         }
     }
@@ -259,7 +260,7 @@ impl Directory {
         self.next_beat = now;
         for known in self.known.values_mut() {
             known.expires = known.expires.max(now + self.config.beat * SILENT_BEATS);
-            (known.attempts, known.dialer) = (0, None);
+            (known.backoff, known.dialer) = (Backoff::default(), None);
             let due = self.me.node < known.node && !known.refused;
             known.dial = if due { Dial::Due(now) } else { Dial::Idle };
         }
@@ -291,7 +292,7 @@ impl Directory {
         let late = |known: &RemoteInstance| matches!(known.dial, Dial::Asked { until, .. } if until <= now);
         let longest = self.config.link_timeout.max(DIAL_TIMEOUT);
         for known in self.known.values_mut().filter(|known| late(known)) {
-            known.dial = Dial::Due(now + known.back_off(dialer));
+            known.dial = Dial::Due(now + known.backoff.fail_with_jitter(dialer));
             known.dial_timeout = longest.min(known.dial_timeout * 2);
         }
         let due = |known: &RemoteInstance| matches!(known.dial, Dial::Due(at) if at <= now) && !known.refused;
@@ -366,16 +367,6 @@ impl Directory {
     /// system, but the generator is not cryptographic.
     pub(super) fn random(&mut self) -> u64 {
         self.rng.next_u64()
-    }
-}
-
-impl RemoteInstance {
-    /// Returns the delay before the next dial: zero after a working link, then growing exponentially.
-    fn back_off(&mut self, random: u64) -> Duration {
-        let wait = backoff(self.attempts);
-        self.attempts = self.attempts.saturating_add(1);
-        // Between 75% and 100% of the nominal delay, so that the retries of many nodes do not coincide.
-        wait.mul_f64(0.75 + (random >> 11) as f64 / (1_u64 << 53) as f64 / 4.0)
     }
 }
 

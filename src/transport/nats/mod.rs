@@ -75,6 +75,7 @@ pub use stats::NatsStats;
 use super::driver::{self, LinkDriver, Slot, StartGuard, Stop, next_incarnation};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::sync::{Mutex, MutexGuard};
+use crate::timing::exponential;
 use crate::types::{NodeId, Peer};
 use builder::Settings;
 use stats::Signals;
@@ -143,9 +144,9 @@ impl NatsTransport {
                 let next = next_server(&servers, &mut last.lock());
                 std::future::ready(next.map(|addr| ReconnectToServer { addr, delay: None }))
             })
-            .reconnect_delay_callback(|attempts| match attempts {
-                0 | 1 => Duration::ZERO,
-                n => Duration::from_millis((2_u64 << n.min(8)).min(250)),
+            .reconnect_delay_callback(|attempts| {
+                let failures = u32::try_from(attempts.saturating_sub(1)).unwrap_or(u32::MAX);
+                exponential(Duration::from_millis(8), Duration::from_millis(250), failures)
             })
     }
 

@@ -361,7 +361,3 @@ impl AddressBook {
         self.wake
     }
 }
-
-fn earliest(a: Option<Time>, b: Option<Time>) -> Option<Time> {
-    a.into_iter().chain(b).min()
-}

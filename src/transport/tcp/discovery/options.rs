@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::random::Random;
 use crate::config::input;
+use crate::timing::exponential;
 
 /// The timeouts and limits of discovery. The defaults suit nodes on one local network.
 ///
@@ -87,8 +88,7 @@ impl DiscoveryOptions {
 
     /// Returns the backoff after `failures` consecutive failures: exponential and capped, with equal jitter.
     pub(super) fn delay(&self, failures: u32, random: &mut Random) -> Duration {
-        let doublings = failures.saturating_sub(1).min(30);
-        let delay = self.redial_base.saturating_mul(1 << doublings).min(self.redial_cap);
+        let delay = exponential(self.redial_base, self.redial_cap, failures.max(1));
         delay / 2 + random.up_to(delay / 2)
     }
 }

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::{Action, AddressBook, Entry, Target, Time, earliest};
+use super::{Action, AddressBook, Entry, Target, Time};
+use crate::timing::earliest;
 use crate::types::NodeId;
 
 /// Maximum number of concurrent dials.

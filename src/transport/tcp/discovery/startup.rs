@@ -3,7 +3,8 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use super::{Action, AddressBook, Entry, Time, earliest};
+use super::{Action, AddressBook, Entry, Time};
+use crate::timing::earliest;
 use crate::transport::tick_timeout::TickTimeout;
 
 /// The longest backoff while a starting node retries its seeds.
