@@ -14,6 +14,8 @@ use std::time::Duration;
 
 mod check;
 mod cli;
+#[path = "../support/ledger.rs"]
+mod ledger;
 #[path = "../support/logging.rs"]
 mod logging;
 mod server;

@@ -11,6 +11,8 @@
 use std::process::ExitCode;
 
 mod app;
+#[path = "../support/ledger.rs"]
+mod ledger;
 
 use app::check::{self, Plan};
 use clap::{Arg, ArgAction, Command, value_parser};

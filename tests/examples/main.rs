@@ -5,14 +5,17 @@ mod chat_check;
 mod chat_page;
 #[cfg(feature = "dashboard")]
 mod dashboard;
+mod oracle;
 mod regions;
 
-// The chat's modules refer to each other from the crate root, as in its own `main.rs`.
+// The examples' modules refer to each other from the crate root, as in their own `main.rs`.
 #[allow(dead_code, reason = "parts are used only by the example's `main`")]
 #[path = "../../examples/chat/check/mod.rs"]
 mod check;
 #[path = "../../examples/chat/cli.rs"]
 mod cli;
+#[path = "../../examples/support/ledger.rs"]
+mod ledger;
 #[allow(dead_code, reason = "parts are used only by the example's `main`")]
 #[path = "../../examples/chat/server/mod.rs"]
 mod server;

@@ -33,7 +33,7 @@ async fn a_member_in_either_region_gets_every_broadcast_once_while_both_clusters
     assert!(report.passed(), "{report}");
     let last = report.to_string().lines().last().unwrap().to_owned();
     let (sent, expected, cross_region) =
-        (report.totals.sent, report.totals.expected, report.totals.cross_region);
+        (report.audit.confirmed, report.audit.total.expected, report.audit.total.remote);
     let expected_line = format!(
         "check passed: {sent} sent, {expected} of {expected} deliveries ({cross_region} between regions), \
          0 missed, 0 duplicated"
@@ -45,14 +45,14 @@ async fn a_member_in_either_region_gets_every_broadcast_once_while_both_clusters
 async fn a_gateway_with_a_stale_ring_causes_missed_deliveries() {
     let report = run(Bug::StaleRing, 2).await;
     assert!(!report.passed(), "{report}");
-    assert!(report.totals.missed > 0 && report.totals.duplicated == 0, "{report}");
+    assert!(report.audit.total.missed > 0 && report.audit.total.duplicated == 0, "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn missing_deduplication_causes_duplicate_deliveries() {
     let report = run(Bug::NoDeduplication, 2).await;
     assert!(!report.passed(), "{report}");
-    assert!(report.totals.duplicated > 0 && report.totals.missed == 0, "{report}");
+    assert!(report.audit.total.duplicated > 0 && report.audit.total.missed == 0, "{report}");
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,6 +7,8 @@ mod delay_proxy;
 mod example_node;
 mod example_server;
 mod harness;
+#[path = "../../examples/support/ledger.rs"]
+mod ledger;
 #[path = "../../examples/support/logging.rs"]
 mod logging;
 #[cfg(feature = "nats")]

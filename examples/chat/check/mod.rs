@@ -1,14 +1,13 @@
 //! Websocket clients that exercise the chat server. The server does not depend on this module.
 //!
-//! * [`scenario`] (`--check`) sends messages while a node stops, crashes and restarts, and [`ledger`] decides
-//!   which deliveries were required.
+//! * [`scenario`] (`--check`) sends messages while a node stops, crashes and restarts, and [`crate::ledger`]
+//!   decides which deliveries were required.
 //! * [`rooms`] (also `--check`) verifies presence and history through a network cut and a crash.
 //! * [`replay`] (`--check --replay`) sends a recorded [`trace`] at full speed and verifies every delivery.
 //! * [`playback`] (`--replay`) plays a trace at a chosen speed, so that it can be watched on the page.
 
 mod client;
 pub(crate) mod deployment;
-mod ledger;
 pub(crate) mod playback;
 #[cfg(feature = "tcp")]
 #[path = "../../support/process.rs"]

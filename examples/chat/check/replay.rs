@@ -20,9 +20,9 @@ use tokio::sync::{Notify, mpsc};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
 use super::client::{self, Sink, Stream};
-use super::ledger::Tally;
 use super::scenario::Report;
 use super::trace::{self, Kind, Room, Step, node_of};
+use crate::ledger::Tally;
 use crate::server::cluster::Cluster;
 use crate::server::wire::{BinaryItem, MAX_FRAME};
 use crate::server::{Failure, spawn};
@@ -412,10 +412,7 @@ fn report(rooms: &[Room], states: &[RoomState], nodes: usize, took: Duration) ->
             row.delivered,
             row.missed
         ));
-        total.memberships += row.memberships;
-        total.expected += row.expected;
-        total.delivered += row.delivered;
-        total.missed += row.missed;
+        total += *row;
     }
     let seconds = took.as_secs_f64();
     lines.push(format!(

@@ -27,8 +27,8 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 
 use super::client::{self, Sink, Stream};
 use super::deployment::{Deployment, Placement};
-use super::ledger::{Ledger, Summary, Tally};
 use super::seeded;
+use crate::ledger::{Audit, Ledger, Tally, tick};
 use crate::server::cluster::Stop;
 use crate::server::wire::Command;
 use crate::server::{Failure, spawn};
@@ -110,7 +110,7 @@ impl fmt::Display for Report {
 struct Shared {
     addresses: Vec<SocketAddr>,
     rooms: usize,
-    ledger: Mutex<Ledger>,
+    ledger: Mutex<Ledger<usize>>,
     /// Notified whenever a client has handled an event.
     progress: Notify,
     /// One permit per message that the clients may send now.
@@ -172,8 +172,8 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     };
     clients.iter().for_each(|client| client.task.abort());
     deployment.shutdown().await;
-    let summary = shared.ledger.lock().summary(plan.nodes);
-    Ok(report(summary, violations))
+    let audit = shared.ledger.lock().audit();
+    Ok(report(audit, plan.nodes, violations))
 }
 
 /// The coordinator: runs the six phases.
@@ -184,7 +184,7 @@ async fn coordinate(
     clients: &[ClientHandle],
 ) -> Result<(), Failure> {
     let victim = plan.nodes - 1;
-    let name = format!("n{}", victim + 1);
+    let name = node_name(victim);
     let home: Vec<_> = clients.iter().filter(|client| client.home == victim).collect();
     let part = plan.messages / 6;
     let go_home = async || {
@@ -269,43 +269,31 @@ async fn await_deliveries(shared: &Arc<Shared>, clients: &[ClientHandle]) -> Res
         let progress = shared.progress.notified();
         tokio::pin!(progress);
         progress.as_mut().enable();
-        let wait = if shared.ledger.lock().outstanding() == 0 { IDLE_TIME } else { Duration::from_secs(5) };
+        let wait =
+            if shared.ledger.lock().audit().total.missed == 0 { IDLE_TIME } else { Duration::from_secs(5) };
         if tokio::time::timeout(wait, progress).await.is_err() {
             return Ok(());
         }
     }
 }
 
-fn report(summary: Summary, mut violations: Vec<String>) -> Report {
+fn report(audit: Audit, nodes: usize, mut violations: Vec<String>) -> Report {
     let mut lines = vec!["node  memberships  expected  delivered  optional  missed  duplicated".to_owned()];
-    let mut total = Tally::default();
-    for (number, row) in summary.rows.iter().enumerate() {
+    for name in (0..nodes).map(node_name) {
+        let row = audit.by_node.get(&name).copied().unwrap_or_default();
         lines.push(format!(
-            "n{:<4} {:>11} {:>9} {:>10} {:>9} {:>7} {:>11}",
-            number + 1,
-            row.memberships,
-            row.expected,
-            row.delivered,
-            row.optional,
-            row.missed,
-            row.duplicated
+            "{name:<5} {:>11} {:>9} {:>10} {:>9} {:>7} {:>11}",
+            row.memberships, row.expected, row.delivered, row.optional, row.missed, row.duplicated
         ));
-        total.memberships += row.memberships;
-        total.expected += row.expected;
-        total.delivered += row.delivered;
-        total.optional += row.optional;
-        total.repeats += row.repeats;
-        total.missed += row.missed;
-        total.duplicated += row.duplicated;
     }
     lines.push(format!(
         "{} of {} messages were flooded during view changes and the rest targeted; {} were resent after a \
          crash ({} repeats, which clients drop by id)\n\
          optional: the member joined or left while the message was in flight",
-        summary.flooded, summary.sent, summary.resent, total.repeats
+        audit.flooded, audit.sent, audit.resent, audit.total.repeats
     ));
-    violations.extend(summary.violations);
-    Report { lines, sent: summary.sent, total, violations }
+    violations.extend(audit.violations);
+    Report { lines, sent: audit.sent, total: audit.total, violations }
 }
 
 /// The coordinator's handle to a client task.
@@ -480,7 +468,7 @@ impl Client {
                 let mut ledger = self.shared.ledger.lock();
                 on_node
                     .flat_map(|connection| connection.memberships.values())
-                    .for_each(|one| ledger.leaves(*one));
+                    .for_each(|one| ledger.leaves(*one, tick()));
                 drop(ledger);
                 let _receiver_gone = done.send(());
                 Ok(())
@@ -531,7 +519,8 @@ impl Client {
 
     async fn join(&mut self, id: u64, room: usize) -> Result<(), Failure> {
         let Some(node) = self.connections.get(&id).map(|connection| connection.node) else { return Ok(()) };
-        let membership = self.shared.ledger.lock().record_join_request(node, room);
+        let membership = self.shared.ledger.lock().add_member(&node_name(node), &room.to_string());
+        self.shared.ledger.lock().join_requested(membership, tick());
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.memberships.insert(room, membership);
         }
@@ -577,7 +566,8 @@ impl Client {
 
     async fn say(&mut self, message: usize, room: usize) -> Result<(), Failure> {
         let Some(primary) = self.primary else { return Ok(()) };
-        self.shared.ledger.lock().sends(message, room);
+        let node = self.connections.get(&primary).map_or(0, |connection| connection.node);
+        self.shared.ledger.lock().sends(message, &node_name(node), &room.to_string(), tick());
         let user = self.user.clone();
         self.request(primary, Pending::Say { message }, |re| Command::Say {
             re,
@@ -616,7 +606,7 @@ impl Client {
                 ServerEvent::Ok { re } => self.handle_ok(id, re).await?,
                 ServerEvent::Sent { re, decision } => {
                     if let Some(Pending::Say { message }) = self.pending(id, re) {
-                        self.shared.ledger.lock().confirmed(message, decision == "flooded");
+                        self.shared.ledger.lock().confirmed(&message, decision == "flooded", tick());
                         self.unacknowledged.remove(&message);
                         self.leave_if_retired(id).await?;
                     }
@@ -642,7 +632,7 @@ impl Client {
     async fn handle_ok(&mut self, id: u64, re: u64) -> Result<(), Failure> {
         match self.pending(id, re) {
             Some(Pending::Join { membership, room }) => {
-                self.shared.ledger.lock().joined(membership);
+                self.shared.ledger.lock().joined(membership, tick());
                 let joined = self.connections.get_mut(&id).is_some_and(|connection| {
                     connection.joining.remove(&room);
                     connection.joining.is_empty()
@@ -664,7 +654,7 @@ impl Client {
         match re.and_then(|re| self.pending(id, re)) {
             // Retry after a delay, as the page does.
             Some(Pending::Join { membership, room }) => {
-                self.shared.ledger.lock().leaves(membership);
+                self.shared.ledger.lock().leaves(membership, tick());
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 self.join(id, room).await
             }
@@ -679,7 +669,7 @@ impl Client {
         let number = room.strip_prefix("check-").and_then(|room| room.parse::<usize>().ok());
         let message = said.id.parse::<usize>().ok();
         let membership = number.and_then(|room| connection.memberships.get(&room));
-        let (Some(room), Some(message), Some(membership)) = (number, message, membership) else {
+        let (Some(message), Some(membership)) = (message, membership) else {
             ledger.record_violation(format!(
                 "{}: unexpected message in room {room:?}: {:?}",
                 self.user, said.id
@@ -691,7 +681,7 @@ impl Client {
         }
         for user in to {
             if **user == *self.user {
-                ledger.received(*membership, room, message);
+                ledger.received(*membership, message, tick());
             } else {
                 ledger
                     .record_violation(format!("message {message} for {user} was delivered to {}", self.user));
@@ -732,7 +722,7 @@ impl Client {
         }
         let memberships = connection.memberships.clone();
         for (room, membership) in memberships {
-            self.shared.ledger.lock().leaves(membership);
+            self.shared.ledger.lock().leaves(membership, tick());
             let user = self.user.clone();
             self.request(id, Pending::Leave, |re| Command::Leave { re, user, room: room_name(room) }).await?;
         }
@@ -754,7 +744,7 @@ impl Client {
         connection.reader.abort();
         {
             let mut ledger = self.shared.ledger.lock();
-            connection.memberships.values().for_each(|membership| ledger.leaves(*membership));
+            connection.memberships.values().for_each(|membership| ledger.leaves(*membership, tick()));
         }
         let next = self.failover_node(connection.node);
         if self.successor.as_ref().is_some_and(|(successor, _)| *successor == id) {
@@ -770,6 +760,10 @@ impl Client {
         }
         self.resend().await
     }
+}
+
+fn node_name(node: usize) -> String {
+    format!("n{}", node + 1)
 }
 
 fn room_name(room: usize) -> Arc<str> {

@@ -8,11 +8,11 @@ use std::time::Duration;
 use muster_router::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::ledger::{Ledger, Totals};
 use super::node::Counters;
 use super::site::{Context, Site};
 use super::wan::Wan;
 use super::{Bug, Failure};
+use crate::ledger::{Audit, Tally};
 
 /// The parameters of the scenario.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ impl Default for Plan {
 /// The result of a run.
 #[derive(Debug)]
 pub(crate) struct Report {
-    pub(crate) totals: Totals,
+    pub(crate) audit: Audit,
     changes: u64,
     gateways_killed: u64,
     cuts: u64,
@@ -59,20 +59,20 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Returns `true` if no delivery was missed or duplicated, and the run exercised cross-region delivery,
+    /// Returns `true` if the ledger found no violation, and the run exercised cross-region delivery,
     /// targeting, flooding and deduplication.
     pub(crate) fn passed(&self) -> bool {
-        self.totals.missed == 0 && self.totals.duplicated == 0 && self.exercised_all_paths()
+        self.audit.violations.is_empty() && self.exercised_all_paths()
     }
 
     fn exercised_all_paths(&self) -> bool {
-        self.totals.cross_region > 0 && self.targeted > 0 && self.flooded > 0 && self.duplicates > 0
+        self.audit.total.remote > 0 && self.targeted > 0 && self.flooded > 0 && self.duplicates > 0
     }
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { totals, changes, gateways_killed, cuts, targeted, flooded, retried, duplicates } = self;
+        let Self { audit, changes, gateways_killed, cuts, targeted, flooded, retried, duplicates } = self;
         writeln!(
             f,
             "{changes} cluster changes, {gateways_killed} gateways killed, {cuts} links cut and healed"
@@ -82,13 +82,25 @@ impl fmt::Display for Report {
             "between regions: {targeted} targeted, {flooded} flooded, {retried} retried, \
              {duplicates} duplicates dropped"
         )?;
+        for violation in audit.violations.iter().take(20) {
+            writeln!(f, "  {violation}")?;
+        }
         let verdict = match (self.passed(), self.exercised_all_paths()) {
             (true, _) => "check passed",
             (false, true) => "check FAILED",
             (false, false) => "check FAILED (not every path was exercised)",
         };
-        write!(f, "{verdict}: {totals}")
+        write!(f, "{verdict}: {}", totals(audit))
     }
+}
+
+fn totals(audit: &Audit) -> String {
+    let Tally { expected, remote, delivered, missed, duplicated, .. } = audit.total;
+    format!(
+        "{} sent, {delivered} of {expected} deliveries ({remote} between regions), \
+         {missed} missed, {duplicated} duplicated",
+        audit.confirmed
+    )
 }
 
 /// Timeout for the broadcasts between two rounds.
@@ -98,7 +110,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     let wan = Wan::default();
     wan.lose_one_response_in(plan.lose_one_in);
     let context = Context {
-        ledger: Arc::new(Ledger::default()),
+        ledger: Arc::default(),
         wan,
         counters: Arc::new(Counters::default()),
         bug: plan.bug,
@@ -122,7 +134,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
         let [here, there] = &mut sites;
         let (one, other) = (Change::of(round), Change::of(round + 2 + round / 5));
         if plan.verbose {
-            println!("round {round}: eu: {one}, us: {other}; {}", context.ledger.count());
+            println!("round {round}: eu: {one}, us: {other}; {}", totals(&context.ledger.lock().audit()));
         }
         tokio::try_join!(one.apply(here, &eu[3]), other.apply(there, &us[3]))?;
         changes += 2;
@@ -137,10 +149,10 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     }
     // Wait for late deliveries, as a receipt does not wait for a node whose link is suspect.
     let deadline = Instant::now() + Duration::from_secs(if plan.bug == Bug::None { 10 } else { 1 });
-    while context.ledger.count().missed > 0 && Instant::now() < deadline {
+    while context.ledger.lock().audit().total.missed > 0 && Instant::now() < deadline {
         sleep(Duration::from_millis(20)).await;
     }
-    let totals = context.ledger.count();
+    let audit = context.ledger.lock().audit();
     for site in &mut sites {
         site.end().await;
     }
@@ -148,7 +160,7 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     let Counters { targeted, flooded, retried, duplicates } = &*context.counters;
     let (targeted, flooded, retried, duplicates) =
         (count(targeted), count(flooded), count(retried), count(duplicates));
-    Ok(Report { totals, changes, gateways_killed, cuts, targeted, flooded, retried, duplicates })
+    Ok(Report { audit, changes, gateways_killed, cuts, targeted, flooded, retried, duplicates })
 }
 
 fn names(region: &str) -> Result<Vec<NodeId>, Failure> {
@@ -157,12 +169,13 @@ fn names(region: &str) -> Result<Vec<NodeId>, Failure> {
 
 /// Waits until `more` further broadcasts have completed.
 async fn until_sent(context: &Context, more: u64) -> Result<(), Failure> {
-    let (wanted, deadline) = (context.ledger.sent() + more, Instant::now() + TIMEOUT);
-    while context.ledger.sent() < wanted {
+    let sent = || context.ledger.lock().confirmed_count() as u64;
+    let (wanted, deadline) = (sent() + more, Instant::now() + TIMEOUT);
+    while sent() < wanted {
         if Instant::now() > deadline {
             return Err(format!(
                 "{more} broadcasts did not complete within {TIMEOUT:?}: {}",
-                context.ledger.count()
+                totals(&context.ledger.lock().audit())
             )
             .into());
         }

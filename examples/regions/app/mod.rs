@@ -1,9 +1,8 @@
 //! The gateway pattern ([`node`] and [`envelope`]), a simulated network between the regions ([`wan`]), and
-//! the check that exercises them ([`check`], [`site`] and [`ledger`]).
+//! the check that exercises them ([`check`] and [`site`]).
 
 pub(crate) mod check;
 pub(crate) mod envelope;
-pub(crate) mod ledger;
 pub(crate) mod node;
 pub(crate) mod site;
 pub(crate) mod wan;

@@ -16,15 +16,16 @@ use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::ledger::{Ledger, Member};
 use super::node::{Counters, Node};
 use super::wan::Wan;
 use super::{Bug, Failure};
+use crate::ledger::{Ledger, tick};
 
 /// State and settings shared by both regions.
 #[derive(Clone)]
 pub(crate) struct Context {
-    pub(crate) ledger: Arc<Ledger>,
+    /// Its nodes are the regions, so that it counts the deliveries between them.
+    pub(crate) ledger: Arc<Mutex<Ledger<u64>>>,
     pub(crate) wan: Wan,
     pub(crate) counters: Arc<Counters>,
     pub(crate) bug: Bug,
@@ -53,7 +54,7 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Site {
-    pub(crate) index: usize,
+    index: usize,
     name: &'static str,
     network: Network,
     seeds: Vec<NodeId>,
@@ -74,7 +75,8 @@ struct RunningNode {
     transient: TransientMember,
 }
 
-type JoinedMember = (Membership, Arc<Member>);
+/// A membership and its number in the ledger.
+type JoinedMember = (Membership, usize);
 /// The member that keeps changing groups. It is stored outside its task, so that aborting the task does not
 /// drop the membership before the ledger has recorded the leave.
 type TransientMember = Arc<Mutex<Option<JoinedMember>>>;
@@ -115,13 +117,13 @@ impl Site {
         let mut members = Vec::new();
         for _ in 0..context.members {
             let group = context.group(&mut random);
-            members.push(join(&context, self.index, &node, &group).await?);
+            members.push(join(&context, self.name, &node, &group).await?);
         }
         let mut workload = JoinSet::new();
         let transient = TransientMember::default();
         workload.spawn(churn(
             context.clone(),
-            self.index,
+            self.name,
             node.clone(),
             Arc::clone(&transient),
             Arc::clone(&self.leave_lock),
@@ -130,7 +132,7 @@ impl Site {
         for _ in 0..2 {
             workload.spawn(broadcast_loop(
                 context.clone(),
-                self.index,
+                self.name,
                 node.clone(),
                 below(&mut random, 9999),
             ));
@@ -194,7 +196,7 @@ impl Site {
 
     fn record_leaves(&self, running: &RunningNode) {
         for (_, member) in running.members.iter().chain(&*running.transient.lock()) {
-            self.context.ledger.leaves(member);
+            self.context.ledger.lock().leaves(*member, tick());
         }
     }
 
@@ -222,23 +224,23 @@ impl Site {
     }
 }
 
-async fn join(context: &Context, region: usize, node: &Node, group: &str) -> Result<JoinedMember, Failure> {
-    let member = context.ledger.member(region, group);
-    let mine = member.clone();
+async fn join(context: &Context, region: &str, node: &Node, group: &str) -> Result<JoinedMember, Failure> {
+    let member = context.ledger.lock().add_member(region, group);
+    let ledger = context.ledger.clone();
     let on_message = move |message: &Message| {
         if let Ok(number) = message.payload().as_ref().try_into() {
-            mine.record_delivery(u64::from_le_bytes(number));
+            ledger.lock().received(member, u64::from_le_bytes(number), tick());
         }
     };
     let membership = node.muster.join_fn(group.to_owned(), on_message).await?;
-    context.ledger.joined(&member);
+    context.ledger.lock().joined(member, tick());
     Ok((membership, member))
 }
 
 /// Repeatedly joins a random group, stays for a few milliseconds and leaves.
 async fn churn(
     context: Context,
-    region: usize,
+    region: &'static str,
     node: Arc<Node>,
     transient: TransientMember,
     leave_lock: Arc<RwLock<()>>,
@@ -254,21 +256,23 @@ async fn churn(
         let _no_link_is_cut = leave_lock.read().await;
         let gone = transient.lock().take();
         if let Some((membership, member)) = gone {
-            context.ledger.leaves(&member);
+            context.ledger.lock().leaves(member, tick());
             membership.leave();
         }
     }
 }
 
 /// Broadcasts to random groups, one message at a time.
-async fn broadcast_loop(context: Context, region: usize, node: Arc<Node>, seed: u64) {
+async fn broadcast_loop(context: Context, region: &'static str, node: Arc<Node>, seed: u64) {
     let mut random = SplitMix64::seed_from_u64(seed);
     while !context.stopping.load(Ordering::Relaxed) {
         let group = context.group(&mut random);
-        let broadcast = context.ledger.begin(region, &group);
+        // No two ticks are equal, so the time of the send identifies the broadcast.
+        let broadcast = tick();
+        context.ledger.lock().sends(broadcast, region, &group, broadcast);
         let payload = Bytes::copy_from_slice(&broadcast.to_le_bytes());
         if node.broadcast(&group, payload).await.is_ok() {
-            context.ledger.end(broadcast);
+            context.ledger.lock().confirmed(&broadcast, false, tick());
         }
         sleep(Duration::from_millis(1 + below(&mut random, 4))).await;
     }

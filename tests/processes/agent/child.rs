@@ -84,7 +84,7 @@ fn write(outgoing: &mpsc::Receiver<Output>) {
 struct Node {
     output: mpsc::Sender<Output>,
     instance: Mutex<Option<Instance>>,
-    members: Mutex<HashMap<u32, Membership>>,
+    members: Mutex<HashMap<usize, Membership>>,
     load: Load,
 }
 
@@ -111,7 +111,7 @@ struct Load {
 #[derive(Default)]
 struct Deliveries {
     origins: Vec<Peer>,
-    all: Vec<(u32, usize, u64, Micros)>,
+    all: Vec<(usize, usize, u64, Micros)>,
 }
 
 impl Node {
@@ -189,7 +189,7 @@ impl Node {
         Ok(Response::Started { address, incarnation })
     }
 
-    async fn join(self: &Arc<Self>, group: String, member: u32) -> Result<Response, String> {
+    async fn join(self: &Arc<Self>, group: String, member: usize) -> Result<Response, String> {
         let muster = self.instance()?.muster;
         let node = self.clone();
         let joined = muster.join_fn(group, move |message| node.record_delivery(member, message)).await;
@@ -198,7 +198,7 @@ impl Node {
         Ok(Response::Joined { at })
     }
 
-    fn record_delivery(&self, member: u32, message: &Message) {
+    fn record_delivery(&self, member: usize, message: &Message) {
         let at = now();
         let number = message.payload().get(..8).and_then(|head| head.try_into().ok()).map(u64::from_le_bytes);
         let number = number.expect("the payload has no broadcast number");

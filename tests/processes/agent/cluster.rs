@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use super::handle::Agent;
-use super::ledger::{Audit, Ledger};
 use super::protocol::*;
+use crate::ledger::{Audit, Ledger};
 use crate::process::WATCHDOG;
 use crate::run_permit::RunPermit;
 
@@ -15,15 +15,17 @@ static CLUSTERS: AtomicU32 = AtomicU32::new(0);
 
 const PORT: u16 = 7001;
 
+/// The origin's name and incarnation, and the broadcast's number.
+type BroadcastId = (String, u64, u64);
+
 pub struct Cluster {
     pub agents: BTreeMap<String, Agent>,
-    pub ledger: Ledger,
+    pub ledger: Ledger<BroadcastId>,
     scenario: &'static str,
     /// This cluster's number. It is part of the nodes' loopback addresses, which keeps the fixed port free.
     number: u32,
     setups: BTreeMap<String, Setup>,
     incarnations: BTreeMap<String, u64>,
-    next_member: u32,
     /// The longest scheduling delay reported by a node that was never frozen.
     lag: Micros,
     pub gossip: bool,
@@ -67,7 +69,6 @@ impl Cluster {
             number: CLUSTERS.fetch_add(1, Ordering::SeqCst),
             setups: BTreeMap::new(),
             incarnations: BTreeMap::new(),
-            next_member: 1,
             lag: 0,
             gossip: false,
             namespaces: BTreeMap::new(),
@@ -238,12 +239,11 @@ impl Cluster {
     }
 
     /// Joins a new member on `node`, waits for the join and returns the member's id.
-    pub fn join(&mut self, node: &str, group: &str) -> u32 {
-        let member = self.next_member;
-        self.next_member += 1;
+    pub fn join(&mut self, node: &str, group: &str) -> usize {
+        let member = self.ledger.add_member(node, group);
         let joined = self.agent(node).ask(Action::Join { group: group.into(), member });
         let Response::Joined { at } = joined else { panic!("{joined:?}") };
-        self.ledger.joined(member, node, group, at);
+        self.ledger.joined(member, at);
         member
     }
 
@@ -251,21 +251,20 @@ impl Cluster {
     pub fn join_on(&mut self, nodes: &[&str], group: &str) {
         let mut waiting = Vec::new();
         for node in nodes {
-            let member = self.next_member;
-            self.next_member += 1;
+            let member = self.ledger.add_member(node, group);
             let re = self.agent(node).send(Action::Join { group: group.into(), member });
             waiting.push((*node, member, re));
         }
         for (node, member, re) in waiting {
             match self.agent(node).wait_for_response(re) {
-                Ok(Response::Joined { at }) => self.ledger.joined(member, node, group, at),
+                Ok(Response::Joined { at }) => self.ledger.joined(member, at),
                 other => panic!("{node}: {other:?}"),
             }
         }
     }
 
-    pub fn leave(&mut self, node: &str, member: u32) {
-        self.ledger.left(member, now());
+    pub fn leave(&mut self, node: &str, member: usize) {
+        self.ledger.leaves(member, now());
         self.agent(node).ask(Action::Leave { member });
     }
 
@@ -303,9 +302,10 @@ impl Cluster {
     pub fn kill(&mut self, name: &str) -> Micros {
         let mut agent = self.agents.remove(name).expect("no running node has this name");
         let fault = now();
-        self.ledger.crashed(name);
+        let id = |number| (name.to_owned(), self.incarnations[name], number);
+        self.ledger.crashed(name, id(0)..=id(u64::MAX));
         agent.kill();
-        agent.with_output(|log| self.ledger.record_broadcasts(name, log.broadcasts.iter().cloned()));
+        record_broadcasts(&mut self.ledger, &agent);
         fault
     }
 
@@ -314,35 +314,39 @@ impl Cluster {
     pub fn stop(&mut self, name: &str) -> Micros {
         self.agent(name).ask(Action::Drain { millis: 20_000 });
         let at = now();
-        self.ledger.node_left(name, at);
+        self.ledger.node_leaves(name, at);
         self.agent(name).ask(Action::Shutdown);
-        self.report(name);
+        self.record_deliveries(name);
         let mut agent = self.agents.remove(name).expect("no running node has this name");
         agent.end();
-        agent.with_output(|log| self.ledger.record_broadcasts(name, log.broadcasts.iter().cloned()));
+        record_broadcasts(&mut self.ledger, &agent);
         at
     }
 
-    /// Fetches a node's deliveries and records them in the ledger.
     fn report(&mut self, name: &str) -> Report {
         match self.agent(name).ask(Action::Report) {
-            Response::Report(report) => {
-                self.ledger.reported(&report);
-                if !self.ledger.was_frozen(name) {
-                    self.lag = self.lag.max(report.lag);
-                }
-                report
-            }
+            Response::Report(report) => report,
             other => panic!("{other:?}"),
+        }
+    }
+
+    /// Fetches a node's deliveries and records the new ones in the ledger.
+    fn record_deliveries(&mut self, name: &str) {
+        let report = self.report(name);
+        let recorded = std::mem::replace(&mut self.agent(name).recorded, report.got.len());
+        for &(member, origin, number, at) in &report.got[recorded..] {
+            let (origin, incarnation) = report.origins[origin].clone();
+            self.ledger.received(member, (origin, incarnation, number), at);
+        }
+        if !self.ledger.was_frozen(name) {
+            self.lag = self.lag.max(report.lag);
         }
     }
 
     /// Returns a node's current and peak resident memory, in KiB.
     pub fn memory(&mut self, name: &str) -> (u64, u64) {
-        match self.agent(name).ask(Action::Report) {
-            Response::Report(report) => (report.resident, report.peak),
-            other => panic!("{other:?}"),
-        }
+        let report = self.report(name);
+        (report.resident, report.peak)
     }
 
     /// Returns a node's state dump and transport statistics, for a failure message.
@@ -364,22 +368,19 @@ impl Cluster {
     }
 
     /// Ends the scenario, whose loads must be stopped. Prints a summary, and panics if a broadcast failed or
-    /// a delivery was missed or duplicated. Returns the totals and the scheduling lag.
+    /// the ledger finds a violation. Returns the totals and the scheduling lag.
     ///
     /// `MUSTER_HISTORY=1` also prints each node's states and events.
     pub fn finish(mut self, times: Times) -> (Audit, Micros) {
         let names: Vec<_> = self.agents.keys().cloned().collect();
-        for name in &names {
-            let broadcasts = self.agents[name].with_output(|log| log.broadcasts.clone());
-            self.ledger.record_broadcasts(name, broadcasts);
-        }
+        self.agents.values().for_each(|agent| record_broadcasts(&mut self.ledger, agent));
         // A receipt does not wait for a suspect node, so a delivery can follow it. Poll for those.
         let deadline = Instant::now() + WATCHDOG;
         loop {
             for name in &names {
-                self.report(name);
+                self.record_deliveries(name);
             }
-            if self.ledger.audit().missed == 0 || Instant::now() > deadline {
+            if self.ledger.audit().total.missed == 0 || Instant::now() > deadline {
                 break;
             }
             self.run_for(100);
@@ -397,10 +398,10 @@ impl Cluster {
             self.scenario,
             audit.sent,
             audit.flooded,
-            audit.expected,
-            audit.delivered,
-            audit.missed,
-            audit.duplicated,
+            audit.total.expected,
+            audit.total.delivered,
+            audit.total.missed,
+            audit.total.duplicated,
             audit.slowest / 1000,
             show(times.detection),
             show(times.recovery)
@@ -410,7 +411,19 @@ impl Cluster {
             let shown = audit.violations.iter().take(10).cloned().collect::<Vec<_>>().join("\n");
             self.fail(&shown);
         }
-        audit.check(self.scenario);
+        assert!(audit.total.expected > 0, "{}: no delivery was required", self.scenario);
         (audit, self.lag)
+    }
+}
+
+/// Records all broadcasts of a process that has ended or stopped its load. A failed call is a violation.
+fn record_broadcasts(ledger: &mut Ledger<BroadcastId>, agent: &Agent) {
+    for call in agent.with_output(|log| log.broadcasts.clone()) {
+        let id = (agent.name.clone(), call.incarnation, call.number);
+        ledger.sends(id.clone(), &agent.name, &call.group, call.sent);
+        match call.error {
+            None => ledger.confirmed(&id, call.flooded, call.ended),
+            Some(error) => ledger.record_violation(format!("{id:?} at {} failed: {error}", call.sent)),
+        }
     }
 }

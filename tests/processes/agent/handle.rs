@@ -11,6 +11,8 @@ use crate::process::{Process, WATCHDOG};
 
 pub struct Agent {
     pub name: String,
+    /// The number of this process's deliveries that the ledger has.
+    pub recorded: usize,
     process: Process,
     log: RefCell<OutputLog>,
     next: u64,
@@ -39,7 +41,7 @@ impl Agent {
         };
         program.args(["--exact", child::TEST, "--nocapture", "--test-threads=1"]).env(child::NODE_VAR, "1");
         let process = Process::spawn(name, &mut program).unwrap();
-        Self { name: name.to_owned(), process, log: RefCell::default(), next: 1 }
+        Self { name: name.to_owned(), recorded: 0, process, log: RefCell::default(), next: 1 }
     }
 
     /// Sends a command without waiting. Returns the request id to pass to [`Agent::wait_for_response`].

@@ -19,5 +19,4 @@
 pub mod child;
 pub mod cluster;
 pub mod handle;
-pub mod ledger;
 pub mod protocol;

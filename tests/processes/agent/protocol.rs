@@ -49,10 +49,10 @@ pub enum Action {
     Start(Setup),
     Join {
         group: String,
-        member: u32,
+        member: usize,
     },
     Leave {
-        member: u32,
+        member: usize,
     },
     /// Starts an open-loop load: one broadcast per interval `every`, until [`Action::Rest`].
     Load {
@@ -132,7 +132,7 @@ pub struct Report {
     /// The name and incarnation of each origin. `got` refers to them by index.
     pub origins: Vec<(String, u64)>,
     /// Every delivery so far: member, origin index, broadcast number and arrival time.
-    pub got: Vec<(u32, usize, u64, Micros)>,
+    pub got: Vec<(usize, usize, u64, Micros)>,
     /// The longest scheduling delay of a task since the load began, which shows how busy the machine was.
     pub lag: Micros,
     /// The current and the peak resident memory, in KiB.
