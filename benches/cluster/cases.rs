@@ -1,4 +1,4 @@
-//! The cases without faults: joins, broadcasts, latency, fan-out, view changes and the chat replay.
+//! The cases without faults: joins, broadcasts, latency, fan-out and view changes.
 
 use std::time::Duration;
 
@@ -237,43 +237,4 @@ pub(crate) fn rebalance(report: &mut Report, sockets: &SocketBaseline, count: us
     row("slowest broadcast meanwhile", &broadcast_stall, stable, Target::AtMost(0.02));
     let what = format!("{shown} groups: failed calls, of {calls}");
     report.row(Row::unpaired(&what, Unit::Count, failed as f64, "none", Target::AtMost(0.0)));
-}
-
-/// Replays the chat trace with its users spread over three nodes.
-pub(crate) fn trace(report: &mut Report, sockets: &SocketBaseline) {
-    if !selected("trace") {
-        return;
-    }
-    const CALLERS: usize = 64;
-    let (mut done, mut delivery_rates, mut failed) = (Vec::new(), Vec::new(), 0);
-    for _ in 0..scaled(2, 1) {
-        let mut cluster = Cluster::launch(&NODES);
-        for (index, name) in NODES.iter().enumerate() {
-            cluster.node(name).send(&Request::Replay { nodes: NODES.len(), index, callers: CALLERS });
-        }
-        let mut all = ReplayStats::default();
-        for name in NODES {
-            let Response::Replayed(one) = cluster.node(name).recv() else {
-                panic!("expected the replay's results")
-            };
-            all.events += one.events;
-            all.says += one.says;
-            all.bytes += one.bytes;
-            all.failed += one.failed;
-            all.nanos = all.nanos.max(one.nanos);
-        }
-        let deliveries: u64 = cluster.counted(&NODES, 0).iter().map(|(count, _)| count).sum();
-        failed += all.failed;
-        let mean = (all.bytes / all.says.max(1)) as usize;
-        let baseline = sockets.ping_pongs(CALLERS * NODES.len(), mean + 30, 10, Duration::from_millis(500));
-        done.push(Round { ours: all.events as f64 / seconds(all.nanos), baseline });
-        delivery_rates.push(deliveries as f64 / seconds(all.nanos));
-    }
-    let kind = if std::env::var_os("MUSTER_BENCH_TRACE").is_some() { "recorded" } else { "synthetic" };
-    let what = format!(
-        "{kind} chat trace: events on 3 nodes ({:.1} M deliveries/s, {failed} failed)",
-        median(delivery_rates) / 1e6
-    );
-    let against = "ping-pong with the same bytes and callers";
-    report.row(Row::paired(&what, Unit::PerSecond, &done, against, Target::Shown));
 }

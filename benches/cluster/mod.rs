@@ -11,7 +11,6 @@ mod node;
 mod process;
 mod protocol;
 mod relay_baseline;
-mod replay;
 mod socket_baseline;
 mod worker;
 
@@ -43,7 +42,6 @@ fn run_controller() {
     faults::kill(&mut report, &sockets);
     faults::freeze(&mut report);
     faults::drain(&mut report, &sockets);
-    cases::trace(&mut report, &sockets);
     cache::rows(&mut report, &sockets);
     report.finish();
 }

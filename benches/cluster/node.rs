@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use super::protocol::*;
-use super::{SPIN_WINDOW, cache, replay};
+use super::{SPIN_WINDOW, cache};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Concurrent probe tasks, so that one slow call does not hide the next.
@@ -182,9 +182,6 @@ impl Node {
                 // A timeout is no error here: the controller checks the count.
                 let _late = tokio::time::timeout(Duration::from_secs(10), counted).await;
                 Ok(Response::Took { count: instance.counted.load(Ordering::SeqCst), nanos: now() })
-            }
-            Request::Replay { nodes, index, callers } => {
-                Ok(Response::Replayed(replay::run(&instance, nodes, index, callers).await?))
             }
             Request::Open => {
                 self.cache = Some(cache::open(&instance.muster).await?);

@@ -123,12 +123,6 @@ pub(crate) enum Request {
     Counted {
         at_least: u64,
     },
-    /// Replays the share of the chat trace that belongs to node `index` of `nodes`.
-    Replay {
-        nodes: usize,
-        index: usize,
-        callers: usize,
-    },
     /// Opens the cache and waits until it is ready.
     Open,
     /// Closed-loop puts or gets for `millis`, on keys whose primary is another node.
@@ -162,7 +156,6 @@ pub(crate) enum Response {
     Sent { sent: u64, failed: u64 },
     Noted(Latencies),
     Probed(ProbeStats),
-    Replayed(ReplayStats),
     Stats { bytes_in: u64, bytes_out: u64, busy: Nanos },
     Listening { echo: String, fan: String },
 }
@@ -187,15 +180,4 @@ pub(crate) struct ProbeStats {
     pub(crate) failed: u64,
     pub(crate) slowest_join: Nanos,
     pub(crate) slowest_cast: Nanos,
-}
-
-/// The results of [`Request::Replay`]. `says` counts chat messages, and `bytes` their payloads.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct ReplayStats {
-    pub(crate) events: u64,
-    pub(crate) joins: u64,
-    pub(crate) says: u64,
-    pub(crate) bytes: u64,
-    pub(crate) nanos: Nanos,
-    pub(crate) failed: u64,
 }

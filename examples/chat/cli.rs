@@ -25,6 +25,8 @@ pub(crate) enum Task {
     CheckReplay {
         file: PathBuf,
     },
+    /// Print a synthetic trace with this many events.
+    PrintTrace(usize),
     /// Run one node of a multi-process cluster.
     #[cfg(feature = "tcp")]
     Node(NodeOptions),
@@ -66,6 +68,9 @@ fn command() -> Command {
             ),
             option("speed", "X", "With --replay: minutes of the trace per second [default: 1]")
                 .value_parser(positive),
+            option("print-trace", "EVENTS", "Print a synthetic trace for --replay, and exit")
+                .value_parser(value_parser!(usize))
+                .exclusive(true),
             flag(
                 "check",
                 "Send 3000 messages in 50 rooms from websocket clients while a node stops, crashes\n\
@@ -159,11 +164,12 @@ fn whole_cluster(matches: &ArgMatches) -> Result<Options, &'static str> {
         _ => Placement::Memory,
     };
     let speed = matches.get_one("speed").copied().unwrap_or(1.0);
-    let task = match (check, matches.get_one::<PathBuf>("replay").cloned()) {
+    let print = matches.get_one("print-trace").copied().map(Task::PrintTrace);
+    let task = print.unwrap_or(match (check, matches.get_one::<PathBuf>("replay").cloned()) {
         (true, Some(file)) => Task::CheckReplay { file },
         (true, None) => Task::Check,
         (false, replay) => Task::Serve { replay: replay.map(|file| (file, speed)) },
-    };
+    });
     let port = matches.get_one("port").copied().unwrap_or(DEFAULT_PORT);
     let ports = if check { Ports::Any } else { Ports::From(port) };
     Ok(Options { task, nodes: nodes.into(), ports, placement })

@@ -21,7 +21,7 @@ mod logging;
 mod server;
 
 use check::deployment::Placement;
-use check::{playback, replay, rooms, scenario};
+use check::{playback, replay, rooms, scenario, trace};
 use cli::{Options, Task};
 use server::Failure;
 use server::cluster::Cluster;
@@ -63,6 +63,10 @@ async fn run(options: Options) -> Result<ExitCode, Failure> {
             let cluster = start(&options).await?;
             serve(&cluster, replay).await?;
             cluster.shutdown().await;
+            return Ok(ExitCode::SUCCESS);
+        }
+        Task::PrintTrace(events) => {
+            trace::write_synthetic(std::io::stdout(), events)?;
             return Ok(ExitCode::SUCCESS);
         }
         Task::Check => {

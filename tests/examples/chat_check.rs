@@ -2,11 +2,10 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-use std::io::Write;
 use std::time::Duration;
 
 use crate::check::deployment::Placement;
-use crate::check::scenario::{self, Plan};
+use crate::check::scenario::{self, Plan, Report};
 use crate::check::{replay, rooms, trace};
 use crate::cli::{self, Task};
 use crate::server::cluster::{Cluster, Ports};
@@ -63,13 +62,25 @@ const TRACE: &str = "minute\troom\tevent\tuser\tbytes
 2\tr0\tmsg\tr0u0\t5
 ";
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_trace_is_replayed_and_counted() {
-    let path = std::env::temp_dir().join(format!("muster-chat-trace-{}.tsv", std::process::id()));
-    std::fs::File::create(&path).unwrap().write_all(TRACE.as_bytes()).unwrap();
+async fn replayed(name: &str, trace: &[u8]) -> Report {
+    let path = std::env::temp_dir().join(format!("muster-chat-{name}-{}.tsv", std::process::id()));
+    std::fs::write(&path, trace).unwrap();
     let report = replay::run(&path, Cluster::start(3, Ports::Any).await.unwrap()).await;
     std::fs::remove_file(&path).unwrap();
-    let report = report.unwrap();
+    report.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_synthetic_trace_is_replayed() {
+    let mut text = Vec::new();
+    trace::write_synthetic(&mut text, 2000).unwrap();
+    let report = replayed("synthetic", &text).await;
+    assert!(report.passed() && report.lines[0].starts_with("2000 events on 3 nodes"), "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_is_replayed_and_counted() {
+    let report = replayed("trace", TRACE.as_bytes()).await;
     // 2 + 1 + 3 + 2 deliveries: each message reaches the users in its room, including the sender.
     assert!(report.passed(), "{report}");
     assert_eq!((report.sent, report.total.expected, report.total.delivered), (4, 8, 8));
@@ -97,6 +108,7 @@ fn options_are_read_and_bad_ones_named() {
     assert_eq!(options.task, Task::Serve { replay: Some(("t.tsv".into(), 2.5)) });
     assert_eq!(parse("--check").unwrap().task, Task::Check);
     assert_eq!(parse("--check --replay t.tsv").unwrap().task, Task::CheckReplay { file: "t.tsv".into() });
+    assert_eq!(parse("--print-trace 9").unwrap().task, Task::PrintTrace(9));
     let help = parse("--help").unwrap_err();
     assert_eq!((help.kind(), help.exit_code()), (clap::error::ErrorKind::DisplayHelp, 0));
     for (line, says) in [
@@ -110,6 +122,7 @@ fn options_are_read_and_bad_ones_named() {
         ("--check=yes", "unexpected value 'yes'"),
         ("--check --nodes 1", "2 to 16"),
         ("--check --port 8101", "any free ports"),
+        ("--print-trace 9 --check", "cannot be used with"),
         ("--speed 2", "--speed requires --replay"),
         ("--replay t.tsv --speed 0", "above 0"),
         ("--check --replay t.tsv --speed 2", "full speed"),

@@ -415,6 +415,8 @@ fn report(rooms: &[Room], states: &[RoomState], nodes: usize, took: Duration) ->
         total += *row;
     }
     let seconds = took.as_secs_f64();
+    let events: usize = rooms.iter().map(|room| room.steps.len()).sum();
+    lines.insert(0, format!("{events} events on {nodes} nodes: {:.0} per second", events as f64 / seconds));
     lines.push(format!(
         "{} rooms, {SOCKETS} websockets per node, {seconds:.1} s: {:.0} messages and {:.0} deliveries \
          per second; {flooded} flooded",

@@ -1,9 +1,12 @@
-//! Parses a recorded chat trace: the joins, leaves and message sizes of each room.
+//! Parses and generates chat traces: the joins, leaves and message sizes of each room.
 
 use std::collections::HashMap;
+use std::io::{self, Write};
 use std::path::Path;
 
 use crate::server::Failure;
+
+const COLUMNS: &str = "minute\troom\tevent\tuser\tbytes";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -37,7 +40,6 @@ pub(crate) fn load(file: &Path) -> Result<Vec<Room>, Failure> {
 
 /// Parses tab-separated lines. The first line must be the column header.
 pub(crate) fn parse(text: &str) -> Result<Vec<Room>, String> {
-    const COLUMNS: &str = "minute\troom\tevent\tuser\tbytes";
     let mut lines = text.lines().enumerate();
     if lines.next().map(|(_, line)| line) != Some(COLUMNS) {
         return Err(format!("the first line must be {COLUMNS:?}"));
@@ -74,6 +76,31 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Room>, String> {
         place.steps.push(Step { minute, kind, user, bytes });
     }
     Ok(rooms)
+}
+
+/// Writes a trace of 1,000 events per minute, shaped like recorded ones: a few of its 187 rooms are busy,
+/// about one event in eight is a join, leaves are rare and messages are short. The seed is fixed.
+pub(crate) fn write_synthetic(mut out: impl Write, events: usize) -> io::Result<()> {
+    const ROOMS: usize = 187;
+    let mut roll = super::seeded(1);
+    let mut rooms = vec![(Vec::new(), 0); ROOMS];
+    writeln!(out, "{COLUMNS}")?;
+    for number in 0..events {
+        let widest = roll(ROOMS) + 1;
+        let room = roll(widest);
+        let (present, users_seen) = &mut rooms[room];
+        let (event, user, bytes) = match roll(100) {
+            percent if percent < 12 || present.is_empty() => {
+                present.push(*users_seen);
+                *users_seen += 1;
+                ("join", *users_seen - 1, 0)
+            }
+            12 if present.len() > 3 => ("leave", present.swap_remove(roll(present.len())), 0),
+            _ => ("msg", present[roll(present.len())], 10 + roll(50) + roll(50)),
+        };
+        writeln!(out, "{}\tr{room}\t{event}\tr{room}u{user}\t{bytes}", number / 1000)?;
+    }
+    Ok(())
 }
 
 /// Assigns a user to a node by an FNV-1a hash of the name, so that it uses the same node in every room.
