@@ -37,6 +37,8 @@ pub mod replica;
 #[doc(hidden)]
 pub mod store;
 pub mod term;
+#[cfg(test)]
+mod test_network;
 pub mod version;
 
 pub use crate::cache::api::{

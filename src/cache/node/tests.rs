@@ -1,21 +1,14 @@
-//! A deterministic test network for [`CacheNode`]s, and shared helpers.
+//! The test network's adapter for [`CacheNode`], and shared helpers.
 //!
-//! Messages pass through the real codec. Each lane is FIFO, lanes overtake each other in an order that the
-//! seed determines, and tests can cut links and hold or drop individual messages.
-
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
-use std::time::Duration;
-
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+//! The adapter calls the same entry points as the driver, and passes messages through the real codec. The
+//! node named "old" announces the capabilities of release 0.1.0, and all others those of this release.
 
 use super::*;
 use crate::cache::config::Table;
 use crate::cache::error::Applied;
 use crate::cache::operation::{Outcome, WriteOp};
 use crate::cache::term::{Record, Term};
+use crate::cache::test_network::{Adapter, Filter, Network};
 use crate::record;
 use crate::types::Incarnation;
 
@@ -36,57 +29,57 @@ pub(super) fn config() -> CacheConfig {
 }
 
 type Answer = Result<Reply, CacheError>;
-type MessageFilter = Box<dyn Fn(&Peer, &Peer, &CacheMessage) -> bool>;
+pub(super) type Net = Network<Nodes>;
 
-/// The nodes and the messages in flight between them. Time advances only in [`Net::run_for`].
-pub(super) struct Net {
-    pub(super) now: Duration,
-    nodes: BTreeMap<Peer, CacheNode>,
+#[derive(Default)]
+pub(super) struct Nodes {
+    seed: u64,
     /// Running nodes that do not have the cache open.
     bare: BTreeSet<Peer>,
     view: Vec<Peer>,
-    links: BTreeSet<(Peer, Peer)>,
-    wires: BTreeMap<(Peer, Peer, usize), VecDeque<Vec<u8>>>,
-    done: BTreeMap<u64, Vec<Answer>>,
-    pub(super) events: Vec<(Peer, CacheEvent)>,
-    /// The sender, receiver and variant name of each delivered message.
-    pub(super) delivered: Vec<(Peer, Peer, String)>,
-    /// Selects the messages to hold back, along with those behind them on the same lane.
-    pub(super) hold: Option<MessageFilter>,
-    /// Selects the messages to drop while their link stays up.
-    pub(super) lose: Option<MessageFilter>,
-    /// The offset of each node's clock from [`Net::now`].
+    /// The offset of each node's clock from the network's. Set it before opening the cache on that node.
     ahead: BTreeMap<Peer, Duration>,
-    /// If `Some`, records every delivered message.
-    pub(super) recorded: Option<Vec<(Peer, Peer, CacheMessage)>>,
-    last_ticket: u64,
-    seed: u64,
-    step: u64,
-    /// If `Some`, records the sender, encoding and kind of every message delivered to node "a".
-    to_a: Option<Vec<(Peer, Vec<u8>, String)>>,
+    /// If true, nodes learn their peers' capabilities only in [`Net::learn_capabilities`].
+    pub(super) delay_capabilities: bool,
+    pub(super) last_ticket: u64,
+    done: BTreeMap<u64, Answer>,
+    events: Vec<(Peer, CacheEvent)>,
+    /// Every message sent, with its sender and receiver.
+    pub(super) sent: Vec<(Peer, Peer, Message)>,
+}
+
+impl Adapter for Nodes {
+    type Node = CacheNode;
+    type Message = Message;
+
+    fn deliver(net: &mut Net, from: &Peer, to: &Peer, message: Message) {
+        if net.nodes.contains_key(to) {
+            net.with(to.node.as_str(), |node, now| node.receive(from, message, now));
+        } else if net.bare.contains(to) && message != CacheMessage::NotOpen.into() {
+            net.send(to, from, Lane::Control, CacheMessage::NotOpen.into());
+        }
+    }
+
+    fn link_changed(net: &mut Net, me: &Peer, other: &Peer, up: bool) {
+        let input = if up { CacheNode::handle_peer_up } else { CacheNode::handle_peer_down };
+        net.with(me.node.as_str(), |node, now| input(node, other, now));
+        if up && !net.delay_capabilities {
+            net.tell_capabilities(me, other);
+        }
+    }
+
+    fn poll_timeout(&self, node: &CacheNode) -> Option<Duration> {
+        Some(node.poll_timeout()?.saturating_sub(self.ahead.get(node.me()).copied().unwrap_or_default()))
+    }
+
+    fn handle_timeout(net: &mut Net, me: &Peer) {
+        net.with(me.node.as_str(), CacheNode::handle_timeout);
+    }
 }
 
 impl Net {
     pub(super) fn new(seed: u64) -> Self {
-        Self {
-            now: SECOND,
-            nodes: BTreeMap::new(),
-            bare: BTreeSet::new(),
-            view: Vec::new(),
-            links: BTreeSet::new(),
-            wires: BTreeMap::new(),
-            done: BTreeMap::new(),
-            events: Vec::new(),
-            delivered: Vec::new(),
-            hold: None,
-            lose: None,
-            ahead: BTreeMap::new(),
-            recorded: None,
-            last_ticket: 0,
-            seed,
-            step: 0,
-            to_a: None,
-        }
+        Self::empty(seed, SECOND, Nodes { seed, ..Nodes::default() })
     }
 
     /// Creates a connected cluster of these nodes with the cache open, and lets it settle.
@@ -101,27 +94,27 @@ impl Net {
     pub(super) fn open(&mut self, name: &str, config: &CacheConfig) {
         let me = peer(name);
         config.validate().unwrap();
-        let seed = self.seed;
-        let now = self.clock(&me);
-        let mut node = CacheNode::new(me.clone(), Arc::new(config.clone()), Shard::ALL, seed, now);
-        self.bare.remove(&me);
-        if self.view.contains(&me) {
-            node.handle_view(&self.view, true, now);
-        }
-        for (a, b) in self.links.clone() {
-            if a == me {
-                node.handle_peer_up(&b, now);
-            } else if b == me {
-                node.handle_peer_up(&a, now);
-            }
-        }
+        let node =
+            CacheNode::new(me.clone(), Arc::new(config.clone()), Shard::ALL, self.seed, self.clock(&me));
         self.nodes.insert(me.clone(), node);
-        self.follow(&me);
+        self.linked(&me).iter().for_each(|other| Nodes::link_changed(self, &me, other, true));
+        let view = self.view.clone();
+        if view.contains(&me) {
+            self.with(name, |node, now| node.handle_view(&view, true, now));
+        }
     }
 
-    /// Sets a node's clock offset. Call it before opening the cache on that node.
-    pub(super) fn ahead(&mut self, name: &str, by: Duration) {
-        self.ahead.insert(peer(name), by);
+    fn tell_capabilities(&mut self, me: &Peer, of: &Peer) {
+        let has = if *of == peer("old") { Capabilities::default() } else { Capabilities::current() };
+        self.with(me.node.as_str(), |node, now| node.handle_capabilities(of, has, now));
+    }
+
+    /// Tells every node the capabilities of its peers, and runs for a second.
+    pub(super) fn learn_capabilities(&mut self) {
+        for me in self.peers() {
+            self.linked(&me).iter().for_each(|other| self.tell_capabilities(&me, other));
+        }
+        self.run_for(SECOND);
     }
 
     fn clock(&self, me: &Peer) -> Duration {
@@ -140,69 +133,33 @@ impl Net {
         self.bare.insert(me);
     }
 
-    /// Fully connects these nodes and commits a view of them. Nodes that leave the view lose their links.
+    /// Fully connects these nodes and commits a view of them.
     pub(super) fn see(&mut self, names: &[&str]) {
         let view: Vec<Peer> = names.iter().map(|name| peer(name)).collect();
-        let gone: Vec<(Peer, Peer)> = self
-            .links
-            .iter()
-            .filter(|(a, b)| self.view.contains(a) && self.view.contains(b))
-            .filter(|(a, b)| !view.contains(a) || !view.contains(b))
-            .cloned()
-            .collect();
-        gone.iter().for_each(|(a, b)| self.cut(a.node.as_str(), b.node.as_str()));
-        self.view = view.clone();
-        for (index, a) in view.iter().enumerate() {
-            view.iter().skip(index + 1).for_each(|b| self.link(a.node.as_str(), b.node.as_str()));
-        }
-        self.commit(names);
+        self.connect(&view);
+        self.set_view(view);
     }
 
-    /// Commits a view of these nodes on each of them, without changing any link.
-    pub(super) fn commit(&mut self, names: &[&str]) {
-        self.view = names.iter().map(|name| peer(name)).collect();
-        for peer in self.view.clone() {
-            let view = self.view.clone();
-            if self.nodes.contains_key(&peer) {
-                self.with(peer.node.as_str(), |node, now| node.handle_view(&view, true, now));
-            }
+    fn set_view(&mut self, view: Vec<Peer>) {
+        for me in self.peers().iter().filter(|me| view.contains(me)) {
+            self.with(me.node.as_str(), |node, now| node.handle_view(&view, true, now));
         }
+        self.view = view;
     }
 
     pub(super) fn link(&mut self, a: &str, b: &str) {
-        let pair = ordered(peer(a), peer(b));
-        if a == b || !self.links.insert(pair) {
-            return;
-        }
-        for (me, other) in [(a, b), (b, a)] {
-            if self.nodes.contains_key(&peer(me)) {
-                self.with(me, |node, now| node.handle_peer_up(&peer(other), now));
-            }
-        }
+        self.set_link(&peer(a), &peer(b), true);
     }
 
     pub(super) fn cut(&mut self, a: &str, b: &str) {
-        if !self.links.remove(&ordered(peer(a), peer(b))) {
-            return;
-        }
-        let (pa, pb) = (peer(a), peer(b));
-        self.wires.retain(|(from, to, _), _| !((*from == pa && *to == pb) || (*from == pb && *to == pa)));
-        for (me, other) in [(a, b), (b, a)] {
-            if self.nodes.contains_key(&peer(me)) {
-                self.with(me, |node, now| node.handle_peer_down(&peer(other), now));
-            }
-        }
+        self.set_link(&peer(a), &peer(b), false);
     }
 
     /// Crashes a node. The others commit a view without it.
     pub(super) fn kill(&mut self, name: &str) {
         let dead = peer(name);
-        self.nodes.remove(&dead);
-        self.bare.remove(&dead);
-        let others: Vec<Peer> = self.view.iter().filter(|other| **other != dead).cloned().collect();
-        others.iter().for_each(|other| self.cut(name, other.node.as_str()));
-        let names: Vec<&str> = others.iter().map(|peer| peer.node.as_str()).collect();
-        self.commit(&names);
+        self.crash(&dead);
+        self.set_view(self.view.iter().filter(|other| **other != dead).cloned().collect());
     }
 
     pub(super) fn node(&self, name: &str) -> &CacheNode {
@@ -213,114 +170,29 @@ impl Net {
         self.nodes.keys().map(|peer| peer.node.to_string()).collect()
     }
 
-    pub(super) fn with<R>(&mut self, name: &str, f: impl FnOnce(&mut CacheNode, Duration) -> R) -> R {
+    /// Passes an input to a node, and executes its outputs.
+    pub(super) fn with<R>(&mut self, name: &str, input: impl FnOnce(&mut CacheNode, Duration) -> R) -> R {
         let me = peer(name);
         let now = self.clock(&me);
-        let result = f(self.nodes.get_mut(&me).unwrap(), now);
-        self.follow(&me);
+        let result = input(self.nodes.get_mut(&me).unwrap(), now);
+        while let Some(output) = self.nodes.get_mut(&me).unwrap().poll_output() {
+            match output {
+                Output::Send { to, lane, message } => {
+                    let (message, _) = Message::decode(&encode(&message)).unwrap();
+                    let known = to != peer("old") || message.clone().into_base().is_some();
+                    assert!(known, "sent to an old node: {message:?}");
+                    self.sent.push((me.clone(), to.clone(), message.clone()));
+                    self.send(&me, &to, lane, message);
+                }
+                Output::Effect(CacheEffect::Done { ticket, result }) => {
+                    assert_eq!(self.done.insert(ticket, result), None, "operation {ticket} finished twice");
+                }
+                Output::Effect(CacheEffect::Event(event)) => self.events.push((me.clone(), event)),
+                Output::Effect(CacheEffect::Changed) => {}
+                Output::Effect(send @ CacheEffect::Send { .. }) => panic!("the driver ignores {send:?}"),
+            }
+        }
         result
-    }
-
-    fn follow(&mut self, me: &Peer) {
-        let node = self.nodes.get_mut(me).unwrap();
-        while let Some(effect) = node.poll_effect() {
-            match effect {
-                CacheEffect::Send { to, lane, message } => {
-                    if self.links.contains(&ordered(me.clone(), to.clone())) {
-                        let mut bytes = Vec::new();
-                        codec::encode(&message, &mut bytes).unwrap();
-                        let wire = (me.clone(), to, lane.index());
-                        self.wires.entry(wire).or_default().push_back(bytes);
-                    }
-                }
-                CacheEffect::Done { ticket, result } => self.done.entry(ticket).or_default().push(result),
-                CacheEffect::Event(event) => self.events.push((me.clone(), event)),
-                CacheEffect::Changed => {}
-            }
-        }
-    }
-
-    /// Delivers all deliverable messages in a seeded order, without advancing time.
-    pub(super) fn run(&mut self) {
-        for _ in 0..200_000 {
-            let ready: Vec<_> = self.wires.keys().filter(|wire| self.may_carry(wire)).cloned().collect();
-            if ready.is_empty() {
-                return;
-            }
-            self.step += 1;
-            let draw = xxh3_64_with_seed(&self.step.to_le_bytes(), self.seed) as usize;
-            self.carry(&ready[draw % ready.len()]);
-        }
-        panic!("the network does not quiesce");
-    }
-
-    fn may_carry(&self, wire: &(Peer, Peer, usize)) -> bool {
-        let Some(bytes) = self.wires[wire].front() else { return false };
-        let Some(hold) = &self.hold else { return true };
-        codec::decode(bytes).unwrap().iter().all(|message| !hold(&wire.0, &wire.1, message))
-    }
-
-    fn carry(&mut self, wire: &(Peer, Peer, usize)) {
-        let queue = self.wires.get_mut(wire).unwrap();
-        let bytes = queue.pop_front().unwrap();
-        if queue.is_empty() {
-            self.wires.remove(wire);
-        }
-        let (from, to, _) = wire;
-        for message in codec::decode(&bytes).unwrap() {
-            if self.lose.as_ref().is_some_and(|lose| lose(from, to, &message)) {
-                continue;
-            }
-            if let Some(recorded) = &mut self.recorded {
-                recorded.push((from.clone(), to.clone(), message.clone()));
-            }
-            let kind = format!("{message:?}");
-            if let (Some(recorded), "a") = (&mut self.to_a, to.node.as_str()) {
-                let kind = match &message {
-                    CacheMessage::Replica { message, .. } => format!("{message:?}"),
-                    #[cfg(feature = "consensus")]
-                    CacheMessage::Strong { message, .. } => strong_kind(message),
-                    other => format!("{other:?}"),
-                };
-                let kind = kind.split([' ', '(', '{']).next().unwrap().to_lowercase();
-                recorded.push((from.clone(), bytes.clone(), kind));
-            }
-            let kind = kind.split([' ', '(']).next().unwrap().to_string();
-            self.delivered.push((from.clone(), to.clone(), kind));
-            if self.nodes.contains_key(to) {
-                self.with(to.node.as_str(), |node, now| node.handle_message(from, message, now));
-            } else if self.bare.contains(to) && matches!(message, CacheMessage::Hello { .. }) {
-                let mut bytes = Vec::new();
-                codec::encode(&CacheMessage::NotOpen, &mut bytes).unwrap();
-                self.wires.entry((to.clone(), from.clone(), 0)).or_default().push_back(bytes);
-            }
-        }
-    }
-
-    /// Advances time, firing each timer when it is due.
-    pub(super) fn run_for(&mut self, time: Duration) {
-        let end = self.now + time;
-        self.run();
-        for _ in 0..200_000 {
-            let due = |(me, node): (&Peer, &CacheNode)| {
-                Some(node.poll_timeout()?.saturating_sub(self.ahead.get(me).copied().unwrap_or_default()))
-            };
-            let next = self.nodes.iter().filter_map(due).min();
-            match next {
-                Some(next) if next <= end => self.now = self.now.max(next),
-                _ => {
-                    self.now = end;
-                    return;
-                }
-            }
-            for me in self.nodes.keys().cloned().collect::<Vec<_>>() {
-                if self.nodes[&me].poll_timeout().is_some_and(|at| at <= self.clock(&me)) {
-                    self.with(me.node.as_str(), |node, now| node.handle_timeout(now));
-                }
-            }
-            self.run();
-        }
-        panic!("timers keep firing at {:?}", self.now);
     }
 
     /// Starts an operation and returns its ticket for [`Net::answer`].
@@ -328,22 +200,20 @@ impl Net {
         &mut self,
         name: &str,
         partition: PartitionId,
-        operation: Operation,
+        command: impl Into<Command>,
         change: impl FnOnce(&mut Options),
     ) -> u64 {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
         let mut options = Options::of(self.node(name).config(), self.clock(&peer(name)));
         change(&mut options);
-        self.with(name, |node, now| node.operate(ticket, partition, operation, options, now));
+        self.with(name, |node, now| node.execute_command(ticket, partition, command.into(), options, now));
         ticket
     }
 
-    /// Returns an operation's result, if it has finished. Panics if it finished more than once.
+    /// Returns an operation's result, if it has finished.
     pub(super) fn answer(&self, ticket: u64) -> Option<Answer> {
-        let answers = self.done.get(&ticket)?;
-        assert_eq!(answers.len(), 1, "expected one result: {answers:?}");
-        answers.first().cloned()
+        self.done.get(&ticket).cloned()
     }
 
     /// Runs an operation to completion.
@@ -388,26 +258,34 @@ impl Net {
         serving.first().map(|peer| peer.node.to_string())
     }
 
-    pub(super) fn delivered(&self, kind: &str) -> usize {
-        self.delivered.iter().filter(|(_, _, other)| other == kind).count()
+    fn count_sent(&self, name: &str) -> usize {
+        self.sent.iter().filter(|(_, _, message)| kind(message) == name).count()
     }
 }
 
-#[cfg(feature = "consensus")]
-fn strong_kind(message: &super::strong::StrongMessage) -> String {
-    use super::strong::StrongMessage;
+pub(super) fn encode(message: &Message) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    message.encode(&mut bytes).unwrap();
+    bytes
+}
+
+/// Returns the name of the message's variant. Every forwarded command counts as a `Forward`.
+fn kind(message: &Message) -> String {
     match message {
-        StrongMessage::Consensus(message) => match format!("{message:?}").split_once("kind: ") {
-            Some((_, kind)) => format!("raft{}", kind.split(',').next().unwrap()),
-            None => format!("{message:?}"),
-        },
-        StrongMessage::Copy { message, .. } => format!("copy{message:?}"),
-        message => format!("{message:?}"),
+        Message::Base(message) => variant(message),
+        Message::Command(_) => "Forward".into(),
+        other => variant(other),
     }
 }
 
-fn ordered(a: Peer, b: Peer) -> (Peer, Peer) {
-    if a < b { (a, b) } else { (b, a) }
+fn variant(value: &impl std::fmt::Debug) -> String {
+    format!("{value:?}").split([' ', '(', '{']).next().unwrap().into()
+}
+
+/// Returns a filter for the messages of one kind from one sender.
+pub(super) fn sent_by(name: &str, of_kind: &'static str) -> Filter<Message> {
+    let sender = peer(name);
+    Some(Box::new(move |from, _, message| *from == sender && kind(message) == of_kind))
 }
 
 pub(super) fn put_of(config: &CacheConfig, key: &str, value: i64) -> (PartitionId, Operation) {

@@ -1,16 +1,14 @@
 //! Tests of replication, takeover, reconfiguration and merging on a simulated network of one partition's
 //! replicas. Each lane delivers in order, a seed picks the interleaving, and nodes crash, split and restart.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use std::collections::BTreeMap;
 
 use super::*;
 use crate::cache::operation::Reply;
 use crate::cache::operation::WriteOp;
 use crate::cache::store::Loser;
 use crate::cache::term::{Record, Term};
+use crate::cache::test_network::{Adapter, MAX_STEPS, Network};
 use crate::record;
 use crate::types::{Incarnation, NodeId};
 
@@ -27,26 +25,23 @@ struct Node {
     replica: Replica,
     members: Members,
     wanted: Vec<Peer>,
-    served: Option<Epoch>,
 }
 
-/// A view that is queued for delivery to a node.
-#[derive(Clone)]
-struct PendingView {
-    live: BTreeSet<Peer>,
-    wanted: Vec<Peer>,
-    complete: bool,
+enum Input {
+    Message(Box<ReplicaMessage>),
+    /// A new view, which a node receives from itself.
+    View {
+        live: BTreeSet<Peer>,
+        wanted: Vec<Peer>,
+        complete: bool,
+    },
 }
 
-struct Net {
+type Net = Network<Replicas>;
+
+struct Replicas {
     config: CacheConfig,
     rules: Rules,
-    rng: SplitMix64,
-    now: Duration,
-    nodes: BTreeMap<Peer, Node>,
-    links: BTreeSet<(Peer, Peer)>,
-    queues: BTreeMap<(Peer, Peer, Lane), VecDeque<ReplicaMessage>>,
-    views: BTreeMap<Peer, VecDeque<PendingView>>,
     draining: BTreeSet<Peer>,
     /// The writes issued, by ticket: the key, and true for a put or false for a delete.
     issued: BTreeMap<u64, (i64, bool)>,
@@ -54,7 +49,6 @@ struct Net {
     budget: Budget,
     losers: Vec<Loser>,
     discarded: usize,
-    stalled: usize,
     /// The node that served each epoch.
     primaries: BTreeMap<Epoch, Peer>,
     tickets: u64,
@@ -64,27 +58,64 @@ fn peer(name: &str, incarnation: u64) -> Peer {
     Peer::new(NodeId::new(name).unwrap(), Incarnation::new(incarnation).unwrap())
 }
 
+impl Adapter for Replicas {
+    type Node = Node;
+    type Message = Input;
+
+    fn deliver(net: &mut Net, from: &Peer, to: &Peer, input: Input) {
+        match input {
+            Input::Message(message) => {
+                net.with(to, |replica, ctx| replica.handle_message(from, *message, ctx))
+            }
+            Input::View { live, wanted, complete } => {
+                let members = &mut net.nodes.get_mut(to).unwrap().members;
+                (members.live, members.complete) = (live.clone(), complete);
+                net.set_wanted(to, &wanted);
+                // A view is settled only after all its members have received it.
+                let waits = |me| net.queues.get(&view_route(me)).is_some_and(|views| !views.is_empty());
+                if !complete && !live.iter().any(waits) {
+                    net.queue_view(&live, &wanted, true);
+                }
+            }
+        }
+    }
+
+    fn link_changed(net: &mut Net, me: &Peer, peer: &Peer, up: bool) {
+        net.nodes.get_mut(me).unwrap().members.up = net.linked(me).into_iter().collect();
+        let input = if up { Replica::handle_peer_up } else { Replica::handle_peer_down };
+        net.with(me, |replica, ctx| input(replica, peer, ctx));
+    }
+
+    fn poll_timeout(&self, node: &Node) -> Option<Duration> {
+        node.replica.poll_timeout()
+    }
+
+    fn handle_timeout(net: &mut Net, me: &Peer) {
+        net.with(me, Replica::handle_timeout);
+    }
+}
+
+fn view_route(me: &Peer) -> (Peer, Peer, Lane) {
+    (me.clone(), me.clone(), Lane::Control)
+}
+
 impl Net {
     fn new(seed: u64, names: &[&str], config: CacheConfig) -> Self {
-        let mut net = Self {
+        let (draining, issued, answers, budget, losers, discarded, primaries, tickets) = Default::default();
+        let rules = Rules::all();
+        let adapter = Replicas {
             config,
-            rules: Rules::all(),
-            rng: SplitMix64::seed_from_u64(seed),
-            now: Duration::ZERO,
-            nodes: BTreeMap::new(),
-            links: BTreeSet::new(),
-            queues: BTreeMap::new(),
-            views: BTreeMap::new(),
-            draining: BTreeSet::new(),
-            issued: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            budget: Budget::default(),
-            losers: Vec::new(),
-            discarded: 0,
-            stalled: 0,
-            primaries: BTreeMap::new(),
-            tickets: 0,
+            rules,
+            draining,
+            issued,
+            answers,
+            budget,
+            losers,
+            discarded,
+            primaries,
+            tickets,
         };
+        let mut net = Self::empty(seed, Duration::ZERO, adapter);
         names.iter().for_each(|name| net.start(peer(name, 1)));
         net.heal();
         net
@@ -95,62 +126,43 @@ impl Net {
         let (config, now, rules, budget) = (&self.config, self.now, self.rules, &self.budget);
         let ctx = Context { me: &me, config, now, members: &members, rules, budget };
         let replica = Replica::new(PartitionId::new(7), ctx);
-        let node = Node { replica, members, wanted: Vec::new(), served: None };
+        let node = Node { replica, members, wanted: Vec::new() };
         self.nodes.insert(me, node);
     }
 
-    /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
-    fn random_below(&mut self, bound: usize) -> usize {
-        (self.rng.next_u64() % bound.max(1) as u64) as usize
-    }
-
-    fn peers(&self) -> Vec<Peer> {
-        self.nodes.keys().cloned().collect()
-    }
-
-    fn with<T>(&mut self, me: &Peer, act: impl FnOnce(&mut Replica, Context<'_>) -> T) -> Option<T> {
-        let node = self.nodes.get_mut(me)?;
-        let (config, now, rules, budget) = (&self.config, self.now, self.rules, &self.budget);
-        let ctx = Context { me, config, now, members: &node.members, rules, budget };
-        let result = act(&mut node.replica, ctx);
-        self.collect(me);
-        Some(result)
-    }
-
-    fn collect(&mut self, me: &Peer) {
-        let Some(node) = self.nodes.get_mut(me) else { return };
-        if self.rules == Rules::all() {
+    /// Passes an input to a replica, checks the invariants, and executes its effects.
+    fn with<T>(&mut self, me: &Peer, input: impl FnOnce(&mut Replica, Context<'_>) -> T) -> T {
+        let node = self.nodes.get_mut(me).unwrap();
+        let Replicas { config, rules, budget, primaries, .. } = &mut self.adapter;
+        let ctx = Context { me, config, now: self.now, members: &node.members, rules: *rules, budget };
+        let result = input(&mut node.replica, ctx);
+        if *rules == Rules::all() {
             node.replica.check_invariants().unwrap_or_else(|what| panic!("{me}: {what}"));
         }
-        let mut effects = Vec::new();
-        while let Some(effect) = node.replica.poll_effect() {
-            effects.push(effect);
-        }
-        let serving = node.replica.serving().cloned();
-        if let Some(epoch) = serving.clone().filter(|_| serving != node.served) {
-            let before = self.primaries.insert(epoch.clone(), me.clone());
-            assert!(before.is_none_or(|before| before == *me), "two primaries in {epoch}");
+        if let Some(epoch) = node.replica.serving() {
+            assert_eq!(primaries.entry(epoch.clone()).or_insert(me.clone()), me, "two primaries in {epoch}");
             assert_eq!(epoch.primary, *me);
         }
-        node.served = serving;
-        for effect in effects {
+        while let Some(effect) = self.nodes.get_mut(me).unwrap().replica.poll_effect() {
             match effect {
                 ReplicaEffect::Send { to, lane, message } => {
-                    let bytes = postcard::to_stdvec(&message).unwrap();
-                    let message = postcard::from_bytes(&bytes).unwrap();
-                    if self.links.contains(&(me.clone(), to.clone())) {
-                        self.queues.entry((me.clone(), to, lane)).or_default().push_back(message);
-                    }
+                    let message = postcard::from_bytes(&postcard::to_stdvec(&message).unwrap()).unwrap();
+                    self.send(me, &to, lane, Input::Message(message));
                 }
                 ReplicaEffect::Written { ticket, result } => {
                     assert!(self.answers.insert(ticket, result).is_none(), "write answered twice");
                 }
                 ReplicaEffect::Event(CacheEvent::Conflict { loser, .. }) => self.losers.push(loser),
                 ReplicaEffect::Event(CacheEvent::Discarded { .. }) => self.discarded += 1,
-                ReplicaEffect::Event(CacheEvent::Stalled { .. }) => self.stalled += 1,
                 ReplicaEffect::Event(_) | ReplicaEffect::Changed => {}
             }
         }
+        result
+    }
+
+    fn set_wanted(&mut self, me: &Peer, wanted: &[Peer]) {
+        self.nodes.get_mut(me).unwrap().wanted = wanted.to_vec();
+        self.with(me, |replica, ctx| replica.handle_members(wanted, ctx));
     }
 
     fn wanted(&self, live: &BTreeSet<Peer>) -> Vec<Peer> {
@@ -164,58 +176,21 @@ impl Net {
     /// Connects `peers` to each other, disconnects them from all other nodes, and queues their new views.
     fn group(&mut self, peers: &[Peer]) {
         let live: BTreeSet<Peer> = peers.iter().cloned().collect();
-        let wanted = self.wanted(&live);
-        for a in peers {
-            for b in self.peers() {
-                let up = live.contains(&b);
-                self.link(a, &b, up);
-            }
-        }
-        for me in peers {
-            let view = |complete| PendingView { live: live.clone(), wanted: wanted.clone(), complete };
-            self.views.insert(me.clone(), VecDeque::from([view(false), view(true)]));
+        self.connect(peers);
+        self.queue_view(&live, &self.wanted(&live), false);
+    }
+
+    /// Queues a view for each of its members, in place of any view that they have not received yet.
+    fn queue_view(&mut self, live: &BTreeSet<Peer>, wanted: &[Peer], complete: bool) {
+        for me in live {
+            self.queues.remove(&view_route(me));
+            let view = Input::View { live: live.clone(), wanted: wanted.to_vec(), complete };
+            self.send(me, me, Lane::Control, view);
         }
     }
 
     fn heal(&mut self) {
         self.group(&self.peers());
-    }
-
-    fn link(&mut self, a: &Peer, b: &Peer, up: bool) {
-        if a == b || self.links.contains(&(a.clone(), b.clone())) == up {
-            return;
-        }
-        self.queues.retain(|(from, to, _), _| !((from == a && to == b) || (from == b && to == a)));
-        for link in [(a.clone(), b.clone()), (b.clone(), a.clone())] {
-            if up {
-                self.links.insert(link)
-            } else {
-                self.links.remove(&link)
-            };
-        }
-        for (a, b) in [(a, b), (b, a)] {
-            if let Some(node) = self.nodes.get_mut(a) {
-                if up {
-                    node.members.up.insert(b.clone())
-                } else {
-                    node.members.up.remove(b)
-                };
-                self.with(a, |replica, ctx| {
-                    if up { replica.handle_peer_up(b, ctx) } else { replica.handle_peer_down(b, ctx) }
-                });
-            }
-        }
-    }
-
-    fn crash(&mut self, me: &Peer) {
-        self.nodes.remove(me);
-        self.views.remove(me);
-        self.draining.remove(me);
-        for other in self.peers() {
-            self.link(&other, me, false);
-        }
-        self.queues.retain(|(from, to, _), _| from != me && to != me);
-        self.links.retain(|(from, to)| from != me && to != me);
     }
 
     fn restart(&mut self, me: &Peer) -> Peer {
@@ -224,57 +199,17 @@ impl Net {
         next
     }
 
-    /// Delivers one message or view, or else fires the next timer. Returns false if there is nothing to do.
+    /// Delivers one message or view, or else fires the next timers. Returns false if there is nothing to do.
     fn step(&mut self) -> bool {
-        let views: Vec<Peer> =
-            self.views.iter().filter(|(_, view)| !view.is_empty()).map(|(p, _)| p.clone()).collect();
-        let queues: Vec<_> =
-            self.queues.iter().filter(|(_, queue)| !queue.is_empty()).map(|(k, _)| k.clone()).collect();
-        let choices = views.len() + queues.len();
-        if choices == 0 {
-            return self.fire_next_timer();
+        if self.in_flight() > 0 && self.random_below(200) == 0 {
+            let delay = Duration::from_millis(1) + self.random_ms(20);
+            self.now += delay;
         }
-        if self.random_below(200) == 0 {
-            let delay_ms = 1 + self.random_below(20) as u64;
-            self.now += Duration::from_millis(delay_ms);
-        }
-        let choice = self.random_below(choices);
-        if let Some(me) = views.get(choice).cloned() {
-            self.view(&me);
-        } else if let Some(key) = queues.get(choice - views.len()).cloned() {
-            let message = self.queues.get_mut(&key).unwrap().pop_front().unwrap();
-            self.with(&key.1, |replica, ctx| replica.handle_message(&key.0, message, ctx));
-        }
-        true
-    }
-
-    fn view(&mut self, me: &Peer) {
-        let first = self.views.get(me).and_then(VecDeque::front).unwrap();
-        // A view is settled only after all its members have received it.
-        let unsettled = |peer: &Peer| self.views.get(peer).is_some_and(|view| view.len() == 2);
-        if first.complete && first.live.iter().any(unsettled) {
-            return;
-        }
-        let view = self.views.get_mut(me).unwrap().pop_front().unwrap();
-        let node = self.nodes.get_mut(me).unwrap();
-        node.members.live = view.live;
-        node.members.complete = view.complete;
-        node.wanted = view.wanted.clone();
-        self.with(me, |replica, ctx| replica.handle_members(&view.wanted, ctx));
-    }
-
-    /// Advances the clock to the earliest timer and fires it. Returns false if none is armed.
-    fn fire_next_timer(&mut self) -> bool {
-        let timers =
-            self.nodes.iter().filter_map(|(me, node)| Some((node.replica.poll_timeout()?, me.clone())));
-        let Some((at, me)) = timers.min() else { return false };
-        self.now = self.now.max(at);
-        self.with(&me, |replica, ctx| replica.handle_timeout(ctx));
-        true
+        self.deliver_one() || self.advance(Duration::MAX)
     }
 
     /// Runs up to `steps` steps, stopping after three seconds so that no tombstone expires.
-    fn run(&mut self, steps: usize) {
+    fn run_steps(&mut self, steps: usize) {
         let until = self.now + Duration::from_secs(3);
         for _ in 0..steps {
             if self.now > until || !self.step() {
@@ -285,10 +220,8 @@ impl Net {
 
     /// Runs until the wanted owners hold identical replicas, no other node has one, and nothing is in flight.
     fn settle(&mut self) {
-        for _ in 0..200_000 {
-            let idle =
-                self.queues.values().all(VecDeque::is_empty) && self.views.values().all(VecDeque::is_empty);
-            if idle && self.is_settled() {
+        for _ in 0..MAX_STEPS {
+            if self.in_flight() == 0 && self.is_settled() {
                 return;
             }
             assert!(self.step(), "no progress before settling:\n{}", self.dump());
@@ -360,7 +293,7 @@ impl Net {
             WriteOp::DeleteKeys(vec![key.into()])
         };
         let deadline = self.now + Duration::from_secs(5);
-        let reply = self.with(at, |replica, ctx| replica.write(ticket, &op, mode, deadline, ctx)).unwrap()?;
+        let reply = self.with(at, |replica, ctx| replica.write(ticket, &op, mode, deadline, ctx))?;
         if let Some(reply) = reply {
             assert!(self.answers.insert(ticket, Ok(reply)).is_none(), "write answered twice");
         }
@@ -408,7 +341,7 @@ impl Net {
                 *keys += 1;
             }
             let steps = self.random_below(30);
-            self.run(steps);
+            self.run_steps(steps);
         }
     }
 }
@@ -464,7 +397,7 @@ fn crashes(seed: u64, replicas: usize, nodes: usize, rules: Rules) -> Net {
             down.push(victim);
             net.heal();
             let steps = net.random_below(40);
-            net.run(steps);
+            net.run_steps(steps);
         }
         net.write_some(&mut keys, 6, WriteMode::Sync);
         if net.random_below(2) == 0 {
@@ -505,11 +438,11 @@ fn a_merge_after_a_split_keeps_the_writes_of_both_sides() {
                 net.group(&left);
                 net.group(&right);
                 let steps = net.random_below(600);
-                net.run(steps);
+                net.run_steps(steps);
                 net.write_some(&mut keys, 10, WriteMode::Sync);
                 net.heal();
                 let steps = net.random_below(300);
-                net.run(steps);
+                net.run_steps(steps);
             }
             net.settle();
             net.check();
@@ -542,6 +475,7 @@ fn joins_and_drains_move_the_partition_without_a_loss() {
             net.check();
             assert_eq!(net.nodes[&goes].replica.state(), OwnerState::Absent);
             net.crash(&goes);
+            net.draining.remove(&goes);
             net.heal();
         }
         net.settle();

@@ -1,5 +1,5 @@
 //! Tests of `Strong` replication for one partition. A single-node Raft group decides for all replicas.
-//! Messages arrive at once and in order, except that those to a frozen node are dropped.
+//! Every link stays up; a node sends only to the peers in its own view.
 
 use super::*;
 use crate::cache::config::{CacheConfig, WriteMode};
@@ -8,6 +8,7 @@ use crate::cache::error::Applied;
 use crate::cache::operation::WriteOp;
 use crate::cache::replica::{Budget, Members, Rules};
 use crate::cache::store::{SnapshotHeader, Write};
+use crate::cache::test_network::{Adapter, Network};
 use crate::cache::version::MAX_LINEAGE;
 use crate::types::{Incarnation, NodeId};
 use crate::{pattern, record};
@@ -22,23 +23,40 @@ fn peer(node: usize) -> Peer {
     Peer::new(NodeId::new(format!("n{node}")).unwrap(), Incarnation::MIN)
 }
 
-struct Net {
+type Net = Network<Replicas>;
+
+struct Replicas {
     config: CacheConfig,
     group: Consensus,
     /// A member without a group, which never decides.
     leaderless: Consensus,
-    copies: Vec<StrongReplica>,
-    members: Vec<Members>,
-    frozen: BTreeSet<usize>,
+    members: BTreeMap<Peer, Members>,
     /// The nodes that use `leaderless` instead of `group`.
-    without_leader: BTreeSet<usize>,
+    without_leader: BTreeSet<Peer>,
     /// If true, proposals stay pending.
     stuck: bool,
     leases: Leases,
     budget: Budget,
-    in_flight: VecDeque<(usize, Peer, CopyMessage)>,
     written: Vec<(u64, Result<Reply, CacheError>)>,
-    now: Duration,
+}
+
+impl Adapter for Replicas {
+    type Node = StrongReplica;
+    type Message = CopyMessage;
+
+    fn deliver(net: &mut Net, from: &Peer, to: &Peer, message: CopyMessage) {
+        net.with_peer(to, |copy, ctx| copy.handle_message(from, message, ctx));
+        net.announce_decisions();
+    }
+
+    fn poll_timeout(&self, copy: &StrongReplica) -> Option<Duration> {
+        copy.poll_timeout()
+    }
+
+    fn handle_timeout(net: &mut Net, me: &Peer) {
+        net.with_peer(me, StrongReplica::handle_timeout);
+        net.announce_decisions();
+    }
 }
 
 impl Net {
@@ -50,28 +68,19 @@ impl Net {
         group.handle_members(&BTreeSet::from([member(0)]), true, now);
         let config = config.write_mode(WriteMode::Strong).replicas(owners);
         let all: BTreeSet<Peer> = (0..count).map(peer).collect();
-        let members = Members { live: all.clone(), up: all, complete: true, ..Members::default() };
-        let mut net = Self {
-            config,
-            group,
-            leaderless: Consensus::new(member(count), 3, 2, 7, now),
-            copies: Vec::new(),
-            members: vec![members; count],
-            frozen: BTreeSet::new(),
-            without_leader: BTreeSet::new(),
-            stuck: false,
-            leases: Leases::default(),
-            budget: Budget::default(),
-            in_flight: VecDeque::new(),
-            written: Vec::new(),
-            now,
-        };
-        for node in 0..count {
-            let (config, members, budget) = (&net.config, &net.members[node], &net.budget);
-            let rules = Rules::default();
-            let me = &peer(node);
-            net.copies.push(StrongReplica::new(id(), Context { me, config, now, members, rules, budget }));
+        let view = Members { live: all.clone(), up: all.clone(), complete: true, ..Members::default() };
+        let members = all.iter().map(|me| (me.clone(), view.clone())).collect();
+        let leaderless = Consensus::new(member(count), 3, 2, 7, now);
+        let (without_leader, stuck, leases, budget, written) = Default::default();
+        let adapter =
+            Replicas { config, group, leaderless, members, without_leader, stuck, leases, budget, written };
+        let mut net = Self::empty(1, now, adapter);
+        for me in &all {
+            let (config, rules, budget) = (&net.config, Rules::default(), &net.budget);
+            let copy = StrongReplica::new(id(), Context { me, config, now, members: &view, rules, budget });
+            net.nodes.insert(me.clone(), copy);
         }
+        net.connect(&net.peers());
         net.wait(2000);
         assert!(net.group.can_decide());
         let wanted: Vec<_> = (0..owners).map(peer).collect();
@@ -79,87 +88,91 @@ impl Net {
         net.wait(5000);
         let decided = net.group.config(id()).unwrap();
         assert_eq!(decided.owners, wanted);
-        assert!(
-            net.copies[0].serving().is_some() && net.copies[..owners].iter().all(StrongReplica::is_active)
-        );
+        assert!(net.copy(0).serving().is_some() && (0..owners).all(|node| net.copy(node).is_active()));
         net
     }
 
+    fn copy(&self, node: usize) -> &StrongReplica {
+        &self.nodes[&peer(node)]
+    }
+
     fn with<R>(&mut self, node: usize, input: impl FnOnce(&mut StrongReplica, StrongContext<'_>) -> R) -> R {
-        let (me, rules) = (&peer(node), Rules::default());
-        let (config, members, budget) = (&self.config, &self.members[node], &self.budget);
-        let base = Context { me, config, now: self.now, members, rules, budget };
-        let consensus = if self.without_leader.contains(&node) { &self.leaderless } else { &self.group };
-        let result = input(&mut self.copies[node], StrongContext { base, consensus, leases: &self.leases });
-        self.copies[node].check_invariants().unwrap();
-        self.execute_effects(node);
+        self.with_peer(&peer(node), input)
+    }
+
+    /// Passes an input to a replica, checks the invariants, and executes its effects.
+    fn with_peer<R>(
+        &mut self,
+        me: &Peer,
+        input: impl FnOnce(&mut StrongReplica, StrongContext<'_>) -> R,
+    ) -> R {
+        let (copy, shared, now) = (self.nodes.get_mut(me).unwrap(), &mut self.adapter, self.now);
+        let (config, members, budget) = (&shared.config, &shared.members[me], &shared.budget);
+        let base = Context { me, config, now, members, rules: Rules::default(), budget };
+        let group =
+            if shared.without_leader.contains(me) { &mut shared.leaderless } else { &mut shared.group };
+        let result = input(copy, StrongContext { base, consensus: group, leases: &shared.leases });
+        copy.check_invariants().unwrap();
+        let mut sends = Vec::new();
+        while let Some(effect) = copy.poll_effect() {
+            match effect {
+                StrongEffect::Send { to, lane, message } if members.up.contains(&to) => {
+                    sends.push((to, lane, message))
+                }
+                StrongEffect::Propose(change) if shared.stuck => {
+                    group.proposals.insert(id(), Proposal { change, retry_at: Duration::MAX });
+                }
+                StrongEffect::Propose(change) => group.propose(change, now),
+                StrongEffect::Withdraw(change) => group.withdraw(&change),
+                StrongEffect::Written { ticket, result } => shared.written.push((ticket, result)),
+                StrongEffect::Send { .. } | StrongEffect::Event(_) | StrongEffect::Changed => {}
+            }
+        }
+        sends.into_iter().for_each(|(to, lane, message)| self.send(me, &to, lane, message));
         result
     }
 
-    fn execute_effects(&mut self, node: usize) {
-        while let Some(effect) = self.copies[node].poll_effect() {
-            let group =
-                if self.without_leader.contains(&node) { &mut self.leaderless } else { &mut self.group };
-            match effect {
-                StrongEffect::Send { to, message, .. } => {
-                    if self.members[node].up.contains(&to) {
-                        self.in_flight.push_back((node, to, message));
-                    }
+    fn announce_decisions(&mut self) {
+        while let Some(effect) = self.group.poll_effect() {
+            for me in self.peers() {
+                if matches!(effect, ConsensusEffect::Decided(_)) && !self.without_leader.contains(&me) {
+                    self.with_peer(&me, StrongReplica::handle_decided);
                 }
-                StrongEffect::Propose(change) if self.stuck => {
-                    group.proposals.insert(id(), Proposal { change, retry_at: Duration::MAX });
-                }
-                StrongEffect::Propose(change) => group.propose(change, self.now),
-                StrongEffect::Withdraw(change) => group.withdraw(&change),
-                StrongEffect::Written { ticket, result } => self.written.push((ticket, result)),
-                StrongEffect::Event(_) | StrongEffect::Changed => {}
             }
         }
+    }
+
+    /// Runs the network, and ticks the group every 50 ms.
+    fn wait(&mut self, ms: u32) {
+        for _ in 0..ms / 50 {
+            self.announce_decisions();
+            self.run_for(50 * MS);
+            self.adapter.group.handle_timeout(self.now);
+        }
+        self.settle();
     }
 
     /// Delivers all decisions and messages without advancing the clock.
     fn settle(&mut self) {
-        loop {
-            if let Some(effect) = self.group.poll_effect() {
-                if matches!(effect, ConsensusEffect::Decided(_)) {
-                    let recipients: Vec<_> =
-                        (0..self.copies.len()).filter(|node| !self.without_leader.contains(node)).collect();
-                    recipients.into_iter().for_each(|node| self.with(node, StrongReplica::handle_decided));
-                }
-            } else if let Some((from, to, message)) = self.in_flight.pop_front() {
-                let to = (0..self.copies.len()).find(|node| peer(*node) == to).unwrap();
-                if !self.frozen.contains(&to) {
-                    self.with(to, |copy, ctx| copy.handle_message(&peer(from), message, ctx));
-                }
-            } else {
-                return;
-            }
-        }
+        self.announce_decisions();
+        self.run();
     }
 
-    fn wait(&mut self, ms: u32) {
-        let end = self.now + ms * MS;
-        while self.now < end {
-            self.now += 50 * MS;
-            self.group.handle_timeout(self.now);
-            for node in 0..self.copies.len() {
-                if self.copies[node].poll_timeout().is_some_and(|at| at <= self.now) {
-                    self.with(node, StrongReplica::handle_timeout);
-                }
-            }
-            self.settle();
-        }
+    /// Drops all messages to `node` from now on.
+    fn freeze(&mut self, node: usize) {
+        self.lose = Some(Box::new(move |_, to, _| *to == peer(node)));
     }
 
     /// Sets the view and the links of `node` to `others`, which must include `node` itself.
     fn set_view(&mut self, node: usize, others: &[usize]) {
         let seen: BTreeSet<Peer> = others.iter().copied().map(peer).collect();
-        let before = std::mem::replace(&mut self.members[node].live, seen.clone());
-        self.members[node].up.clone_from(&seen);
+        let members = self.members.get_mut(&peer(node)).unwrap();
+        let before = std::mem::replace(&mut members.live, seen.clone());
+        members.up.clone_from(&seen);
         for gone in before.difference(&seen) {
             self.with(node, |copy, ctx| copy.handle_peer_down(gone, ctx));
         }
-        let wanted = self.copies[node].wanted.clone();
+        let wanted = self.copy(node).wanted.clone();
         self.with(node, |copy, ctx| copy.handle_members(&wanted, ctx));
         self.settle();
     }
@@ -184,7 +197,7 @@ fn a_write_fails_when_too_few_owners_remain() {
     net.write(1, &put(1)).unwrap();
     assert!(matches!(&net.written[..], [(1, Ok(_))]), "{:?}", net.written);
     net.written.clear();
-    net.frozen.insert(1);
+    net.freeze(1);
     net.write(2, &put(2)).unwrap();
     // A pattern delete depends on the preceding write, so it stays queued.
     net.write(3, &WriteOp::DeleteMatch(pattern![_, _].try_into().unwrap())).unwrap();
@@ -196,7 +209,7 @@ fn a_write_fails_when_too_few_owners_remain() {
     assert_eq!(few.applied(), Applied::Unknown);
     let refused = CacheError::NoQuorum { got: 1, need: 2 };
     assert_eq!(net.written, [(2, Err(few)), (3, Err(refused.clone()))]);
-    assert_eq!(net.copies[0].store().len(), 2, "the write is applied despite the error");
+    assert_eq!(net.copy(0).store().len(), 2, "the write is applied despite the error");
     assert_eq!(net.write(4, &put(4)), Err(refused));
 }
 
@@ -246,7 +259,7 @@ fn out_of_range_counters_are_refused() {
         net.with(2, StrongReplica::handle_timeout);
         let _ = net.with(2, StrongReplica::accept_loss);
         net.wait(1000);
-        assert_eq!(net.copies[2].config().unwrap().epoch, *net.copies[0].serving().unwrap());
+        assert_eq!(net.copy(2).config().unwrap().epoch, *net.copy(0).serving().unwrap());
         // Incrementing the highest accepted counter does not overflow either.
         net.with(2, |copy, ctx| {
             copy.handle_message(&from, CopyMessage::Open { stream: 9, config: config(u64::MAX / 2) }, ctx);
@@ -265,7 +278,7 @@ fn accept_loss_takes_effect_immediately_or_never() {
     net.set_view(2, &[2]);
     let before = net.group.config(id()).cloned();
     // Without a leader the call is refused, and leaves no proposal behind.
-    net.without_leader.insert(2);
+    net.without_leader.insert(peer(2));
     let refused = net.with(2, StrongReplica::accept_loss);
     assert!(matches!(refused, Err(CacheError::NoQuorum { .. })), "{refused:?}");
     assert_eq!(net.leaderless.wish(id()), None);
@@ -285,7 +298,7 @@ fn accept_loss_takes_effect_immediately_or_never() {
     // The node loses its leader. When a split heals, a leader may appear before the owners do.
     let proposal = accept_loss(&mut net);
     net.leaderless.proposals.insert(id(), Proposal { change: proposal, retry_at: Duration::MAX });
-    net.without_leader.insert(2);
+    net.without_leader.insert(peer(2));
     net.wait(500);
     assert_eq!(net.leaderless.wish(id()), None);
     assert_eq!(net.group.config(id()).cloned(), before);
@@ -297,7 +310,7 @@ fn accept_loss_takes_effect_immediately_or_never() {
     net.wait(1000);
     let config = net.group.config(id()).unwrap();
     assert_eq!((&config.owners[..], config.born), (&[peer(2)][..], config.epoch.counter));
-    assert!(net.copies[2].serving().is_some() && net.copies[2].store().is_empty());
+    assert!(net.copy(2).serving().is_some() && net.copy(2).store().is_empty());
 }
 
 // Catches: purging tombstones only on writes, which a partition full of tombstones refuses
@@ -317,10 +330,10 @@ fn tombstones_expire() {
         assert!(ticket < 10_000);
     };
     assert!(matches!(full, CacheError::TooLarge { .. }), "{full}");
-    let held = |net: &Net| [0, 1].map(|node| net.copies[node].store().tombstones());
+    let held = |net: &Net| [0, 1].map(|node| net.copy(node).store().tombstones());
     let many = held(&net);
     assert!(many[0] > 100 && many[0] == many[1], "{many:?}");
-    assert!(net.copies[0].store().is_empty());
+    assert!(net.copy(0).store().is_empty());
     net.wait(19_000);
     assert_eq!(held(&net), many, "no tombstone is purged before its TTL");
     assert_eq!(net.write(1, &put(ticket as i64)), Err(full));
@@ -328,7 +341,7 @@ fn tombstones_expire() {
     net.wait(8_000);
     assert_eq!(held(&net), [0, 0]);
     net.write(1, &put(ticket as i64)).unwrap();
-    assert!(net.copies.iter().all(|copy| copy.poll_timeout().is_none_or(|at| at > net.now + ttl)), "idle");
+    assert!(net.nodes.values().all(|copy| copy.poll_timeout().is_none_or(|at| at > net.now + ttl)), "idle");
 }
 
 // Catches: accepting any stream from the current primary, however old its config
@@ -338,20 +351,20 @@ fn a_stream_from_before_another_primary_took_over_is_refused() {
     let decided = net.group.config(id()).unwrap().clone();
     let primary = decided.epoch.primary.clone();
     net.write(1, &put(1)).unwrap();
-    assert_eq!(net.copies[1].data.as_ref().unwrap().last_epoch_counter(), Some(decided.epoch.counter));
+    assert_eq!(net.copy(1).data.as_ref().unwrap().last_epoch_counter(), Some(decided.epoch.counter));
     // Pretend that this primary also led an earlier epoch, with another primary in between.
     let mut late = decided.clone();
     late.epoch.counter -= 1;
     let open = |stream, config: &Decided| CopyMessage::Open { stream, config: config.clone() };
     net.with(1, |copy, ctx| copy.handle_message(&primary, open(900, &late), ctx));
-    assert!(!net.copies[1].follows(&primary, 900), "a stale stream would overwrite later writes");
+    assert!(!net.copy(1).follows(&primary, 900), "a stale stream would overwrite later writes");
     net.with(1, |copy, ctx| copy.handle_message(&primary, open(901, &decided), ctx));
-    assert!(net.copies[1].follows(&primary, 901));
+    assert!(net.copy(1).follows(&primary, 901));
 }
 
 /// Returns the node's last applied write, as a session would record it.
 fn last(net: &Net, node: usize) -> Version {
-    net.copies[node].end().unwrap().clone()
+    net.copy(node).end().unwrap().clone()
 }
 
 /// Hands the partition back and forth within `pair` until all earlier epochs have left the lineage.
@@ -359,11 +372,11 @@ fn hand_back_and_forth(net: &mut Net, pair: [usize; 2]) {
     for round in 0..2 * MAX_LINEAGE {
         let [first, second] = [pair[round % 2], pair[(round + 1) % 2]];
         let wanted = [peer(first), peer(second)];
-        (0..net.copies.len()).for_each(|node| net.with(node, |copy, ctx| copy.handle_members(&wanted, ctx)));
+        (0..net.nodes.len()).for_each(|node| net.with(node, |copy, ctx| copy.handle_members(&wanted, ctx)));
         net.wait(500);
-        assert!(net.copies[first].serving().is_some(), "round {round}");
+        assert!(net.copy(first).serving().is_some(), "round {round}");
     }
-    assert_eq!(net.copies[pair[0]].store().lineage().entries().len(), MAX_LINEAGE);
+    assert_eq!(net.copy(pair[0]).store().lineage().entries().len(), MAX_LINEAGE);
 }
 
 // Catches: treating every write older than the lineage as lost; a takeover that does not continue the
@@ -375,14 +388,14 @@ fn a_session_sees_its_write_after_many_takeovers_and_handovers() {
     let write = last(&net, 0);
     net.set_view(1, &[1, 2]);
     net.wait(1000);
-    assert!(net.copies[1].serving().is_some(), "the second owner takes over");
-    assert_eq!(net.copies[1].covers(&write), Coverage::Yes);
+    assert!(net.copy(1).serving().is_some(), "the second owner takes over");
+    assert_eq!(net.copy(1).covers(&write), Coverage::Yes);
     net.set_view(1, &[0, 1, 2]);
     hand_back_and_forth(&mut net, [0, 1]);
     for node in [0, 1] {
-        assert!(net.copies[node].store().lineage().entries()[0].0 > write.epoch, "the epoch is truncated");
-        assert_eq!(net.copies[node].covers(&write), Coverage::Yes);
-        assert_eq!(net.copies[node].store().len(), 1);
+        assert!(net.copy(node).store().lineage().entries()[0].0 > write.epoch, "the epoch is truncated");
+        assert_eq!(net.copy(node).covers(&write), Coverage::Yes);
+        assert_eq!(net.copy(node).store().len(), 1);
     }
 }
 
@@ -398,16 +411,16 @@ fn a_session_reports_a_write_lost_by_accept_loss() {
     net.wait(1000);
     let deadline = net.now + Duration::from_secs(60);
     net.with(2, |copy, ctx| copy.write(2, &put(2), deadline, ctx)).unwrap();
-    assert_eq!(net.copies[2].store().len(), 1);
-    assert_eq!(net.copies[2].covers(&write), Coverage::Lost);
+    assert_eq!(net.copy(2).store().len(), 1);
+    assert_eq!(net.copy(2).covers(&write), Coverage::Lost);
     let later = last(&net, 2);
-    assert_eq!(net.copies[2].covers(&later), Coverage::Yes);
+    assert_eq!(net.copy(2).covers(&later), Coverage::Yes);
     // The answer stays the same after the lineage is truncated.
     net.set_view(2, &[0, 1, 2]);
     hand_back_and_forth(&mut net, [1, 2]);
     for node in [1, 2] {
-        assert_eq!(net.copies[node].covers(&write), Coverage::Lost);
-        assert_eq!(net.copies[node].covers(&later), Coverage::Yes);
+        assert_eq!(net.copy(node).covers(&write), Coverage::Lost);
+        assert_eq!(net.copy(node).covers(&later), Coverage::Yes);
     }
 }
 
@@ -420,8 +433,8 @@ fn a_primary_with_a_lease_can_prove_a_write_lost() {
     let dead = Peer::new(NodeId::new("n0").unwrap(), Incarnation::new(7).unwrap());
     let old = |counter, peer: &Peer| Version::new(Epoch::new(counter, peer.clone()), 5);
     // One epoch from before the partition's creation, and one later than the current epoch.
-    assert_eq!(net.copies[0].covers(&old(0, &dead)), Coverage::Lost);
-    assert_eq!(net.copies[0].covers(&old(90, &dead)), Coverage::NotYet);
+    assert_eq!(net.copy(0).covers(&old(0, &dead)), Coverage::Lost);
+    assert_eq!(net.copy(0).covers(&old(90, &dead)), Coverage::NotYet);
     let can_prove_lost =
         |net: &mut Net, write: &Version| net.with(0, |copy, ctx| copy.can_prove_lost(write, ctx));
     assert!(!can_prove_lost(&mut net, &old(90, &dead)), "no lease is held");
@@ -429,7 +442,7 @@ fn a_primary_with_a_lease_can_prove_a_write_lost() {
     net.leases.handle_grant(&peer(1), now, 0, now);
     assert!(can_prove_lost(&mut net, &old(90, &dead)));
     assert!(!can_prove_lost(&mut net, &old(90, &peer(2))), "a live node may have accepted a loss");
-    net.without_leader.insert(0);
+    net.without_leader.insert(peer(0));
     assert!(!can_prove_lost(&mut net, &old(90, &dead)), "without a leader, decisions may be missed");
 }
 
@@ -448,7 +461,7 @@ fn fill(net: &mut Net, bytes: usize) -> (u64, CacheError) {
 #[test]
 fn the_write_queue_for_a_slow_owner_is_bounded_in_bytes() {
     let mut net = Net::new(2, 2, CacheConfig::new("c"));
-    net.frozen.insert(1);
+    net.freeze(1);
     let (refused, error) = fill(&mut net, 512 << 10);
     assert_eq!(error, CacheError::Busy);
     assert!((32..=33).contains(&refused), "{refused}");
@@ -469,14 +482,14 @@ fn the_write_queue_for_a_slow_owner_is_bounded_in_bytes() {
 #[test]
 fn queued_writes_count_against_the_partition_size_limit() {
     let mut net = Net::new(2, 2, CacheConfig::new("c").max_partition_bytes(100_000));
-    net.frozen.insert(1);
+    net.freeze(1);
     let (refused, error) = fill(&mut net, 1000);
     assert_eq!(error, CacheError::Busy, "pending writes may replace records, so the size is unknown");
     assert!((80..=100).contains(&refused), "{refused}");
     net.set_view(0, &[0]);
     net.wait(1000);
     assert_eq!(net.written.len() as u64, refused - 1);
-    assert!(net.copies[0].store().bytes() <= 100_000);
+    assert!(net.copy(0).store().bytes() <= 100_000);
     // With no pending writes, the size is known.
     let (_, error) = fill(&mut net, 50_000);
     assert!(matches!(error, CacheError::TooLarge { .. }), "{error}");

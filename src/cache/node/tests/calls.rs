@@ -5,11 +5,19 @@ use crate::cache::version::{Epoch, Version};
 use crate::cache::{RecordPattern, var};
 use crate::pattern;
 
-/// Returns a filter for the messages of one kind from one sender.
-fn held(kind: &'static str, from: &'static str) -> Option<MessageFilter> {
-    Some(Box::new(move |sender, _, message| {
-        sender.node.as_str() == from && format!("{message:?}").starts_with(kind)
-    }))
+/// Passes a request from "a" to a node, and returns the node's answers instead of sending them.
+fn answers(net: &mut Net, at: &str, request: CacheMessage, now: Duration) -> Vec<Answer> {
+    let CacheMessage::Forward { request: id, .. } = request else { panic!("{request:?}") };
+    let node = net.nodes.get_mut(&peer(at)).unwrap();
+    node.receive(&peer("a"), request.into(), now);
+    let answer = |output| match output {
+        Output::Send { message: Message::Base(CacheMessage::Answer { request, result, .. }), .. } => {
+            (request == id).then_some(result)
+        }
+        Output::Send { message, .. } if kind(&message) == "Forward" => panic!("forwarded again: {message:?}"),
+        _ => None,
+    };
+    std::iter::from_fn(|| node.poll_output()).filter_map(answer).collect()
 }
 
 // Catches: a forwarded operation that a non-primary executes or forwards again.
@@ -21,7 +29,7 @@ fn only_the_primary_executes_a_forwarded_operation() {
         let (partition, operation) = put_of(&config(), &key, 1);
         let epoch = net.node("b").status(partition).epoch.unwrap();
         // c is not the primary.
-        let before = net.delivered("Forward");
+        let before = net.count_sent("Forward");
         let options = ForwardOptions {
             write_mode: WriteMode::Sync,
             read_mode: ReadMode::Primary,
@@ -38,16 +46,7 @@ fn only_the_primary_executes_a_forwarded_operation() {
             options: options.clone(),
             epoch,
         };
-        let answer = |net: &mut Net, at: &str, message| {
-            net.nodes.get_mut(&peer(at)).unwrap().handle_message(&peer("a"), message, SECOND * 100);
-            let node = net.nodes.get_mut(&peer(at)).unwrap();
-            std::iter::from_fn(|| node.poll_effect()).find_map(|effect| match effect {
-                CacheEffect::Send { message: CacheMessage::Answer { request: 77, result, .. }, .. } => {
-                    Some(result)
-                }
-                _ => None,
-            })
-        };
+        let answer = |net: &mut Net, at: &str, message| answers(net, at, message, SECOND * 100).pop();
         let wrong = answer(&mut net, "c", message(operation.clone(), epoch.clone()));
         let primary = Some(peer("b"));
         assert_eq!(wrong, Some(Err(CacheError::WrongOwner { partition, primary, epoch: epoch.clone() })));
@@ -56,7 +55,7 @@ fn only_the_primary_executes_a_forwarded_operation() {
         let wrong = answer(&mut net, "b", message(operation.clone(), Some(later)));
         assert!(matches!(wrong, Some(Err(CacheError::WrongOwner { .. }))), "{wrong:?}");
         net.run();
-        assert_eq!(net.delivered("Forward"), before, "the operation is not forwarded again");
+        assert_eq!(net.count_sent("Forward"), before, "the operation is not forwarded again");
         assert_eq!(net.get("a", &key), None);
     });
 }
@@ -70,8 +69,8 @@ fn a_non_primary_redirects_the_caller() {
                 assert!(net.put(name, &format!("key{n}"), n).is_ok());
             }
         }
-        let forwards = net.delivered("Forward");
-        assert_eq!(forwards, net.delivered("Answer"), "each is answered once");
+        let forwards = net.count_sent("Forward");
+        assert_eq!(forwards, net.count_sent("Answer"), "each is answered once");
         assert!(forwards <= 80, "each is forwarded once at most: {forwards}");
     });
 }
@@ -103,7 +102,7 @@ fn a_write_whose_answer_was_lost_is_not_applied_twice() {
         let key = key_at(&net, "b");
         let (partition, put) = put_of(&cache, &key, 1);
         for lost in ["Answer", "Forward"] {
-            net.hold = held(lost, if lost == "Answer" { "b" } else { "a" });
+            net.hold = sent_by(if lost == "Answer" { "b" } else { "a" }, lost);
             let ticket = net.begin("a", partition, put.clone(), |_| {});
             net.run();
             assert_eq!(net.answer(ticket), None);
@@ -137,7 +136,7 @@ fn a_stale_rejection_does_not_affect_the_next_attempt() {
         let mut net = Net::of(seed, &["a", "b", "c"], &cache);
         let key = key_at(&net, "b");
         let (partition, put) = put_of(&cache, &key, 1);
-        net.hold = held("Forward", "a");
+        net.hold = sent_by("a", "Forward");
         let ticket = net.begin("a", partition, put, |_| {});
         let (request, first) = request_and_attempt(&net, ticket);
         // a considers b lost and resends. Only then does the rejection of the first attempt arrive.
@@ -148,9 +147,9 @@ fn a_stale_rejection_does_not_affect_the_next_attempt() {
         let (same, second) = request_and_attempt(&net, ticket);
         assert_eq!((same, second), (request, first + 1));
         let refused = |attempt| CacheMessage::Answer { request, attempt, result: Err(CacheError::Busy) };
-        net.with("a", |node, now| node.handle_message(&peer("b"), refused(first), now));
+        net.with("a", |node, now| node.receive(&peer("b"), refused(first).into(), now));
         assert_eq!(net.answer(ticket), None, "the second attempt may still be executed");
-        net.with("a", |node, now| node.handle_message(&peer("b"), refused(second), now));
+        net.with("a", |node, now| node.receive(&peer("b"), refused(second).into(), now));
         assert_eq!(net.answer(ticket), Some(Err(CacheError::Busy)));
     });
 }
@@ -162,7 +161,7 @@ fn each_operation_ends_at_its_own_deadline() {
         let mut net = Net::of(seed, &["a", "b"], &config());
         let key = key_at(&net, "b");
         let (partition, _) = put_of(&config(), &key, 1);
-        net.hold = held("Forward", "a");
+        net.hold = sent_by("a", "Forward");
         let (start, timeouts) = (net.now, [3, 1, 4, 2]);
         let tickets = timeouts.map(|seconds| {
             net.begin("a", partition, get_of(&key), |options| options.deadline = start + SECOND * seconds)
@@ -184,7 +183,7 @@ fn an_unsent_retry_does_not_resolve_an_in_doubt_write() {
         let mut net = Net::of(seed, &["a", "b"], &config());
         let key = key_at(&net, "b");
         for doubt in [false, true] {
-            net.hold = held("Forward", "a");
+            net.hold = sent_by("a", "Forward");
             let (partition, put) = put_of(&config(), &key, 1);
             let ticket = net.begin("a", partition, put, |_| {});
             let (request, _) = request_and_attempt(&net, ticket);
@@ -218,7 +217,7 @@ fn an_in_doubt_write_is_retried_only_if_safe() {
                 .unwrap();
             let partition = cache.partition_of(&key.as_str().into());
             assert!(net.put("c", &key, 1).is_ok());
-            net.hold = held("Answer", "b");
+            net.hold = sent_by("b", "Answer");
             let ticket = net.begin("c", partition, operation(&key), |options| options.write_mode = mode);
             net.run();
             assert_eq!(net.answer(ticket), None);
@@ -295,7 +294,6 @@ fn requests_are_validated_on_both_sides() {
         (partition, Operation::Read(ReadOp::Get(f64::NAN.into()))),
         (partition, Operation::Read(ReadOp::Match(RecordPattern::new(pattern![var(1)]).unwrap()))),
     ];
-    let asker = peer("a");
     for (partition, operation) in bad {
         let ticket = net.begin("a", partition, operation.clone(), |_| {});
         let local = net.answer(ticket).unwrap().unwrap_err();
@@ -309,14 +307,7 @@ fn requests_are_validated_on_both_sides() {
             attempt: 1,
         };
         let message = CacheMessage::Forward { request: 5, partition, operation, options, epoch: None };
-        let node = net.nodes.get_mut(&peer("b")).unwrap();
-        node.handle_message(&asker, message, SECOND * 20);
-        let answers: Vec<_> = std::iter::from_fn(|| node.poll_effect())
-            .filter_map(|effect| match effect {
-                CacheEffect::Send { message: CacheMessage::Answer { result, .. }, .. } => Some(result),
-                _ => None,
-            })
-            .collect();
+        let answers = answers(&mut net, "b", message, SECOND * 20);
         assert_eq!(answers.len(), 1, "{answers:?}");
         assert!(answers[0].is_err());
     }
@@ -335,10 +326,10 @@ fn eligible_reads_are_served_locally() {
         options.at_least = at_least.into_iter().collect();
         options
     };
-    let read = ReadOp::Get(key.as_str().into());
+    let read = ReadCommand::Basic(ReadOp::Get(key.as_str().into()));
     let at = |name: &str, mode, at_least| {
         net.node(name)
-            .try_read(partition, &read, &options(mode, at_least))
+            .try_command(partition, &read, &options(mode, at_least))
             .map(|answer| value(answer.unwrap()))
     };
     let owners = net.node("b").status(partition).owners;
@@ -373,7 +364,7 @@ fn a_quorum_read_survives_the_loss_of_an_owner() {
     let partition = PartitionId::new(0);
     let key = key_of(&config(), partition);
     assert!(net.put("a", &key, 1).is_ok());
-    net.hold = held("Copy", "b");
+    net.hold = sent_by("b", "Copy");
     let read = net.begin("a", partition, get_of(&key), |options| options.read_mode = ReadMode::Quorum);
     net.cut("a", "c");
     net.run();

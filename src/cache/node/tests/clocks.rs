@@ -14,7 +14,7 @@ fn own(net: &mut Net, name: &str, key: &str) -> Option<i64> {
 fn three(seed: u64, ahead: Duration) -> (CacheConfig, Net) {
     let cache = config().replicas(3);
     let mut net = Net::new(seed);
-    net.ahead("a", ahead);
+    net.ahead.insert(peer("a"), ahead);
     ["a", "b", "c"].iter().for_each(|name| net.open(name, &cache));
     net.see(&["a", "b", "c"]);
     net.run_for(SECOND * 5);
@@ -32,11 +32,11 @@ fn put(net: &mut Net, name: &str, key: &str, value: i64) -> Version {
 }
 
 /// Redelivers the messages whose receivers are still running.
-fn again(net: &mut Net, messages: &[(Peer, Peer, CacheMessage)]) {
+fn again(net: &mut Net, messages: &[(Peer, Peer, Message)]) {
     let names = net.names();
     let living = |to: &Peer| names.contains(&to.node.to_string());
     for (from, to, message) in messages.iter().filter(|(_, to, _)| living(to)) {
-        net.with(to.node.as_str(), |node, now| node.handle_message(from, message.clone(), now));
+        net.with(to.node.as_str(), |node, now| node.receive(from, message.clone(), now));
         net.run();
     }
 }
@@ -86,11 +86,11 @@ fn cache_10_tombstone_floor() {
         let (_, mut net) = three(seed, SECOND * 1000);
         let key = key_at(&net, "a");
         put(&mut net, "c", &key, 1);
-        net.recorded = Some(Vec::new());
+        net.sent.clear();
         let deleted = write(&mut net, "c", &key, delete_of(&key));
         net.run();
-        let recorded = net.recorded.take().unwrap();
-        let is_tombstone = |message: &CacheMessage| format!("{message:?}").contains("DeleteKeys");
+        let recorded = std::mem::take(&mut net.sent);
+        let is_tombstone = |message: &Message| format!("{message:?}").contains("DeleteKeys");
         let tombstones: Vec<_> = recorded
             .into_iter()
             .filter(|(from, _, message)| *from == peer("a") && is_tombstone(message))
@@ -105,10 +105,10 @@ fn cache_10_tombstone_floor() {
             assert_eq!((net.get(name, &key), own(&mut net, name, &key)), (Some(2), Some(2)), "{name}");
         }
         // Delete it again, and put it at a new primary whose clock is far behind.
-        net.recorded = Some(Vec::new());
+        net.sent.clear();
         let deleted = write(&mut net, "c", &key, delete_of(&key));
         net.run();
-        let recorded = net.recorded.take().unwrap();
+        let recorded = std::mem::take(&mut net.sent);
         let late: Vec<_> = recorded.into_iter().filter(|(_, _, message)| is_tombstone(message)).collect();
         net.kill("a");
         net.run_for(SECOND * 5);
@@ -151,10 +151,7 @@ fn a_quorum_read_repairs_a_lagging_owner() {
             assert_eq!(net.node(&first).status(partition).lag, Some(1));
             assert_eq!(net.node(&third).status(partition).lag, None, "only the primary knows the lag");
             // Force the quorum to consist of the primary and the lagging owner.
-            let silent = peer(&second);
-            net.hold = Some(Box::new(move |from, _, message| {
-                *from == silent && matches!(message, CacheMessage::Copy { .. })
-            }));
+            net.hold = sent_by(&second, "Copy");
             let quorum = |options: &mut Options| options.read_mode = ReadMode::Quorum;
             let read = net.operate(reader, partition, get_of(&key), quorum);
             assert_eq!(value(read.unwrap()), Some(2));

@@ -3,6 +3,30 @@
 
 use super::*;
 
+/// Returns the sender, encoding and corpus file name of every message to the node "a".
+fn sent_to_a(net: &Net) -> Vec<(Peer, Vec<u8>, String)> {
+    let name = |message: &Message| match message {
+        Message::Base(CacheMessage::Replica { message, .. }) => variant(message),
+        #[cfg(feature = "consensus")]
+        Message::Base(CacheMessage::Strong { message, .. }) => strong_kind(message),
+        other => kind(other),
+    };
+    let to_a = net.sent.iter().filter(|(_, to, _)| *to == peer("a"));
+    to_a.map(|(from, _, message)| (from.clone(), encode(message), name(message).to_lowercase())).collect()
+}
+
+#[cfg(feature = "consensus")]
+fn strong_kind(message: &strong::StrongMessage) -> String {
+    match message {
+        strong::StrongMessage::Consensus(message) => match format!("{message:?}").split_once("kind: ") {
+            Some((_, kind)) => format!("raft{}", kind.split([',', ' ', '(']).next().unwrap()),
+            None => variant(message),
+        },
+        strong::StrongMessage::Copy { message, .. } => format!("copy{}", variant(message)),
+        message => variant(message),
+    }
+}
+
 /// Run this after changing a message:
 /// `cargo test --lib --features cache,consensus write_the_corpora -- --ignored`.
 #[test]
@@ -12,7 +36,6 @@ fn write_the_corpora() {
     let mut kinds: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     for seed in 1..=6 {
         let mut net = Net::new(seed);
-        net.to_a = Some(Vec::new());
         net.open("a", &cache);
         net.open("b", &cache);
         net.see(&["a", "b"]);
@@ -47,7 +70,7 @@ fn write_the_corpora() {
         net.run_for(SECOND * 5);
         net.close("c");
         net.run_for(SECOND);
-        for (from, bytes, kind) in net.to_a.take().unwrap() {
+        for (from, bytes, kind) in sent_to_a(&net) {
             if bytes.len() > 255 {
                 continue;
             }
@@ -73,7 +96,7 @@ fn write_the_corpora() {
     for (n, message) in codec::tests::samples().into_iter().enumerate() {
         let mut bytes = Vec::new();
         codec::encode(&message, &mut bytes).unwrap();
-        let kind = format!("{message:?}").split([' ', '(', '{']).next().unwrap().to_lowercase();
+        let kind = variant(&message).to_lowercase();
         std::fs::write(folder.join("cache_message").join(format!("{kind}_{n}")), bytes).unwrap();
     }
 }
@@ -88,7 +111,6 @@ fn write_the_strong_corpus(folder: &std::path::Path) {
     // In the first run, a founds the group. In the second, it joins an existing group. Both end with a crash.
     for first in [["a", "b", "c"], ["b", "c", "d"]] {
         let mut net = Net::new(7);
-        net.to_a = Some(Vec::new());
         first.iter().for_each(|name| net.open(name, &cache));
         net.see(&first);
         net.run_for(SECOND * 10);
@@ -104,7 +126,7 @@ fn write_the_strong_corpus(folder: &std::path::Path) {
         }
         net.kill("b");
         net.run_for(SECOND * 5);
-        recorded.extend(net.to_a.take().unwrap());
+        recorded.extend(sent_to_a(&net));
     }
     let folder = folder.join("cache_strong");
     std::fs::create_dir_all(&folder).unwrap();

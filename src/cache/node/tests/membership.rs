@@ -73,7 +73,7 @@ fn startup_waits_until_every_peer_has_announced_its_participation() {
     let answer = net.operate("a", partition, get_of(key), |_| {});
     assert_eq!(answer, Err(CacheError::NotActive { partition }));
     // Now b announces that it does not have the cache open.
-    net.with("a", |node, now| node.handle_message(&peer("b"), CacheMessage::NotOpen, now));
+    net.with("a", |node, now| node.receive(&peer("b"), CacheMessage::NotOpen.into(), now));
     net.run_for(SECOND);
     assert_eq!(net.put("a", key, 1).map(|reply| reply.outcome), Ok(Outcome::Written(1)));
     assert_eq!(owners(&net, "a"), BTreeSet::from(["a".into()]));
@@ -130,7 +130,7 @@ fn a_peer_with_another_shard_count_is_excluded() {
         draining: false,
         heard: false,
     };
-    net.with("a", |node, now| node.handle_message(&peer("b"), hello(16), now));
+    net.with("a", |node, now| node.receive(&peer("b"), hello(16).into(), now));
     let Some((_, CacheEvent::Disagrees { error })) = net.events.last() else { panic!("{:?}", net.events) };
     assert!(error.to_string().contains("shards"), "{error}");
 }

@@ -127,7 +127,7 @@ fn cache_06_a_write_that_times_out_on_slow_owners_is_applied_once() {
         let before = end(&net).unwrap();
         let ack = |message: &ReplicaMessage| matches!(message, ReplicaMessage::Ack { .. });
         net.hold = Some(Box::new(
-            move |_, _, message| matches!(message, CacheMessage::Replica { message, .. } if ack(message)),
+            move |_, _, message| matches!(message, Message::Base(CacheMessage::Replica { message, .. }) if ack(message)),
         ));
         let asker = if non_owner_asks { &non_owner } else { &primary };
         let error = net.operate(asker, partition, put_of(&cache, &key, 2).1, |_| {}).unwrap_err();

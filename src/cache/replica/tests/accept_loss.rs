@@ -14,13 +14,13 @@ fn commits_alone(accepted_before: bool, accepted_since: bool) -> bool {
     }
     net.settle();
     net.group(std::slice::from_ref(&primary));
-    net.run(2_000);
+    net.run_steps(2_000);
     if accepted_since {
         accept(&mut net);
-        net.run(2_000);
+        net.run_steps(2_000);
     }
     let Ok(ticket) = net.write_at(&primary, 1, true, WriteMode::Sync) else { return false };
-    net.run(2_000);
+    net.run_steps(2_000);
     net.is_acknowledged(ticket)
 }
 
@@ -47,7 +47,7 @@ fn accept_loss_on_a_follower_does_not_disturb_the_primary() {
     let (mut net, primary, follower) = healthy();
     let epochs = net.primaries.len();
     net.with(&follower, |replica, ctx| replica.handle_message(&primary, ReplicaMessage::AcceptLoss, ctx));
-    net.run(5_000);
+    net.run_steps(5_000);
     net.settle();
     assert_eq!((net.primaries.len(), net.primary()), (epochs, Some(primary)));
 }
@@ -66,7 +66,7 @@ fn a_nominee_that_the_primary_refuses_asks_once() {
         assert!(net.step());
     }
     assert!(net.now < began + Duration::from_secs(2), "{:?}", net.now - began);
-    net.run(5_000);
+    net.run_steps(5_000);
     net.settle();
     assert_eq!((net.primaries.len(), net.primary()), (epochs + 1, Some(primary)));
 }

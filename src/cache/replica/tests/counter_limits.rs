@@ -24,7 +24,7 @@ fn takes_over(make_message: impl Fn(&Peer, &Peer) -> ReplicaMessage) -> bool {
     net.heal();
     let until = net.now + Duration::from_secs(60);
     while net.now < until && net.step() {
-        if net.is_settled() && net.queues.values().all(VecDeque::is_empty) {
+        if net.is_settled() && net.in_flight() == 0 {
             net.check();
             return true;
         }

@@ -23,7 +23,7 @@ impl Net {
             count as u64,
             "the follower applies writes at once"
         );
-        assert!(self.queues.values().all(VecDeque::is_empty), "the acknowledgement is delayed");
+        assert_eq!(self.in_flight(), 0, "the acknowledgement is delayed");
     }
 
     fn lag(&self, primary: &Peer) -> u64 {
@@ -38,11 +38,11 @@ fn async_writes_share_one_delayed_ack() {
     net.write_unacknowledged(&primary, &follower, 20);
     assert_eq!(net.lag(&primary), 20);
     let began = net.now;
-    while net.queues.values().all(VecDeque::is_empty) {
-        assert!(net.fire_next_timer());
+    while net.in_flight() == 0 {
+        assert!(net.advance(Duration::MAX));
     }
     assert!(net.now - began <= Duration::from_millis(50), "{:?}", net.now - began);
-    assert_eq!(net.queues.values().map(VecDeque::len).sum::<usize>(), 1);
+    assert_eq!(net.in_flight(), 1);
     net.deliver_queued(&follower, &primary);
     assert_eq!(net.lag(&primary), 0);
 }
@@ -82,7 +82,7 @@ fn put_1kb(net: &mut Net, primary: &Peer, key: i64) {
     let write = |replica: &mut Replica, ctx: Context<'_>| {
         replica.write(1, &op, WriteMode::Async, deadline, ctx).unwrap()
     };
-    assert!(net.with(primary, write).unwrap().is_some());
+    assert!(net.with(primary, write).is_some());
 }
 
 // Catches: a window that fills up while the follower delays its acknowledgement
@@ -127,7 +127,7 @@ fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
     let write = |replica: &mut Replica, ctx: Context<'_>| {
         replica.write(1, &op, WriteMode::Sync, deadline, ctx).unwrap()
     };
-    net.with(&primary, write).unwrap();
+    net.with(&primary, write);
     net.deliver_queued(&primary, &follower);
     assert_eq!(net.nodes[&follower].replica.end(), net.nodes[&primary].replica.end(), "sent without delay");
 }

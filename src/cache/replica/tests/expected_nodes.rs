@@ -12,6 +12,8 @@ fn a_write_with_too_few_expected_nodes_reports_the_node_count() {
     let owners = net.nodes[&primary].replica.config().unwrap().owners.clone();
     let ticket = net.write_at(&primary, 1, true, WriteMode::Sync).unwrap();
     net.group(&owners);
+    // The primary gets its new view before the acknowledgement, which would otherwise commit the write.
+    net.deliver_queued(&primary, &primary);
     while !net.answers.contains_key(&ticket) {
         assert!(net.step(), "the write was never answered:\n{}", net.dump());
     }

@@ -7,16 +7,7 @@
 use super::*;
 
 impl Net {
-    /// Delivers the messages now queued from `from` to `to`, but not the responses.
-    pub(super) fn deliver_queued(&mut self, from: &Peer, to: &Peer) {
-        let queues = self.queues.iter_mut().filter(|((a, b, _), _)| a == from && b == to);
-        let messages: Vec<ReplicaMessage> = queues.flat_map(|(_, queue)| queue.drain(..)).collect();
-        for message in messages {
-            self.with(to, |replica, ctx| replica.handle_message(from, message, ctx));
-        }
-    }
-
-    pub(super) fn set_view(&mut self, me: &Peer, live: &[&Peer]) {
+    fn set_view(&mut self, me: &Peer, live: &[&Peer]) {
         let node = self.nodes.get_mut(me).unwrap();
         node.members.live = live.iter().copied().cloned().collect();
         let wanted = node.wanted.clone();
@@ -33,7 +24,7 @@ fn write_after_promise(rules: Rules) -> (bool, bool) {
     net.rules = rules;
     let owners = net.nodes[&net.primary().unwrap()].replica.config().unwrap().owners.clone();
     let [old, next, third] = &owners[..] else { panic!("three owners: {owners:?}") };
-    net.link(old, next, false);
+    net.set_link(old, next, false);
     net.set_view(next, &[next, third]);
     net.deliver_queued(next, third);
     assert_eq!(

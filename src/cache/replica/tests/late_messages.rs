@@ -2,13 +2,6 @@
 
 use super::*;
 
-impl Net {
-    fn set_wanted(&mut self, me: &Peer, wanted: &[Peer]) {
-        self.nodes.get_mut(me).unwrap().wanted = wanted.to_vec();
-        self.with(me, |replica, ctx| replica.handle_members(wanted, ctx));
-    }
-}
-
 // Catches: ignoring an acknowledgement for a closed stream
 #[test]
 fn a_replica_that_is_unwanted_when_its_transfer_ends_is_released() {
@@ -58,14 +51,13 @@ fn a_released_replica_that_is_wanted_again_is_refilled() {
         net.deliver_queued(&owners[1], &primary);
     }
     net.deliver_queued(&primary, &third);
-    let twice = net.with(&third, |replica, _| replica.send_position(&primary));
-    assert!(twice.is_some());
+    net.with(&third, |replica, _| replica.send_position(&primary));
     // The first position gets the replica released. The second arrives when the node is wanted again.
     let queue = net.queues.get_mut(&(third.clone(), primary.clone(), Lane::Control)).unwrap();
-    let last = queue.pop_back().unwrap();
+    let (_, last) = queue.pop_back().unwrap();
     net.deliver_queued(&third, &primary);
     net.set_wanted(&primary, &all);
-    net.with(&primary, |replica, ctx| replica.handle_message(&third, last, ctx));
+    Replicas::deliver(&mut net, &third, &primary, last);
     let counted = |net: &Net| net.nodes[&primary].replica.config().unwrap().owners.contains(&third);
     assert!(!counted(&net), "the position of a released replica does not make its node an owner");
     net.settle();
@@ -98,7 +90,7 @@ fn a_node_whose_stream_ends_mid_snapshot_is_sent_the_config_again() {
     }
     let role = &net.nodes[&outsider].replica.role;
     assert!(matches!(role, Role::Following(following) if following.incoming.is_some()));
-    assert!(net.queues.values().all(VecDeque::is_empty), "no message to the primary is in flight");
+    assert_eq!(net.in_flight(), 0, "no message to the primary is in flight");
     net.set_wanted(&primary, &owners);
     net.settle();
     assert_eq!(net.nodes[&outsider].replica.state(), OwnerState::Absent);

@@ -10,13 +10,13 @@ fn a_repeated_offer_is_acknowledged_only_when_a_majority_has_it() {
     let cut_off = net.primary().unwrap();
     let others: Vec<Peer> = net.peers().into_iter().filter(|peer| *peer != cut_off).collect();
     net.group(std::slice::from_ref(&cut_off));
-    net.run(2_000);
+    net.run_steps(2_000);
     let ticket = net.write_at(&cut_off, 1, true, WriteMode::Sync).unwrap();
     assert!(net.is_acknowledged(ticket));
     // The other side gets the later epoch, and the ring leaves it the partition when the split heals.
     others.iter().for_each(|peer| net.nodes.get_mut(peer).unwrap().replica.highest_counter += 100);
     net.group(&others);
-    net.run(2_000);
+    net.run_steps(2_000);
     let primary = net.primary().unwrap();
     let backup = others.iter().find(|peer| **peer != primary).unwrap().clone();
     net.draining.insert(cut_off.clone());
@@ -25,8 +25,8 @@ fn a_repeated_offer_is_acknowledged_only_when_a_majority_has_it() {
         assert!(net.step());
     }
     // The merged write is in flight to the backup. A broken link now restarts the merge.
-    net.link(&primary, &cut_off, false);
-    net.link(&primary, &cut_off, true);
+    net.set_link(&primary, &cut_off, false);
+    net.set_link(&primary, &cut_off, true);
     for _ in 0..6 {
         net.deliver_queued(&primary, &cut_off);
         net.deliver_queued(&cut_off, &primary);

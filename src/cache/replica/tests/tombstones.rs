@@ -2,23 +2,6 @@
 
 use super::*;
 
-impl Net {
-    /// Advances the clock by `time`, even if no timer is armed.
-    fn advance_by(&mut self, time: Duration) {
-        let until = self.now + time;
-        loop {
-            let waits = self.queues.values().any(|queue| !queue.is_empty())
-                || self.views.values().any(|view| !view.is_empty());
-            let next = self.nodes.values().filter_map(|node| node.replica.poll_timeout()).min();
-            if !waits && next.is_none_or(|next| next > until) {
-                self.now = self.now.max(until);
-                return;
-            }
-            self.step();
-        }
-    }
-}
-
 /// Isolates the primary, which applies an `Async` delete, while the majority commits a `Sync` write. The
 /// split heals long after `tombstone_ttl`. Returns the network and the ticket of the `Sync` write.
 fn split_for_long(expected_nodes: usize) -> (Net, u64) {
@@ -36,11 +19,11 @@ fn split_for_long(expected_nodes: usize) -> (Net, u64) {
     let others: Vec<Peer> = net.peers().into_iter().filter(|peer| *peer != primary).collect();
     net.group(std::slice::from_ref(&primary));
     net.group(&others);
-    net.advance_by(Duration::from_secs(3));
+    net.run_for(Duration::from_secs(3));
     net.write_at(&primary, 1, false, WriteMode::Async).unwrap();
     let next = others.iter().find(|peer| net.nodes[*peer].replica.serving().is_some()).unwrap().clone();
     let ticket = net.write_at(&next, 2, true, WriteMode::Sync).unwrap();
-    net.advance_by(ttl * 20);
+    net.run_for(ttl * 20);
     assert!(net.is_acknowledged(ticket));
     net.heal();
     net.settle();
