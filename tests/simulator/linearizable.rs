@@ -1,7 +1,9 @@
-//! Checks single-key histories of the cache in virtual time, under crashes, restarts, splits, process pauses
-//! and clock drift.
+//! Checks single-key histories of the cache in virtual time, under crashes, restarts, splits, process pauses,
+//! clock drift, drains and restarts of all voters. The nodes run in the cluster of the cache simulator.
 //!
-//! * `Strong`: under all these faults, each key's history is linearizable according to stateright's checker.
+//! * `Strong`: under all these faults, each key's history is linearizable according to stateright's checker,
+//!   atomic operations included. If a restart of all voters takes every owner of a partition, the histories of
+//!   its keys end there, and a node must report the loss.
 //! * `Sync` with quorum reads, under crashes and restarts: a read that begins after a write was acknowledged
 //!   returns that write or a later one. This is weaker than linearizability. Reads that overlap a write may
 //!   see the new value and then the old one, and both sides of a split may continue unless `expected_nodes`
@@ -14,7 +16,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "tests")]
 
-mod cluster;
+mod faults;
 pub(crate) mod history;
 pub(crate) mod run;
 pub(crate) mod survive;
@@ -22,7 +24,7 @@ pub(crate) mod survive;
 use std::time::Instant;
 
 use self::history::{Call, has_no_stale_read, is_linearizable};
-use self::run::{Faults, Report, Run, execute, strong};
+use self::run::{Counts, Run, execute, strong};
 use self::survive::survive;
 use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, ReadMode, WriteMode};
@@ -30,7 +32,7 @@ use muster_router::cache::{CacheConfig, ReadMode, WriteMode};
 use crate::runner::{number, profile, sized};
 
 /// The number of seeds, and the operations (or crash rounds) per seed.
-const STRONG: (u64, usize) = sized((2, 600), (100, 2200));
+const STRONG: (u64, usize) = sized((4, 1200), (100, 2200));
 const SYNC: (u64, usize) = sized((2, 600), (20, 2000));
 const SURVIVE: (u64, usize) = sized((1, 6), (6, 20));
 
@@ -51,7 +53,7 @@ fn seeds(count: u64) -> Vec<u64> {
     (first..first + count).collect()
 }
 
-/// Runs the seeds and asserts that `judge` accepts every history. Returns the summed report and the number of
+/// Runs the seeds and asserts that `judge` accepts every history. Returns their counts and the number of
 /// operations.
 fn check_histories(
     name: &str,
@@ -59,32 +61,29 @@ fn check_histories(
     (runs, operations): (u64, usize),
     prepare: impl Fn(u64, usize) -> Run,
     judge: impl Fn(&[Call]) -> bool,
-) -> (Report, usize) {
+) -> (Counts, usize) {
     let began = Instant::now();
     let seeds = seeds(runs);
     let (first, last) = (seeds[0], seeds[seeds.len() - 1]);
     println!("{what}: seeds {first} to {last}; replay one with {}", command(name, first));
-    let (mut total, mut histories, mut count, mut violations) = (Report::default(), 0, 0, Vec::new());
+    let (mut total, mut histories, mut count, mut violations) = (Counts::default(), 0, 0, Vec::new());
     for seed in seeds {
-        let report = execute(&prepare(seed, operations));
+        let report = execute(&prepare(seed, operations), &mut total);
+        let failed = report.violation.iter().map(ToString::to_string).chain(report.dual_primaries.clone());
+        violations.extend(failed.map(|what| format!("{}\n{what}", command(name, seed))));
         for history in report.histories.iter().filter(|history| !judge(history)) {
-            violations.push(format!("{}\n{history:#?}", command(name, seed)));
+            violations.push(format!("{}\n{history:?}", command(name, seed)));
         }
         histories += report.histories.len();
         count += report.operations();
-        total.add(&report);
     }
-    let Report { acknowledged, read, in_doubt, refused, crashes, cuts, pauses, replicas_compared, .. } =
-        total;
     println!(
-        "{what}: {histories} histories, {count} operations, {} violations; {acknowledged} writes \
-         acknowledged, {read} reads, {in_doubt} in doubt, {refused} refused; {crashes} crashes, {cuts} cuts, \
-         {pauses} pauses; {replicas_compared} replicas equal to their primary's at the end; {:.1?}",
+        "{what}: {histories} histories, {count} operations, {} violations; {total:?}; {:.1?}",
         violations.len(),
         began.elapsed()
     );
-    assert!(violations.is_empty(), "{}", violations[0]);
-    assert!(replicas_compared > 0, "no replica was compared");
+    assert!(violations.is_empty(), "{}", violations[..violations.len().min(10)].join("\n\n"));
+    assert!(total.replicas_compared > 0, "no replica was compared");
     (total, count)
 }
 
@@ -105,6 +104,12 @@ fn strong_histories_are_linearizable_per_key() {
             "too few operations succeeded"
         );
         assert!(total.crashes > 0 && total.cuts > 0 && total.pauses > 0 && total.in_doubt > 0);
+        let Counts { put_if_absent, compare_and_set, compare_and_delete, increment, mismatches, .. } = total;
+        let atomic = [put_if_absent, compare_and_set, compare_and_delete, increment, mismatches];
+        assert!(atomic.iter().all(|succeeded| *succeeded > count / 200), "too few atomic operations");
+        let Counts { drains, joins, promotions, demotions, replacements, inherited, .. } = total;
+        let changes = [drains, joins, promotions, demotions, replacements, inherited];
+        assert!(changes.iter().all(|seen| *seen as u64 > STRONG.0 / 10), "too few changes of the group");
     }
 }
 
@@ -117,7 +122,7 @@ fn a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began() {
             .write_mode(WriteMode::Sync)
             .read_mode(ReadMode::Quorum);
         let nodes = 3 + (seed % 3) as usize;
-        Run { nodes, config, faults: Faults::Crashes, seed, operations, rules: Rules::all() }
+        Run { nodes, config, replaces_groups: false, seed, operations, rules: Rules::all() }
     };
     println!(
         "sync writes, quorum reads: without a split, a read that begins after a write was acknowledged \
@@ -163,8 +168,8 @@ fn strong_writes_survive_replicas_minus_1_crashes_at_a_time_with_re_replication_
 #[test]
 fn one_seed_is_one_run() {
     let run = || {
-        let report = execute(&strong(4, 300, Rules::all()));
-        (report.messages, format!("{:?}", report.histories))
+        let report = execute(&strong(4, 300, Rules::all()), &mut Counts::default());
+        (report.trace, format!("{:?}", report.histories))
     };
     assert_eq!(run(), run());
 }

@@ -16,6 +16,7 @@ use super::group::Group;
 use super::message::{GroupId, MAX_NUMBER};
 use super::{Consensus, Decided};
 use crate::cache::partition::PartitionId;
+use crate::cache::replica::Mutation;
 use crate::types::Peer;
 
 /// The range of epoch counters and log indices that one group may use.
@@ -100,7 +101,7 @@ impl Consensus {
 
     /// Records a founder's configs, for a group that this node may found.
     pub(crate) fn inherit(&mut self, configs: impl IntoIterator<Item = (PartitionId, Decided)>) {
-        if self.is_viable() {
+        if self.is_viable() || self.rules.breaks(Mutation::InheritanceDropped) {
             return;
         }
         for (partition, config) in configs {

@@ -10,10 +10,11 @@
 //! single-partition operation fails with one.
 
 use super::message::CacheMessage;
-use super::tagged::Message;
 
 pub(crate) mod body;
 pub(super) mod compact;
+
+pub use super::compat::decode;
 
 /// A cache message could not be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,29 +53,6 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
         out.truncate(length);
         CodecError::Unwritable { reason }
     })
-}
-
-/// Decodes a concatenation of messages.
-///
-/// # Errors
-/// [`CodecError::Malformed`] if any of them cannot be decoded.
-pub fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
-    let (mut messages, mut rest) = (Vec::new(), bytes);
-    while !rest.is_empty() {
-        if messages.len() == MAX_MESSAGES {
-            return Err(malformed("too many messages in one frame"));
-        }
-        let (message, after) = read_base(rest)?;
-        messages.push(message);
-        rest = after;
-    }
-    Ok(messages)
-}
-
-/// Decodes the first message of `bytes`, which must be one that release 0.1.0 knows.
-fn read_base(bytes: &[u8]) -> Result<(CacheMessage, &[u8]), CodecError> {
-    let (message, rest) = Message::decode(bytes)?;
-    Ok((message.into_base().ok_or_else(|| malformed("a message of a later release"))?, rest))
 }
 
 /// Appends a tag and the postcard encoding of a new message. `out` is unchanged after an error.

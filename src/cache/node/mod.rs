@@ -2,13 +2,13 @@
 //! flight.
 //!
 //! A [`CacheNode`] receives inputs (view changes, link events, messages, timeouts and operations), each with
-//! the time since the node's start, and emits effects through [`CacheNode::poll_effect`]. It never reads a
+//! the time since the node's start, and emits effects through `CacheNode::poll_output`. It never reads a
 //! clock, draws a random number, opens a socket or starts a task. Replication within a partition is delegated
 //! to [`replica`](super::replica), or to `consensus` in a `Strong` cache; this module routes requests to the
 //! primaries.
 //!
 //! ```text
-//!   operate ─▶ primary here? ─▶ local replica ─▶ Done
+//!   command ─▶ primary here? ─▶ local replica ─▶ Done
 //!                   │ no
 //!                   ▼ Forward, with the known epoch
 //!                primary ─▶ Answer ─▶ Done
@@ -47,11 +47,11 @@ use std::time::Duration;
 use super::config::{CacheConfig, ReadMode, WriteMode};
 use super::error::CacheError;
 use super::id_map::IdMap;
-use super::operation::{Command, Operation, Options, ReadCommand, ReadOp, Reply, scope};
+use super::operation::{Command, Options, ReadCommand, Reply, scope};
 use super::partition::PartitionId;
 use super::replica::{Budget, CacheEvent, Context, Coverage, Members, Mutation, OwnerState, Rules};
 use super::store::Store;
-use super::term::{EncodedTerm, Record, Term};
+use super::term::{EncodedTerm, Record};
 use super::version::Version;
 use crate::timing::earliest;
 use crate::transport::Lane;
@@ -64,6 +64,7 @@ mod calls;
 mod clocks;
 pub mod codec;
 mod commands;
+mod compat;
 mod effect;
 mod expiry;
 mod loads;
@@ -263,19 +264,10 @@ impl CacheNode {
         (replica.state() != OwnerState::Absent).then(|| (replica.store(), replica.is_active()))
     }
 
-    /// Answers a read immediately, if the read mode and the session allow the local replica to do so.
+    /// Answers a read immediately, if the read mode and the session allow the local replica to do so, and the
+    /// read needs neither a lease nor upgraded peers.
     ///
-    /// Returns `None` if the read has to go through [`CacheNode::operate`].
-    pub fn try_read(
-        &self,
-        partition: PartitionId,
-        read: &ReadOp,
-        options: &Options,
-    ) -> Option<Result<Reply, CacheError>> {
-        self.try_command(partition, &ReadCommand::Basic(read.clone()), options)
-    }
-
-    /// Like [`CacheNode::try_read`], for any read that needs neither a lease nor upgraded peers.
+    /// Returns `None` if the read has to go through [`CacheNode::execute_command`].
     pub(crate) fn try_command(
         &self,
         partition: PartitionId,
@@ -289,18 +281,7 @@ impl CacheNode {
         Some(self.read_replica(replica, read))
     }
 
-    /// Like [`CacheNode::try_read`] for a lookup by key, the most common read. Returns only the records.
-    pub fn try_get(
-        &self,
-        partition: PartitionId,
-        key: &Term,
-        read_mode: ReadMode,
-        at_least: &[Version],
-    ) -> Option<Vec<Record>> {
-        Some(self.readable(partition, read_mode, at_least)?.store().records_of(key))
-    }
-
-    /// Like [`CacheNode::try_get`], for an encoded key.
+    /// Like [`CacheNode::try_command`] for a lookup by key, the most common read. Returns only the records.
     pub(crate) fn try_lookup(
         &self,
         partition: PartitionId,
@@ -456,12 +437,11 @@ impl CacheNode {
         self.settle(now);
     }
 
-    /// Handles a message from a peer whose link is up.
-    pub fn handle_message(&mut self, from: &Peer, message: CacheMessage, now: Duration) {
+    /// The part of [`CacheNode::receive`] for the messages that release 0.1.0 knows.
+    fn handle_base(&mut self, from: &Peer, message: CacheMessage, now: Duration) {
         if self.closed || *from == self.me {
             return;
         }
-        self.expire(now);
         match message {
             CacheMessage::Hello { terms, shards, life: opening, draining, heard } => {
                 self.handle_hello(from, Hello { terms, shards, opening, draining, heard }, now);
@@ -686,18 +666,6 @@ impl CacheNode {
     ///
     /// Exactly one [`CacheEffect::Done`] with `ticket` follows, by the deadline at the latest, unless the
     /// operation is cancelled. The caller must use a unique ticket for each operation.
-    pub fn operate(
-        &mut self,
-        ticket: u64,
-        partition: PartitionId,
-        operation: Operation,
-        options: Options,
-        now: Duration,
-    ) {
-        self.execute_command(ticket, partition, operation.into(), options, now);
-    }
-
-    /// Like [`CacheNode::operate`], for any command.
     pub(crate) fn execute_command(
         &mut self,
         ticket: u64,

@@ -160,11 +160,11 @@ impl Outputs {
 }
 
 impl CacheNode {
-    /// Like [`CacheNode::handle_message`], for any message.
+    /// Handles a message from a peer whose link is up.
     pub(crate) fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
         self.expire(now);
         match message {
-            Message::Base(message) => self.handle_message(from, message, now),
+            Message::Base(message) => self.handle_base(from, message, now),
             Message::Departures(departures) => self.handle_departures(from, *departures, now),
             #[cfg(feature = "consensus")]
             Message::Inheritance(configs) => self.handle_inheritance(configs),
@@ -174,7 +174,7 @@ impl CacheNode {
         }
     }
 
-    /// Like [`CacheNode::poll_effect`], but includes the new messages.
+    /// Returns the next output. Call it until it returns `None` after every input and command.
     #[inline]
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         if self.effects.0.is_empty() {
@@ -183,16 +183,5 @@ impl CacheNode {
             shrink_queue(&mut self.effects.0);
         }
         self.effects.0.pop_front()
-    }
-
-    /// Returns the next effect. Call it until it returns `None` after every input and command.
-    pub fn poll_effect(&mut self) -> Option<CacheEffect> {
-        // A driver outside this crate cannot report capabilities, so its node sends no new message.
-        std::iter::from_fn(|| self.poll_output()).find_map(|output| match output {
-            Output::Send { to, lane, message } => {
-                message.into_base().map(|message| CacheEffect::Send { to, lane, message })
-            }
-            Output::Effect(effect) => Some(effect),
-        })
     }
 }

@@ -6,7 +6,7 @@
 use super::*;
 use crate::cache::config::Table;
 use crate::cache::error::Applied;
-use crate::cache::operation::{Outcome, WriteOp};
+use crate::cache::operation::{Operation, Outcome, ReadOp, WriteOp};
 use crate::cache::term::{Record, Term};
 use crate::cache::test_network::{Adapter, Filter, Network};
 use crate::record;

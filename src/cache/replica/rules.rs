@@ -52,6 +52,8 @@ mutations! {
         MinCopiesForgotten,
         /// `expected_nodes` is ignored.
         ExpectedIgnored,
+        /// A Raft group that replaces a defunct one starts without the configs that its founders know.
+        InheritanceDropped in STRONG,
     }
 
     /// The mutations of `Async` and `Sync` that the cluster simulator detects.

@@ -9,6 +9,8 @@
 mod checks;
 mod effects;
 pub(super) mod expiry;
+pub(super) mod fencing;
+pub(super) mod harness;
 mod operator;
 mod steps;
 mod time;
@@ -24,9 +26,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::links::{Frame, Links};
 use super::oracle::{Kind, Op, OpKind, Oracle, Requirement, Tally, class_of, describe_op};
 use super::step::{Place, ReadKind, Step, WriteKind};
+use crate::cache::node::codec::body::{Body, BodyWriter};
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, PartitionStatus, Shard};
-use crate::cache::operation::{Operation, Options, Outcome, ReadOp, Reply, WriteOp};
-use crate::cache::replica::{CacheEvent, OwnerState, ReplicaMessage, Rules};
+use crate::cache::operation::{Command, Operation, Options, Outcome, ReadCommand, ReadOp, Reply, WriteOp};
+use crate::cache::replica::{Budget, CacheEvent, OwnerState, ReplicaMessage, Rules};
 use crate::cache::{
     CacheConfig, CacheError, Epoch, LossPolicy, PartitionId, ReadMode, Record, RecordPattern, Store, Term,
     Version, WriteMode,
@@ -44,6 +47,10 @@ const BLOCKED_LINK_TIMEOUT: Duration = Duration::from_millis(1500);
 const MAX_IN_FLIGHT: usize = 20_000;
 /// More inputs than this at one node in one instant count as a livelock.
 const MAX_INPUTS_PER_INSTANT: u32 = 20_000;
+/// The results of tickets from this one up go to [`Cluster::completions`] instead of the oracle.
+const FIRST_OWN_TICKET: u64 = 1 << 40;
+/// The rate of a clock that does not drift.
+const EXACT_RATE: u128 = 1000;
 
 /// The initial conditions of a run.
 #[derive(Clone, Debug)]
@@ -66,8 +73,37 @@ pub(super) struct Setup {
     pub(super) view_delay: u64,
     /// Whether every second place runs release 0.1.0.
     pub(super) mixed: bool,
+    /// Whether clocks drift by up to 3%, one frame in 50 is up to 200 ms late, and one broken link in three is
+    /// detected up to 2.2 s late.
+    pub(super) erratic: bool,
+    /// False if writes bypass the oracle, which then cannot judge the contents of replicas.
+    pub(super) oracle_knows_writes: bool,
     pub(super) rules: Rules,
     pub(super) seed: u64,
+}
+
+impl Setup {
+    /// Returns the conditions for a caller that chooses the faults itself: all nodes start, each with one shard.
+    fn scripted(places: usize, config: CacheConfig, rules: Rules, seed: u64) -> Self {
+        Self {
+            kind: Kind::Wild,
+            places,
+            first: places,
+            keys: 1,
+            sessions: 1,
+            shards: 1,
+            config: Arc::new(config),
+            timeout_ms: 4000,
+            padding: 0,
+            delay: 8,
+            view_delay: 250,
+            mixed: false,
+            erratic: false,
+            oracle_knows_writes: true,
+            rules,
+            seed,
+        }
+    }
 }
 
 /// One place: a node name, and the incarnation that runs under it.
@@ -78,6 +114,10 @@ struct Slot {
     running: bool,
     /// The global time at which this node's clock read zero.
     clock_origin: Duration,
+    /// The speed of this node's clock, in thousandths of the global one.
+    clock_rate: u128,
+    /// The node gets no input before this time. Its clock keeps running.
+    paused_until: Duration,
     /// One node per shard. Empty while the cache is closed.
     nodes: Vec<CacheNode>,
     openings: u32,
@@ -94,6 +134,14 @@ struct Slot {
     most_seen: usize,
     /// The instant of the last input, and the number of inputs at that instant.
     inputs: (Duration, u32),
+}
+
+impl Slot {
+    /// Returns the first global time at which this node's clock reads at least `local`.
+    fn global(&self, local: Duration) -> Duration {
+        let nanos = (local.as_nanos() * EXACT_RATE).div_ceil(self.clock_rate);
+        self.clock_origin + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -129,8 +177,11 @@ pub(super) struct Cluster {
     inputs: u64,
     /// The partitions for which the operator has accepted data loss.
     loss_accepted: BTreeSet<u32>,
-    /// The ticket, time and reply of each successful call of [`expiry`] that is not checked yet.
-    expiry_replies: Vec<(u64, Duration, Reply)>,
+    /// The partitions for which a node has reported data loss.
+    loss_reported: BTreeSet<PartitionId>,
+    /// The ticket, time and result of each operation that ended and is not checked by the oracle.
+    completions: Vec<(u64, Duration, Result<Reply, CacheError>)>,
+    /// True if every node that starts opens the cache at once.
     pub(super) healing: bool,
     log: Option<Vec<String>>,
     /// Rings by the places on them. Building one costs more than most steps do.
@@ -154,6 +205,8 @@ impl Cluster {
                 incarnation: 0,
                 running: false,
                 clock_origin: Duration::ZERO,
+                clock_rate: EXACT_RATE,
+                paused_until: Duration::ZERO,
                 nodes: Vec::new(),
                 openings: 0,
                 draining: false,
@@ -182,7 +235,8 @@ impl Cluster {
             spent: 0,
             inputs: 0,
             loss_accepted: BTreeSet::new(),
-            expiry_replies: Vec::new(),
+            loss_reported: BTreeSet::new(),
+            completions: Vec::new(),
             healing: false,
             log: None,
             rings: RefCell::default(),
@@ -269,7 +323,13 @@ impl Cluster {
     }
 
     fn local(&self, place: usize) -> Duration {
-        self.now.saturating_sub(self.slots[place].clock_origin)
+        let slot = &self.slots[place];
+        let nanos = self.now.saturating_sub(slot.clock_origin).as_nanos() * slot.clock_rate / EXACT_RATE;
+        Duration::from_nanos(nanos as u64)
+    }
+
+    fn is_paused(&self, place: usize) -> bool {
+        self.slots[place].paused_until > self.now
     }
 
     fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
@@ -296,6 +356,12 @@ impl Cluster {
             bytes[at * 8..][..8].copy_from_slice(&number.to_le_bytes());
         }
         xxh3_64_with_seed(&bytes, self.setup.seed) % (most + 1)
+    }
+
+    /// Like [`Self::draw`], for the milliseconds until a node detects that a session has ended.
+    fn detection_delay(&self, what: u64, a: usize, b: usize, n: u64, most: u64) -> u64 {
+        let is_late = self.setup.erratic && self.draw(23, a, b, n, 2) == 0;
+        self.draw(what, a, b, n, if is_late { most + 2200 } else { most })
     }
 
     fn at(&mut self, when: Duration, event: Event) {

@@ -9,10 +9,9 @@ use bytes::Bytes;
 
 use crate::testing::kit::{End, Mesh};
 
-/// An encoded message in flight, with the shard that it is addressed to.
+/// A frame body in flight, which holds one message.
 #[derive(Clone, Debug)]
 pub(super) struct Frame {
-    pub(super) shard: usize,
     pub(super) bytes: Bytes,
     /// A Raft or lease message, which nodes also exchange at rest.
     pub(super) periodic: bool,
@@ -36,6 +35,8 @@ pub(super) struct Link {
     pub(super) ends: [End; 2],
     /// The link must not reconnect until it is healed.
     pub(super) cut: bool,
+    /// The session is over, although its ends may not know it yet. Frames sent from now on are lost.
+    pub(super) severed: bool,
     /// The incarnations at the two ends of this session.
     pub(super) incarnations: [u64; 2],
     /// No frame from this end is delivered.
@@ -51,11 +52,12 @@ impl Link {
     }
 
     pub(super) fn is_up(&self) -> bool {
-        self.ends == [End::Up; 2]
+        self.ends == [End::Up; 2] && !self.severed
     }
 
     pub(super) fn begin(&mut self, incarnations: [u64; 2]) {
         self.session += 1;
+        self.severed = false;
         self.incarnations = incarnations;
         self.ends = [End::Waiting; 2];
         self.clear(0);

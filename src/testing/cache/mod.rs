@@ -1,5 +1,6 @@
 //! Deterministic simulation of the cache: the production cache nodes on one thread in virtual time, with a
-//! faulty network and an oracle.
+//! faulty network and an oracle. The nodes get their inputs through the entry points and the frame codec that the
+//! driver uses.
 //!
 //! [`run`] draws a schedule from a seed and runs it in two phases. The first injects faults and checks the
 //! guarantees at every response. The second ends all faults and requires every partition to regain its full
@@ -39,7 +40,6 @@
 
 mod cluster;
 mod converge;
-mod fencing;
 mod links;
 mod oracle;
 mod schedule;
@@ -56,7 +56,9 @@ use crate::testing::oracle::Violation;
 use crate::testing::sim::Random;
 
 pub use cluster::expiry::{ExpiryTally, run_with_expiry};
-pub use fencing::written_behind_a_promise;
+pub use cluster::fencing::written_behind_a_promise;
+#[doc(hidden)]
+pub use cluster::harness::{Completion, Harness, KeyOp};
 pub use oracle::{Kind, Tally};
 pub use step::{Place, ReadKind, Step, WriteKind};
 
@@ -226,6 +228,8 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
         padding,
         delay: [2, 10, 40][random.below(3)],
         view_delay: [10, 100, 500][random.below(3)],
+        erratic: false,
+        oracle_knows_writes: true,
         rules: options.rules,
         seed: random.next(),
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::{Input, peer};
 use crate::cache::node::codec::body::{Body, BodyWriter};
-use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Shard, codec};
+use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
+use crate::cache::operation::{Command, CompareAndSet, Increment, Key, ReadCommand, Touch, WriteCommand};
 use crate::cache::store::{Cursor, SnapshotHeader};
 use crate::cache::{
     CacheConfig, Entry, Epoch, Operation, Options, PartitionId, ReadMode, ReadOp, Record, RecordPattern,
@@ -15,6 +16,7 @@ use crate::cache::{
 };
 use crate::record;
 use crate::types::Peer;
+use crate::wire::capabilities::Capabilities;
 
 /// Fuzzes the term decoder. A decoded term must re-encode to the same bytes and pass through serde unchanged.
 pub fn cache_term(input: &[u8]) -> bool {
@@ -98,23 +100,34 @@ pub fn cache_store(input: &[u8]) -> bool {
     accepted
 }
 
+/// Returns the body of a frame with one group, which holds `messages` for shard 0.
+fn body_of(messages: &[u8]) -> Vec<u8> {
+    [&[0][..], &(messages.len() as u32).to_le_bytes(), messages].concat()
+}
+
+/// Returns the messages that the driver would pass to the only shard.
+fn messages_of(body: &[u8]) -> Vec<Message> {
+    let mut messages = Vec::new();
+    if let Ok(body) = Body::new(body, 1) {
+        body.decode(|_, message| messages.push(message));
+    }
+    messages
+}
+
+/// A lookup has two encodings and two representations, which must agree as a message of release 0.1.0.
+fn normal(message: Message) -> Message {
+    message.clone().into_base().map_or(message, Message::Base)
+}
+
 /// Fuzzes the cache message decoder. Decoded messages must survive a round trip.
 pub fn cache_message(input: &[u8]) -> bool {
-    let Ok(decoded) = codec::decode(input) else { return false };
-    let mut encoded = Vec::new();
-    for message in &decoded {
-        assert_eq!(codec::encode(message, &mut encoded), Ok(()), "a decoded message must be encodable");
-    }
-    assert_eq!(codec::decode(&encoded).as_ref(), Ok(&decoded));
-    !decoded.is_empty()
+    cache_frame(&body_of(input))
 }
 
 /// Decodes the body of a cache frame. The messages that are kept must survive being written and read again.
 pub fn cache_frame(input: &[u8]) -> bool {
     const SHARDS: u8 = 16;
     let Ok(body) = Body::new(input, SHARDS) else { return false };
-    // A lookup has two encodings and two representations, which must agree as a message of release 0.1.0.
-    let normal = |message: Message| message.clone().into_base().map_or(message, Message::Base);
     let (mut writer, mut messages, mut again) =
         (BodyWriter::with_capacity(input.len()), Vec::new(), Vec::new());
     body.decode(|shard, message| {
@@ -138,11 +151,13 @@ pub fn session_token(input: &[u8]) -> bool {
 
 /// Fuzzes a cache node whose peers send arbitrary messages.
 ///
-/// The input is a list of commands: the view changes; peers connect, go down, or send a `Hello` or raw bytes;
-/// local operations start; time advances. The node's invariants are checked after each command, and no
-/// operation may complete twice.
+/// The input is a list of commands: the view changes; peers connect, go down, report their capabilities, or
+/// send a `Hello` or raw bytes; local operations start; time advances. The node's invariants are checked after
+/// each command, and no operation may complete twice. The top bit of the first byte selects a set, which has
+/// atomic operations, instead of a bag.
 pub fn cache_node(input: &[u8]) -> bool {
-    let config = CacheConfig::new("fuzz").partitions(2).replicas(2).table(Table::DuplicateBag);
+    let table = if Input(input).next() & 128 == 0 { Table::DuplicateBag } else { Table::Set };
+    let config = CacheConfig::new("fuzz").partitions(2).replicas(2).table(table);
     CacheHarness::new(config).is_some_and(|harness| harness.run(input))
 }
 
@@ -221,6 +236,9 @@ impl CacheHarness {
                 if !self.up.iter().any(|up| up.node == peer.node) {
                     self.up.insert(peer.clone());
                     self.node.handle_peer_up(&peer, now);
+                    if command & 128 == 0 {
+                        self.node.handle_capabilities(&peer, Capabilities::current(), now);
+                    }
                 }
             }
             1 => {
@@ -243,7 +261,7 @@ impl CacheHarness {
                     draining: command & 128 != 0,
                     heard: true,
                 };
-                self.node.handle_message(&peer, hello, now);
+                self.node.receive(&peer, hello.into(), now);
             }
             4..=7 if self.up.contains(&peer) => self.receive(&peer, input.bytes()),
             8 | 9 if self.up.contains(&peer) => {
@@ -255,41 +273,66 @@ impl CacheHarness {
                 self.now += input.time();
                 self.node.handle_timeout(self.now);
             }
-            12 | 13 => self.operate(input),
+            12 | 13 => self.operate(command & 1 == 1, input),
             14 => self.node.cancel(self.tickets),
             _ => match input.next() {
                 0 => self.node.drain(now),
                 1 => self.node.close(now),
                 2..=9 => drop(self.node.accept_loss(PartitionId::new(u32::from(command >> 4) & 1), now)),
+                10..=19 if self.up.contains(&peer) => {
+                    self.node.handle_capabilities(&peer, Capabilities::current(), now)
+                }
+                20..=29 if self.up.contains(&peer) => {
+                    self.node.handle_capabilities(&peer, Capabilities::default(), now)
+                }
+                30..=39 if self.node.may_switch_format("fuzz") == Ok(true) => self.node.switch_format(now),
+                40..=49 => _ = self.node.evict(0.5, now),
                 _ => {}
             },
         }
     }
 
     fn receive(&mut self, peer: &Peer, bytes: &[u8]) {
-        for mut message in codec::decode(bytes).unwrap_or_default() {
+        for mut message in messages_of(&body_of(bytes)) {
             self.accepted += 1;
             let right = self.node.session(peer);
             match &mut message {
-                CacheMessage::Replica { session, .. } => *session = right.unwrap_or(*session),
+                Message::Base(CacheMessage::Replica { session, .. }) => *session = right.unwrap_or(*session),
                 #[cfg(feature = "consensus")]
-                CacheMessage::Strong { session, .. } => *session = right.unwrap_or(*session),
+                Message::Base(CacheMessage::Strong { session, .. }) => *session = right.unwrap_or(*session),
                 _ => {}
             }
-            self.node.handle_message(peer, message, self.now);
+            self.node.receive(peer, message, self.now);
         }
     }
 
-    fn operate(&mut self, input: &mut Input<'_>) {
+    /// Starts an operation: with `is_new`, one that was added after release 0.1.0.
+    fn operate(&mut self, is_new: bool, input: &mut Input<'_>) {
         let key = [Term::from(1), Term::from(2)][usize::from(input.next() & 1)].clone();
         let config = self.node.config().clone();
         let partition = config.partition_of(&key);
         let kind = input.next();
-        let operation = match kind % 4 {
-            0 => Operation::Read(ReadOp::Get(key)),
-            1 => Operation::Write(WriteOp::DeleteKeys(vec![key])),
-            2 => Operation::Write(WriteOp::DeleteAll),
-            _ => Operation::Write(WriteOp::Put(vec![Record::new([key, Term::from(kind)])])),
+        let record = Record::new([key.clone(), Term::from(kind)]);
+        let (Ok(scoped), ttl) =
+            (Key::of(&record, &config), (kind & 16 != 0).then_some(Duration::from_secs(1)))
+        else {
+            return;
+        };
+        let command: Command = match (is_new, kind % 4) {
+            (false, 0) => Operation::Read(ReadOp::Get(key)).into(),
+            (false, 1) => Operation::Write(WriteOp::DeleteKeys(vec![key])).into(),
+            (false, 2) => Operation::Write(WriteOp::DeleteAll).into(),
+            (false, _) => Operation::Write(WriteOp::Put(vec![record])).into(),
+            (true, 0) => ReadCommand::Count(None).into(),
+            (true, 1) => WriteCommand::Touch(Box::new(Touch { key: scoped, ttl })).into(),
+            (true, 2) => {
+                let swap = CompareAndSet { key: scoped, expected: None, new: Some(record), ttl };
+                WriteCommand::CompareAndSet(Box::new(swap)).into()
+            }
+            (true, _) => {
+                let increment = Increment { initial: record, field: 1, delta: 1, range: (0, 255), ttl };
+                WriteCommand::Increment(Box::new(increment)).into()
+            }
         };
         let mut options = Options::of(&config, self.now);
         options.read_mode =
@@ -299,22 +342,23 @@ impl CacheHarness {
         }
         self.tickets += 1;
         self.pending.insert(self.tickets);
-        self.node.operate(self.tickets, partition, operation, options, self.now);
+        self.node.execute_command(self.tickets, partition, command, options, self.now);
     }
 
     fn drain_effects(&mut self) {
-        while let Some(effect) = self.node.poll_effect() {
-            match effect {
-                CacheEffect::Done { ticket, .. } => {
+        while let Some(output) = self.node.poll_output() {
+            match output {
+                Output::Effect(CacheEffect::Done { ticket, .. }) => {
                     assert!(self.pending.remove(&ticket), "{ticket} completed twice")
                 }
-                CacheEffect::Send { to, message, .. } => {
+                Output::Send { to, message, .. } => {
                     assert!(self.up.contains(&to), "{message:?} to {to}, which is not up");
-                    let mut encoded = Vec::new();
-                    assert_eq!(codec::encode(&message, &mut encoded), Ok(()));
-                    assert_eq!(codec::decode(&encoded), Ok(vec![message]), "a sent message must round-trip");
+                    let mut body = BodyWriter::with_capacity(0);
+                    body.add(0, &message);
+                    let decoded: Vec<_> = messages_of(&body.finish()).into_iter().map(normal).collect();
+                    assert_eq!(decoded, [normal(message)], "a sent message must round-trip");
                 }
-                CacheEffect::Event(_) | CacheEffect::Changed => {}
+                Output::Effect(_) => {}
             }
         }
         assert_eq!(self.node.check_invariants(), Ok(()), "node invariant violated");

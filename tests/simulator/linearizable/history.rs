@@ -3,20 +3,30 @@
 
 use std::collections::BTreeMap;
 
+use muster_router::cache::{Outcome, Term};
+use muster_router::testing::cache::KeyOp as Op;
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Op {
-    Put(i64),
-    Delete,
-    Get,
+pub(crate) enum Ret {
+    /// The new value after an increment, and 1 after a put or a swap.
+    Written(i64),
+    Deleted(bool),
+    /// The value that a read or a failed swap found.
+    Got(Option<i64>),
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Ret {
-    Put,
-    Deleted(bool),
-    Got(Option<i64>),
+impl From<Outcome> for Ret {
+    fn from(outcome: Outcome) -> Self {
+        match outcome {
+            Outcome::Written(bits) => Ret::Written(bits.cast_signed()),
+            Outcome::Removed(count) => Ret::Deleted(count > 0),
+            Outcome::Records(records) => {
+                Ret::Got(records.first().map(|it| it.get(1).and_then(Term::as_int).unwrap()))
+            }
+            Outcome::Bindings(_) | Outcome::Nothing => panic!("unexpected outcome type"),
+        }
+    }
 }
 
 /// The sequential specification of a key: a register that can be empty.
@@ -28,13 +38,19 @@ impl SequentialSpec for Register {
     type Ret = Ret;
 
     fn invoke(&mut self, op: &Op) -> Ret {
-        match op {
+        match *op {
             Op::Put(value) => {
-                self.0 = Some(*value);
-                Ret::Put
+                self.0 = Some(value);
+                Ret::Written(1)
             }
+            Op::Swap(expected, new) if self.0 == expected => {
+                self.0 = new;
+                Ret::Written(1)
+            }
+            Op::Increment(delta) => Ret::Written(*self.0.insert(self.0.unwrap_or(0) + delta)),
             Op::Delete => Ret::Deleted(self.0.take().is_some()),
-            Op::Get => Ret::Got(self.0),
+            Op::Get | Op::Swap(..) => Ret::Got(self.0),
+            _ => panic!("{op:?} has no specification"),
         }
     }
 }
@@ -66,7 +82,7 @@ pub(crate) fn is_linearizable(history: &[Call]) -> bool {
                 last
             });
             threads.insert(index, thread);
-            tester.on_invoke(thread, history[index].op.clone()).unwrap();
+            tester.on_invoke(thread, history[index].op).unwrap();
         } else if let (Some(thread), Some((_, ret))) = (threads.get(&index), &history[index].response) {
             tester.on_return(*thread, ret.clone()).unwrap();
             free.push(*thread);
@@ -76,6 +92,7 @@ pub(crate) fn is_linearizable(history: &[Call]) -> bool {
 }
 
 /// True if no read returned a value that an acknowledged write had definitely replaced before the read began.
+/// The history must have no atomic operation.
 pub(crate) fn has_no_stale_read(history: &[Call]) -> bool {
     let writes = || history.iter().filter(|call| call.op != Op::Get);
     let acked_before =
@@ -101,7 +118,7 @@ pub(crate) fn has_no_stale_read(history: &[Call]) -> bool {
 #[test]
 fn a_stale_read_is_seen() {
     let call = |invoked, response, op, ret| Call { invoked, response: Some((response, ret)), op };
-    let put = |invoked, response, value| call(invoked, response, Op::Put(value), Ret::Put);
+    let put = |invoked, response, value| call(invoked, response, Op::Put(value), Ret::Written(1));
     let got = |invoked, response, value| call(invoked, response, Op::Get, Ret::Got(value));
     let good = [put(1, 2, 7), put(3, 6, 8), got(4, 5, Some(7)), got(7, 8, Some(8))];
     assert!(is_linearizable(&good) && has_no_stale_read(&good));
@@ -114,4 +131,15 @@ fn a_stale_read_is_seen() {
     assert!(is_linearizable(&doubtful) && has_no_stale_read(&doubtful));
     let lost = [put(1, 2, 7), got(3, 4, None)];
     assert!(!is_linearizable(&lost) && !has_no_stale_read(&lost));
+}
+
+#[test]
+fn an_atomic_operation_that_is_lost_or_repeated_is_seen() {
+    let call = |op, ret| Call { invoked: 1, response: Some((2, ret)), op };
+    let both = |op, first, second| is_linearizable(&[call(op, first), call(op, second)]);
+    assert!(both(Op::Increment(1), Ret::Written(2), Ret::Written(1)));
+    assert!(!both(Op::Increment(1), Ret::Written(1), Ret::Written(1)));
+    assert!(!both(Op::Increment(1), Ret::Written(1), Ret::Written(3)));
+    assert!(both(Op::Swap(None, Some(7)), Ret::Written(1), Ret::Got(Some(7))));
+    assert!(!both(Op::Swap(None, Some(7)), Ret::Written(1), Ret::Written(1)));
 }

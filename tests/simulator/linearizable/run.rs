@@ -4,333 +4,288 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_router::cache::replica::Rules;
-use muster_router::cache::{
-    Applied, CacheConfig, Operation, Outcome, ReadMode, ReadOp, Record, Term, WriteMode, WriteOp,
-};
+use muster_router::cache::{Applied, CacheConfig, PartitionId, ReadMode, WriteMode};
+use muster_router::testing::cache::{Completion, Harness, KeyOp as Op};
+use muster_router::testing::oracle::Violation;
+use muster_router::testing::sim::Random;
 
-use super::cluster::{Cluster, Random};
-use super::history::{Call, Op, Ret};
+use super::faults::Injector;
+use super::history::{Call, Ret};
 
-const CLIENTS: u64 = 6;
+const CLIENTS: usize = 6;
 /// The number of keys in use at a time.
-const KEYS: u64 = 4;
+const KEYS: usize = 4;
 /// A key is retired after this many operations, because the cost of checking a history grows exponentially.
 const MAX_HISTORY_LEN: usize = 18;
-/// A key is retired early when `MAX_IN_DOUBT + CLIENTS` of its writes are pending or have an unknown outcome.
-const MAX_IN_DOUBT: usize = 3;
-
-/// The faults to inject.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Faults {
-    /// Crashes, restarts, splits, cut links and pauses.
-    All,
-    /// Crashes and restarts only. The next crash waits until all partitions are fully replicated.
-    Crashes,
-}
+/// A key is retired early when this many of its writes are pending or have an unknown outcome.
+const MAX_IN_DOUBT: usize = 6;
 
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) nodes: usize,
     pub(crate) config: CacheConfig,
-    pub(crate) faults: Faults,
+    /// Whether the faults include the restart of all voters.
+    pub(crate) replaces_groups: bool,
     pub(crate) seed: u64,
     pub(crate) operations: usize,
     pub(crate) rules: Rules,
 }
 
+/// What one or more runs have exercised.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
-    pub(crate) histories: Vec<Vec<Call>>,
+pub(crate) struct Counts {
+    /// Successful writes, atomic ones included.
     pub(crate) acknowledged: usize,
     pub(crate) read: usize,
     pub(crate) in_doubt: usize,
     pub(crate) refused: usize,
+    /// The atomic operations that changed a record, by kind, and the comparisons that failed.
+    pub(crate) put_if_absent: usize,
+    pub(crate) compare_and_set: usize,
+    pub(crate) compare_and_delete: usize,
+    pub(crate) increment: usize,
+    pub(crate) mismatches: usize,
     pub(crate) crashes: usize,
     pub(crate) cuts: usize,
     pub(crate) pauses: usize,
-    pub(crate) messages: u64,
-    /// The number of replicas that were compared with their primary's at the end.
+    /// Nodes that finished a drain, and nodes that joined a working group.
+    pub(crate) drains: usize,
+    pub(crate) joins: usize,
+    /// Nodes that became voters of a working group, and nodes that ceased to be.
+    pub(crate) promotions: usize,
+    pub(crate) demotions: usize,
+    /// Clusters that became stable after all their voters had restarted, and the partitions that kept an owner.
+    pub(crate) replacements: usize,
+    pub(crate) inherited: usize,
+    /// Replicas that were compared with their primary's at the end.
     pub(crate) replicas_compared: usize,
-    /// Cases in which two nodes served a partition in one epoch.
-    pub(crate) dual_primaries: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub(crate) histories: Vec<Vec<Call>>,
+    /// The failed check that ended the run early.
+    pub(crate) violation: Option<Violation>,
+    /// The first case in which two nodes served a partition in one epoch.
+    pub(crate) dual_primaries: Option<String>,
+    pub(crate) trace: u64,
 }
 
 impl Report {
-    /// Adds the counters of `other`, but not its histories or `dual_primaries`.
-    pub(crate) fn add(&mut self, other: &Self) {
-        self.acknowledged += other.acknowledged;
-        self.read += other.read;
-        self.in_doubt += other.in_doubt;
-        self.refused += other.refused;
-        self.crashes += other.crashes;
-        self.cuts += other.cuts;
-        self.pauses += other.pauses;
-        self.messages += other.messages;
-        self.replicas_compared += other.replicas_compared;
-    }
-
     pub(crate) fn operations(&self) -> usize {
         self.histories.iter().map(Vec::len).sum()
     }
 }
 
-struct Client {
-    /// The pending operation: its ticket, its key and its index in the key's history.
-    pending: Option<(u64, i64, usize)>,
-    at: usize,
-    next: Duration,
+/// Draws a time below this many milliseconds.
+pub(super) fn millis(random: &mut Random, below: usize) -> Duration {
+    Duration::from_micros(random.below(below * 1000) as u64)
 }
 
-/// The histories of all keys, and the keys that are still in use.
-#[derive(Default)]
-struct Keys {
+/// Runs until the cluster has been stable for two seconds. Calls `repair` every 50 ms.
+pub(super) fn stabilize(
+    cluster: &mut Harness,
+    mut repair: impl FnMut(&mut Harness) -> Result<(), Violation>,
+) -> Result<(), Violation> {
+    let (mut stable, until) = (0, cluster.now() + Duration::from_secs(120));
+    while stable < 40 {
+        if cluster.now() >= until {
+            return Err(Violation::new(
+                "convergence",
+                format!("not stable within 120 s\n{}", cluster.describe()),
+            ));
+        }
+        repair(cluster)?;
+        cluster.run_for(Duration::from_millis(50))?;
+        stable = if cluster.is_stable() { stable + 1 } else { 0 };
+    }
+    Ok(())
+}
+
+/// The clients' operations, as one history per key.
+struct Workload<'a> {
+    run: &'a Run,
+    random: Random,
     histories: BTreeMap<i64, Vec<Call>>,
+    /// The keys in use.
     open: Vec<i64>,
-    last: i64,
+    /// The keys whose partition lost all its owners. Their histories end there.
+    lost: BTreeSet<i64>,
+    /// By ticket: the client, the key and the index in the key's history of each pending operation.
+    pending: BTreeMap<u64, (usize, i64, usize)>,
+    /// The logical clock, which orders invocations and responses.
+    moment: u64,
 }
 
-impl Keys {
-    fn pick(&mut self, random: &mut Random) -> i64 {
-        let histories = &self.histories;
+impl Workload<'_> {
+    fn pick_key(&mut self) -> i64 {
         self.open.retain(|key| {
-            let history = &histories[key];
+            let history = &self.histories[key];
             let in_doubt =
                 history.iter().filter(|call| call.response.is_none() && call.op != Op::Get).count();
-            history.len() < MAX_HISTORY_LEN && in_doubt < MAX_IN_DOUBT + CLIENTS as usize
+            history.len() < MAX_HISTORY_LEN && in_doubt < MAX_IN_DOUBT && !self.lost.contains(key)
         });
-        while self.open.len() < KEYS as usize {
-            self.last += 1;
-            self.open.push(self.last);
-            self.histories.insert(self.last, Vec::new());
+        while self.open.len() < KEYS {
+            let key = self.histories.len() as i64;
+            self.open.push(key);
+            self.histories.insert(key, Vec::new());
         }
-        self.open[random.below(KEYS) as usize]
+        self.open[self.random.below(KEYS)]
     }
-}
 
-fn operation(op: &Op, key: i64) -> Operation {
-    match op {
-        Op::Put(value) => {
-            let record = Record::new(vec![Term::from(key), Term::from(*value)]);
-            Operation::Write(WriteOp::Put(vec![record]))
-        }
-        Op::Delete => Operation::Write(WriteOp::DeleteKeys(vec![key.into()])),
-        Op::Get => Operation::Read(ReadOp::Get(key.into())),
-    }
-}
-
-fn ret(outcome: &Outcome) -> Ret {
-    match outcome {
-        Outcome::Written(_) => Ret::Put,
-        Outcome::Removed(count) => Ret::Deleted(*count > 0),
-        Outcome::Records(records) => Ret::Got(records.first().and_then(|record| match record.get(1) {
-            Some(Term::Int(value)) => Some(*value),
+    /// Draws an operation. Only a `Strong` cache gets atomic ones.
+    fn pick_op(&mut self, key: i64) -> Op {
+        // Values are far enough apart that increments do not turn one into another.
+        let value = (self.moment as i64 + 1) * 100;
+        let last_seen = self.histories[&key].iter().rev().find_map(|call| match (call.op, &call.response) {
+            (_, Some((_, Ret::Got(seen)))) => *seen,
+            (Op::Put(put) | Op::Swap(_, Some(put)), Some(_)) => Some(put),
             _ => None,
-        })),
-        Outcome::Bindings(_) | Outcome::Nothing => panic!("unexpected outcome type"),
-    }
-}
-
-/// Injects faults at random intervals.
-struct FaultInjector {
-    next: Duration,
-    down: Vec<usize>,
-    random: Random,
-}
-
-impl FaultInjector {
-    fn step(&mut self, cluster: &mut Cluster, run: &Run, report: &mut Report) {
-        if cluster.now < self.next {
-            return;
-        }
-        self.next = cluster.now + Duration::from_millis(200) + self.random.millis(2500);
-        let count = cluster.count();
-        let pick = self.random.below(count as u64) as usize;
-        match (self.random.below(if run.faults == Faults::All { 6 } else { 2 }), self.down.is_empty()) {
-            (0, true) if cluster.cut.is_empty() && cluster.is_fully_replicated() => {
-                // Crash at most as many nodes at once as the write mode tolerates.
-                let most = match run.config.write_mode {
-                    WriteMode::Strong => run.config.replicas - 1,
-                    WriteMode::Sync | WriteMode::Async => run.config.replicas / 2,
-                };
-                for next in 0..1 + self.random.below(most as u64) as usize {
-                    let at = (pick + next) % count;
-                    cluster.crash(at);
-                    self.down.push(at);
-                    report.crashes += 1;
-                }
-            }
-            (0 | 1, false) => {
-                if let Some(at) = self.down.pop() {
-                    cluster.start(at);
-                }
-            }
-            (2, _) => {
-                let side: Vec<_> = (0..count).filter(|_| self.random.one_in(2)).collect();
-                let apart = |a: usize, b: usize| side.contains(&a) != side.contains(&b);
-                let pairs = (0..count).flat_map(|a| (a + 1..count).map(move |b| (a, b)));
-                cluster.set_cut(pairs.filter(|(a, b)| apart(*a, *b)).collect());
-                report.cuts += 1;
-            }
-            (3, _) => {
-                // Cut one link, whose ends still reach the other nodes.
-                let other = (pick + 1 + self.random.below(count as u64 - 1) as usize) % count;
-                cluster.set_cut(BTreeSet::from([(pick.min(other), pick.max(other))]));
-                report.cuts += 1;
-            }
-            (4, _) => {
-                cluster.pause(pick, self.random.millis(4000));
-                report.pauses += 1;
-            }
-            _ => cluster.set_cut(BTreeSet::new()),
+        });
+        match self.random.below(if self.run.config.write_mode == WriteMode::Strong { 16 } else { 10 }) {
+            0..5 | 10 | 11 => Op::Get,
+            5..9 => Op::Put(value),
+            9 => Op::Delete,
+            12 => Op::Swap(None, Some(value)),
+            13 => Op::Swap(last_seen, Some(value)),
+            14 => Op::Swap(last_seen, None),
+            _ => Op::Increment(1),
         }
     }
-}
 
-/// Ends all faults and runs until every partition is fully replicated.
-fn recover(cluster: &mut Cluster, run: &Run, down: Vec<usize>) {
-    down.into_iter().for_each(|at| cluster.start(at));
-    cluster.set_cut(BTreeSet::new());
-    let mut whole = 0;
-    let until = cluster.now + Duration::from_secs(120);
-    // Require two seconds without interruption, because views may still change.
-    while whole < 40 {
-        let next = cluster.now + Duration::from_millis(50);
-        cluster.run_until(next);
-        drop(cluster.take_completions());
-        whole = if cluster.is_fully_replicated() && !cluster.has_paused() { whole + 1 } else { 0 };
-        let (seed, late) = (run.seed, cluster.now >= until);
-        assert!(
-            !late,
-            "seed {seed}: not fully replicated 120 s after the last fault\n{}",
-            cluster.describe()
-        );
+    /// Starts an operation on a random node. Returns false if that node is stopped or paused.
+    fn begin(
+        &mut self,
+        cluster: &mut Harness,
+        client: usize,
+        key: i64,
+        op: Op,
+        timeout: Duration,
+    ) -> Result<bool, Violation> {
+        let at = self.random.below(self.run.nodes);
+        let Some(ticket) = cluster.begin(at, key, op, timeout)? else { return Ok(false) };
+        self.moment += 1;
+        let history = self.histories.get_mut(&key).unwrap();
+        self.pending.insert(ticket, (client, key, history.len()));
+        history.push(Call { invoked: self.moment, response: None, op });
+        Ok(true)
+    }
+
+    fn complete(&mut self, (ticket, result): Completion, counts: &mut Counts) {
+        let (_, key, index) = self.pending.remove(&ticket).unwrap();
+        let call = &mut self.histories.get_mut(&key).unwrap()[index];
+        self.moment += 1;
+        match result.map(Ret::from) {
+            Ok(ret) if !self.lost.contains(&key) => {
+                match (call.op, &ret) {
+                    (Op::Swap(..), Ret::Got(_)) => counts.mismatches += 1,
+                    (Op::Swap(None, Some(_)), _) => counts.put_if_absent += 1,
+                    (Op::Swap(Some(_), Some(_)), _) => counts.compare_and_set += 1,
+                    (Op::Swap(Some(_), None), _) => counts.compare_and_delete += 1,
+                    (Op::Increment(_), _) => counts.increment += 1,
+                    _ => {}
+                }
+                if call.op == Op::Get {
+                    counts.read += 1
+                } else {
+                    counts.acknowledged += 1
+                }
+                call.response = Some((self.moment, ret));
+            }
+            Err(error) if error.applied() == Applied::No => {
+                // The operation will never take effect. Turn it into an unanswered read, which is removed later.
+                counts.refused += 1;
+                call.op = Op::Get;
+            }
+            _ => counts.in_doubt += 1,
+        }
+    }
+
+    /// Ends the histories of these partitions' keys. New keys in them start empty, and are checked as usual.
+    fn lose(&mut self, partitions: &BTreeSet<PartitionId>) {
+        if !partitions.is_empty() {
+            let is_lost = |key: &&i64| partitions.contains(&self.run.config.partition_of(&(**key).into()));
+            self.lost.extend(self.histories.keys().filter(is_lost));
+        }
+    }
+
+    /// Runs the clients under faults, then heals the cluster and compares the replicas.
+    fn drive(&mut self, cluster: &mut Harness, counts: &mut Counts) -> Result<(), Violation> {
+        stabilize(cluster, |_| Ok(()))?;
+        let mut injector = Injector::new(self.run, cluster.now() + Duration::from_secs(1));
+        let (mut next, mut left) = ([cluster.now(); CLIENTS], self.run.operations);
+        while left > 0 || !self.pending.is_empty() {
+            if left > 0 {
+                self.lose(&injector.step(cluster, counts)?);
+            }
+            for (client, next) in next.iter_mut().enumerate() {
+                if left == 0 || *next > cluster.now() || self.pending.values().any(|(of, ..)| *of == client) {
+                    continue;
+                }
+                *next = cluster.now() + Duration::from_millis(1) + millis(&mut self.random, 120);
+                let key = self.pick_key();
+                let (op, timeout) =
+                    (self.pick_op(key), Duration::from_millis(200) + millis(&mut self.random, 3000));
+                left -= usize::from(self.begin(cluster, client, key, op, timeout)?);
+            }
+            for ended in cluster.run_until(cluster.now() + Duration::from_millis(5))? {
+                self.complete(ended, counts);
+            }
+        }
+        stabilize(cluster, |cluster| injector.heal(cluster, counts).map(|lost| self.lose(&lost)))?;
+        counts.replicas_compared += cluster.compare_replicas()?;
+        self.read_all(cluster)
+    }
+
+    /// Appends a final read to each history, so that a lost write fails its check.
+    fn read_all(&mut self, cluster: &mut Harness) -> Result<(), Violation> {
+        let keys: Vec<i64> = self.histories.keys().filter(|key| !self.lost.contains(key)).copied().collect();
+        for key in keys {
+            assert!(self.begin(cluster, 0, key, Op::Get, Duration::from_secs(10))?);
+            let ended = cluster.run_until(cluster.now() + Duration::from_secs(11))?.remove(0);
+            if let Err(error) = &ended.1 {
+                return Err(Violation::new(
+                    "service",
+                    format!("the final read of key {key} failed: {error}"),
+                ));
+            }
+            self.complete(ended, &mut Counts::default());
+        }
+        Ok(())
     }
 }
 
-/// Appends a final read to the histories of the last 40 keys, so that a lost write fails their check.
-fn final_reads(
-    cluster: &mut Cluster,
-    run: &Run,
-    keys: &mut Keys,
-    random: &mut Random,
-    mut moment: u64,
-    mut ticket: u64,
-) {
-    for (key, history) in keys.histories.iter_mut().rev().take(40) {
-        ticket += 1;
-        let invoked = moment + 1;
-        let at = random.below(run.nodes as u64) as usize;
-        assert!(cluster.operate(at, ticket, *key, operation(&Op::Get, *key), Duration::from_secs(10)));
-        let until = cluster.now + Duration::from_secs(11);
-        cluster.run_until(until);
-        let ended = cluster.take_completions().into_iter().find(|ended| ended.ticket == ticket).unwrap();
-        let reply =
-            ended.result.unwrap_or_else(|error| panic!("seed {}: the final read failed: {error}", run.seed));
-        moment = invoked + 1;
-        history.push(Call { invoked, response: Some((moment, ret(&reply.outcome))), op: Op::Get });
-    }
-}
-
-/// Performs a run. Without a mutation, it then heals the cluster, compares the replicas and checks
-/// invariants.
-pub(crate) fn execute(run: &Run) -> Report {
-    let mut cluster = Cluster::new(run.nodes, run.config.clone(), run.rules, run.seed);
-    let mut report = Report::default();
-    let mut random = Random::new(run.seed.wrapping_mul(31));
-    let mut injector = FaultInjector {
-        next: Duration::from_secs(8),
-        down: Vec::new(),
-        random: Random::new(run.seed.wrapping_mul(77)),
+/// Performs a run, and adds to `counts`.
+pub(crate) fn execute(run: &Run, counts: &mut Counts) -> Report {
+    let mut cluster = Harness::new(run.nodes, run.config.clone(), run.rules, run.seed).unwrap();
+    let mut workload = Workload {
+        run,
+        random: Random::new(run.seed.wrapping_mul(31)),
+        histories: BTreeMap::new(),
+        open: Vec::new(),
+        lost: BTreeSet::new(),
+        pending: BTreeMap::new(),
+        moment: 0,
     };
-    let mut keys = Keys::default();
-    let mut clients: Vec<_> =
-        (0..CLIENTS).map(|_| Client { pending: None, at: 0, next: Duration::from_secs(6) }).collect();
-    let (mut ticket, mut moment, mut begun) = (0, 0, 0);
-    while begun < run.operations || clients.iter().any(|client| client.pending.is_some()) {
-        if begun < run.operations {
-            injector.step(&mut cluster, run, &mut report);
-        }
-        for client in &mut clients {
-            // If the node has crashed, the outcome of the operation is unknown.
-            if client.pending.is_some() && !cluster.is_alive(client.at) {
-                client.pending = None;
-                report.in_doubt += 1;
-            }
-            if client.pending.is_some() || client.next > cluster.now || begun >= run.operations {
-                continue;
-            }
-            client.next = cluster.now + Duration::from_millis(1) + random.millis(120);
-            client.at = random.below(run.nodes as u64) as usize;
-            let key = keys.pick(&mut random);
-            ticket += 1;
-            let op = match random.below(10) {
-                0..5 => Op::Get,
-                5..9 => Op::Put(ticket as i64),
-                _ => Op::Delete,
-            };
-            moment += 1;
-            let history = keys.histories.get_mut(&key).unwrap();
-            history.push(Call { invoked: moment, response: None, op: op.clone() });
-            client.pending = Some((ticket, key, history.len() - 1));
-            let timeout = Duration::from_millis(200) + random.millis(3000);
-            if cluster.operate(client.at, ticket, key, operation(&op, key), timeout) {
-                begun += 1;
-            } else {
-                keys.histories.get_mut(&key).unwrap().pop();
-                client.pending = None;
-            }
-        }
-        let until = cluster.now + Duration::from_millis(5);
-        cluster.run_until(until);
-        for ended in cluster.take_completions() {
-            let Some(client) =
-                clients.iter_mut().find(|c| c.pending.is_some_and(|(pending, ..)| pending == ended.ticket))
-            else {
-                continue;
-            };
-            let Some((_, key, index)) = client.pending.take() else { continue };
-            let call = &mut keys.histories.get_mut(&key).unwrap()[index];
-            moment += 1;
-            match &ended.result {
-                Ok(reply) => {
-                    call.response = Some((moment, ret(&reply.outcome)));
-                    if call.op == Op::Get { report.read += 1 } else { report.acknowledged += 1 }
-                }
-                Err(error) if error.applied() == Applied::No => {
-                    // The operation will never take effect. Turn it into an unanswered read, which is removed
-                    // below.
-                    report.refused += 1;
-                    call.op = Op::Get;
-                }
-                Err(_) => report.in_doubt += 1,
-            }
-        }
-    }
-    if run.rules == Rules::all() {
-        recover(&mut cluster, run, injector.down);
-        report.replicas_compared =
-            cluster.check_replicas().unwrap_or_else(|what| panic!("seed {}: {what}", run.seed));
-        final_reads(&mut cluster, run, &mut keys, &mut random, moment, ticket);
-        cluster.check().unwrap_or_else(|what| panic!("seed {}: {what}", run.seed));
-    }
-    report.dual_primaries = std::mem::take(&mut cluster.dual_primaries);
-    report.messages = cluster.messages;
-    report.histories = keys.histories.into_values().collect();
-    for history in &mut report.histories {
+    let violation = workload.drive(&mut cluster, counts).err();
+    let mut histories: Vec<_> = workload.histories.into_values().collect();
+    for history in &mut histories {
         // An unanswered read does not constrain the history.
         history.retain(|call| call.response.is_some() || call.op != Op::Get);
     }
-    report
+    let dual_primaries = cluster.dual_primaries().map(str::to_owned);
+    Report { histories, violation, dual_primaries, trace: cluster.trace() }
 }
 
-/// Returns a `Strong` run with all faults. The seed selects the cluster size, replica count and read mode.
+/// Returns a `Strong` run. The seed selects the cluster, the read mode, and whether groups are replaced.
 pub(crate) fn strong(seed: u64, operations: usize, rules: Rules) -> Run {
-    let (nodes, replicas) = if seed.is_multiple_of(3) { (5, 3) } else { (3 + (seed % 2) as usize, 2) };
+    let clusters = [(5, 3, 5), (4, 2, 3), (3, 2, 3), (5, 2, 4), (4, 2, 4), (3, 2, 3), (6, 3, 6)];
+    let (nodes, replicas, expected) = clusters[(seed % 7) as usize];
     let config = CacheConfig::new("linear")
         .partitions(3)
         .replicas(replicas)
-        .expected_nodes(Some(nodes.min(2 * replicas - 1)))
+        .expected_nodes(Some(expected))
         .write_mode(WriteMode::Strong)
         .read_mode(if seed.is_multiple_of(2) { ReadMode::Primary } else { ReadMode::Quorum });
-    Run { nodes, config, faults: Faults::All, seed, operations, rules }
+    Run { nodes, config, replaces_groups: !seed.is_multiple_of(3), seed, operations, rules }
 }

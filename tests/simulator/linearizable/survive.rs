@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_router::cache::replica::Rules;
-use muster_router::cache::{
-    Applied, CacheConfig, CacheError, Operation, Outcome, ReadOp, Record, Reply, Term, WriteMode, WriteOp,
-};
+use muster_router::cache::{Applied, CacheConfig, CacheError, WriteMode};
+use muster_router::testing::cache::{Harness, KeyOp};
+use muster_router::testing::sim::Random;
 
-use super::cluster::{Cluster, Random};
+use super::history::Ret;
+use super::run::stabilize;
 
 const KEYS: i64 = 16;
 /// The number of keys whose writes are not awaited before the crashes.
@@ -40,9 +41,10 @@ struct Expected {
 }
 
 struct Scenario {
-    cluster: Cluster,
+    cluster: Harness,
+    config: CacheConfig,
     random: Random,
-    tickets: u64,
+    last_value: i64,
     keys: BTreeMap<i64, Expected>,
     survival: Survival,
 }
@@ -56,79 +58,54 @@ pub(crate) fn survive(seed: u64, nodes: usize, replicas: usize, rounds: usize, r
         .expected_nodes(Some(voters))
         .write_mode(WriteMode::Strong);
     let mut scenario = Scenario {
-        cluster: Cluster::new(nodes, config, rules, seed),
+        cluster: Harness::new(nodes, config.clone(), rules, seed).unwrap(),
+        config,
         random: Random::new(seed.wrapping_mul(53)),
-        tickets: 0,
+        last_value: 0,
         keys: BTreeMap::new(),
         survival: Survival::default(),
     };
     scenario.wait_for_replication(seed);
     for _ in 0..rounds {
-        if scenario.living().len() < voters {
-            let dead = (0..nodes).filter(|at| !scenario.cluster.is_alive(*at));
-            dead.collect::<Vec<_>>().into_iter().for_each(|at| scenario.cluster.start(at));
+        if scenario.cluster.running().len() < voters {
+            (0..nodes).for_each(|at| scenario.cluster.start(at).unwrap());
         }
         scenario.wait_for_replication(seed);
         // Let the operations in flight complete or time out.
-        scenario.pass(TIMEOUT);
+        scenario.cluster.run_for(TIMEOUT).unwrap();
         scenario.round(replicas - 1);
     }
     scenario.survival
 }
 
 impl Scenario {
-    fn living(&self) -> Vec<usize> {
-        (0..self.cluster.count()).filter(|at| self.cluster.is_alive(*at)).collect()
-    }
-
-    fn pass(&mut self, time: Duration) {
-        let until = self.cluster.now + time;
-        while self.cluster.now < until {
-            self.cluster.run_until(until);
-            drop(self.cluster.take_completions());
-        }
-    }
-
-    /// Runs until every partition is fully replicated.
     fn wait_for_replication(&mut self, seed: u64) {
-        let (mut whole, until) = (0, self.cluster.now + Duration::from_secs(120));
-        // Require two seconds without interruption, because views may still change.
-        while whole < 40 {
-            self.pass(Duration::from_millis(50));
-            whole = if self.cluster.is_fully_replicated() { whole + 1 } else { 0 };
-            let late = self.cluster.now >= until;
-            assert!(!late, "seed {seed}: not fully replicated within 120 s\n{}", self.cluster.describe());
-        }
+        stabilize(&mut self.cluster, |_| Ok(()))
+            .unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     }
 
-    fn begin(&mut self, key: i64, operation: Operation) -> u64 {
-        let living = self.living();
-        let at = living[self.random.below(living.len() as u64) as usize];
-        self.tickets += 1;
-        assert!(self.cluster.operate(at, self.tickets, key, operation, TIMEOUT));
-        self.tickets
+    fn begin(&mut self, key: i64, operation: KeyOp) -> u64 {
+        let running = self.cluster.running();
+        let at = running[self.random.below(running.len())];
+        self.cluster.begin(at, key, operation, TIMEOUT).unwrap().unwrap()
     }
 
     /// Starts an operation on a random live node and runs the cluster until it completes.
-    fn call(&mut self, key: i64, operation: Operation) -> Result<Reply, CacheError> {
+    fn call(&mut self, key: i64, operation: KeyOp) -> Result<Ret, CacheError> {
         let ticket = self.begin(key, operation);
         loop {
-            let until = self.cluster.now + 2 * TIMEOUT;
-            self.cluster.run_until(until);
-            let ended = self.cluster.take_completions();
-            assert!(!ended.is_empty(), "an operation did not complete within twice its timeout");
-            if let Some(ended) = ended.into_iter().find(|ended| ended.ticket == ticket) {
-                return ended.result;
+            let ended = self.cluster.run_until(self.cluster.now() + 2 * TIMEOUT).unwrap();
+            if let Some((_, result)) = ended.into_iter().find(|(ended, _)| *ended == ticket) {
+                return result.map(Ret::from);
             }
         }
     }
 
     /// Builds a write of a new value, which is in doubt until it is acknowledged or refused.
-    fn put(&mut self, key: i64) -> Operation {
-        self.tickets += 1;
-        let value = self.tickets as i64;
-        self.keys.entry(key).or_default().in_doubt.push(value);
-        Operation::Write(WriteOp::Put(vec![Record::new(vec![Term::from(key), Term::from(value)])]))
+    fn put(&mut self, key: i64) -> KeyOp {
+        self.last_value += 1;
+        self.keys.entry(key).or_default().in_doubt.push(self.last_value);
+        KeyOp::Put(self.last_value)
     }
 
     fn write(&mut self, key: i64) {
@@ -155,15 +132,15 @@ impl Scenario {
             self.begin(key, operation);
         }
         // This write is the last one acknowledged before owners of its key crash.
-        let last = self.random.below((KEYS - IN_FLIGHT_KEYS) as u64) as i64;
+        let last = self.random.below((KEYS - IN_FLIGHT_KEYS) as usize) as i64;
         self.write(last);
-        let mut dying = self.cluster.owners(last);
+        let mut dying = self.cluster.owners(self.config.partition_of(&last.into()));
         // Spare one owner, which is rarely the primary.
-        let spared = self.random.below(dying.len() as u64 * 2).min(dying.len() as u64 - 1) as usize;
+        let spared = self.random.below(dying.len() * 2).min(dying.len() - 1);
         dying.remove(spared);
         dying.truncate(crashes);
         for at in dying {
-            self.cluster.crash(at);
+            self.cluster.crash(at).unwrap();
             self.survival.crashes += 1;
             *self.survival.crashes_by_node.entry(at).or_default() += 1;
         }
@@ -173,15 +150,10 @@ impl Scenario {
     }
 
     fn read(&mut self, key: i64) {
-        let result = self.call(key, Operation::Read(ReadOp::Get(key.into())));
+        let result = self.call(key, KeyOp::Get);
         let expected = self.keys.entry(key).or_default();
         let found = match result {
-            Ok(Reply { outcome: Outcome::Records(records), .. }) => {
-                records.first().and_then(|record| match record.get(1) {
-                    Some(Term::Int(value)) => Some(*value),
-                    _ => None,
-                })
-            }
+            Ok(Ret::Got(found)) => found,
             other => {
                 self.survival.lost.push(format!("key {key} cannot be read: {other:?}"));
                 return;

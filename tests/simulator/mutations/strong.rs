@@ -1,5 +1,4 @@
-//! Mutation testing of write mode `Strong`: each disabled rule must yield a history that is not linearizable,
-//! or a failed assertion.
+//! Mutation testing of write mode `Strong`: each disabled rule must yield a history that is not linearizable.
 //!
 //! Random runs rarely show whether a lease is counted from its request, so a unit test in
 //! `src/cache/consensus/lease.rs` covers that rule. `MUTATION`, `MUTATION_RUNS` and `SIM_SEED` work as in the
@@ -9,7 +8,7 @@ use muster_router::cache::replica::{Mutation, Rules};
 
 use super::{catch_all, runs_control, seeds};
 use crate::linearizable::history::is_linearizable;
-use crate::linearizable::run::{execute, strong};
+use crate::linearizable::run::{Counts, Report, execute, strong};
 use crate::linearizable::survive::survive;
 use crate::runner::{quietly, sized};
 
@@ -25,6 +24,7 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::LeaseUnheard, 1),
     (Mutation::ServeBeforeAll, 12),
     (Mutation::DecideAlone, 2),
+    (Mutation::InheritanceDropped, 1),
 ];
 
 #[test]
@@ -38,26 +38,26 @@ fn by_seed(mutation: Mutation) -> Option<String> {
     seeds(KNOWN_SEEDS, mutation, 0, RUNS).find_map(|seed| {
         let what = find_failure(seed, mutation, &mut operations)?;
         if runs_control() {
-            let intact = execute(&strong(seed, OPERATIONS, Rules::all()));
+            let intact = execute(&strong(seed, OPERATIONS, Rules::all()), &mut Counts::default());
             let linearizable = intact.histories.iter().all(|history| is_linearizable(history));
-            assert!(linearizable, "seed {seed} fails without a mutation");
+            assert!(linearizable && intact.violation.is_none(), "seed {seed} fails without a mutation");
         }
         Some(format!("seed {seed}, {operations} operations: {what}"))
     })
 }
 
+/// Runs one seed with the mutation. Returns `None` if a node fails one of its own assertions first.
+fn run_mutated(seed: u64, mutation: Mutation) -> Option<Report> {
+    let run = || execute(&strong(seed, OPERATIONS, Rules::broken(mutation)), &mut Counts::default());
+    quietly(|| std::panic::catch_unwind(run)).ok()
+}
+
 /// Runs one seed with the mutation, adds to the count of `operations`, and describes the failure, if any.
 fn find_failure(seed: u64, mutation: Mutation, operations: &mut usize) -> Option<String> {
-    // In a debug build, a node checks its invariants after every input and may panic first.
-    let run = || execute(&strong(seed, OPERATIONS, Rules::broken(mutation)));
-    match quietly(|| std::panic::catch_unwind(run)) {
-        Ok(report) => {
-            *operations += report.operations();
-            let history = report.histories.iter().find(|history| !is_linearizable(history))?;
-            Some(format!("a history of {} operations is not linearizable", history.len()))
-        }
-        Err(panic) => Some(format!("panic: {}", panic.downcast_ref::<String>()?)),
-    }
+    let report = run_mutated(seed, mutation)?;
+    *operations += report.operations();
+    let history = report.histories.iter().find(|history| !is_linearizable(history))?;
+    Some(format!("a history of {} operations is not linearizable", history.len()))
 }
 
 /// Tests the crash scenario itself: it must detect a write that was acknowledged too early.
@@ -76,9 +76,9 @@ fn a_strong_write_acknowledged_too_early_is_detected_after_crashes() {
 #[test]
 fn two_primaries_in_one_epoch_are_detected() {
     let dual_primaries = (1..=10).find_map(|seed| {
-        let run = || execute(&strong(seed, OPERATIONS, Rules::broken(Mutation::DecideAlone)));
-        let report = quietly(|| std::panic::catch_unwind(run)).ok()?;
-        report.dual_primaries.first().map(|dual_primaries| format!("seed {seed}: {dual_primaries}"))
+        run_mutated(seed, Mutation::DecideAlone)?
+            .dual_primaries
+            .map(|dual_primaries| format!("seed {seed}: {dual_primaries}"))
     });
     println!("strong DecideAlone, by two primaries in one epoch: {dual_primaries:?}");
     assert!(dual_primaries.is_some());

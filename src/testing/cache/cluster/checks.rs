@@ -5,6 +5,9 @@ use super::*;
 impl Cluster {
     /// Checks every active replica against the writes in its history.
     pub(in crate::testing::cache) fn check_replicas(&mut self) -> Checked {
+        if !self.setup.oracle_knows_writes {
+            return Ok(());
+        }
         for partition in self.partitions() {
             for place in 0..self.slots.len() {
                 let node = self.slots[place].nodes.get((partition.get() % self.setup.shards) as usize);
@@ -28,7 +31,7 @@ impl Cluster {
             let wanted = self.wanted(partition);
             let stand = |place: usize| {
                 self.store(place, partition).map(|(store, active)| {
-                    (active, store.applied().cloned(), store.digest(), store.floor().cloned())
+                    (active, store.applied().cloned(), store.digest(), store.len(), store.floor().cloned())
                 })
             };
             let first = wanted.first().and_then(|place| stand(*place));

@@ -78,9 +78,9 @@ impl Cluster {
             Output::Effect(effect) => effect,
         };
         match effect {
-            CacheEffect::Send { to, lane, message } => self.send(place, shard, &to, lane, &message.into()),
-            CacheEffect::Done { ticket, result } if ticket >= expiry::FIRST_TICKET => {
-                self.expiry_replies.extend(result.ok().map(|reply| (ticket, self.now, reply)));
+            CacheEffect::Send { .. } => broken("codec", format!("the driver would drop {effect:?}")),
+            CacheEffect::Done { ticket, result } if ticket >= FIRST_OWN_TICKET => {
+                self.completions.push((ticket, self.now, result));
                 Ok(())
             }
             CacheEffect::Done { ticket, result } => match self.slots[place].waiting.remove(&ticket) {
@@ -150,7 +150,10 @@ impl Cluster {
         self.note(|| format!("n{place} event {event:?}"));
         match event {
             CacheEvent::Conflict { partition, loser } => self.oracle.conflict(partition.get(), loser),
-            CacheEvent::DataLoss { partition, .. } => self.check_loss(place, partition),
+            CacheEvent::DataLoss { partition, .. } => {
+                self.loss_reported.insert(partition);
+                self.check_loss(place, partition)
+            }
             CacheEvent::Discarded { partition, owner, .. } => {
                 let at = (0..self.len()).find(|place| self.peer(*place) == owner);
                 let of = self.setup.shards;
@@ -196,7 +199,7 @@ impl Cluster {
             if let Some(other) = also.filter(|_| self.setup.kind == Kind::Whole) {
                 return broken("two primaries", format!("n{place} and n{other} serve partition {partition}"));
             }
-            let node = self.slots[place].nodes.get(shard);
+            let node = self.slots[place].nodes.get(shard).filter(|_| self.setup.oracle_knows_writes);
             if let Some((store, _)) = node.and_then(|node| node.store(partition)) {
                 self.oracle.check_replica(number, &format!("n{place}, which begins to serve,"), store)?;
                 // Across a split, a `Strong` primary may learn of its epoch when it has already been deposed.

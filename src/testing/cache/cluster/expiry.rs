@@ -18,8 +18,6 @@ use crate::testing::sim::Random;
 
 /// Keys from this one up are unknown to the main oracle's reads.
 const FIRST_KEY: i64 = 1_000;
-/// Tickets from this one up belong to this module.
-pub(super) const FIRST_TICKET: u64 = 1 << 40;
 /// The times to live. The long one outlasts a run.
 const TTLS: [Option<Duration>; 5] =
     [Some(ms(50)), Some(ms(400)), Some(ms(3_000)), Some(ms(86_400_000)), None];
@@ -149,6 +147,9 @@ impl Cluster {
         let operation = match mode {
             Ok(mode) => {
                 let (number, ttl) = (self.oracle.next_record(), TTLS[random.below(TTLS.len())]);
+                if ttl.is_some() && !self.switch_format(place)? {
+                    return Ok(());
+                }
                 let op =
                     self.oracle.begin(Op::new(place, partition.get(), 0, OpKind::Put(vec![(key, number)])));
                 self.oracle.abandon(op);
@@ -165,16 +166,25 @@ impl Cluster {
                 Operation::Read(ReadOp::Get(key.into()))
             }
         };
-        let (ticket, shard) = (FIRST_TICKET + calls.all.len() as u64, partition.get() % self.setup.shards);
+        let ticket = FIRST_OWN_TICKET + calls.all.len() as u64;
         calls.all.push(call);
-        self.input_of(place, shard as usize, |node, now| {
-            node.operate(ticket, partition, operation, options, now)
-        })
+        self.submit(place, ticket, partition, operation.into(), options)
+    }
+
+    /// Switches a node to the data format with deadlines, as the driver does before a put with a time to live.
+    /// Returns false if the node may not switch yet.
+    fn switch_format(&mut self, place: usize) -> Result<bool, Violation> {
+        let may = self.slots[place].nodes.iter().all(|node| node.may_switch_format("expiry") == Ok(true));
+        if may {
+            self.input(place, CacheNode::switch_format)?;
+        }
+        Ok(may)
     }
 
     fn check_replies(&mut self, calls: &mut Calls) -> Checked {
-        for (ticket, at, reply) in std::mem::take(&mut self.expiry_replies) {
-            let index = (ticket - FIRST_TICKET) as usize;
+        for (ticket, at, result) in std::mem::take(&mut self.completions) {
+            let Ok(reply) = result else { continue };
+            let index = (ticket - FIRST_OWN_TICKET) as usize;
             calls.all[index].acknowledged = Some(at);
             if let Outcome::Records(records) = reply.outcome {
                 calls.tally.read +=

@@ -45,7 +45,7 @@ impl Cluster {
 
     /// For each shard of each node: the places of the voters that it knows and that still run, and the number
     /// of all its voters.
-    fn voters(&self) -> impl Iterator<Item = (Vec<usize>, usize)> {
+    pub(super) fn voters(&self) -> impl Iterator<Item = (Vec<usize>, usize)> {
         self.slots.iter().flat_map(|slot| &slot.nodes).map(CacheNode::voters).map(|voters| {
             let is_voter = |place: &usize| self.is_open(*place) && voters.contains(&self.peer(*place));
             ((0..self.len()).filter(is_voter).collect(), voters.len())

@@ -63,10 +63,12 @@ impl Cluster {
             return Ok(());
         }
         let skew = ms(self.draw(2, place, 0, self.slots[place].incarnation, 900_000));
+        let drift = 970 + self.draw(24, place, 0, self.slots[place].incarnation, 60);
         let slot = &mut self.slots[place];
         slot.incarnation += 1;
         slot.running = true;
         slot.clock_origin = self.now.saturating_sub(skew);
+        slot.clock_rate = if self.setup.erratic { drift.into() } else { EXACT_RATE };
         slot.openings = 0;
         slot.draining = false;
         slot.settled = false;
@@ -110,10 +112,13 @@ impl Cluster {
             true => Arc::new(CacheConfig::clone(&self.setup.config).loss_policy(LossPolicy::Wait)),
             false => self.setup.config.clone(),
         };
+        let budget = Budget::default();
         let node = |index: u32| {
             let seed = xxh3_64_with_seed(me.to_string().as_bytes(), self.setup.seed ^ u64::from(index));
             let shard = Shard { index, of };
-            CacheNode::new(me.clone(), config.clone(), shard, seed, now).with_rules(self.setup.rules)
+            CacheNode::new(me.clone(), config.clone(), shard, seed, now)
+                .within(budget.clone(), usize::MAX)
+                .with_rules(self.setup.rules)
         };
         self.slots[place].nodes = (0..of).map(node).collect();
         for other in 0..self.len() {
@@ -187,12 +192,16 @@ impl Cluster {
     /// True if all links are up and empty and every partition is fully replicated. Replication alone is not
     /// enough: right after a fault, the nodes may not have noticed it yet.
     pub(in crate::testing::cache) fn is_at_rest(&self) -> bool {
-        let mut nodes = self.slots.iter().flat_map(|slot| &slot.nodes);
         self.links_are_up()
             && self.links_are_empty()
             && self.is_fully_replicated()
             // Only readiness shows whether the consensus groups have all their voters.
-            && (!self.setup.is_strong() || nodes.all(|node| node.readiness().is_ready()))
+            && (!self.setup.is_strong() || self.is_ready())
+    }
+
+    /// True if every open shard reports that it is ready.
+    pub(super) fn is_ready(&self) -> bool {
+        self.slots.iter().flat_map(|slot| &slot.nodes).all(|node| node.readiness().is_ready())
     }
 
     /// Ignores links to stopped nodes, whose frames are never delivered.
@@ -201,7 +210,7 @@ impl Cluster {
         self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.is_idle())
     }
 
-    fn links_are_up(&self) -> bool {
+    pub(super) fn links_are_up(&self) -> bool {
         let running = |(a, b): &(usize, usize)| self.slots[*a].running && self.slots[*b].running;
         self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.is_up())
     }
@@ -209,6 +218,7 @@ impl Cluster {
     pub(super) fn stop(&mut self, place: usize) {
         let slot = &mut self.slots[place];
         slot.running = false;
+        slot.paused_until = Duration::ZERO;
         slot.nodes.clear();
         slot.serves.clear();
         slot.view.clear();
@@ -218,7 +228,7 @@ impl Cluster {
         waiting.into_values().for_each(|(op, _)| self.oracle.abandon(op));
         for other in (0..self.len()).filter(|other| *other != place) {
             let lost = self.draw(5, place, other, incarnation, 1) == 0;
-            let detect = 5 + self.draw(6, place, other, incarnation, 400);
+            let detect = 5 + self.detection_delay(6, place, other, incarnation, 400);
             let (link, side) = self.links.link_mut(place, other);
             let session = link.session;
             link.ends[side] = End::Gone;
@@ -296,6 +306,24 @@ impl Cluster {
             self.report_down(a, b)?;
         }
         Ok(())
+    }
+
+    /// Breaks the link until it is healed. Unlike with [`Self::cut`], both nodes may notice late.
+    pub(super) fn sever(&mut self, a: usize, b: usize) {
+        let (link, _) = self.links.link_mut(a, b);
+        let session = link.session;
+        link.cut = true;
+        if std::mem::replace(&mut link.severed, true) {
+            return;
+        }
+        for (at, of) in [(a, b), (b, a)] {
+            if self.draw(7, at, of, session.into(), 1) == 0 {
+                let (link, side) = self.links.link_mut(at, of);
+                link.clear(side);
+            }
+            let delay = self.detection_delay(25, at, of, session.into(), 200);
+            self.later(delay, Event::Down { at, of, session });
+        }
     }
 
     pub(super) fn block(&mut self, from: usize, to: usize) {
@@ -414,18 +442,42 @@ impl Cluster {
         };
         let id = self.oracle.begin(op);
         self.note(|| format!("n{place} asks #{id} {operation:?}"));
-        let shard = (partition.get() % self.setup.shards) as usize;
-        // Use the fast path if the node can answer from its own replica.
-        if let Operation::Read(read) = &operation {
-            let at_once = self.slots[place].nodes.get(shard);
-            if let Some(result) = at_once.and_then(|node| node.try_read(partition, read, &options)) {
-                return self.answered(id, result);
+        self.tickets += 1;
+        self.slots[place].waiting.insert(self.tickets, (id, self.now + ms(self.setup.timeout_ms)));
+        self.submit(place, self.tickets, partition, operation.into(), options)
+    }
+
+    /// Starts a command as the driver does: a read first tries the fast path to the local replica.
+    pub(super) fn submit(
+        &mut self,
+        place: usize,
+        ticket: u64,
+        partition: PartitionId,
+        command: Command,
+        options: Options,
+    ) -> Checked {
+        let (shard, now) = ((partition.get() % self.setup.shards) as usize, self.local(place));
+        if let (Command::Read(read), Some(node)) = (&command, self.slots[place].nodes.get_mut(shard)) {
+            if node.has_deadlines() {
+                node.expire(now);
+            }
+            let result = node.try_command(partition, read, &options);
+            if let ReadCommand::Lookup(key) = read {
+                // The driver's path for a lookup returns no version, which the oracle needs.
+                let found = node.try_lookup(partition, key, options.read_mode, &options.at_least);
+                if found.map(|it| Ok(Outcome::Records(it)))
+                    != result.clone().map(|it| it.map(|reply| reply.outcome))
+                {
+                    return broken("answers", format!("n{place}: a lookup disagrees with {result:?}"));
+                }
+            }
+            if let Some(result) = result {
+                return self.carry_out(place, shard, Output::Effect(CacheEffect::Done { ticket, result }));
             }
         }
-        self.tickets += 1;
-        let ticket = self.tickets;
-        self.slots[place].waiting.insert(ticket, (id, self.now + ms(self.setup.timeout_ms)));
-        self.input_of(place, shard, |node, now| node.operate(ticket, partition, operation, options, now))
+        self.input_of(place, shard, |node, now| {
+            node.execute_command(ticket, partition, command, options, now)
+        })
     }
 
     pub(super) fn cancel(&mut self, place: usize) -> Checked {

@@ -1,6 +1,7 @@
 //! The event loop: timers, link sessions, view changes and the delivery of frames.
 //!
 //! A link event carries its session number and a node event its incarnation, so a stale event is a no-op.
+//! The events and timers of a paused node wait, in order, until it resumes.
 
 use super::*;
 
@@ -20,7 +21,7 @@ impl Cluster {
         let (now, event) = (self.now, self.events.first_key_value().map(|(at, _)| *at));
         let timers = self.slots.iter().enumerate().flat_map(|(place, slot)| {
             let due = move |(shard, node): (usize, &CacheNode)| {
-                node.poll_timeout().map(|at| (slot.clock_origin.saturating_add(at).max(now), place, shard))
+                node.poll_timeout().map(|at| (slot.global(at).max(now).max(slot.paused_until), place, shard))
             };
             slot.nodes.iter().enumerate().filter_map(due)
         });
@@ -41,6 +42,21 @@ impl Cluster {
     }
 
     pub(super) fn handle_event(&mut self, event: Event) -> Checked {
+        let resumes = match event {
+            Event::Connect(a, b) => self.slots[a].paused_until.max(self.slots[b].paused_until),
+            Event::Up { at, .. }
+            | Event::Learn { at, .. }
+            | Event::Down { at, .. }
+            | Event::Suspect { to: at, .. }
+            | Event::Deliver { to: at, .. }
+            | Event::View { at, .. }
+            | Event::Settle { at, .. }
+            | Event::Leave { at, .. } => self.slots[at].paused_until,
+        };
+        if resumes > self.now {
+            self.at(resumes, event);
+            return Ok(());
+        }
         match event {
             Event::Connect(a, b) => self.connect(a, b)?,
             Event::Up { at, of, session } => {
@@ -157,7 +173,8 @@ impl Cluster {
         let (link, side) = self.links.link_mut(at, of);
         link.ends[side] = End::Gone;
         if link.ends[1 - side] == End::Up {
-            self.report_down(of, at)?;
+            let session = link.session;
+            self.handle_event(Event::Down { at: of, of: at, session })?;
         }
         Ok(())
     }
@@ -171,7 +188,7 @@ impl Cluster {
             End::Waiting => link.ends[1 - side] = End::Gone,
             End::Up => {
                 let session = link.session;
-                let gap = self.draw(12, at, of, session.into(), 300);
+                let gap = self.detection_delay(12, at, of, session.into(), 300);
                 self.later(gap, Event::Down { at: of, of: at, session });
             }
             End::Gone => {}
@@ -250,9 +267,11 @@ impl Cluster {
         }
         let Some(frame) = link.lanes[side][lane].frames.pop_front() else { return Ok(()) };
         self.trace = xxh3_64_with_seed(&frame.bytes, self.trace ^ self.now.as_nanos() as u64);
-        let message = match Message::decode(&frame.bytes) {
-            Ok((message, [])) => message,
-            other => return broken("codec", format!("{other:?}: {:?}", frame.bytes)),
+        let mut decoded = None;
+        let body = Body::new(&frame.bytes, self.setup.shards as u8);
+        let skipped = body.map(|body| body.decode(|shard, message| decoded = Some((shard.into(), message))));
+        let (Ok(0), Some((shard, message))) = (skipped, decoded) else {
+            return broken("codec", format!("n{to} cannot decode {:?}", frame.bytes));
         };
         self.note(|| format!("n{from} -> n{to} {:?}: {message:?}", Lane::ALL[lane]));
         if let Message::Base(CacheMessage::Replica {
@@ -265,6 +284,9 @@ impl Cluster {
             // lineage.
             self.oracle.history(partition.get(), header.lineage.entries())?;
         }
+        if matches!(message, Message::Base(CacheMessage::NotOpen)) {
+            return self.input(to, |node, now| node.receive(&peer, message.clone(), now));
+        }
         if self.is_open(to) {
             self.record_ack(to, &peer, &message);
             let forwarded = message.forwarded_request().is_some();
@@ -276,8 +298,8 @@ impl Cluster {
                 }) => Some((*partition, entries.clone())),
                 _ => None,
             };
-            self.message(to, frame.shard, forwarded, |node, now| node.receive(&peer, message, now))?;
-            let node = self.slots[to].nodes.get(frame.shard);
+            self.message(to, shard, forwarded, |node, now| node.receive(&peer, message, now))?;
+            let node = self.slots[to].nodes.get(shard);
             if let (Some((partition, entries)), Some(node)) = (offered, node)
                 && let Some((store, _)) = node.store(partition)
             {
@@ -285,10 +307,7 @@ impl Cluster {
             }
             return Ok(());
         }
-        if matches!(message, Message::Base(CacheMessage::Hello { .. })) {
-            self.send(to, frame.shard, &peer, Lane::ALL[lane], &CacheMessage::NotOpen.into())?;
-        }
-        Ok(())
+        self.send(to, shard, &peer, Lane::Control, &CacheMessage::NotOpen.into())
     }
 
     /// Records the position that an active replica has acknowledged to its primary.
@@ -324,21 +343,24 @@ impl Cluster {
             return broken("codec", format!("n{from} sends a new message to release 0.1.0: {message:?}"));
         }
         let known = self.session_peer(from, target) == *to;
-        let mut bytes = Vec::with_capacity(64);
-        if let Err(error) = message.encode(&mut bytes) {
-            return broken("codec", format!("{error}: {message:?}"));
+        let mut body = BodyWriter::with_capacity(64);
+        body.add(shard as u8, message);
+        let bytes = Bytes::from(body.finish());
+        if bytes.is_empty() {
+            return broken("codec", format!("n{from} cannot encode {message:?}"));
         }
-        let bytes = Bytes::from(bytes);
         let (link, side) = self.links.link_mut(from, target);
-        if !known || link.ends[side] != End::Up || link.ends[1 - side] == End::Gone {
+        if !known || link.severed || link.ends[side] != End::Up || link.ends[1 - side] == End::Gone {
             return Ok(());
         }
         let (session, slow) = (link.session, link.slow[side]);
         let queue = &mut link.lanes[side][lane.index()];
-        queue.frames.push_back(Frame { shard, bytes, periodic: is_periodic(message) });
+        queue.frames.push_back(Frame { bytes, periodic: is_periodic(message) });
         queue.sent += 1;
         let sent = queue.sent;
-        let delay = self.draw(16 + lane.index() as u64, from, target, sent, self.setup.delay * 1000);
+        let is_late = self.setup.erratic && self.draw(26, from, target, sent, 49) == 0;
+        let most = if is_late { 200 } else { self.setup.delay };
+        let delay = self.draw(16 + lane.index() as u64, from, target, sent, most * 1000);
         let arrives = self.now + Duration::from_micros(200 + delay) + slow;
         let (link, side) = self.links.link_mut(from, target);
         let queue = &mut link.lanes[side][lane.index()];
