@@ -16,6 +16,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::print_stdout, reason = "tests")]
 
+pub(crate) mod failover;
 mod faults;
 pub(crate) mod history;
 pub(crate) mod run;

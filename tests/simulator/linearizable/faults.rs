@@ -97,7 +97,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Counts the drains, voter changes and replacements that have finished.
-    pub(super) fn observe(&mut self, cluster: &mut Harness, counts: &mut Counts) -> Result<(), Violation> {
+    fn observe(&mut self, cluster: &mut Harness, counts: &mut Counts) -> Result<(), Violation> {
         counts.drains += usize::from(self.draining.take_if(|at| !cluster.running().contains(at)).is_some());
         if !cluster.is_stable() {
             return Ok(());
@@ -132,8 +132,8 @@ impl<'a> Injector<'a> {
     }
 
     fn drain(&mut self, cluster: &mut Harness, at: usize) -> Result<(), Violation> {
-        self.draining = Some(at);
-        cluster.drain(at)
+        self.draining = cluster.drain(at)?.then_some(at);
+        Ok(())
     }
 
     /// Injects one random fault. A `Sync` cache gets only crashes and restarts.

@@ -7,6 +7,7 @@
 use muster_router::cache::replica::{Mutation, Rules};
 
 use super::{catch_all, runs_control, seeds};
+use crate::linearizable::failover::{read_at_a_deposed_primary, read_during_a_takeover};
 use crate::linearizable::history::is_linearizable;
 use crate::linearizable::run::{Counts, Report, execute, strong};
 use crate::linearizable::survive::survive;
@@ -18,18 +19,30 @@ const OPERATIONS: usize = 1500;
 
 /// A seed that is known to catch each mutation.
 const KNOWN_SEEDS: &[(Mutation, u64)] = &[
-    (Mutation::ReadWithoutLease, 1),
-    (Mutation::CommitBeforeAll, 2),
-    (Mutation::TakeoverUnderLease, 10),
-    (Mutation::LeaseUnheard, 1),
-    (Mutation::ServeBeforeAll, 12),
-    (Mutation::DecideAlone, 2),
+    (Mutation::ReadWithoutLease, 0),
+    (Mutation::CommitBeforeAll, 0),
+    (Mutation::TakeoverUnderLease, 4),
+    (Mutation::DecideAlone, 12),
     (Mutation::InheritanceDropped, 1),
 ];
 
 #[test]
 fn every_strong_mutation_is_caught() {
-    catch_all("strong", Mutation::STRONG, by_seed);
+    catch_all("strong", Mutation::STRONG, |mutation| by_script(mutation).or_else(|| by_seed(mutation)));
+}
+
+/// Runs the mutation's scripted failover, if it has one, until a seed yields a history that is not linearizable.
+/// That seed must pass without the mutation.
+fn by_script(mutation: Mutation) -> Option<String> {
+    let script = match mutation {
+        Mutation::LeaseUnheard => read_at_a_deposed_primary,
+        Mutation::ServeBeforeAll => read_during_a_takeover,
+        _ => return None,
+    };
+    let seed = (0..20).find(|seed| !is_linearizable(&script(*seed, Rules::broken(mutation))))?;
+    let intact = script(seed, Rules::all());
+    assert!(is_linearizable(&intact), "seed {seed} fails without a mutation: {intact:?}");
+    Some(format!("scripted failover, seed {seed}: the history is not linearizable"))
 }
 
 /// Finds the first seed that catches the mutation, and describes the failure.
@@ -75,7 +88,7 @@ fn a_strong_write_acknowledged_too_early_is_detected_after_crashes() {
 /// the histories are linearizable.
 #[test]
 fn two_primaries_in_one_epoch_are_detected() {
-    let dual_primaries = (1..=10).find_map(|seed| {
+    let dual_primaries = (4..=13).find_map(|seed| {
         run_mutated(seed, Mutation::DecideAlone)?
             .dual_primaries
             .map(|dual_primaries| format!("seed {seed}: {dual_primaries}"))

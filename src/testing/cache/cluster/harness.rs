@@ -140,9 +140,12 @@ impl Harness {
         self.cluster.crash(place)
     }
 
-    /// Drains a node, which stops when it is done.
-    pub fn drain(&mut self, place: usize) -> Result<(), Violation> {
-        if self.cluster.is_paused(place) { Ok(()) } else { self.cluster.drain(place) }
+    /// Drains a node, which stops when it is done. Returns false if the node cannot begin, as during a pause.
+    pub fn drain(&mut self, place: usize) -> Result<bool, Violation> {
+        if !self.cluster.is_paused(place) {
+            self.cluster.drain(place)?;
+        }
+        Ok(self.cluster.is_open(place) && self.cluster.is_draining(place))
     }
 
     /// Pauses a running node's process for at least `time`. Its clock keeps running.
