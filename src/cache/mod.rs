@@ -18,7 +18,7 @@
 //! * [`Readiness`], [`PartitionStatus`], [`CacheEvent`] and [`CacheStats`] report the health of a cache.
 //! * [`PartitionId`] identifies a partition. [`Epoch`] and [`Version`] order the writes within it.
 
-mod api;
+pub(crate) mod api;
 pub mod config;
 #[cfg(feature = "consensus")]
 #[doc(hidden)]

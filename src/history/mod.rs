@@ -29,6 +29,8 @@ mod error;
 mod event;
 mod feed;
 mod follower;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzz;
 mod notice;
 mod position;
 mod publisher;

@@ -298,7 +298,7 @@ impl Extension for Presences {
         request: &Bytes,
     ) -> Option<Result<Bytes, Declined>> {
         (service == Service::Presence).then(|| {
-            let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(request) else {
+            let Some(batch) = Batch::decode(request) else {
                 driver.ignore(from, WireError::Malformed);
                 return Err(Declined::Malformed);
             };

@@ -20,17 +20,31 @@ use crate::wire::{self as frames, Incoming};
 
 #[cfg(feature = "cache")]
 mod cache;
+mod gaps;
+#[cfg(feature = "cache")]
+mod msgpack;
+#[cfg(feature = "presence")]
+mod presence;
 #[cfg(feature = "consensus")]
 pub use cache::cache_strong;
 #[cfg(feature = "cache")]
 pub use cache::{
     cache_frame, cache_message, cache_node, cache_pattern, cache_store, cache_term, session_token,
 };
+pub use gaps::gap_report;
+#[cfg(feature = "cache")]
+pub use msgpack::cache_msgpack;
+#[cfg(feature = "presence")]
+pub use presence::presence_batch;
 
+#[cfg(feature = "history")]
+pub use crate::history::fuzz::{history_notice, history_position};
 #[cfg(feature = "nats-no-provider")]
 pub use crate::transport::nats::fuzz::nats_envelope;
 #[cfg(feature = "tcp-no-provider")]
 pub use crate::transport::tcp::fuzz::{tcp_preamble, tcp_records};
+#[cfg(feature = "tcp-no-provider")]
+pub use crate::transport::tcp::tls::fuzz::tls_pem;
 
 /// Fuzzes the frame decoder. The first byte selects the lane. A decoded head must survive a round trip.
 pub fn wire(input: &[u8]) -> bool {

@@ -4,6 +4,7 @@ targets! {
     wire, 120_000, fuzz::wire;
     link, 20_000, fuzz::link;
     node, 10_000, fuzz::node;
+    gap_report, 20_000, fuzz::gap_report;
     config, 50_000, |input| {
         fuzz::config(input, |text| serde_json::from_slice(text).ok(), |config| serde_json::to_vec(config).ok())
     };
@@ -14,8 +15,13 @@ targets! {
     #[cfg(feature = "cache")] cache_frame, 20_000, fuzz::cache_frame;
     #[cfg(feature = "cache")] cache_node, 5_000, fuzz::cache_node;
     #[cfg(feature = "cache")] session_token, 60_000, fuzz::session_token;
+    #[cfg(feature = "cache")] cache_msgpack, 20_000, fuzz::cache_msgpack;
+    #[cfg(feature = "history")] history_position, 5_000, fuzz::history_position;
+    #[cfg(feature = "history")] history_notice, 20_000, fuzz::history_notice;
+    #[cfg(feature = "presence")] presence_batch, 10_000, fuzz::presence_batch;
     #[cfg(feature = "consensus")] cache_strong, 5_000, fuzz::cache_strong;
     #[cfg(feature = "tcp")] tcp_preamble, 20_000, fuzz::tcp_preamble;
     #[cfg(feature = "tcp")] tcp_records, 60_000, fuzz::tcp_records;
+    #[cfg(feature = "tcp")] tls_pem, 5_000, fuzz::tls_pem;
     #[cfg(feature = "nats")] nats_envelope, 60_000, fuzz::nats_envelope;
 }

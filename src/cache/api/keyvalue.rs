@@ -4,7 +4,7 @@
 //! terms by [`encoding`]. The namespace is part of the record's key, so namespaces cannot collide.
 
 mod atomic;
-mod encoding;
+pub(crate) mod encoding;
 mod shape;
 mod ttl;
 

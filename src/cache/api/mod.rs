@@ -7,7 +7,7 @@ mod atomic;
 mod calls;
 mod deletes;
 mod format;
-mod keyvalue;
+pub(crate) mod keyvalue;
 mod load;
 #[cfg(feature = "history")]
 mod log;

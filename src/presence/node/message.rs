@@ -18,6 +18,13 @@ pub(crate) struct Batch {
     pub(crate) messages: Vec<(Group, Message)>,
 }
 
+impl Batch {
+    /// Decodes the body of a call. Returns `None` if it is malformed or has trailing bytes.
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
+        postcard::take_from_bytes(body).ok().and_then(|(batch, rest)| rest.is_empty().then_some(batch))
+    }
+}
+
 /// The sender's current state for one group. It replaces the previous message of its kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Message {

@@ -16,6 +16,8 @@ mod certificate;
 mod connection;
 mod credentials;
 mod files;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzz;
 mod pem;
 mod verifier;
 

@@ -24,6 +24,12 @@ use crate::cache::{MAX_TERM_DEPTH, Term, TermError, from_term, to_term};
 
 const TAG: &str = "muster/msgpack";
 
+/// Returns the term that holds these MessagePack bytes.
+pub(crate) fn packed(bytes: Vec<u8>) -> Term {
+    let tagged = Term::Tuple(vec![TAG.into(), Term::Bytes(bytes.into())]);
+    Term::Map(BTreeMap::from([(Term::Nil, tagged)]))
+}
+
 fn packed_bytes(term: &Term) -> Option<&[u8]> {
     let Term::Map(map) = term else { return None };
     let Term::Tuple(items) = map.get(&Term::Nil).filter(|_| map.len() == 1)? else { return None };
@@ -45,8 +51,7 @@ fn pack<T: Serialize + DeserializeOwned>(value: &T, mode: BytesMode) -> Result<(
     let written = value.serialize(&mut serializer.with_struct_map().with_human_readable());
     written.map_err(|error| TermError::Custom(error.to_string()))?;
     let read_back = shape(&unpack::<T>(&bytes)?)?;
-    let tagged = Term::Tuple(vec![TAG.into(), Term::Bytes(bytes.into())]);
-    Ok((Term::Map(BTreeMap::from([(Term::Nil, tagged)])), read_back))
+    Ok((packed(bytes), read_back))
 }
 
 fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermError> {
@@ -60,7 +65,7 @@ fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermError> {
 }
 
 /// Encodes a value. One whose term is longer than `room` bytes is packed if that makes it fit.
-pub(super) fn encode_value<T: Serialize + DeserializeOwned>(
+pub(crate) fn encode_value<T: Serialize + DeserializeOwned>(
     value: &T,
     room: usize,
 ) -> Result<Term, TermError> {
@@ -103,7 +108,7 @@ fn unreadable<T>(reason: &str) -> TermError {
     TermError::Custom(format!("cannot store this {}, because {reason}", std::any::type_name::<T>()))
 }
 
-pub(super) fn decode_value<T: DeserializeOwned>(term: &Term) -> Result<T, TermError> {
+pub(crate) fn decode_value<T: DeserializeOwned>(term: &Term) -> Result<T, TermError> {
     packed_bytes(term).map_or_else(|| from_term(term), unpack)
 }
 
@@ -127,7 +132,7 @@ pub(super) fn encode_key<T: Serialize + DeserializeOwned>(key: &T) -> Result<Ter
 }
 
 /// Decodes a key for a listing. The error names the key, because the caller has to remove it.
-pub(super) fn decode_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError> {
+pub(crate) fn decode_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError> {
     let unguessed = || {
         let reading = Reading::default();
         let key = reading.read::<T>(term)?;

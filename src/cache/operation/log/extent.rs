@@ -41,7 +41,7 @@ pub(crate) struct Extent {
 
 impl Extent {
     /// Creates the extent of a log without messages.
-    pub(super) fn empty(epoch: u64) -> Self {
+    pub(crate) fn empty(epoch: u64) -> Self {
         Self { segments: vec![Segment { epoch, first: 0, slots: 1 }], first: 1, last: 0 }
     }
 

@@ -1,0 +1,140 @@
+//! The fuzz target for notices, which passes them to a feed with one subscriber.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::cache::operation::log::{Extent, LogPage, Mark};
+use crate::history::cursor::Cursor;
+use crate::history::feed::{Feed, Next};
+use crate::history::notice::Notice;
+use crate::history::position::Tag;
+use crate::history::rules::Rules;
+use crate::history::{HistoryEvent, Start};
+
+const PAGE_LEN: usize = 4;
+/// The payload of every message in the log.
+const STORED: Bytes = Bytes::from_static(b"stored");
+
+/// Fuzzes the notice decoder and the feed behind it.
+///
+/// The input is a list of commands with one byte as argument: receive a notice of that length; extend, trim or
+/// replace the log; advance time; end the read in flight. A notice must survive a round trip. Between resets,
+/// the subscriber must get consecutive messages that the log or a notice has at that mark. Once the notices
+/// stop, it must reach the end of the log.
+pub fn history_notice(mut input: &[u8]) -> bool {
+    let mut harness = Harness {
+        feed: Feed::new(Duration::MAX, Rules::all()),
+        log: Extent::empty(0),
+        read: None,
+        cursor: None,
+        announced: HashSet::new(),
+        now: Duration::ZERO,
+    };
+    while let [command, argument, rest @ ..] = input {
+        input = rest;
+        let log = &mut harness.log;
+        match command % 8 {
+            0..=2 => {
+                let body;
+                (body, input) = rest.split_at(rest.len().min(usize::from(*argument)));
+                harness.receive(body);
+            }
+            3 => log.last += u64::from(argument % 8),
+            4 => log.first = (log.first + u64::from(argument % 8)).min(log.last + 1),
+            5 => *log = Extent::empty(log.end().epoch + 1),
+            6 => harness.now += Duration::from_millis(1 << (argument % 17)),
+            _ => harness.end_read(*argument < 128),
+        }
+        harness.poll();
+    }
+    // Each round reads one page. The spare ones are for the checks and the resets.
+    let recovered = (0..harness.log.last + 8).any(|_| {
+        harness.now += Duration::from_secs(60);
+        harness.end_read(true);
+        harness.poll();
+        harness.cursor.as_ref().is_some_and(|cursor| cursor.mark() == harness.log.end())
+    });
+    assert!(recovered, "the subscriber must reach the end of the log");
+    !harness.announced.is_empty()
+}
+
+struct Harness {
+    feed: Feed,
+    log: Extent,
+    /// The result of the read in flight.
+    read: Option<LogPage>,
+    /// The subscriber, which starts with the first page.
+    cursor: Option<Cursor>,
+    /// The messages of all notices.
+    announced: HashSet<(Mark, Bytes)>,
+    now: Duration,
+}
+
+impl Harness {
+    fn receive(&mut self, body: &[u8]) {
+        let notice = Notice::decode(body);
+        assert_eq!(Notice::decode(&notice.encode()), notice, "a notice must survive a round trip");
+        if let Notice::Batch(batch) = &notice {
+            let offsets = (batch.previous.offset..=u64::MAX).skip(1);
+            let marks = offsets.map(|offset| Mark { epoch: batch.epoch, offset });
+            self.announced.extend(marks.zip(batch.payloads.iter().cloned()));
+        }
+        self.feed.handle_notice(notice, self.now);
+    }
+
+    fn end_read(&mut self, succeeds: bool) {
+        match self.read.take() {
+            Some(page) if succeeds => {
+                let start = || Cursor::new(Start::Now, Tag::of("", "", b""), &page.extent, Rules::all());
+                self.cursor.get_or_insert_with(start);
+                self.feed.expire(self.now);
+                self.feed.handle_page(&Arc::new(page), self.now);
+            }
+            Some(_) => self.feed.handle_failed_read(self.now),
+            None => {}
+        }
+    }
+
+    /// Lets the subscriber take all that it can, and begins a read if one is due.
+    fn poll(&mut self) {
+        self.feed.take_wakers();
+        let mut page: Option<Arc<LogPage>> = None;
+        while let Some(cursor) = &mut self.cursor {
+            let before = cursor.mark();
+            let event = match page.as_ref().and_then(|page| cursor.next_in(page)) {
+                Some(event) => event,
+                None => {
+                    page = None;
+                    match self.feed.poll(1, cursor.mark(), Waker::noop()) {
+                        Next::Message(mark, payload) => cursor.advance(mark, payload),
+                        Next::Page(new) => {
+                            page = Some(new);
+                            continue;
+                        }
+                        Next::Wait | Next::WaitForRead | Next::Closed => break,
+                    }
+                }
+            };
+            if let HistoryEvent::Message(message) = event {
+                let (mark, payload) = (message.position.mark, message.payload);
+                assert_eq!(mark.offset, before.offset + 1, "a hole or a duplicate without a reset");
+                assert!(
+                    payload == STORED || self.announced.contains(&(mark, payload)),
+                    "{mark:?} is unknown"
+                );
+            }
+        }
+        if self.read.is_none() {
+            self.read = self.feed.begin_read(self.cursor.is_none(), self.now).map(|from| {
+                let (extent, from) = (self.log.clone(), from.min(self.log.last + 1));
+                let start = from.max(extent.first);
+                let payloads = (start..=extent.last).take(PAGE_LEN).map(|_| STORED).collect();
+                LogPage { extent, from, start, payloads }
+            });
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! The fuzz target for gap reports.
+
+use std::time::Duration;
+
+use super::peer;
+use crate::config::Config;
+use crate::delivery::GapCause;
+use crate::delivery::gaps::{Gaps, Limits, Now, Report};
+use crate::node::Settings;
+use crate::types::Group;
+
+/// Fuzzes the decoder of gap reports, and a node that gets one from a peer and then loses the peer.
+///
+/// A report must survive a round trip. Each listed group must get its known gap. All members must get a
+/// possible gap if the report is incomplete or malformed, and another unless it was the peer's last.
+pub fn gap_report(input: &[u8]) -> bool {
+    let Some(peer) = peer("b", 1) else { return false };
+    let report = Report::decode(input);
+    assert_eq!(Report::decode(&report.encode()), report, "a report must survive a round trip");
+
+    let mut gaps = Gaps::new(&Settings::from(&Config::default()), Limits::for_frames(usize::MAX));
+    let now = Now { time: Duration::ZERO, generation: 1 };
+    gaps.handle_peer_up(&peer, now);
+    gaps.handle_heard(&peer, now);
+    gaps.handle_capabilities(&peer, true, now);
+    gaps.handle_report(&peer, report, now);
+    gaps.handle_peer_down(&peer, 0, now);
+    let raised: Vec<_> = std::iter::from_fn(|| gaps.poll_notice()).map(|it| (it.cause, it.known)).collect();
+
+    let fields = postcard::from_bytes::<(bool, u32, Vec<(Group, u64)>)>(input).ok().filter(|it| it.1 <= 2);
+    let accepted = fields.is_some();
+    let (last, unlisted, groups) = fields.unwrap_or((false, 2, Vec::new()));
+    let known = groups.into_iter().map(|known| (GapCause::Disconnected, Some(known)));
+    let incomplete = [None, Some(GapCause::FirstMeeting), Some(GapCause::NoRecord)][unlisted as usize];
+    let possible = incomplete.into_iter().chain((!last).then_some(GapCause::PeerLost));
+    assert_eq!(raised, known.chain(possible.map(|cause| (cause, None))).collect::<Vec<_>>());
+    accepted
+}

@@ -1,0 +1,140 @@
+//! The fuzz target for presence batches.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Input, peer};
+use crate::presence::node::message::Batch;
+use crate::presence::node::{LinkId, Node, Settings, link_id};
+use crate::presence::{Entry, EntryId, PresenceEvent, Record};
+use crate::types::{Group, Peer};
+
+/// Fuzzes the batch decoder, and a presence node whose peers send arbitrary batches.
+///
+/// The input is a list of commands: a peer connects, goes down, becomes suspect, sends a batch or acknowledges
+/// one; the application tracks, untracks, watches, unwatches or reads; a tick passes. Batches must survive a
+/// round trip, a watcher's diffs must fit its snapshot and add up to the count, and no state may remain once
+/// the peers, the entries and the watchers are gone.
+pub fn presence_batch(input: &[u8]) -> bool {
+    let (Some(me), Some(b), Some(c)) = (peer("a", 1), peer("b", 1), peer("c", 1)) else { return false };
+    let settings = Settings { batch_bytes: 256, log_bytes: 1024, ..Settings::default() };
+    let (own, node) = (link_id(&me), Node::new(me, settings));
+    let mut harness = Harness { node, own, entries: Vec::new(), watchers: Vec::new(), accepted: false };
+    let mut input = Input(input);
+    while let Some(command) = input.byte() {
+        harness.command(command, if command & 16 == 0 { &b } else { &c }, &mut input);
+        harness.settle();
+    }
+    [b, c].iter().for_each(|peer| harness.node.handle_peer_down(link_id(peer)));
+    harness.node.untrack_all();
+    harness.settle();
+    for watcher in &mut harness.watchers {
+        harness.node.finish_round(&watcher.group, watcher.number);
+        watcher.read(&mut harness.node);
+        assert_eq!(watcher.entries, BTreeMap::new(), "entries must go with their owners");
+        harness.node.unwatch(&watcher.group, watcher.number);
+    }
+    harness.settle();
+    assert_eq!(harness.node.state_len(), 0, "state must go with the peers and the watchers");
+    harness.accepted
+}
+
+struct Harness {
+    node: Node,
+    /// The node's link to itself.
+    own: LinkId,
+    entries: Vec<(Group, u64)>,
+    watchers: Vec<Watcher>,
+    accepted: bool,
+}
+
+impl Harness {
+    fn command(&mut self, command: u8, peer: &Peer, input: &mut Input<'_>) {
+        let (node, link) = (&mut self.node, link_id(peer));
+        let group = Group::from([b'0' + (command >> 5)].as_slice());
+        match command & 15 {
+            0 => node.handle_peer_up(peer.clone()),
+            1 => node.handle_peer_down(link),
+            2..=5 => {
+                if let Some(batch) = Batch::decode(input.bytes()) {
+                    check_round_trip(&batch);
+                    node.handle_batch(link, &batch);
+                    self.accepted = true;
+                }
+            }
+            6 => {
+                node.poll_batch(link).iter().for_each(|batch| check_round_trip(batch));
+                node.handle_ack(link);
+            }
+            7 => node.handle_suspects(std::slice::from_ref(peer)),
+            8 => node.handle_suspects(&[]),
+            9 => node.handle_tick(),
+            10 => self.entries.push(node.track(group, Record::new("k".into(), [command].into()))),
+            11 => self.entries.pop().into_iter().for_each(|(group, number)| node.untrack(&group, number)),
+            12 if self.watchers.len() < 8 => {
+                self.watchers.push(Watcher { number: node.watch(&group), group, entries: BTreeMap::new() });
+            }
+            13 => self.watchers.pop().into_iter().for_each(|it| node.unwatch(&it.group, it.number)),
+            14 => self.watchers.iter().for_each(|it| node.finish_round(&it.group, it.number)),
+            _ => self.watchers.iter_mut().for_each(|watcher| watcher.read(node)),
+        }
+    }
+
+    /// Runs the node's link to itself until it is idle.
+    fn settle(&mut self) {
+        while let Some(batch) = self.node.poll_batch(self.own) {
+            self.node.handle_batch(self.own, &batch);
+            self.node.handle_ack(self.own);
+        }
+        self.node.poll_effects();
+    }
+}
+
+fn check_round_trip(batch: &Batch) {
+    let again = postcard::to_allocvec(batch).ok().and_then(|bytes| Batch::decode(&bytes));
+    assert_eq!(again.as_ref(), Some(batch), "a batch must survive a round trip");
+}
+
+/// A watcher, and the entries according to the events that it has read.
+struct Watcher {
+    group: Group,
+    number: u64,
+    entries: BTreeMap<EntryId, Entry>,
+}
+
+impl Watcher {
+    fn read(&mut self, node: &mut Node) {
+        if node.is_starting(&self.group, self.number) {
+            return;
+        }
+        while let Some(event) = node.poll_event(&self.group, self.number) {
+            self.apply(event);
+        }
+        let keys: BTreeSet<&str> = self.entries.values().map(Entry::key).collect();
+        let count = node.count(&self.group, self.number).map(|count| (count.entries, count.keys));
+        assert_eq!(count, Some((self.entries.len(), keys.len())), "the events must add up to the count");
+    }
+
+    fn apply(&mut self, event: PresenceEvent) {
+        match event {
+            PresenceEvent::Snapshot(snapshot) => {
+                self.entries = snapshot.entries.into_iter().map(|it| (it.id().clone(), it)).collect();
+            }
+            PresenceEvent::Join { entry, first } => {
+                assert_eq!(first, !self.has_key(entry.key()), "wrong `first` for {entry:?}");
+                assert_eq!(self.entries.insert(entry.id().clone(), entry), None, "an entry joined twice");
+            }
+            PresenceEvent::Update { entry } => {
+                let old = self.entries.insert(entry.id().clone(), entry.clone());
+                assert!(old.is_some_and(|old| old.key() == entry.key()), "{entry:?} had not joined");
+            }
+            PresenceEvent::Leave { entry, last } => {
+                assert_eq!(self.entries.remove(entry.id()).as_ref(), Some(&entry), "an unknown entry left");
+                assert_eq!(last, !self.has_key(entry.key()), "wrong `last` for {entry:?}");
+            }
+        }
+    }
+
+    fn has_key(&self, key: &str) -> bool {
+        self.entries.values().any(|entry| entry.key() == key)
+    }
+}
