@@ -50,7 +50,7 @@ struct Reader {
 pub(super) struct Replica {
     group: Group,
     directory: LinkId,
-    /// The owners that the directory last reported, connected or not.
+    /// The owners that the directory last reported, connected or not. Sorted.
     owners: Vec<LinkId>,
     sources: LinkMap<Source>,
     /// The number of entries of each key.
@@ -205,6 +205,7 @@ impl Replica {
             return;
         }
         let before = std::mem::replace(&mut self.owners, owners.to_vec());
+        self.owners.sort_unstable();
         // A former owner is reconciled last, so that it confirms the round while it is still a source.
         owners.iter().for_each(|id| self.reconcile(links, *id));
         answer.into_iter().for_each(|answer| self.handle_answer(links, answer));
@@ -288,7 +289,7 @@ impl Replica {
     pub(super) fn reconcile(&mut self, links: &mut Links, id: LinkId) {
         let direct = links.all.get(&id).is_some_and(|link| link.is_direct());
         let is_idle = |source: &Source| source.entries.is_empty() && !source.is_awaited();
-        if self.owners.contains(&id) || (direct && !links.breaks(Mutation::NoDirectFallback)) {
+        if self.owners.binary_search(&id).is_ok() || (direct && !links.breaks(Mutation::NoDirectFallback)) {
             self.subscribe(links, id);
         } else if self.sources.get(id).is_some_and(is_idle) {
             self.sources.remove(id);
@@ -352,5 +353,25 @@ impl Replica {
         };
         self.log.push(event, bytes, links.settings.log_bytes);
         links.effects.extend(std::mem::take(&mut self.parked).into_iter().map(Effect::Wake));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Settings, link_id};
+    use super::*;
+    use crate::types::Incarnation;
+
+    // Catches: a search that relies on the sender's order, and a scan of the list for each of its owners, which
+    // does not end in a test's time.
+    #[test]
+    fn a_long_unsorted_list_of_owners_is_handled() {
+        let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
+        let (id, mut links) = (link_id(&peer), Links::new(Settings::default()));
+        links.add(peer);
+        let mut replica = Replica::new(&links, "g".into(), 1);
+        let owners: Vec<LinkId> = std::iter::once(id).chain(0..500_000).collect();
+        replica.handle_owners(&mut links, id, &owners, None);
+        assert!(replica.poll_subscription(id).is_some());
     }
 }
