@@ -24,8 +24,8 @@ pub fn cache_msgpack(input: &[u8]) -> bool {
 }
 
 fn round_trip<T: Serialize + DeserializeOwned + Debug>(term: &Term) -> bool {
-    // Compared as text, because NaN does not equal itself.
-    let text = |value: T| format!("{value:?}");
+    // Compared as text, because NaN does not equal itself. -0.0 does equal 0.0, which a term stores for it.
+    let text = |value: T| format!("{value:?}").replace("-0.0,", "0.0,").replace("-0.0)", "0.0)");
     let Ok(value) = decode_value::<T>(term) else {
         assert!(decode_key::<T>(term).is_err(), "a key must be read like a value");
         return false;
