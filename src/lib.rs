@@ -95,6 +95,8 @@ pub mod dashboard;
 mod delivery;
 mod driver;
 mod error;
+#[cfg(test)]
+mod golden;
 pub mod guide;
 #[cfg(feature = "history")]
 pub mod history;

@@ -31,6 +31,8 @@ mod feed;
 mod follower;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+#[cfg(test)]
+mod golden;
 mod notice;
 mod position;
 mod publisher;

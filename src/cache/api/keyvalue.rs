@@ -5,6 +5,8 @@
 
 mod atomic;
 pub(crate) mod encoding;
+#[cfg(test)]
+mod golden;
 mod shape;
 mod ttl;
 

@@ -22,6 +22,8 @@
 //! * **Keys are reused**, so a busy log leaves no trail of tombstones.
 
 mod extent;
+#[cfg(test)]
+mod golden;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -247,3 +247,7 @@ fn best(group: &Group, candidates: impl Iterator<Item = LinkId>) -> LinkId {
     let hash = xxh3_64(group.as_bytes());
     candidates.max_by_key(|id| xxh3_64_with_seed(&id.to_le_bytes(), hash)).unwrap_or_default()
 }
+
+#[cfg(test)]
+#[path = "golden.rs"]
+mod golden;

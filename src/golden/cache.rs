@@ -1,0 +1,186 @@
+//! The cache's tagged messages, deadlines and data format. Results and errors keep the encoding of release 0.1.0.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::{assert_covers, check, check_postcard, from_json, peer};
+use crate::cache::node::{CacheMessage, CacheNode, ForwardOptions, Message, Output, Shard};
+use crate::cache::operation::{
+    Command, CompareAndSet, Increment, Key, Operation, Outcome, Page, ReadCommand, ReadOp, Reply, Touch,
+    WriteCommand, WriteOp, scope,
+};
+use crate::cache::replica::ReplicaMessage;
+use crate::cache::store::{Cursor, Entry, Write};
+use crate::cache::{
+    CacheConfig, Epoch, PartitionId, ReadMode, Record, RecordPattern, Term, Version, WriteMode,
+};
+use crate::{pattern, record};
+
+fn epoch() -> Epoch {
+    Epoch::new(2, peer("a"))
+}
+
+fn options() -> ForwardOptions {
+    let (write_mode, read_mode, at_least) =
+        (WriteMode::Sync, ReadMode::Quorum, vec![Version::new(epoch(), 9)]);
+    ForwardOptions { write_mode, read_mode, at_least, patience_ms: 4500, again: true, attempt: 8 }
+}
+
+fn encode(message: &Message) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    message.encode(&mut bytes).unwrap();
+    bytes
+}
+
+fn decode(bytes: &[u8]) -> Message {
+    let (message, rest) = Message::decode(bytes).unwrap();
+    assert!(rest.is_empty());
+    message
+}
+
+/// Checks a sample against its section. The match makes a new kind of message name one.
+fn check_messages(samples: &[Message]) {
+    let section = match samples[0] {
+        Message::Base(_) => unreachable!("`tests/cache/golden` has these"),
+        Message::Departures(_) => "departures",
+        #[cfg(feature = "consensus")]
+        Message::Inheritance(_) => "inheritance",
+        Message::Command(_) => "command",
+        Message::Clock(_) => "clock",
+        Message::Evict(_) => "evict",
+    };
+    check(section, samples, encode, decode);
+}
+
+#[test]
+fn departures_clock_readings_and_evictions() {
+    let (absent, ended, given_up) = ([peer("b")], [peer("c")], [peer("d")]);
+    let departures = json!({ "stable": ["a"], "absent": absent, "ended": ended, "given_up": given_up });
+    check_messages(&[Message::Departures(from_json(departures))]);
+    let clocks = [json!({ "Ask": { "asked": 300 } }), json!({ "Tell": { "asked": 300, "time": -2 } })];
+    check_messages(&clocks.map(|clock| Message::Clock(from_json(clock))));
+    check_messages(&[Message::Evict(from_json(json!({ "partition": 3, "bytes": 300 })))]);
+}
+
+#[test]
+#[cfg(feature = "consensus")]
+fn the_inheritance_of_a_raft_group() {
+    let config = crate::cache::consensus::Decided { epoch: epoch(), owners: vec![peer("b")], born: 4 };
+    check_messages(&[Message::Inheritance(vec![(PartitionId::new(3), config)])]);
+}
+
+#[test]
+fn commands() {
+    let key = || Key { key: "k".into(), scope: Some(2.into()) };
+    let (any, ttl) = (|| RecordPattern::new(pattern![_]).unwrap(), Some(Duration::new(5, 6)));
+    let reads = [
+        ReadCommand::Basic(ReadOp::Match(any())),
+        ReadCommand::Get(Box::new(key())),
+        ReadCommand::Count(Some(any())),
+        ReadCommand::Page(Box::new(Page { pattern: any(), whole_records: true, after: Some(1.into()) })),
+        ReadCommand::Acquire { key: Box::new(key()), holder: 5 },
+        ReadCommand::Release { key: Box::new(key()), holder: 5 },
+    ];
+    let (expected, new) = (Some(record!["k", 3]), Some(record!["k", 4]));
+    let increment = Increment { initial: record!["k", 0], field: 1, delta: -2, range: (-3, 4), ttl };
+    let writes = [
+        WriteCommand::Basic(WriteOp::DeleteAll),
+        WriteCommand::Delete(vec![key()]),
+        WriteCommand::CompareAndSet(Box::new(CompareAndSet { key: key(), expected, new, ttl })),
+        WriteCommand::Increment(Box::new(increment)),
+        WriteCommand::Touch(Box::new(Touch { key: key(), ttl })),
+        WriteCommand::Log(from_json(json!({ "log": "g", "writer": 7, "action": { "Read": 1 } }))),
+    ];
+    assert_covers::<ReadCommand>(&reads, &[]);
+    assert_covers::<WriteCommand>(&writes, &[]);
+    let forward = |command: Command| {
+        let forward = json!({ "request": 300, "partition": 3, "command": command, "options": options(), "epoch": epoch() });
+        Message::Command(from_json(forward))
+    };
+    let commands = reads.map(Command::Read).into_iter().chain(writes.map(Command::Write));
+    check_messages(&commands.map(forward).collect::<Vec<_>>());
+}
+
+/// One replica issues the cursor of a page, and another may read it.
+#[test]
+fn a_cursor() {
+    let cursor =
+        json!({ "key": Term::from("k"), "record": record!["k", 1], "version": Version::new(epoch(), 9) });
+    check_postcard::<Cursor>("cursor", &[from_json(cursor)]);
+}
+
+fn first_record(message: &Message) -> Option<Record> {
+    let Message::Base(message) = message.clone() else { return None };
+    match message {
+        CacheMessage::Forward { operation: Operation::Write(WriteOp::Put(mut records)), .. }
+        | CacheMessage::Answer { result: Ok(Reply { outcome: Outcome::Records(mut records), .. }), .. } => {
+            records.pop()
+        }
+        CacheMessage::Replica { message: ReplicaMessage::Append { entries, .. }, .. } => {
+            if let (_, Write::Put(record)) = &entries[0] { Some(record.clone()) } else { None }
+        }
+        CacheMessage::Replica { message: ReplicaMessage::Offer { mut entries, .. }, .. } => {
+            entries[0].record_mut().cloned()
+        }
+        _ => None,
+    }
+}
+
+#[test]
+fn deadlines() {
+    let mut record = record!["k", 1].with_deadline(Some(Duration::from_millis(300)));
+    record.translate_for_wire(0);
+    let (partition, version) = (PartitionId::new(3), Version::new(epoch(), 9));
+    let replica = |message| CacheMessage::Replica { partition, session: 5, message };
+    let operation = Operation::Write(WriteOp::Put(vec![record.clone()]));
+    let reply = Reply { outcome: Outcome::Records(vec![record.clone()]), version: None };
+    let entries = vec![(version.clone(), Write::Put(record.clone()))].into();
+    let samples = [
+        CacheMessage::Forward { request: 300, partition, operation, options: options(), epoch: None },
+        CacheMessage::Answer { request: 300, attempt: 2, result: Ok(reply) },
+        replica(ReplicaMessage::Append {
+            epoch: epoch(),
+            prev: None,
+            entries,
+            all_have: None,
+            awaited: true,
+        }),
+        // Stands for all messages in the general encoding.
+        replica(ReplicaMessage::Offer {
+            epoch: epoch(),
+            number: 7,
+            entries: vec![Entry::Put { record, version }],
+            last: true,
+        }),
+    ];
+    // Equality ignores a record's deadline.
+    let decode_with_deadline = |bytes: &[u8]| {
+        let message = decode(bytes);
+        assert_eq!(first_record(&message).unwrap().deadline(), Some(Duration::from_millis(300)));
+        message
+    };
+    check("deadline", &samples.map(Message::Base), encode, decode_with_deadline);
+}
+
+#[test]
+fn the_marker_of_the_new_data_format() {
+    let (now, config) = (Duration::ZERO, Arc::new(CacheConfig::default()));
+    let mut node = CacheNode::new(peer("a"), config, Shard::ALL, 1, now);
+    node.switch_format(now);
+    node.handle_peer_up(&peer("b"), now);
+    let terms = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {
+        Output::Send { message: Message::Base(CacheMessage::Hello { terms, .. }), .. } => Some(terms),
+        _ => None,
+    });
+    check_postcard("format-marker", &[terms.unwrap()]);
+}
+
+#[test]
+fn a_record_that_is_partitioned_by_another_field() {
+    let config = CacheConfig::default().partition_field(1);
+    let encode = |record: &Record| scope::store_form(record.clone(), &config).encode().unwrap();
+    let decode = |bytes: &[u8]| scope::user_form(Record::decode(bytes).unwrap(), &config);
+    check("scoped-record", &[record!["k", 2, "v"]], encode, decode);
+}

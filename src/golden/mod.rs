@@ -1,0 +1,51 @@
+//! Golden bytes of the messages and stored records that release 0.1.1 added.
+//!
+//! That release wrote `tests/golden/0.1.1.txt`. Its nodes share a cluster with this one, so the file never changes;
+//! a later release gets a file of its own. A line holds hex digits, a section and a label. Fields of one type hold
+//! different values, so that swapping two of them is noticed.
+//!
+//! The samples of types that are private to a module are in a `golden.rs` there.
+
+#[cfg(feature = "cache")]
+mod cache;
+#[path = "../../tests/support/golden.rs"]
+mod checker;
+mod wire;
+
+use std::fmt::Debug;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::types::{Incarnation, NodeId, Peer};
+
+pub(crate) use checker::assert_covers;
+
+/// Asserts that `samples`, in order, encode to the lines of `section` and decode from them.
+pub(crate) fn check<T: Debug + PartialEq>(
+    section: &str,
+    samples: &[T],
+    encode: impl Fn(&T) -> Vec<u8>,
+    decode: impl Fn(&[u8]) -> T,
+) {
+    let lines = include_str!("../../tests/golden/0.1.1.txt").split_inclusive('\n');
+    let golden: String = lines.filter(|line| line.split_whitespace().nth(1) == Some(section)).collect();
+    checker::check(&golden, samples, encode, decode);
+}
+
+/// Like [`check`], for values in plain postcard.
+pub(crate) fn check_postcard<T>(section: &str, samples: &[T])
+where
+    T: Debug + PartialEq + Serialize + DeserializeOwned,
+{
+    check(section, samples, |it| postcard::to_stdvec(it).unwrap(), |it| postcard::from_bytes(it).unwrap());
+}
+
+/// Builds a value whose fields are private.
+pub(crate) fn from_json<T: DeserializeOwned>(value: serde_json::Value) -> T {
+    serde_json::from_value(value).unwrap()
+}
+
+pub(crate) fn peer(name: &str) -> Peer {
+    Peer::new(NodeId::new(name).unwrap(), Incarnation::new(300).unwrap())
+}
