@@ -44,6 +44,19 @@ install() {
     apt-get update -qq && apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
+# check_upgrade VERSION: upgrades a cluster from that release to the working tree.
+check_upgrade() {
+    MUSTER_UPGRADE_FROM=$1 check "rolling upgrade from $1" upgrade
+    grep -ao 'upgrade passed: .*' "$logs/last" >"$logs/upgrade"
+}
+
+upgrade() {
+    local node
+    node=$(bash .ci/released node "$MUSTER_UPGRADE_FROM") || return 1
+    MUSTER_RELEASED_NODE=$node cargo test --all-features --test processes -- --ignored --nocapture \
+        --exact upgrade::a_cluster_is_upgraded_node_by_node
+}
+
 # Runs the named parts, or all of them, and repeats the failures at the end.
 run_parts() {
     local part
@@ -59,5 +72,7 @@ run_parts() {
     done
     [ -e "$logs/failures" ] && cat "$logs/failures"
     printf '\n%d passed, %d failed\n' "$passed" "$failed"
-    [ "$failed" -eq 0 ]
+    [ "$failed" -eq 0 ] || return 1
+    # On its own, the upgrade test ends with its result.
+    [ "$*" != upgrade ] || cat "$logs/upgrade"
 }

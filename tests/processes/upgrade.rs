@@ -1,25 +1,29 @@
-//! A rolling upgrade of three processes over TCP, from the released commit to this one, under load.
+//! A rolling upgrade of three processes over TCP, from a release to the working tree, under load.
 //!
 //! Each node in turn is drained, stopped and replaced, while the others broadcast and write to a `Sync` and a
 //! `Strong` cache. A broadcast is due to a member if it began after the member had joined and was confirmed before
 //! the member's node shut down; the senders' counters decide that, not a clock.
 //!
-//! The test needs the repository's history, from which `.ci/released` builds the old node. `.ci/run upgrade` runs it.
+//! From 0.1.1 on, the nodes also run the [`services`] that this release added, and [`service_checks`] audits them.
+//!
+//! `.ci/released` builds the old node from the repository's history. `.ci/run upgrade` starts from 0.1.1, and
+//! `.ci/soak upgrade` from 0.1.0.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
 mod node;
+mod service_checks;
+mod services;
 
 use std::collections::{BTreeMap, HashSet};
-use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use muster_router::{Capabilities, Muster};
-
+use self::service_checks::ServiceChecks;
 use crate::process::{Process, WATCHDOG};
 use crate::run_permit::RunPermit;
 
+const NAMES: [&str; 3] = ["a", "b", "c"];
 const AS_NODE: &str = "MUSTER_UPGRADE_NODE";
 /// Keys that each process writes in each phase of the upgrade, at least.
 const KEYS_PER_PHASE: u64 = 20;
@@ -29,15 +33,8 @@ const KEYS_PER_PHASE: u64 = 20;
 #[ignore = "the entry point of a child process"]
 fn current_node() {
     if std::env::var_os(AS_NODE).is_some() {
-        node::run(upgraded_peers);
+        services::run();
     }
-}
-
-/// Lists each peer that has answered, as `name:new` or `name:old`.
-fn upgraded_peers(muster: &Muster) -> String {
-    let age = |capabilities| if capabilities == Capabilities::current() { "new" } else { "old" };
-    let peers = muster.summary().capabilities.into_iter();
-    peers.map(|(name, capabilities)| format!("{name}:{}", age(capabilities))).collect::<Vec<_>>().join(" ")
 }
 
 /// The counters of one process; see `node::Progress`.
@@ -51,7 +48,6 @@ struct Progress {
 struct Node {
     process: Process,
     address: String,
-    upgraded: bool,
     /// The progress of each process at the time when this node's members had joined.
     joined_at: BTreeMap<String, Progress>,
 }
@@ -79,11 +75,11 @@ impl Cluster {
         self.nodes.get_mut(name).unwrap()
     }
 
-    fn start(&mut self, name: &'static str, command: &mut Command, upgraded: bool) {
-        let label = format!("{name}-{}", if upgraded { "new" } else { "old" });
+    fn start(&mut self, name: &'static str, command: &mut Command, age: &str) {
+        let label = format!("{name}-{age}");
         let seeds: Vec<&str> = self.nodes.values().map(|node| node.address.as_str()).collect();
         let process = Process::spawn(&label, command).unwrap();
-        let mut node = Node { process, address: String::new(), upgraded, joined_at: BTreeMap::new() };
+        let mut node = Node { process, address: String::new(), joined_at: BTreeMap::new() };
         node.address = node.ask(&format!("{name} {label} {}", seeds.join(" ")));
         self.nodes.insert(name, node);
     }
@@ -129,18 +125,18 @@ impl Cluster {
                 (first..progress.confirmed).map(move |number| format!("{label}/{number}"))
             })
             .collect();
-        // A receipt does not wait for a node that is suspect for a moment, so a delivery can follow it.
-        let deadline = Instant::now() + WATCHDOG;
-        let (missed, duplicated) = loop {
-            let received = node.ask("received");
-            let distinct: HashSet<&str> = received.split_whitespace().collect();
-            let missed = due.iter().filter(|payload| !distinct.contains(payload.as_str())).count();
-            if missed == 0 || Instant::now() > deadline {
-                break (missed, received.split_whitespace().count() - distinct.len());
-            }
-        };
+        // A receipt does not wait for the members' queues, so a delivery can follow it.
+        let mut faults = (0, 0);
+        eventually(|| {
+            faults = missed_and_duplicated(&due, node.ask("received").split_whitespace());
+            faults.0 == 0
+        });
         assert_eq!(node.ask("ignored"), "0", "{} did not understand a frame", node.process.name());
-        self.due += due.len();
+        self.count(due.len(), faults);
+    }
+
+    fn count(&mut self, due: usize, (missed, duplicated): (usize, usize)) {
+        self.due += due;
         self.missed += missed;
         self.duplicated += duplicated;
     }
@@ -177,59 +173,72 @@ impl Cluster {
         }
     }
 
+    /// The node `name` learns the capabilities that each peer has, by its own account.
     fn check_capabilities(&mut self, name: &str) {
-        let peers = self.nodes.iter().filter(|(peer, _)| **peer != name);
-        let ages = peers.map(|(peer, node)| format!("{peer}:{}", if node.upgraded { "new" } else { "old" }));
-        let expected = ages.collect::<Vec<_>>().join(" ");
-        wait_until(&format!("{name} knows {expected}"), || self.node(name).ask("capabilities") == expected);
+        for peer in NAMES.into_iter().filter(|peer| *peer != name) {
+            let expected = self.node(peer).ask("capabilities");
+            wait_until(&format!("{name} knows that {peer} has [{expected}]"), || {
+                self.node(name).ask(&format!("capabilities {peer}")) == expected
+            });
+        }
     }
 }
 
-fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
+fn missed_and_duplicated<'a>(due: &[String], received: impl Iterator<Item = &'a str>) -> (usize, usize) {
+    let mut distinct = HashSet::new();
+    let duplicated = received.filter(|payload| !distinct.insert(*payload)).count();
+    (due.iter().filter(|payload| !distinct.contains(payload.as_str())).count(), duplicated)
+}
+
+fn wait_until(condition: &str, holds: impl FnMut() -> bool) {
+    assert!(eventually(holds), "timed out waiting until {condition}");
+}
+
+/// Polls `holds`, and returns false if the watchdog expires first.
+fn eventually(mut holds: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + WATCHDOG;
     while !holds() {
-        assert!(Instant::now() < deadline, "timed out waiting until {condition}");
+        if Instant::now() > deadline {
+            return false;
+        }
         std::thread::sleep(Duration::from_millis(20));
     }
-}
-
-fn build_released_node() -> String {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(".ci/released");
-    let output = Command::new("bash").arg(script).arg("node").output().unwrap();
-    assert!(
-        output.status.success(),
-        "cannot build the released node: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
+    true
 }
 
 #[test]
-#[ignore = "builds the released commit from git history; run by `.ci/run upgrade`"]
+#[ignore = "needs a node of a release; run by `.ci/run upgrade` and `.ci/soak upgrade`"]
 fn a_cluster_is_upgraded_node_by_node() {
-    const NAMES: [&str; 3] = ["a", "b", "c"];
     let _permit = RunPermit::exclusive();
-    let mut released = Command::new(build_released_node());
+    let setting = |name| std::env::var(name).unwrap_or_else(|_| panic!("`.ci/run upgrade` sets {name}"));
+    let mut released = Command::new(setting("MUSTER_RELEASED_NODE"));
     let mut current = Command::new(std::env::current_exe().unwrap());
     current.args(["--exact", "upgrade::current_node", "--ignored", "--nocapture"]).env(AS_NODE, "1");
 
     let mut cluster = Cluster::default();
-    NAMES.iter().for_each(|name| cluster.start(name, &mut released, false));
+    let mut services = (setting("MUSTER_UPGRADE_FROM") != "0.1.0").then(ServiceChecks::default);
+    NAMES.iter().for_each(|name| cluster.start(name, &mut released, "old"));
     cluster.tell_all("ready");
+    services.iter_mut().for_each(|services| services.start(&mut cluster, &NAMES));
     NAMES.iter().for_each(|name| cluster.join_and_load(name));
     cluster.run_phase();
     for name in NAMES {
+        services.iter_mut().for_each(|services| services.retire(&mut cluster, name));
         cluster.stop(name);
+        services.iter_mut().for_each(|services| services.run_rounds(&mut cluster));
         cluster.run_phase();
-        cluster.start(name, &mut current, true);
+        cluster.start(name, &mut current, "new");
         cluster.tell_all("ready");
+        services.iter_mut().for_each(|services| services.start(&mut cluster, &[name]));
         cluster.join_and_load(name);
         cluster.run_phase();
         cluster.check_capabilities(name);
         cluster.check_sessions();
         let (keys, found) = cluster.read_keys();
         assert_eq!(found, keys, "keys readable after the upgrade of {name}");
+        services.iter_mut().for_each(|services| services.check(&mut cluster, name));
     }
+    services.iter_mut().for_each(|services| services.finish(&mut cluster));
     cluster.tell_all("rest");
     NAMES.iter().for_each(|name| cluster.audit(name));
     let (keys, found) = cluster.read_keys();

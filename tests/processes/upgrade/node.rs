@@ -1,5 +1,5 @@
-//! The node of the upgrade test. This file is compiled against both the released library and the current one, so
-//! it uses only the released API and that release's dependencies.
+//! The node of the upgrade test. This file is compiled against every release and the current library, so it
+//! uses only the API and the dependencies of 0.1.0.
 //!
 //! The node reads one command per line and answers each with one line that starts with `= `. It exits at the end of
 //! its input. From `load` on, it broadcasts and writes to two caches in the background.
@@ -13,21 +13,18 @@ use std::time::Duration;
 
 use muster_router::cache::{CacheConfig, CacheError, KeyValue, SessionToken, WriteMode};
 use muster_router::transport::link::LinkConfig;
-use muster_router::transport::tcp::{Secret, TcpTransport};
+use muster_router::transport::tcp::{Secret, TcpBuilder, TcpTransport};
 use muster_router::{BroadcastOptions, Delivery, Membership, Message, Muster, Status};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 /// Detects hangs; not a performance target.
-const WATCHDOG: Duration = Duration::from_secs(50);
+pub(crate) const WATCHDOG: Duration = Duration::from_secs(50);
 /// Enough groups that every node routes some.
-const GROUPS: u64 = 12;
-const PACE: Duration = Duration::from_millis(10);
+pub(crate) const GROUPS: u64 = 12;
+pub(crate) const PACE: Duration = Duration::from_millis(10);
 /// Concurrent broadcasts per round, so that some travel as a batch.
 const BURST: u64 = 16;
-
-/// Describes the peers' capabilities, for which the released library has no call.
-pub(crate) type Describe = fn(&Muster) -> String;
 
 /// Counts of this process's own operations.
 #[derive(Default)]
@@ -41,18 +38,19 @@ struct Progress {
     stop: AtomicBool,
 }
 
-struct Node {
+pub(crate) struct Node {
     /// Unique per process, unlike the node's name.
-    label: String,
-    muster: Muster,
-    caches: [KeyValue<String, String>; 2],
+    pub(crate) label: String,
+    pub(crate) muster: Muster,
+    pub(crate) caches: [KeyValue<String, String>; 2],
     progress: Arc<Progress>,
     received: Arc<Mutex<Vec<String>>>,
     load: Vec<JoinHandle<()>>,
     members: Vec<Membership>,
 }
 
-pub(crate) fn run(describe: Describe) {
+/// Runs the node. `other` answers the commands that this file does not know.
+pub(crate) fn run(mut other: impl AsyncFnMut(&Node, &[&str]) -> String) {
     let (sender, mut commands) = tokio::sync::mpsc::channel(1);
     std::thread::spawn(move || {
         std::io::stdin().lock().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line))
@@ -62,9 +60,11 @@ pub(crate) fn run(describe: Describe) {
         let Some(start) = commands.recv().await else { return };
         let mut node = Node::start(&start).await;
         while let Some(command) = commands.recv().await {
-            let words: Vec<&str> = command.split(' ').collect();
-            let answer =
-                if words == ["capabilities"] { describe(&node.muster) } else { node.obey(&words).await };
+            let words: Vec<&str> = command.split_whitespace().collect();
+            let answer = match node.obey(&words).await {
+                Some(answer) => answer,
+                None => other(&node, &words).await,
+            };
             println!("= {answer}");
         }
     });
@@ -75,14 +75,8 @@ impl Node {
     async fn start(line: &str) -> Self {
         let mut words = line.split_whitespace();
         let (name, label) = (words.next().unwrap(), words.next().unwrap().to_owned());
-        // A stalled machine must not turn the upgrade into a network split.
-        let (ping_timeout, stall_timeout) = (WATCHDOG, WATCHDOG);
-        let transport = TcpTransport::builder(name)
-            .listen("127.0.0.1:0")
-            .seeds(words)
-            .secret(Secret::new("the secret of the upgrade test's cluster").unwrap())
-            .link(LinkConfig { ping_timeout, stall_timeout, ..LinkConfig::default() });
-        let transport = Arc::new(transport.build().unwrap());
+        let transport =
+            Arc::new(transport(name, LinkConfig::default().reconnect_grace).seeds(words).build().unwrap());
         let muster = Muster::builder("upgrade").transport(transport.clone()).start().await.unwrap();
         let open = async |config: CacheConfig| {
             muster.cache(config.partitions(16)).await.unwrap().keyvalue("k").unwrap()
@@ -94,29 +88,31 @@ impl Node {
         Self { label, muster, caches, progress, received, load: Vec::new(), members: Vec::new() }
     }
 
-    async fn obey(&mut self, command: &[&str]) -> String {
+    async fn obey(&mut self, command: &[&str]) -> Option<String> {
         let Progress { begun, confirmed, written, .. } = &*self.progress;
         match *command {
-            ["progress"] => return [begun, confirmed, written].map(|n| n.load(SeqCst).to_string()).join(" "),
-            ["received"] => return self.received.lock().unwrap().join(" "),
-            ["ignored"] => return self.muster.summary().counters.frames_ignored.to_string(),
-            ["read", label, count] => return self.read(label, count.parse().unwrap()).await.to_string(),
-            ["write-in-session"] => return self.write_in_session().await,
-            ["read-in-session", token] => return self.read_in_session(token).await,
+            ["progress"] => {
+                return Some([begun, confirmed, written].map(|n| n.load(SeqCst).to_string()).join(" "));
+            }
+            ["received"] => return Some(self.received.lock().unwrap().join(" ")),
+            ["ignored"] => return Some(self.muster.summary().counters.frames_ignored.to_string()),
+            ["read", label, count] => {
+                return Some(self.read(label, count.parse().unwrap()).await.to_string());
+            }
+            ["write-in-session"] => return Some(self.write_in_session().await),
+            ["read-in-session", token] => return Some(self.read_in_session(token).await),
             ["ready"] => self.until_ready().await,
             ["load"] => self.join_and_load().await,
             ["rest"] => self.rest().await,
             ["drain"] => self.muster.drain(WATCHDOG).await.unwrap(),
             ["shutdown"] => self.muster.shutdown().await,
-            _ => panic!("unknown command {command:?}"),
+            _ => return None,
         }
-        "done".into()
+        Some("done".into())
     }
 
     async fn until_ready(&self) {
-        let whole =
-            self.muster.until(WATCHDOG, |state| state.status == Status::Ready && state.view.len() == 3);
-        whole.await.unwrap();
+        until_whole(&self.muster).await;
         for cache in &self.caches {
             cache.cache().until_ready(WATCHDOG).await.unwrap();
         }
@@ -172,12 +168,31 @@ impl Node {
     }
 }
 
+/// Configures a transport whose timeouts do not turn a stalled machine into a network split.
+pub(crate) fn transport(name: &str, reconnect_grace: Duration) -> TcpBuilder {
+    let [suspect_after, ping_timeout, stall_timeout] = [WATCHDOG; 3];
+    TcpTransport::builder(name)
+        .listen("127.0.0.1:0")
+        .secret(Secret::new("the secret of the upgrade test's cluster").unwrap())
+        .link(LinkConfig {
+            suspect_after,
+            ping_timeout,
+            stall_timeout,
+            reconnect_grace,
+            ..LinkConfig::default()
+        })
+}
+
+pub(crate) async fn until_whole(muster: &Muster) {
+    muster.until(WATCHDOG, |state| state.status == Status::Ready && state.view.len() == 3).await.unwrap();
+}
+
 fn value_of(key: &str) -> String {
     format!("value of {key}")
 }
 
 /// Repeats a cache call while it fails with a retryable error, as an application would during a hand-over.
-async fn retried<T, F: Future<Output = Result<T, CacheError>>>(call: impl Fn() -> F) -> T {
+pub(crate) async fn retried<T, F: Future<Output = Result<T, CacheError>>>(call: impl Fn() -> F) -> T {
     loop {
         match call().await {
             Ok(value) => return value,
