@@ -118,7 +118,7 @@ pub struct Config {
     /// * A node keeps the deduplication window of a disconnected origin this long after its last use. A
     ///   duplicate that arrives later could be delivered again.
     /// * A peer that vanished without an orderly shutdown is presumed dead this long after its link went down.
-    ///   Members that join until then get a [gap](crate::guide::gaps) for it; later ones only if it returns.
+    ///   Receipts name it until then, and all members then get a last [gap](crate::guide::gaps) for it.
     ///
     /// **It must exceed the sum of the link's `stall_timeout`, `ping_timeout` and `reconnect_grace`** (see
     /// [`LinkConfig`](crate::transport::link::LinkConfig)), the longest time that a frame can wait on a stalled

@@ -17,6 +17,7 @@ pub(crate) fn rows(report: &mut Report) {
     if selected("isolation") {
         large_group(report);
         slow_node(report);
+        super::neighbours::rows(report);
     }
 }
 

@@ -6,6 +6,9 @@ mod cases;
 mod faults;
 mod harness;
 mod isolation;
+#[path = "../../tests/support/latency.rs"]
+mod latency;
+mod neighbours;
 mod node;
 #[path = "../../examples/support/process.rs"]
 mod process;

@@ -16,13 +16,15 @@ use std::collections::{BTreeMap, VecDeque};
 use super::message::content_size;
 use super::{OVERHEAD, is_over_limit};
 use crate::node::relay::{Blocker, NewCast};
-use crate::node::{Mutation, Rules};
+use crate::node::{Mutation, Rules, Settings};
 use crate::types::Group;
 
-/// The length at which a lane refuses broadcasts whose callers do not wait.
+/// The length at which a lane refuses broadcasts whose callers do not wait, unless it is paced.
 const MAX_LANE_LEN: usize = 1024;
 /// The memory limit for those broadcasts in all lanes, in bytes.
 const MAX_BYTES: usize = 64 << 20;
+/// The memory limit for paced broadcasts in all lanes, in budgets.
+const DETACHED_BUDGETS: usize = 4;
 
 /// How a caller hands over a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +33,9 @@ pub(crate) enum Mode {
     Waiting,
     /// The caller moves on. Refused if the queue is full or the group is under backpressure.
     Detached,
+    /// Like `Detached`, after a refusal that is no backpressure. Its lane may then hold a destination's budget: the
+    /// congestion windows pace a burst, and must not refuse one that the budgets allow.
+    Paced,
     /// The caller is a subscriber. The broadcast is held until [`Admission::release`]. Refused if the queue
     /// is full.
     Deferred,
@@ -39,16 +44,19 @@ pub(crate) enum Mode {
 /// The reason why a broadcast could not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// Retried after [`Admission::retry`].
+    /// Retried after [`Admission::retry`], or after [`Admission::retry_group`] if the group's own window is full.
     Relay(Option<Blocker>),
     /// The group's local members are behind. Retried after [`Admission::retry_group`].
     FanOut,
 }
 
 impl Refusal {
-    /// False if the broadcast only waits for the router to name its holders, none of which may be slow.
+    /// False if the broadcast only waits for a congestion window, or for the router to name its holders.
     pub(crate) fn is_pressure(&self) -> bool {
-        !matches!(self, Self::Relay(Some(Blocker::Lookup(_))))
+        !matches!(
+            self,
+            Self::Relay(Some(Blocker::Lookup(_) | Blocker::LinkWindow { .. } | Blocker::GroupWindow))
+        )
     }
 }
 
@@ -58,13 +66,17 @@ pub(crate) struct Entry<T> {
     pub(crate) caller: T,
     id: u64,
     held: bool,
-    /// The bytes counted against [`MAX_BYTES`].
+    /// The bytes counted against the memory limits.
     bytes: usize,
 }
 
 #[derive(Clone, Debug)]
 struct Lane<T> {
     queue: VecDeque<(Entry<T>, NewCast)>,
+    /// The sum of the entries' bytes.
+    bytes: usize,
+    /// True once an entry has been refused without backpressure; see [`Mode::Paced`].
+    paced: bool,
     state: State,
     /// The lane's last refusal. It stays after a success, so that the lane shares freed capacity with the
     /// others.
@@ -77,7 +89,7 @@ enum State {
     Filed(u64),
     /// The entry with this id is being attempted. `retry` is true if capacity was freed meanwhile.
     Taken { id: u64, retry: bool },
-    /// In no class: the first entry is held, or the fan-out has refused it.
+    /// In no class: the first entry is held, or waits for [`Admission::retry_group`].
     Unfiled,
 }
 
@@ -99,17 +111,19 @@ pub(crate) struct Admission<T> {
     next_id: u64,
     len: usize,
     bytes: usize,
+    /// The content bytes and the number of broadcasts in a destination's budget.
+    budget: (usize, usize),
     rules: Rules,
 }
 
-/// `None` for the lanes that the relay has not refused.
+/// `None` for the lanes that wait for no shared limit.
 type ClassKey = Option<Option<Blocker>>;
 
 impl<T> Lane<T> {
     fn class(&self) -> ClassKey {
         match &self.refusal {
+            Some(Refusal::FanOut | Refusal::Relay(Some(Blocker::GroupWindow))) | None => None,
             Some(Refusal::Relay(blocker)) => Some(blocker.clone()),
-            Some(Refusal::FanOut) | None => None,
         }
     }
 
@@ -120,9 +134,11 @@ impl<T> Lane<T> {
 
 // Getters.
 impl<T> Admission<T> {
-    pub(crate) fn new(rules: Rules) -> Self {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        let count = usize::try_from(settings.dedupe_window / 2).unwrap_or(usize::MAX);
+        let (budget, rules) = ((settings.max_unacknowledged, count), settings.rules);
         let (lanes, classes) = (BTreeMap::new(), BTreeMap::new());
-        Self { lanes, classes, taken: Vec::new(), next_id: 0, len: 0, bytes: 0, rules }
+        Self { lanes, classes, taken: Vec::new(), next_id: 0, len: 0, bytes: 0, budget, rules }
     }
 
     /// Returns the number of broadcasts that are queued or being attempted.
@@ -168,15 +184,16 @@ impl<T> Admission<T> {
     /// Returns the broadcast and its caller if `mode` allows no more.
     pub(crate) fn push(&mut self, cast: NewCast, caller: T, mode: Mode) -> Result<u64, Box<(NewCast, T)>> {
         let lane = self.lanes.get(&cast.group);
+        let size = OVERHEAD + cast.group.as_bytes().len() + content_size(&cast.body, &cast.headers);
         let full = lane.is_some_and(|lane| lane.queue.len() >= MAX_LANE_LEN)
             || is_over_limit(self.bytes, MAX_BYTES, lane.is_some());
-        let size = OVERHEAD + cast.group.as_bytes().len() + content_size(&cast.body, &cast.headers);
         let (refused, bytes) = match mode {
             Mode::Waiting => (false, 0),
-            Mode::Detached => (
-                full || lane.is_some_and(|lane| lane.refusal.as_ref().is_some_and(Refusal::is_pressure)),
-                size,
-            ),
+            Mode::Detached | Mode::Paced => {
+                let paced = mode == Mode::Paced || lane.is_some_and(|lane| lane.paced);
+                let pressed = lane.and_then(|lane| lane.refusal.as_ref()).is_some_and(Refusal::is_pressure);
+                (pressed || (full && (!paced || self.exceeds_budget(lane))), size)
+            }
             Mode::Deferred => (full, size),
         };
         if refused {
@@ -186,8 +203,16 @@ impl<T> Admission<T> {
         self.next_id += 1;
         self.len += 1;
         self.bytes += bytes;
-        let new = || Lane { queue: VecDeque::with_capacity(1), state: State::Unfiled, refusal: None };
+        let new = || Lane {
+            queue: VecDeque::with_capacity(1),
+            bytes: 0,
+            paced: false,
+            state: State::Unfiled,
+            refusal: None,
+        };
         let lane = self.lanes.entry(group.clone()).or_insert_with(new);
+        lane.bytes += bytes;
+        lane.paced |= mode == Mode::Paced;
         lane.queue.push_back((Entry { caller, id, held: mode == Mode::Deferred, bytes }, cast));
         if lane.queue.len() == 1 {
             self.file(&group);
@@ -209,6 +234,7 @@ impl<T> Admission<T> {
         let lane = self.lanes.get_mut(group)?;
         let index = lane.index_of(id)?;
         let removed = lane.queue.remove(index)?;
+        lane.bytes -= removed.0.bytes;
         self.len -= 1;
         self.bytes -= removed.0.bytes;
         if index == 0 {
@@ -235,7 +261,7 @@ impl<T> Admission<T> {
         }
     }
 
-    /// Records that the fan-out may accept more for `group`.
+    /// Records that the fan-out or the congestion window of `group` may accept more.
     pub(crate) fn retry_group(&mut self, group: &Group) {
         match self.lanes.get_mut(group) {
             Some(Lane { state: State::Taken { retry, .. }, .. }) => *retry = true,
@@ -256,6 +282,7 @@ impl<T> Admission<T> {
         let lane = self.lanes.get_mut(&group)?;
         let (entry, cast) = lane.queue.pop_front()?;
         lane.state = State::Taken { id: entry.id, retry: false };
+        lane.bytes -= entry.bytes;
         self.len -= 1;
         self.bytes -= entry.bytes;
         self.taken.push(group);
@@ -278,6 +305,8 @@ impl<T> Admission<T> {
         let Some(lane) = self.lanes.get_mut(&group) else { return };
         let retry =
             matches!(std::mem::replace(&mut lane.state, State::Unfiled), State::Taken { retry: true, .. });
+        lane.bytes += entry.bytes;
+        lane.paced |= !refusal.is_pressure();
         self.len += 1;
         self.bytes += entry.bytes;
         if self.rules.breaks(Mutation::AdmissionOvertakes) {
@@ -298,6 +327,14 @@ impl<T> Admission<T> {
 
 // Internal helpers.
 impl<T> Admission<T> {
+    /// True if `lane` holds a destination's budget, or all lanes hold their limit.
+    fn exceeds_budget(&self, lane: Option<&Lane<T>>) -> bool {
+        let (bytes, count) = self.budget;
+        let content = |lane: &Lane<T>| lane.bytes.saturating_sub(OVERHEAD * lane.queue.len());
+        lane.is_some_and(|lane| lane.queue.len() >= count || content(lane) >= bytes)
+            || is_over_limit(self.bytes, bytes.saturating_mul(DETACHED_BUDGETS), lane.is_some())
+    }
+
     /// Puts an unfiled lane at the back of its class if its first entry is not held. Removes it if it is
     /// empty.
     fn file(&mut self, group: &Group) {

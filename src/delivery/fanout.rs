@@ -1,7 +1,7 @@
 //! The queue of deliveries to local members: FIFO within a group, deficit round robin between groups.
 //!
 //! While the queue is empty, a frame is delivered *inline* by the thread that received it. The queue takes
-//! over when that thread has done its share of work, or when a mailbox asks it to wait. A group then has a
+//! over when that thread has done its share of work, or when a mailbox asks it to yield. A group then has a
 //! *lane* until its backlog is gone.
 //!
 //! ```text
@@ -76,22 +76,15 @@ struct Lane<T> {
     /// The id and weight of each own broadcast in the lane or its turn, oldest first.
     own: VecDeque<(u64, usize)>,
     own_weight: usize,
-    /// True if the last delivery ended at a full mailbox.
-    waits_for_reader: bool,
     turns_to_skip: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// `timed_out` is true if the lane was parked until its deadline.
-    Ready {
-        timed_out: bool,
-    },
-    /// `resumed` is true if a reader has made space since the turn began.
-    Running {
-        resumed: bool,
-    },
-    Parked(Time),
+    Ready,
+    Running,
+    /// Waits for a yield of the delivery task, and until the time in [`FanOut::parked`].
+    Parked,
 }
 
 /// The next piece of work.
@@ -105,8 +98,6 @@ pub(crate) enum Next<T> {
 /// The exclusive right to deliver to one group, up to a quantum of work.
 pub(crate) struct Turn<T> {
     pub(crate) group: Group,
-    /// True if the turn follows an expired wait for a reader.
-    pub(crate) timed_out: bool,
     pub(crate) work: Work,
     /// The callers of the own broadcasts that the turn has finished.
     pub(crate) finished: Vec<T>,
@@ -178,11 +169,10 @@ impl<T> FanOut<T> {
     ///
     /// A refusal always has an own broadcast in the lane, so a turn that finishes one is the signal to retry.
     pub(crate) fn accepts_own(&self, group: &Group, recent_work: usize) -> bool {
-        self.lanes.get(group).filter(|lane| !lane.own.is_empty()).is_none_or(|lane| {
-            !lane.waits_for_reader
-                && lane.own_weight + recent_work < MAX_OWN_WEIGHT
-                && self.bytes < self.max_bytes
-        })
+        self.lanes
+            .get(group)
+            .filter(|lane| !lane.own.is_empty())
+            .is_none_or(|lane| lane.own_weight + recent_work < MAX_OWN_WEIGHT && self.bytes < self.max_bytes)
     }
 
     /// Returns the id of the next own broadcast to be queued.
@@ -251,10 +241,8 @@ impl<T> FanOut<T> {
     ) {
         self.inline = false;
         let Some(rest) = rest else { return };
-        for (index, (group, job)) in Job::split(frame, rest, recipients).into_iter().enumerate().rev() {
-            let lane = self.lane_for(&group, &job);
-            lane.waits_for_reader |= index == 0 && rest.pause != Pause::TurnOver;
-            lane.jobs.push_front(job);
+        for (group, job) in Job::split(frame, rest, recipients).into_iter().rev() {
+            self.lane_for(&group, &job).jobs.push_front(job);
         }
     }
 
@@ -262,12 +250,10 @@ impl<T> FanOut<T> {
     pub(crate) fn push_own(&mut self, delivery: OwnDelivery, members: usize, caller: T) {
         let group = delivery.message.group().clone();
         let weight = members.max(MIN_WEIGHT).max(delivery.message.size() / BYTES_PER_WEIGHT);
-        let waits_for_reader = matches!(delivery.pause, Some(Pause::Reader(_)));
         self.push(&group, Job::own(delivery, caller));
         if let Some(lane) = self.lanes.get_mut(&group) {
             lane.own.push_back((self.next_own_id, weight));
             lane.own_weight += weight;
-            lane.waits_for_reader |= waits_for_reader;
         }
         self.next_own_id += 1;
     }
@@ -303,15 +289,14 @@ impl<T> FanOut<T> {
         }
     }
 
-    /// Ends the wait for a reader of `group`.
-    pub(crate) fn resume(&mut self, group: &Group) {
-        self.unpark(group, false);
-    }
-
-    /// Ends the waits whose deadline has passed.
+    /// Ends the waits whose deadline has passed. Call it after a yield.
     pub(crate) fn handle_timeout(&mut self, now: Time) {
-        while let Some((_, group)) = self.parked.first().filter(|(deadline, _)| *deadline <= now).cloned() {
-            self.unpark(&group, true);
+        while self.deadline().is_some_and(|deadline| deadline <= now)
+            && let Some((_, group)) = self.parked.pop_first()
+            && let Some(lane) = self.lanes.get_mut(&group)
+        {
+            lane.state = State::Ready;
+            self.ring.push_back(Slot::Lane(group));
         }
     }
 
@@ -335,10 +320,9 @@ impl<T> FanOut<T> {
                 self.ring.push_back(Slot::Lane(group));
                 continue;
             }
-            let state = std::mem::replace(&mut lane.state, State::Running { resumed: false });
+            lane.state = State::Running;
             return Some(Next::Turn(Turn {
                 group,
-                timed_out: state == State::Ready { timed_out: true },
                 work: Work::up_to(self.quantum),
                 finished: Vec::new(),
                 jobs: std::mem::take(&mut lane.jobs),
@@ -352,23 +336,22 @@ impl<T> FanOut<T> {
 
     /// Takes back the unfinished jobs of a turn.
     pub(crate) fn end_turn(&mut self, turn: &mut Turn<T>) {
-        let running = |lane: &&mut Lane<T>| matches!(lane.state, State::Running { .. });
+        let running = |lane: &&mut Lane<T>| lane.state == State::Running;
         let Some(lane) = self.lanes.get_mut(&turn.group).filter(running) else { return };
         self.jobs -= turn.freed_jobs;
         self.bytes -= turn.freed_bytes;
         lane.own_weight -= lane.own.drain(..turn.finished.len()).map(|(_, weight)| weight).sum::<usize>();
         turn.jobs.append(&mut lane.jobs);
         std::mem::swap(&mut turn.jobs, &mut lane.jobs);
-        lane.waits_for_reader = matches!(turn.pause, Some(Pause::Reader(_)));
         lane.turns_to_skip = (turn.work.excess() / self.quantum).min(MAX_SKIPPED_TURNS);
-        match (turn.pause, lane.state) {
+        match turn.pause {
             _ if lane.jobs.is_empty() => drop(self.lanes.remove(&turn.group)),
-            (Some(Pause::Reader(deadline)), State::Running { resumed: false }) => {
-                lane.state = State::Parked(deadline);
+            Some(Pause::Reader(deadline)) => {
+                lane.state = State::Parked;
                 self.parked.insert((deadline, turn.group.clone()));
             }
             _ => {
-                lane.state = State::Ready { timed_out: false };
+                lane.state = State::Ready;
                 self.ring.push_back(Slot::Lane(turn.group.clone()));
             }
         }
@@ -402,25 +385,11 @@ impl<T> FanOut<T> {
             self.ring.push_back(Slot::Lane(group.clone()));
             Lane {
                 jobs: VecDeque::with_capacity(1),
-                state: State::Ready { timed_out: false },
+                state: State::Ready,
                 own: VecDeque::new(),
                 own_weight: 0,
-                waits_for_reader: false,
                 turns_to_skip: 0,
             }
         })
-    }
-
-    fn unpark(&mut self, group: &Group, timed_out: bool) {
-        let Some(lane) = self.lanes.get_mut(group) else { return };
-        match lane.state {
-            State::Parked(deadline) => {
-                self.parked.remove(&(deadline, group.clone()));
-                lane.state = State::Ready { timed_out };
-                self.ring.push_back(Slot::Lane(group.clone()));
-            }
-            State::Running { .. } => lane.state = State::Running { resumed: true },
-            State::Ready { .. } => {}
-        }
     }
 }

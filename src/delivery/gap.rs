@@ -21,10 +21,10 @@ pub struct Gap {
 pub enum GapCause {
     /// The member's mailbox or this node's delivery queue was full. Always a known gap.
     Overflow,
-    /// A peer that has returned or is shutting down reports broadcasts to this group that this node had not
-    /// confirmed. Always a known gap; all causes below are possible gaps.
+    /// A peer reports broadcasts to this group that this node had not confirmed when their session ended, or that
+    /// left this node out while it was stalled. Always a known gap; all causes below are possible gaps.
     Disconnected,
-    /// A peer vanished without an orderly shutdown. Its broadcasts may be missing until it returns.
+    /// A peer has crashed, or has been absent for some seconds. Its broadcasts may be missing until it returns.
     PeerLost,
     /// A lost peer came back as a new process, which has no record of the earlier one's broadcasts.
     PeerRestarted,

@@ -23,10 +23,12 @@
 //!   while both nodes run.
 //! * Forgetting is safe for an origin. At a first meeting it reports that it has broadcast before, and a full
 //!   or expired record says that it is incomplete.
-//! * Every member that exists while a peer is absent gets a possible gap for it, unless it joins after the
-//!   peer is presumed dead and the peer never returns. The record cannot replace that gap: the origin may be
-//!   the last to notice the end of a session, and until then it records nothing.
-//! * For the same reason, a member whose join completed without the peer is told again when the peer returns.
+//! * A peer that returns within [`GRACE`] raises only the known gaps of its record. Its unconfirmed broadcasts are in
+//!   that record, even if it was the last to notice the end of the session.
+//! * A member whose join completed without the peer is the exception: a peer that has noticed nothing neither sends
+//!   it a broadcast nor records one. Such a member is told when the peer returns.
+//! * All members are told of a peer that stays away, and again when it is presumed dead, because it may have gone on
+//!   broadcasting. They are told only once if its death is certain.
 //! * All records together stay within [`Limits::total_bytes`], plus the unconfirmed groups of one peer and
 //!   one shared record.
 //!
@@ -49,6 +51,10 @@ use record::{Record, Unlisted};
 
 /// The most absent peers that a node remembers.
 const MAX_ABSENT: usize = 1024;
+/// How long a lost peer has to return before the members are told.
+pub(crate) const GRACE: Time = Time::from_secs(5);
+/// A session that ends sooner may not have carried the peer's report, so it does not restart the grace period.
+pub(crate) const REPORT_TIME: Time = Time::from_secs(1);
 /// How long an origin records broadcasts for an absent peer.
 const RECORD_TTL: Time = Time::from_secs(3600);
 
@@ -96,11 +102,13 @@ pub(crate) struct Outgoing {
     pub(crate) report: Report,
 }
 
-/// How a connected peer has announced its shutdown.
+/// What is known of the end of a connected peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Farewell {
     #[default]
     None,
+    /// Its transport has found that the process has ended.
+    Died,
     /// Only its transport has said goodbye.
     Goodbye,
     LastReport,
@@ -110,8 +118,8 @@ enum Farewell {
 struct Connected {
     /// Whether the peer sends and accepts reports. `None` until its capabilities are known.
     reports: Option<bool>,
-    /// True if the peer was absent before this session.
-    returned: bool,
+    /// If the peer was absent before this session, the start of its grace period and the time of its return.
+    returned: Option<(Time, Time)>,
     /// The generation at the peer's first control frame. The peer had seen the session begin by then, so its
     /// broadcasts reach all later members.
     heard_at: Option<u64>,
@@ -132,13 +140,24 @@ struct Absent {
     /// The first generation whose join may have completed without the peer. Until the peer notices the end of
     /// the session, it neither delivers to such a member nor records the broadcast.
     unknown_to_peer: u64,
-    /// Members below this generation have been told of the absence.
-    told: u64,
-    presumed_dead: bool,
+    /// The start of the grace period, which an earlier absence may have begun.
+    grace_from: Time,
+    stage: Stage,
     /// When this node was first `Ready` without the peer.
     agreed_at: Option<Time>,
-    /// True if the peer may have gone on broadcasting after its loss was reported to the members.
+    /// True if there are signs that the peer has outlived its session here.
     outlived: bool,
+}
+
+/// What the members have been told of an absent peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// Nothing: it may still return with its record.
+    Expected,
+    Lost,
+    PresumedDead,
+    /// It has certainly ended, so it has not broadcast since they were told.
+    Dead,
 }
 
 /// The gap state of one node. Methods are getters, inputs (`handle_*`) and outputs (`poll_*`).
@@ -169,7 +188,14 @@ impl Gaps {
 
     /// Returns false while [`Gaps::handle_broadcast`] would have no effect.
     pub(crate) fn needs_broadcasts(&self) -> bool {
-        !self.has_broadcast || self.absent.values().any(|absent| absent.recording)
+        !self.has_broadcast
+            || self.absent.values().any(|absent| absent.recording || absent.stage < Stage::PresumedDead)
+    }
+
+    /// Returns the peers that have vanished and are not presumed dead. None while [`Gaps::needs_broadcasts`] is false.
+    pub(crate) fn absent_peers(&self) -> Vec<Peer> {
+        let alive = self.absent.iter().filter(|(_, absent)| absent.stage < Stage::PresumedDead);
+        alive.map(|(peer, _)| peer.clone()).collect()
     }
 
     /// Returns false while [`Gaps::handle_heard`] would have no effect.
@@ -237,7 +263,7 @@ impl Gaps {
             for other in self.absent.values_mut() {
                 other.outlived |= other.agreed_at.is_none_or(|agreed_at| absent.since <= agreed_at);
             }
-            (connected.returned, connected.unsent) = (true, absent.record);
+            (connected.returned, connected.unsent) = (Some((absent.grace_from, now.time)), absent.record);
             connected.reports = absent.reports.then_some(true);
         } else if self.has_broadcast {
             connected.unsent.unlisted = Unlisted::BeforeSession;
@@ -245,8 +271,9 @@ impl Gaps {
         connected.unsent.unlisted = connected.unsent.unlisted.min(Unlisted::BeforeSession);
         self.connected.insert(peer.clone(), connected);
         for other in self.absent.keys().filter(|other| other.node == peer.node).cloned().collect::<Vec<_>>() {
-            self.absent.remove(&other);
-            self.possible(GapCause::PeerRestarted, &other, 0..now.generation);
+            if self.absent.remove(&other).is_some_and(|absent| absent.stage != Stage::Dead) {
+                self.possible(GapCause::PeerRestarted, &other, 0..now.generation);
+            }
         }
     }
 
@@ -274,6 +301,13 @@ impl Gaps {
         }
     }
 
+    /// Handles the transport's report that the process of `peer` has ended, which precedes the end of its session.
+    pub(crate) fn handle_died(&mut self, peer: &Peer) {
+        if let Some(connected) = self.connected.get_mut(peer) {
+            connected.farewell = connected.farewell.max(Farewell::Died);
+        }
+    }
+
     /// Notes that the session of a draining peer is about to end although its link works.
     ///
     /// An older release closes a session in the same way whether it shuts down or gives this node up, so this is
@@ -294,10 +328,16 @@ impl Gaps {
         // An older release sends no last report, so its goodbye has to do.
         let orderly =
             farewell == Farewell::LastReport || (farewell, reports) == (Farewell::Goodbye, Some(false));
-        if !orderly && !self.rules.breaks(Mutation::LossNotTold) {
-            self.possible(GapCause::PeerLost, peer, 0..now.generation);
+        let may_return = farewell <= Farewell::Died && (heard_at.is_some() || returned.is_some());
+        // An older release returns without a record.
+        let expected = may_return
+            && farewell == Farewell::None
+            && reports != Some(false)
+            && !self.rules.breaks(Mutation::NoGracePeriod);
+        if !orderly && !expected {
+            self.tell_lost(peer, now);
         }
-        if farewell != Farewell::None || (heard_at.is_none() && !returned) {
+        if !may_return {
             return;
         }
         self.update_records();
@@ -310,8 +350,15 @@ impl Gaps {
             record,
             recording: true,
             unknown_to_peer: oldest_pending,
-            told: now.generation,
-            presumed_dead: false,
+            grace_from: returned
+                .filter(|(_, at)| now.time < *at + REPORT_TIME)
+                .map_or(now.time, |(from, _)| from),
+            // The record is kept for a dead peer too, in case a firewall has refused the connection.
+            stage: match farewell == Farewell::Died && !self.rules.breaks(Mutation::DeathToldTwice) {
+                true => Stage::Dead,
+                false if expected => Stage::Expected,
+                false => Stage::Lost,
+            },
             agreed_at: None,
             outlived: false,
         };
@@ -378,9 +425,9 @@ impl Gaps {
     fn forget_oldest(&mut self, now: Now) {
         let oldest = self.absent.iter().min_by_key(|(_, absent)| absent.since).map(|(peer, _)| peer.clone());
         if let Some((peer, absent)) = oldest.and_then(|peer| self.absent.remove_entry(&peer))
-            && !absent.presumed_dead
+            && absent.stage < Stage::PresumedDead
         {
-            self.possible(GapCause::PeerLost, &peer, absent.told..now.generation);
+            self.tell_lost(&peer, now);
         }
     }
 }

@@ -31,7 +31,7 @@ pub(crate) trait Recipients {
     /// Delivers a message and returns the work that it took, which is 1 for an ordinary delivery.
     ///
     /// # Errors
-    /// The time until which the fan-out should wait for the member's reader. Nothing was delivered.
+    /// The earliest time at which to try again, after a yield to the member's reader. Nothing was delivered.
     fn offer(&mut self, member: &MemberRef<Self::Member>, message: &Message) -> Result<usize, Time>;
 
     /// Delivers a gap if the member's generation is in `generations`.
@@ -73,7 +73,7 @@ impl Work {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pause {
     TurnOver,
-    /// A mailbox is full, and its reader has until this time to make space.
+    /// A mailbox is full, and its reader may not have been scheduled. Continue after a yield, and not before this time.
     Reader(Time),
 }
 
@@ -142,12 +142,11 @@ impl Cursor {
 pub(crate) struct OwnDelivery {
     pub(super) message: Message,
     pub(super) cursor: Cursor,
-    pub(super) pause: Option<Pause>,
 }
 
 impl OwnDelivery {
     pub(crate) fn new<M: Clone>(node: &Node<M>, message: Message, except: Option<&MemberId>) -> Self {
-        Self { message, cursor: Cursor::new(node, except), pause: None }
+        Self { message, cursor: Cursor::new(node, except) }
     }
 
     pub(crate) fn group(&self) -> &Group {
@@ -161,8 +160,7 @@ impl OwnDelivery {
         work: &mut Work,
         recipients: &mut R,
     ) -> bool {
-        self.pause = self.cursor.deliver(members, &self.message, work, recipients).err();
-        self.pause.is_none()
+        self.cursor.deliver(members, &self.message, work, recipients).is_ok()
     }
 }
 
@@ -171,11 +169,10 @@ impl OwnDelivery {
 pub(crate) struct Remainder {
     place: usize,
     next_member: u64,
-    pub(super) pause: Pause,
 }
 
 impl Remainder {
-    pub(super) const WHOLE: Self = Self { place: 0, next_member: 0, pause: Pause::TurnOver };
+    pub(super) const WHOLE: Self = Self { place: 0, next_member: 0 };
 }
 
 /// Delivers a frame for which [`FanOut::receive`](super::FanOut::receive) allowed it, and completes the part
@@ -200,9 +197,9 @@ pub(crate) fn deliver_frame<R: Recipients>(
         let message = item.message(previous.take());
         let message = previous.insert(message);
         let mut cursor = Cursor::new(recipients.node(), item.except());
-        if let Err(pause) = cursor.deliver(&members, message, work, recipients) {
+        if cursor.deliver(&members, message, work, recipients).is_err() {
             recipients.node().complete(&frame.frame, Places::range(0..place));
-            return Some(Remainder { place, next_member: cursor.next_member, pause });
+            return Some(Remainder { place, next_member: cursor.next_member });
         }
     }
     recipients.node().complete(&frame.frame, Places::ALL);
@@ -244,7 +241,7 @@ pub(super) enum Source<T> {
 
 impl<T> Job<T> {
     pub(super) fn own(delivery: OwnDelivery, caller: T) -> Self {
-        let OwnDelivery { message, cursor, .. } = delivery;
+        let OwnDelivery { message, cursor } = delivery;
         let bytes = OVERHEAD + message.size();
         Self { content: Content::Messages([message].into()), source: Source::Own(caller), cursor, bytes }
     }

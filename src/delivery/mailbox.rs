@@ -1,76 +1,84 @@
 //! The bounded multi-producer, single-consumer queue behind a subscription.
 //!
-//! A burst can fill a mailbox before its reader is even scheduled. So a full mailbox asks the fan-out to wait
-//! if the reader was keeping up, and applies its overflow policy only if the reader has stopped or is too
-//! slow.
+//! A burst can fill a mailbox before its reader is even scheduled. The fan-out then waits for the scheduler, never for
+//! the application:
+//!
+//! 1. It yields to the other tasks until it has done so [`YIELDS`] times since it woke the reader.
+//! 2. If the reader runs on the runtime's only thread, it has had its turn by then, and is slow.
+//! 3. On another thread it may just have lost its processor, which no yield shows. The group goes on, and further
+//!    messages wait in the mailbox's *burst buffer*. The reader is slow if the buffer lasts for [`BURST_TIME`].
+//!
+//! The overflow policy applies to a slow reader, and to its burst buffer, until the reader next waits on an empty
+//! mailbox.
 //!
 //! ```text
-//!             waits for a message          reads
-//!   Stopped ─────────────────────▶ Woken ────────▶ Reading ──▶ Woken, when it waits again
-//!      ▲                             │                │
-//!      └─────────────────────────────┴────────────────┘  full after the deadline
+//!         waits for a message
+//!   Slow ─────────────────────▶ Prompt ◀── New (a default mailbox)
+//!     ▲                           │         │
+//!     └───────────────────────────┴─────────┘  has had its turn, and the mailbox is still full
 //! ```
 //!
-//! A default mailbox starts as `New`, which is like `Woken` with a short deadline.
-//!
-//! The deadline runs from the first delivery in each state, not from the moment at which the mailbox is full.
-//! A reader that stopped long ago therefore delays nothing, and the waits for several readers overlap.
-//!
-//! Gaps take no capacity: there is at most one before each message and one at the end. Wakers and payload
-//! destructors can run user code, so they run outside the lock.
+//! Wakers and payload destructors can run user code, so they run outside the lock.
 
-use std::collections::VecDeque;
+mod memory;
+mod queue;
+
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-use super::{ClosedReason, Gap, GapCause, MailboxOptions, Message, Overflow, Received};
+use smallvec::SmallVec;
+
+use super::{ClosedReason, Gap, GapCause, MailboxOptions, Message, OVERHEAD, Overflow, Received};
 use crate::node::Time;
 use crate::panics::catch;
 use crate::sync::{Mutex, MutexGuard};
+pub(crate) use memory::SharedMemory;
+use queue::Queue;
 
-/// The time that a woken reader has to get scheduled. Also the longest time that it then has to catch up.
-pub(super) const MAX_READER_WAIT: Time = Time::from_millis(500);
-/// The time that the reader of a new mailbox has to start.
-const NEW_READER_WAIT: Time = Time::from_millis(5);
-/// The slots that a mailbox keeps when its last message is read, and when the reader then finds it empty.
-const KEPT_WHEN_DRAINED: usize = 128;
-const KEPT_WHEN_IDLE: usize = 8;
+/// The yields after which a woken reader has had its turn. A worker may run only 61 tasks during one.
+pub(super) const YIELDS: u32 = 8;
+/// A reader that takes this many messages is running, and may have yielded only because Tokio made it. The count of
+/// yields then starts again.
+const READS_PER_TURN: u8 = 128;
+/// How long a burst buffer may last, from the timer tick that first sees it.
+pub(super) const BURST_TIME: Time = Time::from_millis(250);
+/// While the node has no memory left for burst buffers, the time that a woken reader has to get a processor.
+const SCHEDULING_MILLIS: u32 = 50;
 
-/// The terms on which the fan-out waits for the reader of a full mailbox.
+/// The progress of the scheduler at a delivery.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReaderWait {
+pub(crate) struct Scheduler {
     pub(crate) now: Time,
-    /// The time that a running reader has to catch up, per message of its mailbox's capacity. A slower reader
-    /// loses messages instead of slowing its group down.
-    pub(crate) per_message: Time,
-    /// True if other tasks have run since the deadline. Until they have, a woken reader is not given up: the
-    /// delivering thread may be the very reason why it was not scheduled.
-    pub(crate) has_yielded: bool,
+    /// The number of times that the delivery task has yielded.
+    pub(crate) yields: u32,
+    /// True on a current-thread runtime.
+    pub(crate) single_threaded: bool,
 }
 
 /// The result of offering a message to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Offer {
     Accepted,
-    /// This many messages were dropped: the new one, or older ones to make space for it.
+    /// The message was accepted, and [`Mailbox::handle_tick`] must be called from now on.
+    Buffered,
+    /// This many messages were dropped: the new one, or older ones.
     Dropped(u64),
     /// The message was dropped, and that closed the mailbox.
     Disconnected,
     Closed,
-    /// Nothing has changed. Offer the message again at this time, or when the reader asks for it.
+    /// Nothing has changed. Offer the message again after a yield, and not before this time.
     Wait(Time),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Reader {
-    /// Does not wait for messages, or has missed its deadline since it last did.
+    /// Has never waited for a message, or has fallen behind since it last did.
     #[default]
-    Stopped,
+    Slow,
     /// Has not read yet. Its task may have been spawned without having run.
     New,
-    /// Waits for a message, or was woken and has not read yet.
-    Woken,
-    /// Has read since it was woken.
-    Reading,
+    /// Has waited on an empty mailbox.
+    Prompt,
 }
 
 /// See the [module documentation](self).
@@ -78,94 +86,49 @@ pub(crate) struct Mailbox {
     state: Mutex<State>,
     capacity: usize,
     max_bytes: usize,
+    /// True if the mailbox may exceed `max_bytes` out of the shared memory.
+    borrows: bool,
     overflow: Overflow,
+    memory: Arc<SharedMemory>,
 }
 
 #[derive(Default)]
 struct State {
-    queue: VecDeque<Message>,
-    bytes: usize,
-    /// Allocated by the first gap, which most mailboxes never have.
-    gaps: Option<Box<Gaps>>,
+    queue: Queue,
+    /// The messages behind `queue`, if it is full.
+    burst: Option<Box<Burst>>,
+    /// True from an [`Offer::Buffered`] until [`Mailbox::handle_tick`] returns a result.
+    ticking: bool,
     closed: Option<ClosedReason>,
     waker: Option<Waker>,
     reader: Reader,
-    deadline: Option<Time>,
-    /// True if the fan-out got [`Offer::Wait`] and has not been resumed.
-    fanout_waits: bool,
+    /// The thread on which the reader last waited; see [`this_thread`].
+    thread: usize,
+    /// The time in milliseconds and the count of yields at the first delivery since then. Both wrap around.
+    woken: Option<(u32, u32)>,
+    /// The messages taken since the count of yields began, up to [`READS_PER_TURN`].
+    reads: u8,
 }
 
 #[derive(Default)]
-struct Gaps {
-    /// Each unread gap with the position of the message that follows it, in ascending order.
-    unread: VecDeque<(u64, Gap)>,
-    /// The position of the first message in the queue.
-    head: u64,
-    /// The sum of all known gaps, read or not.
-    missed: u64,
+struct Burst {
+    queue: Queue,
+    /// The first timer tick that saw the buffer.
+    since: Option<Time>,
 }
 
-impl State {
-    fn push_gap(&mut self, gap: &Gap) {
-        let gaps = self.gaps.get_or_insert_default();
-        let position = gaps.head + self.queue.len() as u64;
-        gaps.missed = gaps.missed.saturating_add(gap.missed());
-        match gaps.unread.back_mut() {
-            Some((last, earlier)) if *last == position => earlier.merge(gap),
-            _ => gaps.unread.push_back((position, gap.clone())),
-        }
-    }
+/// Messages that were dropped under the lock.
+type Discarded = SmallVec<[Message; 1]>;
 
-    /// Removes the gap that precedes the first message, if there is one.
-    #[inline]
-    fn pop_gap(&mut self) -> Option<Gap> {
-        let gaps = self.gaps.as_mut()?;
-        gaps.unread.front().filter(|(position, _)| *position == gaps.head)?;
-        let (_, gap) = gaps.unread.pop_front()?;
-        if gaps.unread.is_empty() {
-            gaps.unread.shrink_to(1);
-        }
-        Some(gap)
-    }
+/// Returns a number that identifies the calling thread among the running ones.
+fn this_thread() -> usize {
+    thread_local!(static MARK: u8 = const { 0 });
+    MARK.with(|mark| std::ptr::from_ref(mark).addr())
+}
 
-    /// Removes the first message and the gap that precedes it.
-    #[inline]
-    fn pop_message(&mut self) -> Option<(Option<Gap>, Message)> {
-        let message = self.queue.pop_front()?;
-        self.bytes -= message.size();
-        let gap = self.pop_gap();
-        if let Some(gaps) = &mut self.gaps {
-            gaps.head += 1;
-        }
-        Some((gap, message))
-    }
-
-    /// Replaces the first message with a gap, which merges with the gaps on both sides of it.
-    fn evict(&mut self) -> Option<Message> {
-        let (before, message) = self.pop_message()?;
-        let lost = Gap::known(GapCause::Overflow, None, 1);
-        let parts = [before, Some(lost), self.pop_gap()].into_iter().flatten();
-        let merged = parts.reduce(|mut merged, next| {
-            merged.merge(&next);
-            merged
-        })?;
-        let gaps = self.gaps.get_or_insert_default();
-        gaps.missed = gaps.missed.saturating_add(1);
-        gaps.unread.push_front((gaps.head, merged));
-        Some(message)
-    }
-
-    #[inline]
-    fn push_message(&mut self, message: &Message) {
-        self.bytes += message.size();
-        self.queue.push_back(message.clone());
-    }
-
-    /// Moves to the next reader state. Returns `true` if the fan-out must be resumed.
-    fn set_reader(&mut self, reader: Reader) -> bool {
-        (self.reader, self.deadline) = (reader, None);
-        std::mem::take(&mut self.fanout_waits)
-    }
+/// The memory that a message takes in a burst buffer.
+fn weight(message: &Message) -> usize {
+    OVERHEAD + message.size()
 }
 
 /// Unlocks the mailbox and wakes its reader.
@@ -187,15 +150,16 @@ fn wake_guarded(waker: Waker) {
 
 // The writing side.
 impl Mailbox {
-    pub(crate) fn new(options: MailboxOptions) -> Self {
-        let (capacity, max_bytes) = (options.capacity.max(1), options.byte_limit());
+    pub(crate) fn new(options: MailboxOptions, memory: Arc<SharedMemory>) -> Self {
         // A chosen capacity keeps its meaning from release 0.1.0: an unread mailbox overflows at once.
-        let reader = if options.has_default_capacity() { Reader::New } else { Reader::Stopped };
+        let reader = if options.has_default_capacity() { Reader::New } else { Reader::Slow };
         Self {
-            state: Mutex::new(State { reader, ..State::default() }),
-            capacity,
-            max_bytes,
+            state: Mutex::new(State { reader, thread: this_thread(), ..State::default() }),
+            capacity: options.capacity.max(1),
+            max_bytes: options.byte_limit(),
+            borrows: options.has_default_byte_limit(),
             overflow: options.overflow,
+            memory,
         }
     }
 
@@ -204,37 +168,22 @@ impl Mailbox {
         self.capacity + usize::from(self.state.prefetch())
     }
 
-    /// Buffers a message. Never returns [`Offer::Wait`] if `wait` is `None`.
+    /// Buffers a message. Without a `scheduler`, a full mailbox applies its overflow policy at once.
     #[inline]
-    pub(crate) fn offer(&self, message: &Message, wait: Option<&ReaderWait>) -> Offer {
+    pub(crate) fn offer(&self, message: &Message, scheduler: Option<&Scheduler>) -> Offer {
         let mut state = self.state.lock();
         if state.closed.is_some() {
             return Offer::Closed;
         }
-        if state.reader != Reader::Stopped && state.deadline.is_none() {
-            state.deadline = wait.map(|wait| wait.now + self.time_allowed(state.reader, wait));
+        if state.reader != Reader::Slow && state.woken.is_none() {
+            state.woken = scheduler.map(|it| (it.now.as_millis() as u32, it.yields));
         }
-        if !self.fits(&state, message) {
-            return self.offer_when_full(state, message, wait);
+        if state.burst.is_some() || !self.fits(&state.queue, message) {
+            return self.offer_when_full(state, message, scheduler);
         }
-        state.push_message(message);
+        self.change(&mut state.queue, |queue| queue.push_message(message.clone()));
         wake(state);
         Offer::Accepted
-    }
-
-    #[inline]
-    fn fits(&self, state: &State, message: &Message) -> bool {
-        let len = state.queue.len();
-        len == 0 || (len < self.capacity && state.bytes + message.size() <= self.max_bytes)
-    }
-
-    fn time_allowed(&self, reader: Reader, wait: &ReaderWait) -> Time {
-        let capacity = u32::try_from(self.capacity).unwrap_or(u32::MAX);
-        match reader {
-            Reader::Reading => wait.per_message.saturating_mul(capacity).min(MAX_READER_WAIT),
-            Reader::New => NEW_READER_WAIT,
-            Reader::Woken | Reader::Stopped => MAX_READER_WAIT,
-        }
     }
 
     #[cold]
@@ -242,68 +191,152 @@ impl Mailbox {
         &self,
         mut state: MutexGuard<'_, State>,
         message: &Message,
-        wait: Option<&ReaderWait>,
+        scheduler: Option<&Scheduler>,
     ) -> Offer {
-        if let (Some(wait), Some(deadline)) = (wait, state.deadline) {
-            let unscheduled = matches!(state.reader, Reader::New | Reader::Woken) && !wait.has_yielded;
-            if wait.now < deadline || unscheduled {
-                state.fanout_waits = true;
-                return Offer::Wait(deadline);
+        let State { woken, reads, thread, .. } = &mut *state;
+        if let (Some(scheduler), Some((millis, yields))) = (scheduler, woken) {
+            if *reads == READS_PER_TURN {
+                (*reads, *yields) = (0, scheduler.yields);
             }
-            (state.reader, state.deadline) = (Reader::Stopped, None);
-        }
-        let mut evicted = smallvec::SmallVec::<[Message; 1]>::new();
-        let offer = match self.overflow {
-            Overflow::DropNewest => {
-                state.push_gap(&Gap::known(GapCause::Overflow, None, 1));
-                Offer::Dropped(1)
+            if scheduler.yields.wrapping_sub(*yields) < YIELDS {
+                return Offer::Wait(scheduler.now);
             }
-            Overflow::Disconnect => {
-                state.push_gap(&Gap::known(GapCause::Overflow, None, 1));
-                state.closed = Some(ClosedReason::Overflow);
-                Offer::Disconnected
-            }
-            Overflow::DropOldest => {
-                while !self.fits(&state, message) {
-                    evicted.extend(state.evict());
+            if !scheduler.single_threaded || *thread != this_thread() {
+                if self.memory.bursts.has(weight(message)) {
+                    self.memory.bursts.update(0, weight(message));
+                    state.burst.get_or_insert_default().queue.push_message(message.clone());
+                    return if std::mem::replace(&mut state.ticking, true) {
+                        Offer::Accepted
+                    } else {
+                        Offer::Buffered
+                    };
                 }
-                state.push_message(message);
-                Offer::Dropped(evicted.len() as u64)
+                if (scheduler.now.as_millis() as u32).wrapping_sub(*millis) < SCHEDULING_MILLIS {
+                    return Offer::Wait(scheduler.now + Time::from_millis(1));
+                }
             }
-        };
+        }
+        self.overflow(state, Some(message))
+    }
+
+    /// Ends a burst buffer that has lasted too long. Returns `None` if it must be called again at the next tick.
+    pub(crate) fn handle_tick(&self, now: Time) -> Option<Offer> {
+        let mut state = self.state.lock();
+        let since = state.burst.as_mut().map(|burst| *burst.since.get_or_insert(now));
+        state.ticking = since.is_some_and(|since| now < since + BURST_TIME);
+        match (state.ticking, since) {
+            (true, _) => None,
+            (false, Some(_)) => Some(self.overflow(state, None)),
+            (false, None) => Some(Offer::Accepted),
+        }
+    }
+
+    /// Marks the reader as slow, and applies the overflow policy to the burst buffer and then to `message`.
+    fn overflow(&self, mut state: MutexGuard<'_, State>, message: Option<&Message>) -> Offer {
+        (state.reader, state.woken) = (Reader::Slow, None);
+        let (was_open, mut discarded) = (state.closed.is_none(), Discarded::new());
+        let mut burst = state.burst.take().map(|burst| burst.queue).unwrap_or_default();
+        self.memory.bursts.update(burst.bytes() + OVERHEAD * burst.len(), 0);
+        loop {
+            burst.pop_gap().inspect(|gap| state.queue.push_gap(gap));
+            let Some((_, buffered)) = burst.pop_message() else { break };
+            self.push_or_drop(&mut state, buffered, &mut discarded);
+        }
+        message.inspect(|message| self.push_or_drop(&mut state, (*message).clone(), &mut discarded));
+        let disconnected = was_open && state.closed.is_some();
         wake(state);
-        offer
+        if disconnected { Offer::Disconnected } else { Offer::Dropped(discarded.len() as u64) }
+    }
+
+    fn push_or_drop(&self, state: &mut State, message: Message, discarded: &mut Discarded) {
+        while state.closed == Some(ClosedReason::Overflow) || !self.fits(&state.queue, &message) {
+            if self.overflow == Overflow::DropOldest {
+                discarded.extend(self.change(&mut state.queue, Queue::evict));
+                continue;
+            }
+            if self.overflow == Overflow::Disconnect {
+                state.closed.get_or_insert(ClosedReason::Overflow);
+            }
+            state.queue.push_gap(&Gap::known(GapCause::Overflow, None, 1));
+            return discarded.push(message);
+        }
+        self.change(&mut state.queue, |queue| queue.push_message(message));
     }
 
     /// Appends a gap, also if the mailbox is full.
     pub(crate) fn push_gap(&self, gap: &Gap) {
         let mut state = self.state.lock();
         if state.closed.is_none() {
-            state.push_gap(gap);
+            let State { queue, burst, .. } = &mut *state;
+            burst.as_mut().map_or(queue, |burst| &mut burst.queue).push_gap(gap);
             wake(state);
         }
     }
 
-    /// Refuses further messages and keeps the first reason. Returns `true` if the fan-out must be resumed.
-    pub(crate) fn close(&self, reason: ClosedReason) -> bool {
+    /// Refuses further messages and keeps the first reason.
+    pub(crate) fn close(&self, reason: ClosedReason) {
         let mut state = self.state.lock();
         state.closed.get_or_insert(reason);
-        let resume = state.set_reader(Reader::Stopped);
         wake(state);
-        resume
     }
 }
 
-// The reading side. Each read also returns `true` if the fan-out must be resumed.
+// The limits.
+impl Mailbox {
+    #[inline]
+    fn fits(&self, queue: &Queue, message: &Message) -> bool {
+        let bytes = queue.bytes() + message.size();
+        let may_borrow = || self.borrows && self.memory.large.has(bytes - self.max_bytes.max(queue.bytes()));
+        queue.len() == 0 || (queue.len() < self.capacity && (bytes <= self.max_bytes || may_borrow()))
+    }
+
+    /// Adds or removes messages, and accounts for the bytes above the mailbox's own limit.
+    #[inline]
+    fn change<R>(&self, queue: &mut Queue, act: impl FnOnce(&mut Queue) -> R) -> R {
+        let before = queue.bytes();
+        let result = act(queue);
+        if before.max(queue.bytes()) > self.max_bytes && self.borrows {
+            let borrowed = |bytes: usize| bytes.saturating_sub(self.max_bytes);
+            self.memory.large.update(borrowed(before), borrowed(queue.bytes()));
+        }
+        result
+    }
+
+    /// Moves the messages that fit from the burst buffer into the queue, and ends the buffer if it is then empty.
+    #[cold]
+    fn refill(&self, state: &mut State) {
+        let State { queue, burst: Some(burst), .. } = state else { return };
+        loop {
+            burst.queue.pop_gap().inspect(|gap| queue.push_gap(gap));
+            if burst.queue.front().is_some_and(|message| !self.fits(queue, message)) {
+                return;
+            }
+            let Some((_, message)) = burst.queue.pop_message() else { break };
+            self.memory.bursts.update(weight(&message), 0);
+            self.change(queue, |queue| queue.push_message(message));
+        }
+        state.burst = None;
+    }
+}
+
+impl Drop for Mailbox {
+    fn drop(&mut self) {
+        let state = self.state.lock();
+        let burst = state.burst.as_ref().map(|burst| burst.queue.bytes() + OVERHEAD * burst.queue.len());
+        burst.inspect(|bytes| self.memory.bursts.update(*bytes, 0));
+        if self.borrows && state.queue.bytes() > self.max_bytes {
+            self.memory.large.update(state.queue.bytes() - self.max_bytes, 0);
+        }
+    }
+}
+
+// The reading side.
 impl Mailbox {
     /// Takes the next message, which reports the gap before it. Registers `waker` if there is no message.
     #[inline]
-    pub(crate) fn poll_message(&self, waker: Option<&Waker>) -> (Poll<Option<Message>>, bool) {
-        self.poll(waker, |state| {
-            if state.gaps.is_none() {
-                return state.queue.pop_front().inspect(|message| state.bytes -= message.size());
-            }
-            let (gap, mut message) = state.pop_message()?;
+    pub(crate) fn poll_message(&self, waker: Option<&Waker>) -> Poll<Option<Message>> {
+        self.poll(waker, |queue| {
+            let (gap, mut message) = queue.pop_message()?;
             if let Some(gap) = gap {
                 message.set_gap(gap.missed());
             }
@@ -312,57 +345,47 @@ impl Mailbox {
     }
 
     /// Takes the next gap or message. Registers `waker` if there is neither.
-    pub(crate) fn poll_item(&self, waker: Option<&Waker>) -> (Poll<Option<Received>>, bool) {
-        self.poll(waker, |state| match state.pop_gap() {
+    pub(crate) fn poll_item(&self, waker: Option<&Waker>) -> Poll<Option<Received>> {
+        self.poll(waker, |queue| match queue.pop_gap() {
             Some(gap) => Some(Received::Gap(gap)),
-            None => state.pop_message().map(|(_, message)| Received::Message(message)),
+            None => queue.pop_message().map(|(_, message)| Received::Message(message)),
         })
     }
 
     #[inline]
-    fn poll<T>(
-        &self,
-        waker: Option<&Waker>,
-        take: impl FnOnce(&mut State) -> Option<T>,
-    ) -> (Poll<Option<T>>, bool) {
+    fn poll<T>(&self, waker: Option<&Waker>, take: impl FnOnce(&mut Queue) -> Option<T>) -> Poll<Option<T>> {
         let mut state = self.state.lock();
-        if let Some(item) = take(&mut state) {
-            if state.queue.is_empty() && state.queue.capacity() > KEPT_WHEN_DRAINED {
-                state.queue = VecDeque::new();
+        if state.reader == Reader::New {
+            state.reader = if waker.is_some() { Reader::Prompt } else { Reader::Slow };
+            state.woken.take_if(|_| waker.is_none());
+        }
+        if let Some(item) = self.change(&mut state.queue, take) {
+            state.reads = READS_PER_TURN.min(state.reads + 1);
+            if state.burst.is_some() {
+                self.refill(&mut state);
             }
-            let resume = match (state.reader, waker) {
-                (Reader::New, None) => state.set_reader(Reader::Stopped),
-                (Reader::New | Reader::Woken, _) => state.set_reader(Reader::Reading),
-                (Reader::Reading | Reader::Stopped, _) => false,
-            };
-            return (Poll::Ready(Some(item)), resume);
+            return Poll::Ready(Some(item));
         }
-        state.queue.shrink_to(KEPT_WHEN_IDLE);
+        state.queue.shrink();
         if state.closed.is_some() {
-            return (Poll::Ready(None), false);
+            return Poll::Ready(None);
         }
-        let Some(waker) = waker else {
-            let reader = if state.reader == Reader::New { Reader::Stopped } else { state.reader };
-            return (Poll::Pending, state.set_reader(reader));
-        };
-        let resume = state.set_reader(Reader::Woken);
+        let Some(waker) = waker else { return Poll::Pending };
+        (state.reader, state.thread, state.woken, state.reads) = (Reader::Prompt, this_thread(), None, 0);
         let replaced = match &state.waker {
             Some(registered) if registered.will_wake(waker) => None,
             Some(_) | None => state.waker.replace(waker.clone()),
         };
         drop(state);
         drop(replaced);
-        (Poll::Pending, resume)
+        Poll::Pending
     }
 
-    /// Records that the reader has abandoned its wait. It is running, and may or may not read again.
-    pub(crate) fn cancel_wait(&self) -> bool {
-        let mut state = self.state.lock();
-        let resume = state.reader == Reader::Woken && state.set_reader(Reader::Reading);
-        let waker = state.waker.take();
-        drop(state);
-        drop(waker);
-        resume
+    /// Applies the overflow policy to the burst buffer of a mailbox that has never been read. Call it when the
+    /// application uses the mailbox without waiting on it: it is running, and is no reader that has yet to start.
+    pub(crate) fn handle_inspection(&self) -> Option<Offer> {
+        let state = self.state.lock();
+        (state.reader == Reader::New && state.burst.is_some()).then(|| self.overflow(state, None))
     }
 
     pub(crate) fn closed(&self) -> Option<ClosedReason> {
@@ -371,7 +394,7 @@ impl Mailbox {
 
     /// Returns the sum of all known gaps.
     pub(crate) fn missed(&self) -> u64 {
-        self.state.lock().gaps.as_ref().map_or(0, |gaps| gaps.missed)
+        self.state.lock().queue.missed()
     }
 
     pub(crate) fn len(&self) -> usize {

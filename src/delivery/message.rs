@@ -39,7 +39,7 @@ struct Shared {
 }
 
 /// Returns the bytes of a broadcast's payload, header names and header values.
-pub(crate) fn content_size(payload: &[u8], headers: &[(String, Bytes)]) -> usize {
+pub(super) fn content_size(payload: &[u8], headers: &[(String, Bytes)]) -> usize {
     payload.len() + headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>()
 }
 

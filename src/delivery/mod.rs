@@ -21,18 +21,15 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 mod unpack;
-mod window;
 
 pub(crate) use admission::{Admission, Mode, Refusal};
 pub(crate) use fanout::{FanOut, Next};
 pub use gap::{Gap, GapCause, Received};
 pub(crate) use job::{OwnDelivery, Recipients, Work, deliver_frame};
-pub(crate) use mailbox::{Mailbox, Offer, ReaderWait};
+pub(crate) use mailbox::{Mailbox, Offer, Scheduler, SharedMemory};
 pub use message::Message;
-pub(crate) use message::content_size;
 pub use options::{ClosedReason, MailboxOptions, Overflow};
 pub(crate) use sweep::{SHARDS, shard_of};
-pub(crate) use window::SendWindow;
 
 /// The approximate memory of a queued broadcast apart from its name, payload and headers, in bytes.
 const OVERHEAD: usize = 256;

@@ -20,8 +20,9 @@ pub enum Overflow {
 /// The limits and the overflow policy of a subscription's mailbox. See
 /// [`Muster::subscribe_with`](crate::Muster::subscribe_with).
 ///
-/// By default a mailbox holds 1024 messages or 16 MiB, whichever it reaches first. Setting the capacity
-/// removes the default byte limit, so that the mailbox really holds that many messages.
+/// By default a mailbox holds 1024 messages. It has 16 MiB for them, and takes more out of an allowance of 128 MiB
+/// that all default mailboxes of the node share. Setting the capacity removes the default byte limit, so that the
+/// mailbox really holds that many messages.
 ///
 /// # Examples
 /// ```
@@ -84,10 +85,15 @@ impl MailboxOptions {
         self.capacity == DEFAULT_CAPACITY
     }
 
-    /// Returns the byte limit in force. Assigning to the `capacity` field also removes the default one.
+    /// Assigning to the `capacity` field also removes the default byte limit.
+    pub(super) fn has_default_byte_limit(&self) -> bool {
+        self.byte_limit == ByteLimit::Default && self.has_default_capacity()
+    }
+
+    /// Returns the byte limit in force.
     pub(super) fn byte_limit(&self) -> usize {
         match self.byte_limit {
-            ByteLimit::Default if self.capacity == DEFAULT_CAPACITY => DEFAULT_MAX_BYTES,
+            _ if self.has_default_byte_limit() => DEFAULT_MAX_BYTES,
             ByteLimit::Default | ByteLimit::Unlimited => usize::MAX,
             ByteLimit::Explicit(max_bytes) => max_bytes,
         }

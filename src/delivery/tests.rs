@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 
-use super::mailbox::MAX_READER_WAIT;
+use super::mailbox::{BURST_TIME, YIELDS};
 use super::*;
 use crate::Config;
 use crate::node::relay::{Audience, Blocker, NewCast};
-use crate::node::{MemberRef, Node, Rules, Settings, Ticket, Time};
+use crate::node::{MemberRef, Node, Settings, Ticket, Time};
 use crate::types::{BroadcastId, Group, Incarnation, NodeId, Peer};
 
 fn peer(name: &str) -> Peer {
@@ -22,7 +23,7 @@ fn message(group: &str, seq: u64, len: usize) -> Message {
 }
 
 fn filled(options: MailboxOptions, lengths: &[usize]) -> (Mailbox, Vec<Offer>) {
-    let mailbox = Mailbox::new(options);
+    let mailbox = Mailbox::new(options, Arc::default());
     let offers =
         lengths.iter().zip(1..).map(|(len, seq)| mailbox.offer(&message("g", seq, *len), None)).collect();
     (mailbox, offers)
@@ -30,7 +31,7 @@ fn filled(options: MailboxOptions, lengths: &[usize]) -> (Mailbox, Vec<Offer>) {
 
 /// Drains a mailbox. A message is shown as its number, and a gap as `-` and its size.
 fn read(mailbox: &Mailbox) -> String {
-    let next = || match mailbox.poll_item(None).0 {
+    let next = || match mailbox.poll_item(None) {
         Poll::Ready(Some(Received::Message(message))) => Some(message.id().seq.to_string()),
         Poll::Ready(Some(Received::Gap(gap))) => Some(format!("-{}", gap.missed())),
         Poll::Ready(None) | Poll::Pending => None,
@@ -65,7 +66,7 @@ fn gaps_take_no_capacity_and_merge() {
     assert_eq!(mailbox.offer(&message("g", 2, 1), None), Offer::Accepted);
     mailbox.push_gap(&Gap::possible(GapCause::Overflow, None));
     assert_eq!(mailbox.offer(&message("g", 3, 1), None), Offer::Dropped(1));
-    let marks = || match mailbox.poll_message(None).0 {
+    let marks = || match mailbox.poll_message(None) {
         Poll::Ready(Some(message)) => Some((message.id().seq, message.follows_gap(), message.missed())),
         Poll::Ready(None) | Poll::Pending => None,
     };
@@ -74,13 +75,13 @@ fn gaps_take_no_capacity_and_merge() {
 }
 
 #[test]
-fn a_byte_limit_applies_by_default_and_on_request_and_an_empty_mailbox_takes_any_message() {
+fn a_byte_limit_applies_on_request_and_an_empty_mailbox_takes_any_message() {
     let default = MailboxOptions::default();
     let mut assigned = default;
     assigned.capacity = 100;
     for (options, kept) in [
-        (default, 16),
-        (default.overflow(Overflow::DropOldest), 16),
+        (default, 20),
+        (default.max_bytes(16 << 20), 16),
         (default.capacity(1024), 20),
         (assigned, 20),
         (default.max_bytes(3 << 20).capacity(100), 3),
@@ -92,38 +93,74 @@ fn a_byte_limit_applies_by_default_and_on_request_and_an_empty_mailbox_takes_any
     assert_eq!((offers[3], read(&mailbox).as_str()), (Offer::Dropped(2), "-2 3 4"));
 }
 
+// Catches: an allowance per mailbox; bytes that a read, an eviction or a drop does not give back
 #[test]
-fn a_full_mailbox_waits_only_for_a_reader_that_keeps_up() {
-    let per_message = Time::from_millis(1);
-    let mailbox = Mailbox::new(two(Overflow::DropNewest));
-    let offer = |now, has_yielded| {
-        mailbox.offer(&message("g", 1, 1), Some(&ReaderWait { now, per_message, has_yielded }))
+fn default_mailboxes_share_one_allowance_beyond_their_own_bytes() {
+    let (memory, large) = (Arc::<SharedMemory>::default(), message("g", 1, 1 << 20));
+    let fill = |overflow| {
+        let mailbox = Mailbox::new(MailboxOptions::default().overflow(overflow), memory.clone());
+        (0..200).for_each(|_| _ = mailbox.offer(&large, None));
+        mailbox
     };
-    let fill = |now| {
-        let [.., last] = [(); 3].map(|()| offer(now, false));
-        last
-    };
-    let wait = || {
-        read(&mailbox);
-        assert!(mailbox.poll_message(Some(Waker::noop())).0.is_pending());
-    };
-    assert_eq!(fill(Time::ZERO), Offer::Dropped(1), "the reader has never waited");
+    let (first, second) = (fill(Overflow::DropOldest), fill(Overflow::DropNewest));
+    assert_eq!((first.len(), second.len()), (16 + 128, 16));
+    (0..28).for_each(|_| drop(first.poll_message(None)));
+    assert_eq!(fill(Overflow::DropNewest).len(), 16 + 28);
+    drop(first);
+    assert_eq!(fill(Overflow::DropNewest).len(), 16 + 128);
+}
 
-    wait();
-    assert_eq!(fill(Time::ZERO), Offer::Wait(MAX_READER_WAIT));
-    assert_eq!(
-        offer(MAX_READER_WAIT, false),
-        Offer::Wait(MAX_READER_WAIT),
-        "the reader had no chance to run"
-    );
-    assert_eq!(offer(MAX_READER_WAIT, true), Offer::Dropped(1));
-    assert_eq!(offer(Time::ZERO, false), Offer::Dropped(1), "a reader is waited for once");
+/// A mailbox of two whose reader waits, and that two messages have filled at the first yield.
+fn woken(overflow: Overflow, memory: &Arc<SharedMemory>) -> Mailbox {
+    let mailbox = Mailbox::new(two(overflow), memory.clone());
+    assert!(mailbox.poll_message(Some(Waker::noop())).is_pending());
+    (1..=2).for_each(|seq| _ = mailbox.offer(&message("g", seq, 1), Some(&after(0, false))));
+    mailbox
+}
 
-    wait();
-    assert_eq!(fill(Time::ZERO), Offer::Wait(MAX_READER_WAIT));
-    assert!(mailbox.poll_message(None).1, "the first read resumes the fan-out");
-    assert_eq!(fill(Time::ZERO), Offer::Wait(2 * per_message));
-    assert_eq!(offer(2 * per_message, false), Offer::Dropped(1), "the reader is too slow");
+fn after(yields: u32, single_threaded: bool) -> Scheduler {
+    Scheduler { now: Time::ZERO, yields, single_threaded }
+}
+
+#[test]
+fn a_reader_on_the_only_thread_is_slow_once_it_has_had_its_turn() {
+    let mailbox = woken(Overflow::DropNewest, &Arc::default());
+    let offer = |yields| mailbox.offer(&message("g", 3, 1), Some(&after(yields, true)));
+    assert_eq!(offer(YIELDS - 1), Offer::Wait(Time::ZERO));
+    assert_eq!(offer(YIELDS), Offer::Dropped(1));
+    assert_eq!(offer(0), Offer::Dropped(1), "a slow reader gets no further yield");
+}
+
+// Catches: a burst buffer that reorders messages and gaps, or that outlasts its time
+#[test]
+fn a_reader_on_another_thread_gets_a_burst_buffer_for_a_while() {
+    for (overflow, result, stream) in [
+        (None, Offer::Accepted, "1 2 3 -0 4"),
+        (Some(Overflow::DropNewest), Offer::Dropped(2), "1 2 -2"),
+        (Some(Overflow::DropOldest), Offer::Dropped(2), "-2 3 -0 4"),
+        (Some(Overflow::Disconnect), Offer::Disconnected, "1 2 -2"),
+    ] {
+        let mailbox = woken(overflow.unwrap_or_default(), &Arc::default());
+        let offer = |seq| mailbox.offer(&message("g", seq, 1), Some(&after(YIELDS, false)));
+        assert_eq!(offer(3), Offer::Buffered);
+        mailbox.push_gap(&Gap::possible(GapCause::PeerLost, None));
+        assert_eq!((offer(4), mailbox.len(), mailbox.handle_tick(BURST_TIME)), (Offer::Accepted, 2, None));
+        let read_in_time = if overflow.is_none() { read(&mailbox) } else { String::new() };
+        assert_eq!(mailbox.handle_tick(2 * BURST_TIME), Some(result));
+        assert_eq!(read_in_time + &read(&mailbox), stream);
+    }
+}
+
+#[test]
+fn without_memory_for_a_burst_the_group_waits_briefly() {
+    let (memory, large) = (Arc::default(), message("g", 3, 40 << 20));
+    let [first, second, third] = [(); 3].map(|()| woken(Overflow::DropNewest, &memory));
+    let at = |millis| Scheduler { now: Time::from_millis(millis), ..after(YIELDS, false) };
+    assert_eq!(first.offer(&large, Some(&at(0))), Offer::Buffered);
+    assert_eq!(second.offer(&large, Some(&at(49))), Offer::Wait(Time::from_millis(50)));
+    assert_eq!(second.offer(&large, Some(&at(50))), Offer::Dropped(1));
+    drop(first);
+    assert_eq!(third.offer(&large, Some(&at(50))), Offer::Buffered);
 }
 
 fn cast(group: &str, len: usize) -> NewCast {
@@ -139,7 +176,7 @@ fn cast(group: &str, len: usize) -> NewCast {
 }
 
 fn queued(groups: &[&str]) -> Admission<usize> {
-    let mut queue = Admission::new(Rules::all());
+    let mut queue = Admission::new(&Settings::from(&Config::default()));
     groups
         .iter()
         .enumerate()
@@ -230,7 +267,7 @@ impl Recipients for Recorder {
 
     fn offer(&mut self, member: &MemberRef<()>, message: &Message) -> Result<usize, Time> {
         if self.full == Some(member.number) {
-            return Err(MAX_READER_WAIT);
+            return Err(BURST_TIME);
         }
         self.received.push((member.number, message.id().seq));
         Ok(1)
@@ -291,7 +328,7 @@ fn another_group_gets_a_turn_inside_one_delivery() {
     assert_eq!((queue.is_empty(), queue.len()), (true, 0));
 }
 
-// Catches: a wait for a reader that stops other groups, or a resume that is lost during the turn
+// Catches: a wait for a reader that stops other groups or refuses its own
 #[test]
 fn a_full_mailbox_parks_only_its_own_group() {
     let (mut members, mut queue) = (Recorder::new(), FanOut::new(1000, usize::MAX, 0));
@@ -300,15 +337,10 @@ fn a_full_mailbox_parks_only_its_own_group() {
     members.push(&mut queue, "large", 1);
     members.push(&mut queue, "small", 2);
     members.run(&mut queue, 9);
-    assert_eq!((&members.received[..], queue.deadline()), (&[(1, 1), (301, 2)][..], Some(MAX_READER_WAIT)));
-    assert!(!queue.accepts_own(&large, 0) && queue.accepts_own(&"small".into(), 0));
-    queue.handle_timeout(MAX_READER_WAIT);
-    let Some(Next::Turn(mut turn)) = queue.next() else { panic!("the wait has not ended") };
-    assert!(turn.timed_out);
-    turn.run(&mut members);
+    assert_eq!((&members.received[..], queue.deadline()), (&[(1, 1), (301, 2)][..], Some(BURST_TIME)));
+    assert!(queue.accepts_own(&large, 0));
     members.full = None;
-    queue.resume(&large);
-    queue.end_turn(&mut turn);
+    queue.handle_timeout(BURST_TIME);
     members.run(&mut queue, 9);
     assert_eq!(members.received.len(), 301);
 }

@@ -16,7 +16,7 @@ use super::receipts::{Outcome, Receipts};
 use super::{Driver, reentry};
 use crate::delivery::{Admission, Message, Mode, OwnDelivery, Refusal};
 use crate::error::BroadcastError;
-use crate::node::Rules;
+use crate::node::Settings;
 use crate::node::relay::{Audience, Begun, NewCast};
 use crate::sync::Mutex;
 use crate::types::{BroadcastId, Group};
@@ -64,8 +64,8 @@ pub(crate) struct Barrier {
 }
 
 impl Broadcasts {
-    pub(super) fn new() -> Self {
-        Self { queue: Mutex::new(Some(Admission::new(Rules::all()))), ..Self::default() }
+    pub(super) fn new(settings: &Settings) -> Self {
+        Self { queue: Mutex::new(Some(Admission::new(settings))), ..Self::default() }
     }
 
     pub(super) fn queued(&self) -> usize {
@@ -128,11 +128,11 @@ impl Driver {
     /// Starts or queues a broadcast without waiting. Returns `false` if there is no capacity.
     pub(crate) fn try_broadcast(self: &Arc<Self>, cast: NewCast) -> bool {
         let accepted = if reentry::is_delivering() || self.broadcasts.has_queued(&cast.group) {
-            self.enqueue(cast, Caller::Detached).is_ok()
+            self.enqueue(cast, Caller::Detached, Mode::Detached).is_ok()
         } else {
             match self.start_broadcast(cast, Local::Detached) {
                 Err(NotStarted::Refused(cast, refusal)) if !refusal.is_pressure() => {
-                    self.enqueue(*cast, Caller::Detached).is_ok()
+                    self.enqueue(*cast, Caller::Detached, Mode::Paced).is_ok()
                 }
                 started => started.is_ok(),
             }
@@ -171,7 +171,7 @@ impl Driver {
             || !self.deliveries.accepts_own(&cast.group)
             || self.must_follow(&cast.group)
         {
-            let accepted = self.enqueue(cast, Caller::Local).is_ok();
+            let accepted = self.enqueue(cast, Caller::Local, Mode::Detached).is_ok();
             self.stats.busy.add(u64::from(!accepted));
             return if accepted { members.len() } else { 0 };
         }
@@ -193,21 +193,19 @@ impl Driver {
             match self.start_broadcast(cast, Local::Awaited) {
                 Ok(started) => return Ok(Beginning::Started(started)),
                 Err(NotStarted::Failed(error)) => return Err(error),
-                Err(NotStarted::Refused(refused, _)) => cast = *refused,
+                Err(NotStarted::Refused(refused, refusal)) => {
+                    self.stats.busy.add(u64::from(refusal.is_pressure()));
+                    cast = *refused;
+                }
             }
-            self.stats.busy.add(1);
         }
         let ((reply, started), group) = (oneshot::channel(), cast.group.clone());
-        let id = self.enqueue(cast, Caller::Waiting(reply))?;
+        let id = self.enqueue(cast, Caller::Waiting(reply), Mode::Waiting)?;
         Ok(Beginning::Queued(Queued { driver: self.clone(), group, id, started }))
     }
 
-    fn enqueue(self: &Arc<Self>, cast: NewCast, caller: Caller) -> Result<u64, BroadcastError> {
-        let mode = match caller {
-            _ if reentry::is_delivering() => Mode::Deferred,
-            Caller::Waiting(_) => Mode::Waiting,
-            Caller::Detached | Caller::Local => Mode::Detached,
-        };
+    fn enqueue(self: &Arc<Self>, cast: NewCast, caller: Caller, mode: Mode) -> Result<u64, BroadcastError> {
+        let mode = if reentry::is_delivering() { Mode::Deferred } else { mode };
         let group = cast.group.clone();
         let pushed = self.with_admission(|queue| queue.push(cast, caller, mode));
         let id = pushed.ok_or(BroadcastError::Stopped)?.map_err(|_| BroadcastError::Busy)?;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use tokio::runtime::RuntimeFlavor;
 
 use super::events::Event;
-use super::member::Member;
+use super::member::{Member, Target};
 use super::{Driver, reentry};
-use crate::delivery::{Gap, GapCause, Message, Offer, ReaderWait, Recipients};
+use crate::delivery::{Gap, GapCause, Message, Offer, Recipients, Scheduler};
 use crate::node::{MemberRef, Node, Time};
 use crate::types::Group;
 
@@ -20,7 +20,7 @@ const CHARGE_BY_TIME_ABOVE: Duration = Duration::from_micros(2);
 /// The fan-out's access to the members, for one frame, broadcast or turn.
 pub(super) struct Members<'a> {
     driver: &'a Driver,
-    wait: ReaderWait,
+    scheduler: Scheduler,
     /// The end of the previous timed delivery, so that consecutive ones read the clock once each.
     clock: Option<Instant>,
     accepted: u64,
@@ -29,19 +29,18 @@ pub(super) struct Members<'a> {
 }
 
 impl<'a> Members<'a> {
-    pub(super) fn new(driver: &'a Driver, now: Time, has_yielded: bool) -> Self {
-        // A reader on another thread can lose its processor for a while. On the only thread it cannot.
-        let micros = if driver.runtime.runtime_flavor() == RuntimeFlavor::CurrentThread { 25 } else { 200 };
-        let wait = ReaderWait { now, per_message: Duration::from_micros(micros), has_yielded };
-        Self { driver, wait, clock: None, accepted: 0, dropped: 0, ended: Vec::new() }
+    pub(super) fn new(driver: &'a Driver, now: Time) -> Self {
+        let single_threaded = driver.runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
+        let scheduler = Scheduler { now, yields: driver.deliveries.yields(), single_threaded };
+        Self { driver, scheduler, clock: None, accepted: 0, dropped: 0, ended: Vec::new() }
     }
 
     /// Converts the time since the last charge into work. Uses Tokio's clock, so that turns are deterministic in
     /// virtual time.
     #[cold]
     fn charge_elapsed(&mut self) -> usize {
-        let before = std::mem::replace(&mut self.wait.now, self.driver.now());
-        let work = self.wait.now.saturating_sub(before).as_nanos() / NANOS_PER_WORK;
+        let before = std::mem::replace(&mut self.scheduler.now, self.driver.now());
+        let work = self.scheduler.now.saturating_sub(before).as_nanos() / NANOS_PER_WORK;
         work.clamp(1, 1 << 24) as usize
     }
 
@@ -53,6 +52,10 @@ impl<'a> Members<'a> {
     pub(super) fn record(&mut self, member: &Member, offer: Offer) -> Result<(), Time> {
         match offer {
             Offer::Accepted => self.accepted += 1,
+            Offer::Buffered => {
+                self.accepted += 1;
+                self.driver.deliveries.buffering.lock().push(member.clone());
+            }
             Offer::Dropped(count) => self.dropped += count,
             Offer::Disconnected | Offer::Closed => {
                 self.dropped += u64::from(offer == Offer::Disconnected);
@@ -87,7 +90,7 @@ impl Recipients for Members<'_> {
     }
 
     fn now(&self) -> Time {
-        self.wait.now
+        self.scheduler.now
     }
 
     #[inline]
@@ -97,7 +100,7 @@ impl Recipients for Members<'_> {
 
     #[inline]
     fn offer(&mut self, member: &MemberRef<Member>, message: &Message) -> Result<usize, Time> {
-        let (offer, took) = member.handle.offer(message, Some(&self.wait), &mut self.clock);
+        let (offer, took) = member.handle.offer(message, Some(&self.scheduler), &mut self.clock);
         self.record(&member.handle, offer)?;
         Ok(if took.is_some_and(|took| took > CHARGE_BY_TIME_ABOVE) { self.charge_elapsed() } else { 1 })
     }
@@ -123,6 +126,21 @@ impl Recipients for Members<'_> {
 }
 
 impl Driver {
+    /// Runs the timers of the mailboxes that have a burst buffer. Calls wakers, so the caller must hold no lock.
+    pub(super) fn expire_bursts(&self) {
+        let (mut buffering, now) = (std::mem::take(&mut *self.deliveries.buffering.lock()), self.now());
+        let mut members = Members::new(self, now);
+        buffering.retain(|member| {
+            let Some(Target::Mailbox(mailbox)) = member.target() else { return false };
+            let result = mailbox.handle_tick(now);
+            if let Some(overflow) = result.filter(|result| *result != Offer::Accepted) {
+                let _never_waits = members.record(member, overflow);
+            }
+            result.is_none()
+        });
+        self.deliveries.buffering.lock().append(&mut buffering);
+    }
+
     /// Removes a member whose subscriber has closed or panicked.
     fn end_member(&self, member: &Member) {
         self.update(|node, _| {

@@ -9,7 +9,7 @@ use super::member::Member;
 use super::{Driver, ScopeState};
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Sent, Wire};
-use crate::node::{Action, Effect, Node, NodeEvent};
+use crate::node::{Action, Effect, Node, NodeEvent, Time};
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::{Group, Peer};
 use crate::wire;
@@ -45,6 +45,14 @@ impl Wire for Out<'_> {
     fn broadcast_abandoned(&mut self, peer: &Peer, cast: &Cast) {
         self.0.gaps.broadcast_abandoned(peer, cast);
     }
+
+    fn absent_peers(&self) -> Vec<Peer> {
+        self.0.gaps.absent_peers()
+    }
+
+    fn now(&self) -> Time {
+        self.0.now()
+    }
 }
 
 impl Driver {
@@ -69,9 +77,9 @@ impl Driver {
             let more = !actions.is_empty();
             let receipts = actions.iter().filter_map(|action| match action {
                 Action::Receipt(receipt) => Some(receipt),
-                Action::Effect(_) | Action::Acknowledge(_) => None,
+                Action::Effect(_) | Action::Acknowledge(_) | Action::Retry(_) => None,
             });
-            self.broadcasts.receipts.record(receipts, || self.now());
+            self.broadcasts.receipts.record(receipts);
             actions.drain(..).for_each(|action| self.carry_out(action));
             if events {
                 self.publish_events();
@@ -94,6 +102,9 @@ impl Driver {
             Action::Effect(Effect::Changed) => self.publish_change(),
             Action::Effect(Effect::Release) => self.broadcasts.release_due.notify_one(),
             Action::Effect(Effect::Room) => self.retry_broadcasts(),
+            Action::Retry(group) => {
+                _ = self.broadcasts.with(&self.deliveries, |queue| queue.retry_group(&group))
+            }
             // `poll_actions` returns receipts as such, and leaves the events to `publish_events`.
             Action::Receipt(_) | Action::Effect(Effect::Settled(_) | Effect::Event(_)) => {}
         }

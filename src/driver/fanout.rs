@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout_at;
@@ -17,7 +17,9 @@ use super::deliver::Members;
 use super::{Driver, Out, reentry};
 use crate::bounded_yield::BoundedYield;
 use crate::config::Config;
-use crate::delivery::{FanOut, Gap, Next, OwnDelivery, Recipients, Work, deliver_frame};
+use crate::delivery::{
+    FanOut, Gap, Mailbox, MailboxOptions, Next, OwnDelivery, Recipients, SharedMemory, Work, deliver_frame,
+};
 use crate::node::message::DataMessage;
 use crate::node::{LocalMembers, MemberRef, Time};
 use crate::sync::Mutex;
@@ -51,6 +53,11 @@ pub(super) struct Deliveries {
     closed: AtomicBool,
     /// The work done in the current slice.
     spent: AtomicUsize,
+    /// The number of times that the delivery task has yielded.
+    yields: AtomicU32,
+    memory: Arc<SharedMemory>,
+    /// The members whose mailboxes have a burst buffer.
+    pub(super) buffering: Mutex<Vec<super::Member>>,
     /// Wakes the delivery task.
     pub(super) wake: Notify,
 }
@@ -59,8 +66,19 @@ impl Deliveries {
     pub(super) fn new(config: &Config, seed: u64) -> Self {
         let max_bytes = MIN_QUEUE_BYTES.max(config.max_unacknowledged.saturating_mul(4));
         let queue = Mutex::new(FanOut::new(QUANTUM, max_bytes, seed));
-        let (occupied, closed) = Default::default();
-        Self { queue, occupied, closed, spent: AtomicUsize::new(0), wake: Notify::new() }
+        let (occupied, closed, spent, yields, memory, buffering) = Default::default();
+        Self { queue, occupied, closed, spent, yields, memory, buffering, wake: Notify::new() }
+    }
+
+    pub(super) fn yields(&self) -> u32 {
+        self.yields.load(Ordering::Relaxed)
+    }
+
+    /// Renews the budget and ends the waits for readers that are due. Call it after a yield.
+    fn renew(&self, now: Time) {
+        self.yields.fetch_add(1, Ordering::Relaxed);
+        self.spent.store(0, Ordering::Relaxed);
+        self.with(|queue| queue.handle_timeout(now));
     }
 
     /// Accesses the queue, and wakes the task if it then has work.
@@ -100,6 +118,8 @@ impl Deliveries {
     /// Discards the backlog.
     pub(super) fn close(&self) {
         self.with(|_| self.closed.store(true, Ordering::Relaxed));
+        let buffering = std::mem::take(&mut *self.buffering.lock());
+        drop(buffering);
     }
 }
 
@@ -123,7 +143,7 @@ impl Driver {
         now: Time,
     ) {
         reentry::delivering(|| {
-            let (mut members, allowance) = (Members::new(self, now, false), self.deliveries.remaining());
+            let (mut members, allowance) = (Members::new(self, now), self.deliveries.remaining());
             // Under the lock, so that frames from all peers are queued in the order of their deduplication.
             let received = self.deliveries.with(|queue| {
                 let frame = self.node.receive_frame(peer, message, body, &mut Out(self), now)?;
@@ -157,8 +177,7 @@ impl Driver {
         let mut work = Work::up_to(if unlimited { usize::MAX } else { deliveries.remaining() });
         reentry::delivering(|| {
             let behind = deliveries.is_occupied() && deliveries.queue.lock().has_backlog(delivery.group());
-            let done =
-                !behind && delivery.run(members, &mut work, &mut Members::new(self, self.now(), false));
+            let done = !behind && delivery.run(members, &mut work, &mut Members::new(self, self.now()));
             if terms != Local::Unlimited && (!unlimited || work.done >= LARGE_GROUP) {
                 deliveries.spend(work.done);
             }
@@ -182,7 +201,7 @@ impl Driver {
             let waiting = self.registry.pending_joins();
             self.deliveries.with(|queue| queue.start_sweep(gap.clone(), generations.clone()));
             return reentry::delivering(|| {
-                let mut members = Members::new(self, self.now(), false);
+                let mut members = Members::new(self, self.now());
                 for handle in waiting {
                     members.tell(&MemberRef { number: handle.id().number, handle }, &gap, &generations);
                 }
@@ -193,9 +212,9 @@ impl Driver {
         }
     }
 
-    /// Continues the deliveries to `group`, which were waiting for one of its readers.
-    pub(crate) fn resume_deliveries(&self, group: &Group) {
-        self.deliveries.with(|queue| queue.resume(group));
+    /// Creates the mailbox of a subscription.
+    pub(crate) fn mailbox(&self, options: MailboxOptions) -> Arc<Mailbox> {
+        Arc::new(Mailbox::new(options, self.deliveries.memory.clone()))
     }
 
     /// Returns the number of broadcasts and frames that wait to be started or delivered.
@@ -209,7 +228,7 @@ impl Driver {
             if self.deliveries.queue.lock().own_before(u64::MAX) == 0 {
                 return;
             }
-            self.deliveries.spent.store(0, Ordering::Relaxed);
+            self.deliveries.renew(self.now());
             self.run_slice();
             tokio::task::yield_now().await;
         }
@@ -243,7 +262,7 @@ impl Driver {
                 groups.len()
             }
             Some(Next::Turn(mut turn)) => reentry::delivering(|| {
-                let mut members = Members::new(self, self.now(), turn.timed_out);
+                let mut members = Members::new(self, self.now());
                 self.contain("delivery", || turn.run(&mut members));
                 drop(members);
                 self.deliveries.with(|queue| queue.end_turn(&mut turn));
@@ -268,16 +287,16 @@ pub(super) async fn run(driver: Arc<Driver>) {
     loop {
         let (now, deadline) = (driver.now(), deliveries.queue.lock().deadline());
         if deliveries.remaining() == 0 || deadline.is_some_and(|deadline| deadline <= now) {
-            // Also before a reader is given up, which may only be waiting for this thread.
             yielder.yield_now().await;
-            deliveries.spent.store(0, Ordering::Relaxed);
-            deliveries.with(|queue| queue.handle_timeout(now));
+            deliveries.renew(now);
         }
         driver.run_slice();
         if deliveries.remaining() > 0 {
             let deadline = deliveries.queue.lock().deadline();
             let woken = deliveries.wake.notified();
             match deadline {
+                // A timer would round the wait for a mere yield up to a millisecond.
+                Some(deadline) if deadline <= driver.now() => {}
                 Some(deadline) => timeout_at(driver.start + deadline, woken).await.unwrap_or_default(),
                 None => woken.await,
             }

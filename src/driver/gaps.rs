@@ -55,6 +55,10 @@ impl GapTracker {
         self.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
     }
 
+    pub(super) fn absent_peers(&self) -> Vec<Peer> {
+        if self.needs_broadcasts() { self.core.lock().absent_peers() } else { Vec::new() }
+    }
+
     pub(super) fn broadcast_abandoned(&self, peer: &Peer, cast: &Cast) {
         self.core.lock().handle_abandoned(peer, cast.items().map(|(_, group)| group));
     }

@@ -53,6 +53,7 @@ impl Driver {
         self.calls.handle_timeout(self.now());
         self.update(|node, wire| node.handle_timeout(wire, self.now()));
         self.gap_timers();
+        self.expire_bursts();
         // A transport does not report that a full queue has space again.
         self.retry_broadcasts();
         self.joins.trim();
@@ -88,7 +89,7 @@ impl Driver {
             Err(error) => {
                 self.undecodable_broadcast(peer, error);
                 // The frame had a number, and the frames behind it must not wait for it.
-                self.node.skip_data_frame(peer);
+                self.node.handle_undecodable(peer);
             }
         }
     }

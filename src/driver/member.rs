@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::deliver::Members;
 use super::subscriber::{Delivered, Subscriber};
 use super::{Driver, reentry};
-use crate::delivery::{Gap, Mailbox, Message, Offer, ReaderWait};
+use crate::delivery::{Gap, Mailbox, Message, Offer, Scheduler};
 use crate::panics::{Panicked, catch};
 use crate::types::{Group, MemberId};
 
@@ -123,10 +123,10 @@ impl Member {
         reentry::delivering(|| {
             let (offer, _) = self.offer(message, None, &mut None);
             if let Some(driver) = self.0.driver.upgrade() {
-                let _ = Members::new(&driver, Duration::ZERO, false).record(self, offer);
+                let _ = Members::new(&driver, Duration::ZERO).record(self, offer);
             }
             match offer {
-                Offer::Accepted => Delivered::Accepted,
+                Offer::Accepted | Offer::Buffered => Delivered::Accepted,
                 Offer::Dropped(_) | Offer::Wait(_) => Delivered::Dropped,
                 Offer::Disconnected | Offer::Closed => Delivered::Closed,
             }
@@ -159,11 +159,11 @@ impl Member {
     pub(super) fn offer(
         &self,
         message: &Message,
-        wait: Option<&ReaderWait>,
+        scheduler: Option<&Scheduler>,
         clock: &mut Option<Instant>,
     ) -> (Offer, Option<Duration>) {
         let offer = match &self.0.target {
-            Some(Target::Mailbox(mailbox)) => mailbox.offer(message, wait),
+            Some(Target::Mailbox(mailbox)) => mailbox.offer(message, scheduler),
             Some(Target::Channel(channel, gap)) => self.call(channel, gap, message),
             Some(Target::User { subscriber, prompt: true, gap }) => self.call(&**subscriber, gap, message),
             Some(Target::User { subscriber, prompt: false, gap }) => {

@@ -50,6 +50,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::delivery::ClosedReason;
 use crate::error::StartError;
+use crate::node::relay::MIN_WINDOW;
 use crate::node::{JoinRefused, Node, Published, Settings, Status, Ticket, Time};
 use crate::sync::Mutex;
 use crate::transport::{Inbound, Terms, Transport, TransportError};
@@ -190,6 +191,8 @@ impl Driver {
         let start = Instant::now();
         let gaps = gaps::GapTracker::new(&settings, max_frame);
         let node = Node::new(me, settings, Time::ZERO);
+        node.control_congestion(MIN_WINDOW);
+        let broadcasts = Broadcasts::new(node.settings());
         let state = watch::Sender::new(ScopeState::of(&node.published()));
         let seed = random_seed();
         let deliveries = Deliveries::new(&config, seed);
@@ -203,7 +206,7 @@ impl Driver {
             registry: Registry::new(seed),
             joins: Waiting::new(),
             calls: Calls::new(),
-            broadcasts: Broadcasts::new(),
+            broadcasts,
             deliveries,
             gaps,
             extensions,

@@ -17,6 +17,7 @@ enum Input {
     Suspect(Peer),
     Resumed(Peer),
     Left(Peer),
+    Died(Peer),
     Down(Peer),
     Problem(Option<Problem>),
     Refused,
@@ -121,6 +122,7 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
         Input::Suspect(peer) => driver.peer_suspect(&peer),
         Input::Resumed(peer) => driver.peer_resumed(&peer),
         Input::Left(peer) => driver.peer_left(&peer),
+        Input::Died(peer) => driver.update_gaps(|gaps, _| gaps.handle_died(&peer)),
         Input::Problem(problem) => driver.transport_problem(problem),
         Input::Down(peer) => driver.peer_down(&peer),
         Input::Refused => driver.stats.links_refused.add(1),
@@ -150,6 +152,10 @@ impl Receiver for Port {
 
     fn peer_left(&self, peer: &Peer) {
         self.take(Input::Left(peer.clone()));
+    }
+
+    fn peer_died(&self, peer: &Peer) {
+        self.take(Input::Died(peer.clone()));
     }
 
     fn problem(&self, problem: Option<Problem>) {

@@ -10,8 +10,8 @@ use std::task::{Context, Poll, Waker, ready};
 use slab::Slab;
 
 use crate::error::BroadcastError;
+use crate::node::Ticket;
 use crate::node::relay::{Confirmed, Reach};
-use crate::node::{Ticket, Time};
 use crate::sync::Mutex;
 use crate::types::NodeId;
 
@@ -30,8 +30,6 @@ pub(crate) struct Outcome {
 struct Slot {
     ticket: Ticket,
     receipts: u64,
-    /// The time of the last receipt.
-    last_at: Time,
     outcome: Outcome,
     /// The task to wake when `receipts` reaches the number.
     waiter: Option<(u64, Waker)>,
@@ -62,10 +60,10 @@ impl Table {
         due: u64,
         cx: &Context<'_>,
         replaced: &mut Option<(u64, Waker)>,
-    ) -> Poll<Result<(u64, Time), BroadcastError>> {
+    ) -> Poll<Result<(), BroadcastError>> {
         let closed = self.closed;
         match self.slot(ticket) {
-            Some(slot) if slot.receipts >= due => Poll::Ready(Ok((slot.receipts, slot.last_at))),
+            Some(slot) if slot.receipts >= due => Poll::Ready(Ok(())),
             Some(slot) if !closed => {
                 *replaced = slot.waiter.replace((due, cx.waker().clone()));
                 Poll::Pending
@@ -86,7 +84,7 @@ impl Receipts {
         table.serial = table.serial.wrapping_add(1);
         let ticket = Ticket(u64::from(table.serial) << 32 | table.slots.vacant_key() as u64);
         let outcome = Outcome { reach: Reach::Targeted, nodes: 0, skipped: Vec::new() };
-        table.slots.insert(Slot { ticket, receipts: 0, last_at: Time::ZERO, outcome, waiter: None });
+        table.slots.insert(Slot { ticket, receipts: 0, outcome, waiter: None });
         ticket
     }
 
@@ -100,13 +98,13 @@ impl Receipts {
         Expected { receipts: self, ticket: self.insert(), removed: false }
     }
 
-    /// Waits until the slot has at least `due` receipts, and returns their number and the time of the last.
+    /// Waits until the slot has at least `due` receipts.
     pub(super) fn poll(
         &self,
         ticket: Ticket,
         due: u64,
         cx: &Context<'_>,
-    ) -> Poll<Result<(u64, Time), BroadcastError>> {
+    ) -> Poll<Result<(), BroadcastError>> {
         let mut replaced = None;
         self.0.lock().poll(ticket, due, cx, &mut replaced)
     }
@@ -116,20 +114,16 @@ impl Receipts {
     }
 
     /// Records receipts and wakes their callers. A receipt whose caller was cancelled is ignored.
-    pub(super) fn record<'a>(
-        &self,
-        receipts: impl Iterator<Item = &'a Confirmed>,
-        now: impl FnOnce() -> Time,
-    ) {
+    pub(super) fn record<'a>(&self, receipts: impl Iterator<Item = &'a Confirmed>) {
         let (mut receipts, mut wakers) = (receipts.peekable(), Vec::new());
         if receipts.peek().is_some() {
             wakers.reserve(receipts.size_hint().1.unwrap_or(0));
-            let (now, mut table) = (now(), self.0.lock());
+            let mut table = self.0.lock();
             for Confirmed { settled, skipped } in receipts {
-                let Some(Slot { receipts, last_at, outcome, waiter, .. }) = table.slot(settled.ticket) else {
+                let Some(Slot { receipts, outcome, waiter, .. }) = table.slot(settled.ticket) else {
                     continue;
                 };
-                (*receipts, *last_at) = (*receipts + 1, now);
+                *receipts += 1;
                 (outcome.reach, outcome.nodes) = (settled.reach, settled.nodes);
                 for peer in skipped.peers() {
                     if let Err(place) = outcome.skipped.binary_search(&peer.node) {
@@ -210,9 +204,9 @@ mod tests {
         let cancelled = receipts.expect_one().ticket;
         let mut next = receipts.expect_one();
         assert_eq!(index(next.ticket), index(cancelled));
-        receipts.record([receipt(cancelled, 1)].iter(), Time::default);
+        receipts.record([receipt(cancelled, 1)].iter());
         assert!(next.poll(&cx).is_pending());
-        receipts.record([receipt(next.ticket, 2)].iter(), Time::default);
+        receipts.record([receipt(next.ticket, 2)].iter());
         assert!(matches!(next.poll(&cx), Poll::Ready(Ok(Outcome { nodes: 2, .. }))));
     }
 

@@ -229,6 +229,8 @@ pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
         let features = Features {
             selective_acks: learned.has(Capability::SelectiveAcks),
             annotated_batches: learned.has(Capability::AnnotatedBatches),
+            gap_reports: learned.has(Capability::GapReports),
+            keeps_order: learned.has(Capability::KeepsOrder),
         };
         driver.update(|node, wire| node.handle_features(peer, features, wire));
         driver.update_gaps(|gaps, now| {

@@ -38,9 +38,9 @@ impl From<()> for Delivered {
 /// thread's outermost delivery has ended, so `deliver` must not wait for its result.
 ///
 /// # Ordering
-/// One caller's acknowledged broadcasts to one group arrive in order, pipelined or not, also while nodes join
-/// or drain. A crash, a lost link or a suspect link can reorder those in flight. There is no order between
-/// groups or between callers, and `deliver` may run on several threads at once. The
+/// One caller's acknowledged broadcasts to one group arrive in order, pipelined or not, also while nodes join,
+/// drain or crash and while links break. Those that an outage loses are reported by a gap. There is no order
+/// between groups or between callers, and `deliver` may run on several threads at once. The
 /// [protocol guide](crate::guide::protocol#guarantees) covers at-most-once and single-node messages.
 ///
 /// # Panics

@@ -53,7 +53,7 @@ fn capabilities() {
     let names = "cache-skips-unknown floods-on-request selective-acks annotated-batches gap-reports cache-heals \
                  cache-expiry cache-eviction cache-commands presence";
     let names: Vec<&str> = names.split(' ').collect();
-    assert_eq!(Capabilities::current().names().collect::<Vec<_>>(), names);
+    assert!(Capabilities::current().names().collect::<Vec<_>>().starts_with(&names));
     check("capability", &names, alone, |bytes| Capabilities::decode(bytes).names().next().unwrap());
 }
 

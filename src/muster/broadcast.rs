@@ -118,7 +118,8 @@ pub struct Receipt {
     /// acknowledged for a flooded one. `None` with [`Delivery::AtMostOnce`].
     pub nodes: Option<usize>,
     /// The nodes that may hold the group but had not acknowledged, because they were suspect, disconnected or
-    /// unreachable. Sorted, and empty with [`Delivery::AtMostOnce`].
+    /// unreachable. A node that has vanished is named until it returns or is
+    /// [presumed dead](crate::Config::tombstone_ttl). Sorted, and empty with [`Delivery::AtMostOnce`].
     pub skipped: Vec<NodeId>,
 }
 
@@ -254,9 +255,10 @@ impl Muster {
     ///
     /// Delivery is still acknowledged and retried in the background. When called from a
     /// [`Subscriber`](crate::Subscriber), the broadcast is queued and starts after the current delivery. It
-    /// is also queued behind earlier broadcasts to the same group that have not started, and while the router
-    /// is asked whether a slow node holds the group. [`Muster::drain`] waits for accepted broadcasts; a
-    /// shutdown without it may discard queued ones.
+    /// is also queued behind earlier broadcasts to the same group that have not started, while a
+    /// [congestion window](crate::guide::protocol#congestion) is full, and while the router is asked whether a slow
+    /// node holds the group. [`Muster::drain`] waits for accepted broadcasts; a shutdown without it may discard
+    /// queued ones.
     ///
     /// After `Busy`, let other tasks run before you try again: they may be the readers that free the
     /// capacity.
@@ -312,7 +314,7 @@ impl Muster {
     /// Delivery runs on the calling thread and does not yield. If many tasks send to a very large group, use
     /// [`Muster::send_to_node`] with this node's name, which lets the transport run in between. The message
     /// is queued instead if the caller is a [`Subscriber`](crate::Subscriber), if earlier messages to the
-    /// group are queued, or if a full mailbox waits for its reader. The result is 0 if that queue is full.
+    /// group are queued, or if a full mailbox's reader has yet to be scheduled. The result is 0 if that queue is full.
     ///
     /// # Examples
     /// ```

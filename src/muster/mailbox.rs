@@ -3,12 +3,12 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
 use futures_core::Stream;
 
 use super::membership::Membership;
-use crate::delivery::{ClosedReason, Mailbox, Message, Received};
+use crate::delivery::{ClosedReason, Mailbox, Message, Offer, Received};
 use crate::types::{Group, MemberId};
 
 /// A [`Stream`] of one group's messages, buffered in a bounded mailbox.
@@ -16,15 +16,16 @@ use crate::types::{Group, MemberId};
 /// Created by [`Muster::subscribe`](crate::Muster::subscribe). Dropping the subscription leaves the group.
 ///
 /// # Bursts and slow readers
-/// A reader that keeps up loses nothing to a burst. If the mailbox fills while its reader was waiting for a
-/// message, the group's deliveries on this node pause until the reader has caught up, and senders see
-/// backpressure. The reader has 500 ms to get scheduled. It then has 200 µs per message of the mailbox's
-/// capacity to empty it (25 µs on a current-thread runtime), at most 500 ms.
+/// A slow reader delays no other member and no sender, and a reader that keeps up loses nothing to a burst.
 ///
-/// The reader of a new mailbox with the default capacity has 5 ms to start.
+/// If the mailbox fills before its reader has run, the group's deliveries yield to the other tasks a few times. A
+/// reader that has then had its turn and has not made space is slow, and so is one that only calls `try_recv`. Its
+/// [`Overflow`](crate::Overflow) policy drops messages or closes the subscription, until the reader next waits on an
+/// empty mailbox.
 ///
-/// A reader that misses those limits or only calls `try_recv` does not delay senders. Its [`Overflow`](crate::Overflow) policy drops messages or closes the subscription, until
-/// the reader next waits on an empty mailbox.
+/// A reader on another thread may only have lost its processor, so it has 250 to 500 ms more. Its further messages
+/// wait in a buffer of 64 MiB that the node's mailboxes share, while the group goes on. Only when that buffer is full
+/// does the group wait, until 50 ms after the reader was woken.
 ///
 /// # Gaps
 /// [`Subscription::recv_or_gap`] returns each [`Gap`](crate::Gap) in its place in the stream, as soon as it
@@ -60,7 +61,7 @@ impl Subscription {
         driver: &Arc<crate::driver::Driver>,
         group: Group,
     ) -> Result<Self, crate::JoinError> {
-        let mailbox = Arc::new(Mailbox::new(crate::MailboxOptions::default()));
+        let mailbox = driver.mailbox(crate::MailboxOptions::default());
         let target = crate::driver::member::Target::Mailbox(mailbox.clone());
         Ok(Self::new(mailbox, super::membership::join(driver, group, None, target).await?))
     }
@@ -74,7 +75,7 @@ impl Subscription {
     /// This method is cancel safe. If it is used in `tokio::select!` and another branch completes first, no
     /// message was removed from the mailbox.
     pub async fn recv(&mut self) -> Option<Message> {
-        self.wait(Mailbox::poll_message).await
+        poll_fn(|context| self.mailbox.poll_message(Some(context.waker()))).await
     }
 
     /// Receives the next message or gap, in order of arrival.
@@ -101,28 +102,28 @@ impl Subscription {
     /// # }
     /// ```
     pub async fn recv_or_gap(&mut self) -> Option<Received> {
-        self.wait(Mailbox::poll_item).await
+        poll_fn(|context| self.mailbox.poll_item(Some(context.waker()))).await
     }
 
     /// Receives the next message without waiting. Returns `None` if the mailbox is empty.
     pub fn try_recv(&mut self) -> Option<Message> {
-        ready(self.read(self.mailbox.poll_message(None)))
+        ready(self.inspect().poll_message(None))
     }
 
     /// Receives the next message or gap without waiting. Returns `None` if there is neither.
     pub fn try_recv_or_gap(&mut self) -> Option<Received> {
-        ready(self.read(self.mailbox.poll_item(None)))
+        ready(self.inspect().poll_item(None))
     }
 
     /// Returns the reason why the subscription closed, or `None` while it is open. Buffered messages remain
     /// readable after it closes.
     pub fn closed_reason(&self) -> Option<ClosedReason> {
-        self.mailbox.closed()
+        self.inspect().closed()
     }
 
     /// Returns the total number of messages in all known gaps, read or not.
     pub fn missed(&self) -> u64 {
-        self.mailbox.missed()
+        self.inspect().missed()
     }
 
     /// Returns the number of buffered messages.
@@ -149,48 +150,16 @@ impl Subscription {
     /// Leaves the group without dropping the subscription. The stream yields the buffered messages and then
     /// ends.
     pub fn close(&mut self) {
-        let resume = self.mailbox.close(ClosedReason::Left);
+        self.mailbox.close(ClosedReason::Left);
         self.membership.release();
-        self.read(((), resume));
     }
 
-    /// Unwraps the result of a call to the mailbox, and resumes the group's deliveries if it asks for that.
-    #[inline]
-    fn read<T>(&self, (result, resume): (T, bool)) -> T {
-        if resume {
-            self.membership.resume_deliveries();
+    /// Returns the mailbox for a call that does not wait; see [`Mailbox::handle_inspection`].
+    fn inspect(&self) -> &Mailbox {
+        if let Some(Offer::Dropped(count)) = self.mailbox.handle_inspection() {
+            self.membership.count_dropped(count);
         }
-        result
-    }
-
-    async fn wait<T>(&self, poll: impl Fn(&Mailbox, Option<&Waker>) -> (Poll<T>, bool)) -> T {
-        let mut wait = Wait { subscription: self, pending: false };
-        poll_fn(|context| {
-            let result = self.read(poll(&self.mailbox, Some(context.waker())));
-            wait.set_pending(result.is_pending());
-            result
-        })
-        .await
-    }
-}
-
-/// Tells the mailbox if a receive is cancelled, so that a burst does not wait for a reader that is gone.
-struct Wait<'a> {
-    subscription: &'a Subscription,
-    pending: bool,
-}
-
-impl Wait<'_> {
-    fn set_pending(&mut self, pending: bool) {
-        self.pending = pending;
-    }
-}
-
-impl Drop for Wait<'_> {
-    fn drop(&mut self) {
-        if self.pending {
-            self.subscription.read(((), self.subscription.mailbox.cancel_wait()));
-        }
+        &self.mailbox
     }
 }
 
@@ -205,7 +174,7 @@ impl Stream for Subscription {
     type Item = Message;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Message>> {
-        self.read(self.mailbox.poll_message(Some(context.waker())))
+        self.mailbox.poll_message(Some(context.waker()))
     }
 }
 
@@ -221,7 +190,7 @@ impl std::fmt::Debug for Subscription {
             .field("id", self.id())
             .field("group", self.group())
             .field("waiting", &self.len())
-            .field("closed", &self.closed_reason())
+            .field("closed", &self.mailbox.closed())
             .finish()
     }
 }

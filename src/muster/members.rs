@@ -1,9 +1,7 @@
 //! Joining groups, and looking up their members.
 
-use std::sync::Arc;
-
 use super::{LocalMembers, Membership, Muster, Subscription, membership};
-use crate::delivery::{Mailbox, MailboxOptions, Message};
+use crate::delivery::{MailboxOptions, Message};
 use crate::driver::counting::MemberCount;
 use crate::driver::member::Target;
 use crate::driver::subscriber::{Delivered, FnSubscriber, Subscriber};
@@ -143,9 +141,9 @@ impl Muster {
 
     /// Joins `group` and returns a stream of its messages.
     ///
-    /// The mailbox holds 1024 messages or 16 MiB. If its reader stops or falls behind, new messages are
-    /// dropped and reported as a [`Gap`](crate::Gap); see [`Subscription`]. Use [`Muster::subscribe_with`] to
-    /// change this.
+    /// The mailbox holds 1024 messages, within a [byte limit](MailboxOptions). If its reader stops or falls behind, new
+    /// messages are dropped and reported as a [`Gap`](crate::Gap); see [`Subscription`]. Use
+    /// [`Muster::subscribe_with`] to change this.
     ///
     /// # Errors
     /// Returns the same errors as [`Muster::join`].
@@ -187,7 +185,7 @@ impl Muster {
         group: impl Into<Group>,
         options: MailboxOptions,
     ) -> Result<Subscription, JoinError> {
-        let mailbox = Arc::new(Mailbox::new(options));
+        let mailbox = self.driver().mailbox(options);
         let membership = self.join_target(group.into(), None, Target::Mailbox(mailbox.clone())).await?;
         Ok(Subscription::new(mailbox, membership))
     }

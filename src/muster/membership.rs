@@ -64,11 +64,11 @@ impl Membership {
     /// Does nothing if the member has already been removed or the scope has stopped.
     pub fn leave(self) {}
 
-    /// Continues the group's deliveries, which were waiting for this member's reader.
+    /// Counts messages that the member's mailbox has dropped outside a delivery.
     #[cold]
-    pub(super) fn resume_deliveries(&self) {
+    pub(super) fn count_dropped(&self, count: u64) {
         if let Some(driver) = self.driver.upgrade() {
-            driver.resume_deliveries(&self.group);
+            driver.stats.dropped.add(count);
         }
     }
 

@@ -109,7 +109,7 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 /// [`Subscriber::on_gap`](crate::Subscriber::on_gap). This covers crashes, lost links and full mailboxes, for
 /// senders that the member's node meets; the [gaps guide](crate::guide::gaps#limits) has the exceptions. No
 /// member receives a broadcast twice, and one caller's broadcasts to a group arrive
-/// [in order](crate::Subscriber#ordering) unless a node or link fails.
+/// [in order](crate::Subscriber#ordering).
 ///
 /// The member receives the broadcast itself, even while other nodes join, drain or crash, under these
 /// conditions:
@@ -120,7 +120,8 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 ///   alone, unless [`min_nodes`](crate::MusterBuilder::min_nodes) is set.
 /// * Both nodes keep running, and the link between them survives. A link resumes without loss after a short
 ///   outage, but not after one that outlasts its timeouts (see
-///   [`LinkConfig`](crate::transport::link::LinkConfig), in particular `reconnect_grace`).
+///   [`LinkConfig`](crate::transport::link::LinkConfig), in particular `reconnect_grace`), or a stall during
+///   which more than [`max_unacknowledged`](crate::Config::max_unacknowledged) bytes are due to the member's node.
 /// * The subscriber has capacity. A full mailbox or channel drops messages (see
 ///   [`Overflow`](crate::Overflow)).
 #[derive(Clone)]

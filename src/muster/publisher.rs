@@ -21,8 +21,8 @@ use crate::types::{Group, NodeId};
 /// arrive in order. When [`flush`](Self::flush) returns `Ok`, the guarantee of [`Muster::broadcast`] holds for
 /// all earlier ones.
 ///
-/// The limit on payload and header bytes in flight starts at 16 KiB. It grows up to 8 MiB while receipts are prompt,
-/// and shrinks when they queue for 25 ms, so that publishers do not overload the cluster.
+/// Like every way of sending, it waits for the [congestion windows](crate::guide::protocol#congestion) of the group
+/// and of its links, so that it does not overload the cluster.
 ///
 /// A slow group or node holds up the whole publisher, so use one per independent stream. Like a [`Muster`], a
 /// publisher keeps the scope running. Broadcasts that have started complete even if it is dropped.

@@ -9,6 +9,12 @@ use crate::types::Peer;
 
 // Sending.
 impl<M: Clone> Node<M> {
+    /// Switches congestion control on, with windows of at least `min` bytes. Call it before any peer is up. The
+    /// [`Wire`] must then tell the time.
+    pub(crate) fn control_congestion(&self, min: usize) {
+        self.relay.with(|relay| relay.control_congestion(min));
+    }
+
     /// Starts a broadcast, or returns the cause of its refusal.
     pub(crate) fn try_broadcast(&self, cast: &NewCast, wire: &mut impl Wire) -> Attempt {
         self.relay.with(|relay| relay.try_broadcast(cast, self, wire))
@@ -93,6 +99,11 @@ impl<M: Clone> Node<M> {
     }
 
     /// Acknowledges and drops a data-lane frame that could not be decoded, such as one of a newer kind.
+    pub(crate) fn handle_undecodable(&self, from: &Peer) {
+        self.relay.with(|relay| relay.handle_undecodable(from));
+    }
+
+    /// Acknowledges and drops a data-lane frame without looking at it.
     pub fn skip_data_frame(&self, from: &Peer) {
         self.relay.with(|relay| relay.skip(from));
     }

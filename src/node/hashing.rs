@@ -10,6 +10,8 @@ use std::hash::{BuildHasher, Hash, Hasher};
 use indexmap::IndexMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::types::Group;
+
 /// A [`BuildHasher`] for xxh3 with the given seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct SeededState(pub(crate) u64);
@@ -35,6 +37,24 @@ impl Hasher for SeededHasher {
     // Skip the length prefix of a byte slice: the key is hashed in a single call, which already covers its
     // length.
     fn write_usize(&mut self, _length: usize) {}
+}
+
+/// A table by group that can be compared and hashed, as the model checker needs. Both ignore its order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct GroupTable<V>(pub(crate) IndexMap<Group, V, SeededState>);
+
+impl<V> GroupTable<V> {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(IndexMap::with_hasher(SeededState(seed)))
+    }
+}
+
+impl<V: Hash> Hash for GroupTable<V> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let mut entries: Vec<_> = self.0.iter().collect();
+        entries.sort_unstable_by_key(|(group, _)| *group);
+        entries.hash(state);
+    }
 }
 
 /// A fast hasher for keys from this node's own counters, which no peer can choose.

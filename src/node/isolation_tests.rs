@@ -182,7 +182,7 @@ impl Net {
                 {
                     self.transmit(at, index(&to));
                 }
-                Action::Effect(_) | Action::Acknowledge(_) => {}
+                Action::Effect(_) | Action::Acknowledge(_) | Action::Retry(_) => {}
             }
         }
         while let Some((to, message, body)) = self.out[at].queue.pop_front() {
@@ -227,6 +227,7 @@ fn full_peer(blocker: &Blocker) -> Option<&Peer> {
     match blocker {
         Blocker::Peer { peer, .. } | Blocker::Queue(peer) | Blocker::AtMostOnce(peer) => Some(peer),
         Blocker::Deferred { .. } | Blocker::Total { .. } | Blocker::Window | Blocker::Lookup(_) => None,
+        Blocker::LinkWindow { .. } | Blocker::GroupWindow => panic!("these nodes have no congestion control"),
     }
 }
 

@@ -7,6 +7,8 @@
 //! These types define the wire format: `wire` writes them in postcard's encoding, behind an
 //! envelope. Existing kinds must never be changed or reordered; new ones may be added.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -372,6 +374,22 @@ impl Cast {
             next = seq.saturating_add(1);
             (seq, group)
         })
+    }
+
+    /// Iterates over the indices and the group of each segment.
+    pub(crate) fn segments(&self) -> impl Iterator<Item = (Range<usize>, &Group)> {
+        let turns = self.turns.iter().map(|turn| (turn.place as usize, &turn.group));
+        let ends = turns.clone().map(|(start, _)| start).chain([self.lengths.len().max(1)]);
+        std::iter::once((0, &self.group))
+            .chain(turns)
+            .zip(ends)
+            .map(|((start, group), end)| (start..end, group))
+    }
+
+    /// Returns the sequence number of the last broadcast.
+    pub(crate) fn last_seq(&self) -> u64 {
+        let (seq, place) = self.turns.last().map_or((self.id.seq, 0), |turn| (turn.seq, turn.place as usize));
+        seq.saturating_add(self.lengths.len().saturating_sub(place + 1) as u64)
     }
 
     /// Iterates over the sequence number, group and payload of each broadcast, without copying `body`.

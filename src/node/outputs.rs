@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 use super::message::{Message, SelectiveProgress};
 use super::relay::{Confirmed, Relay};
 use super::{Effect, Node, NodeEvent, Time};
-use crate::types::{Lane, Peer};
+use crate::types::{Group, Lane, Peer};
 
 /// An [`Effect`], in some cases with more detail.
 #[derive(Debug)]
@@ -14,6 +14,8 @@ pub(crate) enum Action {
     Receipt(Confirmed),
     /// An [`Effect::Transmit`] for acknowledgements of broadcasts, which a caller is waiting for.
     Acknowledge(Peer),
+    /// An [`Effect::Room`] for one group, whose congestion window has opened.
+    Retry(Group),
 }
 
 impl From<Action> for Effect {
@@ -21,6 +23,7 @@ impl From<Action> for Effect {
         match action {
             Action::Effect(effect) => effect,
             Action::Acknowledge(peer) => Effect::Transmit(peer),
+            Action::Retry(_) => Effect::Room,
             Action::Receipt(receipt) => Effect::Settled(receipt.settled),
         }
     }

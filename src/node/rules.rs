@@ -113,6 +113,26 @@ mutations! {
         AdmissionOvertakes,
         /// Refused broadcasts are not retried when capacity is freed.
         AdmissionNotRetried,
+        /// A router forwards to a holder while an earlier broadcast that it has left to the origin is still open.
+        ForwardOvertakesResend,
+        /// An origin resends a batch to a holder before the earlier ones that still wait for the router.
+        ResendOvertakes,
+        /// An origin has a group forwarded while a suspect peer lacks its earlier broadcasts.
+        LaggingGroupForwarded,
+        /// A receiver delivers a broadcast after a later one of the same origin and group.
+        LateBroadcastDelivered,
+        /// An origin skips a suspect peer whose budget is full, and records no gap for it.
+        SkipNotRecorded,
+        /// A group that waits for its congestion window is not retried when the window opens.
+        WindowNotReopened,
+        /// A peer that vanishes is reported at once, although it may return with its record.
+        NoGracePeriod,
+        /// A silent peer is reported once, and not again when it is presumed dead.
+        NoLastGap,
+        /// A peer that is known to be dead is reported again later.
+        DeathToldTwice,
+        /// A receipt does not name the absent peers.
+        AbsentNotNamed,
     }
 
     /// Every mutation, in declaration order.

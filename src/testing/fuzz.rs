@@ -347,8 +347,10 @@ impl NodeHarness {
         settings.chunk_groups = 2;
         settings.dedupe_window = 16;
         settings.run_from = 1;
+        let node = Node::new(peer("a", 5)?, settings, Duration::ZERO);
+        node.control_congestion(512);
         Some(Self {
-            node: Node::new(peer("a", 5)?, settings, Duration::ZERO),
+            node,
             now: Duration::ZERO,
             peers: vec![peer("b", 6)?, peer("c", 7)?, peer("b", 8)?, peer("d", 1)?],
             up: BTreeSet::new(),
@@ -404,7 +406,7 @@ impl NodeHarness {
                             Incoming::Call(_) | Incoming::Cache(_) => {}
                         }
                     }
-                    _ => node.skip_data_frame(&peer),
+                    _ => node.handle_undecodable(&peer),
                 }
             }
             6 | 7 => self.answer(&peer, command & 1 == 0),

@@ -6,13 +6,13 @@
 //! P4 precision and P9 delivered or told.
 //!
 //! A member must receive a broadcast if it had joined when the broadcast began, has not left, and its node
-//! has stayed connected to the origin in one session. Without that session it must still receive the broadcast
-//! or be told of a gap; [`GapTally`] counts the outcomes. Order and precision are checked only while the
-//! cluster is *calm*: all nodes are `Ready`, and no link is suspect, full or changing.
+//! has stayed connected to the origin in one session, unless the origin skips it while it is suspect. Otherwise it
+//! must receive the broadcast or be told of a gap; [`GapTally`] counts the outcomes. Order and precision are checked
+//! only while the cluster is *calm*: all nodes are `Ready`, and no link is suspect, full or changing.
 
 mod gaps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use smallvec::SmallVec;
@@ -168,6 +168,8 @@ pub struct Oracle {
     broadcasts: Vec<Broadcast>,
     ids: BTreeMap<(Life, u64), usize>,
     open: Vec<usize>,
+    /// See [`Oracle::skipped`].
+    skipped: BTreeSet<(Life, u64, Life)>,
     /// The last sequence number delivered in this calm period, by origin, group, member and at-most-once
     /// flag.
     last: BTreeMap<(Life, usize, Joined, bool), u64>,
@@ -393,6 +395,11 @@ impl Oracle {
         Ok(())
     }
 
+    /// Records that `origin` has given the suspect node `at` up for its broadcast `seq`. P9 still applies.
+    pub(super) fn skipped(&mut self, origin: Life, seq: u64, at: Life) {
+        self.skipped.insert((origin, seq, at));
+    }
+
     /// Records that one place sent the payload of a broadcast to another.
     ///
     /// # Errors
@@ -467,6 +474,7 @@ impl Oracle {
     fn missing(&self, cast: &Broadcast, kept: impl Fn(Life, Life, u32) -> bool) -> Option<Joined> {
         let still = |required: &&Required| {
             !required.received
+                && !self.skipped.contains(&(cast.origin, cast.seq, required.member.at))
                 && self.members(cast.group).contains(&required.member)
                 && kept(cast.origin, required.member.at, required.session)
         };

@@ -28,6 +28,8 @@ pub(crate) enum Capability {
     SelectiveAcks = 2,
     /// The node accepts batches whose broadcasts have their own exclusions and headers.
     AnnotatedBatches = 3,
+    /// As origin and as router, the node never lets a broadcast reach a holder before an earlier one to its group.
+    KeepsOrder = 4,
     /// The node sends and accepts reports of the broadcasts that a peer may have missed.
     GapReports = 5,
     /// The node applies the cache's loss policy, replaces lost Raft groups and accepts other size limits.
@@ -43,7 +45,7 @@ pub(crate) enum Capability {
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 10] = [
+const ALL: [(Capability, &str); 11] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -54,6 +56,7 @@ const ALL: [(Capability, &str); 10] = [
     (Capability::CacheEviction, "cache-eviction"),
     (Capability::CacheCommands, "cache-commands"),
     (Capability::Presence, "presence"),
+    (Capability::KeepsOrder, "keeps-order"),
 ];
 
 impl Capability {
@@ -121,10 +124,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [175, 78, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 78, 0, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order"]"#
         );
     }
 

@@ -103,7 +103,7 @@ async fn broadcasts_during_a_cut_are_a_known_gap_on_their_group_only() {
 
 // Catches: a crash that members never learn of, a reader that is not woken, and gaps long after the crash
 #[tokio::test(start_paused = true)]
-async fn a_crash_is_one_possible_gap_and_the_restart_another() {
+async fn a_crash_is_one_possible_gap_also_with_a_restart() {
     let network = Network::new();
     let [_a, b, _c] = cluster(&network, ["a", "b", "c"]).await;
     let mut inbox = b.subscribe("room").await.unwrap();
@@ -118,9 +118,72 @@ async fn a_crash_is_one_possible_gap_and_the_restart_another() {
 
     let _c = start_ready(&network, "c").await;
     sleep(SECOND).await;
-    assert_eq!(log.take(), ["PeerRestarted c 0"]);
-    let counters = b.summary().counters;
-    assert_eq!((counters.gaps_peer_lost, counters.gaps_peer_restarted), (2, 3));
+    assert_eq!(log.take(), [""; 0]);
+
+    // A restart that comes before the session has ended.
+    network.crash("c");
+    let _c = start_ready(&network, "c").await;
+    sleep(MINUTE).await;
+    assert_eq!((log.take().len(), later.take().len()), (1, 1));
+}
+
+// Catches: a possible gap for every member of the cluster after a short cut
+#[tokio::test(start_paused = true)]
+async fn a_node_that_returns_from_a_short_cut_raises_gaps_only_where_broadcasts_were_missed() {
+    let (network, names) = (Network::new(), ["a", "b", "c", "d", "e", "f"]);
+    let all = cluster(&network, names).await;
+    let mut members = Vec::new();
+    for (node, room) in all.iter().flat_map(|node| (0..20).map(move |room| (node, room))) {
+        let group = format!("room{room}");
+        members.push((node.node().clone(), room, node.subscribe(group).await.unwrap()));
+    }
+    names[1..].iter().for_each(|other| network.cut("a", other));
+    for _ in 0..30 {
+        all[0].try_broadcast("room0", "from the cut-off node").unwrap();
+        all[1].try_broadcast("room1", "from the others").unwrap();
+        sleep(SECOND / 10).await;
+    }
+    network.heal_all();
+    sleep(MINUTE).await;
+    for (node, room, inbox) in &mut members {
+        let ((messages, gaps), sent) = (read(inbox), if *room < 2 { 30 } else { 0 });
+        assert_eq!(!gaps.is_empty(), messages < sent, "room {room} on {node}: {messages} messages, {gaps:?}");
+    }
+    assert_eq!(all.iter().map(|node| node.summary().counters.gaps_peer_lost).sum::<u64>(), 0);
+}
+
+// Catches: an only gap that comes before the cut-off origin's last broadcast
+#[tokio::test(start_paused = true)]
+async fn a_silent_origin_that_never_returns_is_a_gap_after_its_last_broadcast() {
+    let network = Network::new();
+    let [a, b, _c] = cluster(&network, ["a", "b", "c"]).await;
+    let (log, _member) = watch(&b, "room").await;
+    ["b", "c"].iter().for_each(|other| network.cut("a", other));
+    sleep(9 * SECOND).await;
+    a.broadcast("room", "lost").await.unwrap();
+    assert_eq!(log.take(), ["PeerLost a 0"]);
+    network.crash("a");
+    let _replacement = start_ready(&network, "a2").await;
+    sleep(MINUTE).await;
+    assert_eq!(log.take(), ["PeerLost a 0"]);
+}
+
+// Catches: an empty `skipped` once the view has dropped the absent node; one that names a dead node for ever
+#[tokio::test(start_paused = true)]
+async fn receipts_name_an_absent_node_until_it_is_presumed_dead() {
+    for router in ["a", "b", "c"] {
+        let network = Network::new();
+        let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+        let room = group_routed_by(&a, router, "room");
+        let _members = (b.subscribe(&room).await.unwrap(), c.subscribe(&room).await.unwrap());
+        ["a", "b"].iter().for_each(|other| network.cut("c", other));
+        for _ in 0..20 {
+            assert_eq!(a.broadcast(&room, "x").await.unwrap().skipped, [c.node().clone()], "router {router}");
+            sleep(SECOND / 2).await;
+        }
+        sleep(MINUTE).await;
+        assert_eq!(a.broadcast(&room, "x").await.unwrap().skipped, []);
+    }
 }
 
 // Catches: gaps from planned changes, among them broadcasts that are in flight when their origin shuts down
@@ -173,8 +236,8 @@ async fn a_record_that_overflows_becomes_a_possible_gap() {
     }
     network.heal_all();
     sleep(SECOND).await;
-    assert_eq!(first.take(), ["PeerLost a 0", "Disconnected a 1", "NoRecord a 0"]);
-    assert_eq!(last.take(), ["PeerLost a 0", "NoRecord a 0"]);
+    assert_eq!(first.take(), ["Disconnected a 1", "NoRecord a 0"]);
+    assert_eq!(last.take(), ["NoRecord a 0"]);
 }
 
 // Catches: a node that believes it is alone and broadcasts; gaps on members that joined after the meeting
@@ -229,7 +292,8 @@ async fn a_member_that_joins_before_the_origin_notices_a_cut_is_told() {
     settle(std::slice::from_ref(&b)).await;
     let (log, _member) = watch(&b, &room).await;
     assert_eq!(a.broadcast(room.as_str(), "to no holder").await.unwrap().nodes, Some(0));
-    sleep(OUTAGE).await;
+    // Long enough for a to notice, and within b's grace period.
+    sleep(4 * SECOND).await;
     network.heal_all();
     sleep(SECOND).await;
     assert_eq!(log.take(), ["PeerLost a 0"]);
@@ -248,7 +312,8 @@ async fn a_member_that_a_paused_origin_never_heard_of_is_told_when_the_origin_re
         sleep(before_join).await;
         let (log, _member) = watch(&b, &room).await;
         sleep(after_join).await;
-        assert_eq!(log.take(), ["PeerLost a 0"]);
+        // In the grace period; or after it, and when the origin is presumed dead.
+        assert_eq!(log.take().len(), if after_join == MINUTE { 2 } else { 0 });
         old.take();
         assert_eq!(a.broadcast(room.as_str(), "to no holder").await.unwrap().nodes, Some(0));
         network.thaw("a");

@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod compatibility;
+mod congestion;
 mod explain;
 mod gaps;
 mod handle;
@@ -12,13 +13,17 @@ mod health;
 mod hops;
 mod isolation;
 mod large_group;
+#[path = "../support/latency.rs"]
+mod latency;
 mod lifecycle;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod options;
+mod order;
 #[cfg(feature = "presence")]
 mod presence;
 mod publisher;
+mod readers;
 mod ring;
 mod sessions;
 #[path = "../support/mod.rs"]

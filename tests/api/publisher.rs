@@ -61,13 +61,14 @@ async fn a_publisher_waits_for_capacity_and_resumes_in_order() {
     while timeout(BRIEFLY, publisher.publish(&room, vec![accepted; 2 << 10])).await.is_ok() {
         accepted += 1;
     }
-    assert_eq!(accepted, 8, "the initial window");
+    assert_eq!(accepted, 29, "the initial window");
     assert!(timeout(BRIEFLY, publisher.flush()).await.is_err());
     gates.unblock("b", Lane::Data);
-    publisher.publish(&room, vec![accepted]).await.unwrap();
+    // The cancelled call has kept its place.
+    publisher.publish(&room, vec![accepted + 1]).await.unwrap();
     assert_eq!(publisher.flush().await.unwrap().skipped, []);
     let firsts: Vec<u8> = std::iter::from_fn(|| inbox.try_recv()).map(|it| it.payload()[0]).collect();
-    assert_eq!(firsts, (0..=accepted).collect::<Vec<_>>());
+    assert_eq!(firsts, (0..=accepted + 1).collect::<Vec<_>>());
 }
 
 // Catches: an exclusion that is lost when its broadcast has to queue, or that is applied to a whole batch

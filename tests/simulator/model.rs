@@ -382,6 +382,31 @@ fn a_partly_complete_batch_while_a_node_falls_silent() {
     assert_holds_large("three nodes, a batch completes in parts, a suspect", cluster.expecting(expected));
 }
 
+#[test]
+fn annotated_batches_are_split_and_resent_while_a_node_falls_silent() {
+    // The router splits a batch of both groups, because it holds only one of them.
+    let cluster = Cluster {
+        queued: false,
+        members: &[(2, 0), (0, 1)],
+        ..slow_holder(Budget { suspects: 1, ..NOTHING })
+    };
+    let expected = &[AnnotatedBatch, Flood, FailedHolderReported, Converged];
+    let cluster = Cluster { batching: true, annotated: true, ..cluster };
+    assert_holds_large("three nodes, annotated batches, a suspect", cluster.expecting(expected));
+}
+
+/// Node 1 sends three broadcasts through router 0 to node 2, while one link is suspect for a while.
+fn suspect_link() -> Cluster {
+    let cluster = Cluster::new(3, 3, &[&[0, 1, 2]], Budget { broadcasts: 3, suspects: 1, ..NOTHING });
+    Cluster { members: &[(2, 0)], roles: Some([2, 1, 0]), ..cluster }
+}
+
+#[test]
+fn order_holds_while_a_link_is_suspect() {
+    let expected = &[FailedHolderReported, Flood, PathBarrier, Converged];
+    assert_holds_large("three nodes, order during a suspicion", suspect_link().expecting(expected));
+}
+
 /// Node 1 sends to a group on node 2 while its router, node 0, drains.
 fn draining_router() -> Cluster {
     let cluster = Cluster::new(3, 3, &[&[0, 2, 1]], Budget { broadcasts: 2, drains: 1, ..NOTHING });
@@ -397,7 +422,9 @@ fn order_holds_while_the_router_drains() {
 #[test]
 fn the_model_detects_reordering_and_early_receipts() {
     for (mutation, promise, cluster) in [
-        (Mutation::PathChangeOvertakes, "P3", draining_router()),
+        // The receiver drops a broadcast that was overtaken, which is a loss.
+        (Mutation::PathChangeOvertakes, "P1", draining_router()),
+        (Mutation::ForwardOvertakesResend, "P1", suspect_link()),
         (Mutation::PartialAckCompletes, "P1", Cluster { batching: true, ..slow_holder(NOTHING) }),
     ] {
         let cluster = Cluster { mutation: Some(mutation), max_expanded: 100_000, ..cluster };

@@ -11,6 +11,7 @@
 
 #[cfg(feature = "cache")]
 mod cache;
+mod faults;
 #[cfg(feature = "consensus")]
 mod strong;
 
@@ -82,7 +83,13 @@ fn every_routing_mutation_is_caught() {
     println!(
         "PartialAckCompletes is not counted: see model::the_model_detects_reordering_and_early_receipts"
     );
-    let elsewhere = [Mutation::NoSecondLook, Mutation::PartialAckCompletes];
+    println!("ResendOvertakes and LateBroadcastDelivered are not counted: see node::relay::storm");
+    let elsewhere = [
+        Mutation::NoSecondLook,
+        Mutation::PartialAckCompletes,
+        Mutation::ResendOvertakes,
+        Mutation::LateBroadcastDelivered,
+    ];
     let mutations = Mutation::ALL.iter().filter(|mutation| !elsewhere.contains(mutation));
     catch_all("routing", mutations, |mutation| {
         if mutation == Mutation::FarewellIgnored {
@@ -200,7 +207,8 @@ fn by_restarts(mutation: Mutation) -> Option<String> {
     }
     (0..RUNS).find_map(|seed| {
         let violation = rolling_restarts(seed, 3, Rules::broken(mutation)).err()?;
-        assert!(violation.what.contains("without a fault"), "seed {seed}: {violation}");
+        // A receiver drops a broadcast that was overtaken, which is a loss.
+        assert!(["P1", "P3"].contains(&violation.promise), "seed {seed}: {violation}");
         Some(format!("rolling restarts, seed {seed}: {violation}"))
     })
 }
@@ -225,7 +233,14 @@ fn by_script(mutation: Mutation) -> Option<String> {
         Mutation::StaleClaimAck => (late_claim_ack, 2, 2),
         Mutation::TombstoneDroppedEarly => (long_snapshot, 3, 2),
         Mutation::ClaimWinsEqual => (duplicate_claim, 3, 2),
-        Mutation::LossNotTold => (origin_dies_during_a_cut, 2, 2),
+        Mutation::LossNotTold | Mutation::NoGracePeriod | Mutation::NoLastGap | Mutation::AbsentNotNamed => {
+            (faults::origin_dies_during_a_cut, 2, 2)
+        }
+        Mutation::DeathToldTwice => (faults::certain_death, 2, 2),
+        Mutation::ForwardOvertakesResend => (faults::short_break_behind_the_router, 3, 3),
+        Mutation::LaggingGroupForwarded => (faults::flood_waits_for_a_suspect_holder, 3, 3),
+        Mutation::SkipNotRecorded => (faults::stalled_holder, 2, 0),
+        Mutation::WindowNotReopened => (faults::bottleneck_behind_the_router, 3, 0),
         _ => return None,
     };
     let play = |rules| {
@@ -291,18 +306,6 @@ fn restart_under_same_name(c: &mut Cluster) -> Result<(), Violation> {
     c.heal()?;
     c.run()?;
     c.check_quiet()
-}
-
-/// Node 0 broadcasts while it is cut off, and never returns.
-fn origin_dies_during_a_cut(c: &mut Cluster) -> Result<(), Violation> {
-    let g = c.group("g");
-    c.join(1, g)?;
-    c.run()?;
-    c.cut(0, 1)?;
-    c.cast(0, g, CastKind::All)?;
-    c.crash(0)?;
-    c.pass_time(10 * SECOND)?;
-    c.judge_gaps()
 }
 
 /// A snapshot is delivered again, long after a later round and the retraction of its group.

@@ -108,3 +108,38 @@ async fn two_nodes_with_static_seeds() {
     let stats = a.stats();
     assert_eq!((stats.accepted, stats.connections, stats.all_refused()), (1, 1, 0), "{stats:?}");
 }
+
+// Catches: a refused dial that counts as silence, after which the restart raises a second gap
+#[tokio::test]
+async fn a_crash_and_restart_raise_one_gap() {
+    use muster_router::{GapCause, Received};
+    // Either node of a pair may be the one that dials.
+    for (survivor, victim) in [("a", "b"), ("b", "a")] {
+        let tcp = |name| {
+            let links = LinkConfig { reconnect_grace: Duration::from_secs(2), ..tolerant_links() };
+            tolerant_tcp(name).link(links).discovery(fast_redial())
+        };
+        let listener = Arc::new(tcp(survivor).build().unwrap());
+        let node = Muster::builder("rooms").transport(listener.clone()).start().await.unwrap();
+        let seed = listener.local_addr().unwrap().to_string();
+        let start = || {
+            let transport = tcp(victim).seed(&seed).build().unwrap();
+            async {
+                let node = Muster::builder("rooms").transport(transport).min_nodes(2).start().await.unwrap();
+                node.until_ready(WATCHDOG).await.unwrap();
+                node
+            }
+        };
+        let process = tokio::runtime::Runtime::new().unwrap();
+        let _first = process.spawn(start()).await.unwrap();
+        let mut inbox = node.subscribe("room").await.unwrap();
+        process.shutdown_background();
+        let told = tokio::time::timeout(WATCHDOG, inbox.recv_or_gap()).await.unwrap();
+        assert!(matches!(&told, Some(Received::Gap(gap)) if gap.cause() == GapCause::PeerLost), "{told:?}");
+
+        let second = start().await;
+        second.broadcast("room", "back").await.unwrap();
+        let next = tokio::time::timeout(WATCHDOG, inbox.recv_or_gap()).await.unwrap();
+        assert!(matches!(next, Some(Received::Message(_))), "{victim} restarted: {next:?}");
+    }
+}

@@ -3,12 +3,10 @@
 use std::ops::Range;
 
 use super::record::{Record, Report, Unlisted};
-use super::{Farewell, GapCause, Gaps, Notice, Now, RECORD_TTL};
-use crate::node::Time;
+use super::{Farewell, GRACE, GapCause, Gaps, Notice, Now, RECORD_TTL, Stage};
+use crate::node::{Mutation, Time};
 use crate::types::Peer;
 
-/// If the cluster takes longer than this to agree that a peer is gone, the peer outlived its session here.
-const AGREEMENT_TIME: Time = Time::from_secs(2);
 /// The shortest interval between two gaps for undecodable frames, each of which visits every member.
 const UNDECODABLE_INTERVAL: Time = Time::from_secs(1);
 
@@ -41,17 +39,21 @@ impl Gaps {
         let mut due = Vec::new();
         for (peer, absent) in &mut self.absent {
             let age = now.time.saturating_sub(absent.since);
+            let stage = match now.time.saturating_sub(absent.grace_from) >= GRACE {
+                _ if age >= self.presume_dead_after => Stage::PresumedDead,
+                true => Stage::Lost,
+                false => Stage::Expected,
+            };
             if ready && absent.agreed_at.is_none() {
-                absent.agreed_at = Some(now.time);
-                absent.outlived |= age > AGREEMENT_TIME;
+                (absent.agreed_at, absent.outlived) = (Some(now.time), true);
             }
-            // Members resynchronize when they are told, so tell them again once the peer has really gone.
-            if ready && std::mem::take(&mut absent.outlived) {
-                absent.told = now.generation;
-                due.push((peer.clone(), 0..now.generation));
+            // The last gap came too early if the peer was still in the cluster, or this node was not.
+            if ready && std::mem::take(&mut absent.outlived) && absent.stage == Stage::PresumedDead {
+                due.push(peer.clone());
             }
-            if age >= self.presume_dead_after && !std::mem::replace(&mut absent.presumed_dead, true) {
-                due.push((peer.clone(), std::mem::replace(&mut absent.told, now.generation)..now.generation));
+            if stage > absent.stage {
+                let repeated = std::mem::replace(&mut absent.stage, stage) == Stage::Lost;
+                due.extend((!repeated || !self.rules.breaks(Mutation::NoLastGap)).then(|| peer.clone()));
             }
             if age >= RECORD_TTL {
                 absent.stop_recording();
@@ -60,13 +62,19 @@ impl Gaps {
         if !self.absent.values().any(|absent| absent.recording) {
             self.shared = Record::default();
         }
-        due.into_iter().for_each(|(peer, generations)| self.possible(GapCause::PeerLost, &peer, generations));
+        due.iter().for_each(|peer| self.tell_lost(peer, now));
+    }
+
+    pub(super) fn tell_lost(&mut self, peer: &Peer, now: Now) {
+        if !self.rules.breaks(Mutation::LossNotTold) {
+            self.possible(GapCause::PeerLost, peer, 0..now.generation);
+        }
     }
 
     /// Tells the members that predate the session that they may lack any of the peer's earlier broadcasts.
     pub(super) fn unlisted_before_session(&mut self, peer: &Peer, now: Now) {
         let connected = self.connected.get(peer);
-        let returned = connected.is_some_and(|connected| connected.returned);
+        let returned = connected.is_some_and(|connected| connected.returned.is_some());
         let cause = if returned { GapCause::NoRecord } else { GapCause::FirstMeeting };
         let end = connected.and_then(|connected| connected.heard_at).unwrap_or(now.generation);
         self.possible(cause, peer, 0..end);

@@ -63,7 +63,7 @@ fn an_older_release_raises_gaps_only_where_a_broadcast_may_be_missing() {
     meet(&mut gaps, "other", false, at(2, 5));
     gaps.handle_peer_down(&peer("other"), 6, at(3, 6));
     gaps.handle_broadcast(&Group::from("room"));
-    assert!(!gaps.needs_broadcasts(), "an older release cannot read a record");
+    assert!(!gaps.absent[&peer("other")].recording, "an older release cannot read a record");
     meet(&mut gaps, "other", false, at(4, 6));
     let expected = [(GapCause::FirstMeeting, 0..5), (GapCause::PeerLost, 0..6), (GapCause::NoRecord, 0..6)];
     assert_eq!(notices(&mut gaps), expected);
@@ -122,28 +122,61 @@ fn records_are_bounded_in_bytes_time_and_number() {
     assert_eq!(reports(&mut gaps), [report(false, Unlisted::BeforeSession, &[])]);
 }
 
-// Catches: a member that joins during an absence and is never told, and gaps that never end after a crash
-#[test]
-fn members_that_join_before_a_peer_is_presumed_dead_are_told_once() {
+/// Peer b, met at second 0, is lost at second 1 with three members here.
+fn lost(died: bool) -> Gaps {
     let mut gaps = gaps();
     meet(&mut gaps, "b", true, at(0, 1));
-    gaps.handle_peer_down(&peer("b"), 3, at(1, 3));
-    for second in 1..100 {
-        gaps.handle_timeout(true, at(second, 3 + second));
+    if died {
+        gaps.handle_died(&peer("b"));
     }
-    assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..3), (GapCause::PeerLost, 3..29)]);
+    gaps.handle_peer_down(&peer("b"), 3, at(1, 3));
+    gaps
 }
 
-// Catches: members that resynchronize once, while the lost peer still broadcasts to the other nodes
+// Catches: members that resynchronize once, while the lost peer still broadcasts; gaps that never end after a crash
 #[test]
-fn a_peer_that_outlives_its_session_is_reported_again_when_the_cluster_drops_it() {
-    let mut gaps = gaps();
-    meet(&mut gaps, "b", true, at(0, 1));
-    gaps.handle_peer_down(&peer("b"), 3, at(1, 3));
-    gaps.handle_timeout(false, at(5, 3));
-    assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..3)]);
-    (6..100).for_each(|second| gaps.handle_timeout(true, at(second, 4)));
+fn a_silent_peer_is_reported_after_the_grace_period_and_when_it_is_presumed_dead() {
+    let mut gaps = lost(false);
+    for second in 1..100 {
+        gaps.handle_timeout(true, at(second, 3 + second));
+        assert_eq!(gaps.absent_peers().len(), usize::from(second < 26));
+    }
+    assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..9), (GapCause::PeerLost, 0..29)]);
+}
+
+// Catches: members that resynchronize for the last time while the lost peer still broadcasts to the other nodes
+#[test]
+fn a_peer_that_outlives_its_presumed_death_is_reported_again_when_the_cluster_drops_it() {
+    let mut gaps = lost(false);
+    (1..50).for_each(|second| gaps.handle_timeout(false, at(second, 3)));
+    assert_eq!(notices(&mut gaps).len(), 2);
+    (50..100).for_each(|second| gaps.handle_timeout(true, at(second, 4)));
     assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..4)]);
+}
+
+#[test]
+fn a_certain_death_is_reported_once() {
+    for (died, cause) in [(true, GapCause::PeerLost), (false, GapCause::PeerRestarted)] {
+        let mut gaps = lost(died);
+        assert_eq!(gaps.absent_peers().is_empty(), died);
+        gaps.handle_peer_up(&Peer::new(peer("b").node, Incarnation::new(2).unwrap()), at(3, 3));
+        gaps.handle_timeout(true, at(100, 3));
+        assert_eq!(notices(&mut gaps), [(cause, 0..3)]);
+    }
+}
+
+// Catches: a link that flaps too fast for a report, and restarts the grace period each time
+#[test]
+fn only_a_session_that_lasts_restarts_the_grace_period() {
+    for (session, expected) in [(0, 2), (1, 0)] {
+        let mut gaps = lost(false);
+        for second in [3, 6] {
+            meet(&mut gaps, "b", true, at(second, 3));
+            gaps.handle_peer_down(&peer("b"), 3, at(second + session, 3));
+            gaps.handle_timeout(true, at(second + 3, 3));
+        }
+        assert_eq!(notices(&mut gaps).len(), expected);
+    }
 }
 
 #[test]

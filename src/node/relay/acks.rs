@@ -36,10 +36,12 @@ fn take_fitting<T>(mut next: impl FnMut() -> Option<T>, bytes: impl Fn(&T) -> us
 impl Link {
     /// Takes the cumulative acknowledgement and the routing results, if either is pending.
     pub(super) fn poll_progress(&mut self) -> Option<Progress> {
-        (self.inbox.owes_cumulative() || !self.answers.is_empty()).then(|| self.take_progress())
+        (self.inbox.owes_cumulative() || !self.answers.is_empty() || self.probe_due)
+            .then(|| self.take_progress())
     }
 
     fn take_progress(&mut self) -> Progress {
+        self.probe_due = false;
         let mut names = 0;
         let fit = |answer: &&Routed| {
             names += answer.named();
@@ -115,6 +117,11 @@ impl Relay {
             return;
         };
         let advanced = advanced || !frames.is_empty();
+        if let Some(window) = &mut link.window {
+            window.handle_arrived(frames.iter().map(|(hop, _)| *hop).fold(progress.hop, u64::max), || {
+                wire.now()
+            });
+        }
         while let Some(owner) = self.link_mut(from).and_then(Link::pop_confirmed) {
             self.handle_frame_ack(from, owner, Places::NONE);
         }
@@ -132,7 +139,7 @@ impl Relay {
         if advanced && self.link(from).is_some_and(Link::is_backlogged) {
             self.handle_room(from, wire);
         }
-        self.start_deferred(wire);
+        self.advance_streams(wire);
     }
 
     /// Handles the acknowledgement of all broadcasts in one frame except `pending`.

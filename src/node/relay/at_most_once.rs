@@ -7,12 +7,12 @@ use super::batch::{fits, is_annotated, is_small};
 use super::budget::Blocker;
 use super::link::Link;
 use super::open::OpenBatch;
-use super::origin::{FrameKind, Plan};
+use super::origin::{FrameKind, Plan, load_of};
 use super::{NewCast, Relay, Sent, Wire, World};
 use crate::types::{BroadcastId, Peer};
 
 impl Relay {
-    /// Sends or holds an at-most-once broadcast. Only a full link to the router refuses it.
+    /// Sends or holds an at-most-once broadcast. Only congestion or a full link to the router refuses it.
     pub(super) fn send_at_most_once(
         &mut self,
         cast: &NewCast,
@@ -20,6 +20,7 @@ impl Relay {
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
         let mut plan = self.plan(cast, world);
+        self.link_congestion(&cast.group, load_of(cast), &plan)?;
         if let Some((router, request)) = plan.router() {
             match self.offer(cast, &plan, router, FrameKind::Route(request), wire) {
                 Sent::Accepted => plan.frames.clear(),

@@ -78,12 +78,18 @@ impl Relay {
         is_small(cast) && (self.may_annotate || !is_annotated(cast))
     }
 
+    /// True if a batch may have to skip `peer`, which a held one cannot do.
+    fn is_stalled(&self, peer: &Peer) -> bool {
+        self.link(peer).is_some_and(|link| link.stalled)
+    }
+
     /// True if this broadcast may be held or appended to a held batch.
     pub(super) fn may_batch(&self, cast: &NewCast, plan: &Plan) -> bool {
         let first_link = plan.frames.first().and_then(|(peer, _)| self.link(peer));
         plan.reach == Reach::Targeted
             && self.open_load.count >= self.run_from
             && self.is_batchable(cast)
+            && plan.frames.iter().all(|(peer, _)| !self.is_stalled(peer))
             && first_link.is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES)
     }
 
@@ -102,12 +108,9 @@ impl Relay {
         let (_, FrameKind::Route(request)) = link.unsent.back().filter(|(seq, _)| *seq == first)? else {
             return None;
         };
-        let path = match request.sent_to {
-            Some(_) => Path::Verified(link.session, request.hash),
-            None => Path::Forwarded(link.session),
-        };
+        let path = last.path;
         let same = world.with_published(|now| now.status == Status::Ready && now.hash == request.hash);
-        same.then(|| self.append(first, cast, Some(path))).flatten()
+        same.then(|| self.append(first, cast, path)).flatten()
     }
 
     /// Appends to a held batch that follows `plan`, which was just computed for this broadcast. Any other batch
@@ -125,7 +128,10 @@ impl Relay {
             }
         };
         let batch = self.open.get(first)?;
-        if !fits(batch, cast) || (self.single_group_batches && *batch.last_group() != cast.group) {
+        if !fits(batch, cast)
+            || batch.path != plan.path
+            || (self.single_group_batches && *batch.last_group() != cast.group)
+        {
             return None;
         }
         self.append(first, cast, plan.path)
@@ -139,7 +145,8 @@ impl Relay {
         plan: &Plan,
     ) -> Option<BroadcastId> {
         let batch = self.open.get(first)?;
-        let may = self.is_batchable(cast) && fits(batch, cast) && batch.follows(plan);
+        let may =
+            self.is_batchable(cast) && fits(batch, cast) && batch.path == plan.path && batch.follows(plan);
         may.then(|| self.append(first, cast, None)).flatten()
     }
 
@@ -170,9 +177,9 @@ impl Relay {
     }
 
     /// Opens a batch with one broadcast and queues its frames, unsent.
-    pub(super) fn hold(&mut self, cast: &NewCast, plan: &Plan) -> BroadcastId {
+    pub(super) fn hold(&mut self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> BroadcastId {
         let id = self.next_id();
-        let mut open = OpenBatch::new(cast, id.clone(), plan);
+        let mut open = self.new_batch(cast, plan, wire);
         open.start_batch();
         for (peer, kind) in &plan.frames {
             let Some(link) = self.links.get_mut(peer) else { continue };
@@ -182,7 +189,7 @@ impl Relay {
             link.unsent.push_back((id.seq, *kind));
             self.request_release();
         }
-        self.insert_open(open, plan.path);
+        self.insert_open(open);
         self.note_hot_batch(id.seq);
         self.check_completion(id.seq);
         id

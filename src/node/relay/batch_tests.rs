@@ -146,7 +146,8 @@ fn headers_are_batched_only_while_every_peer_can_read_them() {
     assert_eq!(out.take_sent(), [sent("b", &[4, 5], "45"), sent("b", &[6], "6")]);
     // The router leaves the newcomer to the origin, which may send it only the plain frame.
     let outcome = RoutedOutcome::Targeted { nodes: 2, turns: Vec::new(), failed: vec![peer("old")] };
-    let routed = [4, 6].map(|seq| Routed { seq, outcome: outcome.clone() }).to_vec();
+    let left_out = [4, 6].map(|seq| Routed { seq, outcome: outcome.clone() });
+    let routed = (1..4).map(forwarded).chain(left_out).collect();
     relay.handle_progress(&peer("b"), Progress { hop: 5, routed }, &mut out);
     assert_eq!(out.take_sent(), [sent("old", &[6], "6")]);
     assert_eq!(relay.drops().given_up, 2);
@@ -289,12 +290,14 @@ fn groups_are_batched_separately_for_a_while_after_a_failed_forward() {
     let outcome = RoutedOutcome::Targeted { nodes: 2, turns: vec![1], failed: vec![peer("c")] };
     let progress = Progress { hop: 2, routed: vec![Routed { seq: 2, outcome }] };
     relay.handle_progress(&peer("b"), progress, &mut out);
-    assert_eq!(out.take_sent(), [sent("c", &[2, 3], "xx")], "a failed holder gets the whole batch");
-    ["g", "h", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
+    let resent = [sent("c", &[1], "x"), sent("c", &[2, 3], "xx")];
+    assert_eq!(out.take_sent(), resent, "a failed holder gets the whole batch, behind the unanswered one");
+    // The groups of those batches wait for their receipts, so others are used.
+    ["i", "j", "j"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
     relay.release(&mut out);
     assert_eq!(out.take_sent(), [sent("b", &[4], "x"), sent("b", &[5, 6], "xx")]);
     relay.handle_timeout(&mut out, Time::ZERO);
-    ["g", "h"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
+    ["i", "j"].iter().for_each(|group| cast(&mut relay, group, "x", &world, &mut out));
     relay.release(&mut out);
     assert_eq!(out.take_sent(), [sent("b", &[7, 8], "xx")]);
 }
@@ -340,7 +343,14 @@ fn a_hot_group_is_sent_directly_and_the_router_verifies_the_holders() {
     }
     cast(&mut relay, &mut out);
     relay.release(&mut out);
-    assert_eq!(out.take_sent(), [sent("b", &[7], "x")], "a suspect holder is left to the router");
+    assert_eq!(out.take_sent(), ["b", "c", "d"].map(|to| sent(to, &[7], "x")), "c has yet to get 6");
+    answer(&mut relay, &mut out, 7, &["c", "d"]);
+    for (name, hop) in [("b", 5), ("c", 3), ("d", 2)] {
+        relay.handle_progress(&peer(name), Progress { hop, routed: Vec::new() }, &mut out);
+    }
+    cast(&mut relay, &mut out);
+    relay.release(&mut out);
+    assert_eq!(out.take_sent(), [sent("b", &[8], "x")], "a suspect holder is left to the router");
 }
 
 #[test]

@@ -8,6 +8,9 @@
 //! A *light* group, one with little in flight, may exceed a budget by half. A group that saturates a node thus
 //! leaves capacity for the node's quiet groups.
 //!
+//! A suspect peer does not hold its groups up for long. Once it has stalled, the origin *skips* it for the broadcasts
+//! that exceed its budget, and records a gap for it instead.
+//!
 //! # Invariants
 //!
 //! * The open batches never exceed [`TOTAL_BUDGETS`] budgets and their reserve, apart from one oversized
@@ -17,9 +20,12 @@
 
 use std::ops::{Add, AddAssign, SubAssign};
 
-use super::Relay;
+use super::link::Link;
 use super::origin::Plan;
+use super::{Relay, Wire};
 use crate::config::MAX_DEDUPE_WINDOW;
+use crate::node::Time;
+use crate::node::rules::Mutation;
 use crate::node::settings::Settings;
 use crate::types::{Group, Peer};
 
@@ -35,6 +41,11 @@ const MAX_SLOW_BYTES: usize = 1 << 20;
 /// How far the sequence numbers may run ahead of the low watermark, in multiples of `dedupe_window`.
 pub(crate) const DISTANCE_FACTOR: u64 = 32;
 
+/// See [`Load::weight`].
+const BROADCAST_OVERHEAD: usize = 256;
+/// How long a suspect peer with a full budget may hold its groups up. The timer adds up to one tick.
+const MAX_STALL: Time = Time::from_millis(250);
+
 /// An amount of broadcasts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Load {
@@ -45,6 +56,11 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn one(bytes: usize) -> Self {
         Self { bytes, count: 1 }
+    }
+
+    /// The bytes with those that each broadcast costs its receiver besides its content.
+    pub(super) fn weight(self) -> usize {
+        self.bytes + self.count * BROADCAST_OVERHEAD
     }
 
     fn map(self, scale: impl Fn(usize) -> usize) -> Self {
@@ -102,6 +118,10 @@ impl Budget {
         self.per_peer.map(|limit| if light { limit.saturating_add(limit / 2) } else { limit })
     }
 
+    fn is_light(self, in_flight: Load) -> bool {
+        in_flight.within(self.per_peer.map(|limit| limit / LIGHT_DIVISOR))
+    }
+
     pub(super) fn total(self, light: bool) -> Load {
         self.per_peer(light).map(|limit| limit.saturating_mul(TOTAL_BUDGETS))
     }
@@ -140,6 +160,10 @@ pub(crate) enum Blocker {
     Queue(Peer),
     /// The at-most-once window of the link to the router.
     AtMostOnce(Peer),
+    /// The congestion window of a link.
+    LinkWindow { peer: Peer, quiet: bool },
+    /// The congestion window of the group. [`Action::Retry`](crate::node::Action::Retry) follows when it opens.
+    GroupWindow,
 }
 
 impl Relay {
@@ -155,7 +179,7 @@ impl Relay {
     /// Returns the limit that a broadcast of size `extra` would exceed, if any.
     pub(super) fn blocker(&self, group: &Group, extra: Load, plan: &Plan, deferred: bool) -> Option<Blocker> {
         let (in_flight, slow) = self.streams.pressure(group);
-        let light = (in_flight + extra).within(self.budget.per_peer.map(|limit| limit / LIGHT_DIVISOR));
+        let light = self.budget.is_light(in_flight + extra);
         let limit = self.budget.per_peer(light);
         let looked_up = self.lookups.get(group).into_iter().flatten().flatten();
         // Until the router names their holders, broadcasts are charged to it alone. They count against a slow holder
@@ -167,7 +191,8 @@ impl Relay {
         let first_hops = plan.frames.iter().map(|(peer, _)| (peer, extra));
         let mut peers = behind_router.map(|peer| (peer, extra + unattributed)).chain(first_hops);
         let full = |(peer, extra): &(&Peer, Load)| {
-            self.link(peer).is_some_and(|link| !link.charged.admits(*extra, limit))
+            let waited_for = |link: &&Link| !link.stalled || plan.path.is_none();
+            self.link(peer).filter(waited_for).is_some_and(|link| !link.charged.admits(*extra, limit))
         };
         if let Some((peer, _)) = peers.find(full) {
             Some(Blocker::Peer { peer: peer.clone(), light })
@@ -178,5 +203,27 @@ impl Relay {
         } else {
             self.window_is_full().then_some(Blocker::Window)
         }
+    }
+
+    /// Marks the peers that have been suspect for too long as stalled, unless they cannot be told of a gap.
+    pub(super) fn check_stalls(&mut self, now: Time) {
+        for link in self.links.iter_mut().filter(|link| !link.stalled) {
+            link.stalled = link.waited_since.is_some_and(|since| since + MAX_STALL <= now)
+                && link.features.is_some_and(|features| features.gap_reports);
+            self.capacity_freed |= link.stalled;
+        }
+    }
+
+    /// Gives a stalled `peer` up for open batch `seq` if that exceeds its budget. Returns `true` if it did.
+    pub(super) fn skip_if_full(&mut self, seq: u64, peer: &Peer, wire: &mut impl Wire) -> bool {
+        let Some(link) = self.links.get(peer).filter(|link| link.stalled) else { return false };
+        let Some(open) = self.open.get_mut(seq).filter(|open| open.path.is_some()) else { return false };
+        let light = self.budget.is_light(self.streams.pressure(&open.cast.group).0);
+        let skipped =
+            !link.charged.admits(open.load(), self.budget.per_peer(light)) && open.receivers.lose(peer);
+        if skipped && !self.rules.breaks(Mutation::SkipNotRecorded) {
+            wire.broadcast_abandoned(peer, &open.cast);
+        }
+        skipped
     }
 }

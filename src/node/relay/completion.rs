@@ -14,7 +14,8 @@ use super::budget::Load;
 use super::links::Links;
 use super::lookup::Lookups;
 use super::open::OpenBatch;
-use super::streams::Streams;
+use super::origin::FrameKind;
+use super::streams::{Completed, Path, Streams};
 use super::{Confirmed, Places, Reach, Relay, Settled, Skipped, Wire};
 
 impl OpenBatch {
@@ -107,6 +108,10 @@ impl OpenBatch {
         self.delays.as_ref().map_or(&[], |delays| &delays.unreachable)
     }
 
+    fn absent(&self) -> &[Peer] {
+        self.delays.as_ref().map_or(&[], |delays| &delays.absent)
+    }
+
     /// The node count for the receipt of the broadcast at index `place`.
     fn nodes_at(&self, place: usize) -> usize {
         if self.reach == Reach::Flooded {
@@ -120,13 +125,15 @@ impl OpenBatch {
     /// The intended recipients that have not acknowledged the broadcast at index `place`.
     fn skipped_at(&self, place: usize) -> Skipped {
         let silent = self.receivers.iter().filter(|it| it.pending.contains(place)).map(|it| &it.peer);
-        let unreachable = self.unreachable().iter().filter(|peer| self.receivers.get(peer).is_none());
+        let unreachable =
+            self.unreachable().iter().chain(self.absent()).filter(|peer| self.receivers.get(peer).is_none());
         let peers: BTreeSet<&Peer> = silent.chain(unreachable).collect();
         Skipped((!peers.is_empty()).then(|| peers.into_iter().cloned().collect::<Arc<[Peer]>>()))
     }
 
     fn issue_receipts(&self, settled: Places, into: &mut VecDeque<Confirmed>) {
         let complete = self.unreachable().is_empty()
+            && self.absent().is_empty()
             && self.receivers.iter().all(|it| (it.pending & settled).is_empty());
         for (place, ((seq, _), ticket)) in self.cast.items().zip(&self.tickets).enumerate() {
             let Some(ticket) = ticket.filter(|_| settled.contains(place)) else { continue };
@@ -140,18 +147,17 @@ impl OpenBatch {
 
     /// Removes newly settled and finished broadcasts from their groups, with one lookup per segment.
     fn leave_streams(&self, settled: Places, finished: Places, streams: &mut Streams) {
-        let turns = self.cast.turns.iter().map(|turn| (turn.place as usize, &turn.group));
-        let ends = turns.clone().map(|(start, _)| start).chain([self.count()]);
-        for ((start, group), end) in std::iter::once((0, &self.cast.group)).chain(turns).zip(ends) {
-            let (mut count, mut load) = (0, Load::default());
-            for place in start..end {
-                count += usize::from(self.ordered && settled.contains(place));
-                if finished.contains(place) {
-                    load += Load::one(self.bytes_at(place));
+        for (places, group) in self.cast.segments() {
+            let mut completed = Completed { ordered: self.path.is_some(), ..Completed::default() };
+            for place in places {
+                for (set, load) in [(settled, &mut completed.settled), (finished, &mut completed.finished)] {
+                    if set.contains(place) {
+                        *load += Load::one(self.bytes_at(place));
+                    }
                 }
             }
-            if count + load.count > 0 {
-                streams.remove(group, count, load);
+            if completed.settled.count + completed.finished.count > 0 {
+                streams.remove(group, completed);
             }
         }
     }
@@ -174,6 +180,8 @@ impl Relay {
         if !open.clear_router(from, &mut self.links) {
             return; // the router was given up and the batch flooded
         }
+        let complete = matches!(&outcome, RoutedOutcome::Targeted { failed, .. } if failed.is_empty());
+        let interrupted = !complete && matches!(open.path, Some(Path::Forwarded(_)));
         let remaining = match outcome {
             RoutedOutcome::Targeted { nodes, turns, failed } => {
                 (open.nodes, open.turns) = (nodes as usize, turns);
@@ -198,8 +206,10 @@ impl Relay {
                 self.flood_targets(seq).into_iter().filter(|peer| !covered.contains(peer)).collect()
             }
         };
-        if !self.rules.breaks(Mutation::FailedNotResent) {
-            remaining.iter().for_each(|peer| self.send_or_queue(seq, peer, wire));
+        match () {
+            () if self.rules.breaks(Mutation::FailedNotResent) => {}
+            () if interrupted => self.resend(seq, from, &remaining, wire),
+            () => remaining.iter().for_each(|peer| self.send_or_queue(seq, peer, wire)),
         }
         if let Some((open, lacking)) = self.open.get_mut(seq).zip(lacking) {
             remaining.iter().for_each(|peer| open.receivers.acknowledge(peer, lacking));
@@ -233,7 +243,7 @@ impl Relay {
     /// from the router.
     fn flood_targets(&self, seq: u64) -> Vec<Peer> {
         let Some(open) = self.open.get(seq) else { return Vec::new() };
-        let last = open.cast.items().last().map_or(seq, |(last, _)| last);
+        let last = open.cast.last_seq();
         let connected = self.links.iter().filter(|link| link.since <= last).map(|link| &link.peer);
         connected.chain(open.delays.iter().flat_map(|delays| &delays.departed)).cloned().collect()
     }
@@ -241,11 +251,16 @@ impl Relay {
     /// Floods batch `seq` if it waits for a response from `router`.
     ///
     /// The router itself is not sent a second frame. If it is only suspect, the route request is still queued
-    /// for it and the batch stays open until it is acknowledged.
+    /// for it and the batch stays open until it is acknowledged. A deferred batch becomes a plain flood.
     fn flood_without_router(&mut self, seq: u64, router: &Peer, wire: &mut impl Wire) {
         let Some(open) = self.open.get_mut(seq) else { return };
         if open.clear_router(router, &mut self.links) && !self.rules.breaks(Mutation::NoFloodOnDeadRouter) {
             (open.reach, open.nodes) = (Reach::Flooded, 1);
+            if !open.deferred {
+                open.cast.segments().for_each(|(_, group)| self.streams.interrupt(group));
+            } else if let Some(receiver) = open.receivers.get_mut(router) {
+                (receiver.kind, open.path) = (FrameKind::Deliver { targeted: false }, Some(Path::Direct));
+            }
             self.flood_targets(seq).iter().for_each(|peer| self.send_or_queue(seq, peer, wire));
         }
     }
@@ -262,7 +277,7 @@ impl Relay {
     /// Stops waiting for a disconnected peer in all open batches. `since` is that of its link.
     pub(super) fn forget_target(&mut self, peer: &Peer, since: u64, wire: &mut impl Wire) {
         self.streams.forget_holder(peer);
-        for (seq, open) in self.open.iter_mut() {
+        for (_, open) in self.open.iter_mut() {
             if open.is_unconfirmed_by(peer) {
                 wire.broadcast_abandoned(peer, &open.cast);
             }
@@ -272,7 +287,7 @@ impl Relay {
                 open.seal();
             }
             if routing {
-                let meant = since <= open.cast.items().last().map_or(seq, |(last, _)| last);
+                let meant = since <= open.cast.last_seq();
                 let delays = open.delays_mut();
                 delays.slow.retain(|holder| holder != peer);
                 if meant && !delays.departed.contains(peer) {

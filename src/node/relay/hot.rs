@@ -71,9 +71,10 @@ impl Relay {
         if !self.hot.contains_key(group) && self.hot.len() < MAX_HOT_GROUPS && self.is_hot(group) {
             self.hot.insert(group.clone(), HotGroup::new(router.clone(), request.hash, seq));
         }
+        let lagging = self.is_lagging(group);
         let Some(hot) = self.hot.get_mut(group) else { return };
-        // Send directly only if every holder's link is usable. Otherwise the router may have better links.
-        if !hot.holders.iter().all(|peer| self.links.get(peer).is_some_and(|link| !link.suspect)) {
+        // The router may have better links than a suspect one, but must not overtake the frames that are queued on it.
+        if !hot.holders.iter().all(|peer| self.links.get(peer).is_some_and(|link| lagging || !link.suspect)) {
             hot.batch = None;
             return;
         }

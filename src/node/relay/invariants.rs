@@ -25,6 +25,7 @@ impl Relay {
 
     fn check_origin(&self) -> Result<(), String> {
         let (mut all, mut deferred, mut unsettled, mut unfinished) = (Load::default(), Load::default(), 0, 0);
+        let mut lagging = 0;
         let mut charged: BTreeMap<&Peer, Load> = BTreeMap::new();
         for (seq, open) in self.open.iter() {
             let load = open.load();
@@ -38,7 +39,10 @@ impl Relay {
                 deferred += load;
                 continue;
             }
-            unsettled += if open.ordered { open.unsettled.len() } else { 0 };
+            if open.path.is_some() {
+                unsettled += open.unsettled.len();
+                lagging += (open.unfinished - open.unsettled).len();
+            }
             if open.receivers.router().is_none()
                 && (open.outstanding(&self.links).1 & open.unfinished).is_empty()
             {
@@ -57,7 +61,7 @@ impl Relay {
         }
         match charged.pop_first() {
             Some((gone, _)) => Err(format!("{gone} is charged but not connected")),
-            None => self.streams.check(unsettled, unfinished),
+            None => self.streams.check([unsettled, lagging, unfinished]),
         }
     }
 

@@ -8,20 +8,21 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use crate::node::Time;
 use crate::node::hashing::shrink_queue;
 use crate::node::message::{Cast, Interim, Routed};
 use crate::types::{Group, Peer};
 
 use super::Features;
 use super::budget::Load;
+use super::congestion::LinkWindow;
 use super::open::OpenBatch;
+use super::order::Detours;
 use super::origin::FrameKind;
 use super::receiver::Inbox;
 use super::router::{Forward, RelayedBatch};
 use super::seq_map::SeqMap;
 
-/// What an at-most-once broadcast costs its receiver besides its content, in bytes.
-const BROADCAST_OVERHEAD: usize = 256;
 /// At-most-once frames are accounted for in spans of about this many bytes, not one by one.
 const SPAN_BYTES: usize = 64 << 10;
 
@@ -41,7 +42,17 @@ pub(super) struct Link {
     pub(super) session: u64,
     /// The number of the first own broadcast that began while this link was up.
     pub(super) since: u64,
+    /// No own batch below this number waits for the peer's response. Advanced only by a resend.
+    pub(super) answered_below: u64,
     pub(super) suspect: bool,
+    /// While the link is suspect, the time since which broadcasts may have been waiting for it.
+    pub(super) waited_since: Option<Time>,
+    /// True if the link has been suspect for so long that a full budget makes the origin skip the peer.
+    pub(super) stalled: bool,
+    /// `None` without congestion control.
+    pub(super) window: Option<LinkWindow>,
+    /// True if an acknowledgement is due although it has no news.
+    pub(super) probe_due: bool,
     /// `None` until the peer's capabilities are known.
     pub(super) features: Option<Features>,
     /// The number of the last frame that the transport accepted.
@@ -70,6 +81,8 @@ pub(super) struct Link {
     pub(super) answers: VecDeque<Routed>,
     /// The peer's batches that this node is relaying, by their first number.
     pub(super) relayed: SeqMap<RelayedBatch>,
+    /// The peer's groups for which this node has left a holder to it.
+    pub(super) detours: Detours,
     /// The sum of `relayed`.
     pub(super) relayed_load: Load,
     /// The batches in `relayed` for which an interim result is due.
@@ -87,7 +100,12 @@ impl Link {
             peer,
             session,
             since,
+            answered_below: since,
             suspect: false,
+            waited_since: None,
+            stalled: false,
+            window: None,
+            probe_due: false,
             features: None,
             sent: 0,
             confirmed: 0,
@@ -103,6 +121,7 @@ impl Link {
             inbox: Inbox::new(),
             answers: VecDeque::new(),
             relayed: SeqMap::new(),
+            detours: Detours::default(),
             relayed_load: Load::default(),
             interim_due: BTreeSet::new(),
             last_interims: VecDeque::new(),
@@ -157,7 +176,10 @@ impl Link {
         outgoing + self.at_most_once_batches.len() + results + self.inbox.len() + self.relayed.len()
     }
 
-    pub(super) fn shrink(&mut self) {
+    /// Runs the link's timers, and frees the memory of past bursts.
+    pub(super) fn handle_tick(&mut self) {
+        self.window.iter_mut().for_each(LinkWindow::handle_tick);
+        self.detours.expire();
         self.in_flight.shrink();
         self.relayed.shrink();
         self.inbox.shrink();
@@ -182,7 +204,7 @@ impl Link {
     /// Like [`Link::sent`], for an at-most-once frame.
     pub(super) fn sent_at_most_once(&mut self, load: Load) {
         self.sent += 1;
-        let bytes = load.bytes + load.count * BROADCAST_OVERHEAD;
+        let bytes = load.weight();
         self.at_most_once_bytes += bytes;
         match self.at_most_once.back_mut() {
             Some(span) if span.1 < SPAN_BYTES => *span = (self.sent, span.1 + bytes),

@@ -18,8 +18,9 @@
 //! # Isolation and order
 //!
 //! A slow group or node must not delay another. The broadcasts of a batch are therefore acknowledged and settled
-//! separately (`receiver`, `completion`), and admission has a budget per destination (`budget`). A group's
-//! broadcasts stay in order when their path changes (`streams`).
+//! separately (`receiver`, `completion`), and admission has a budget per destination (`budget`). A burst does not
+//! fill a link that other groups share (`congestion`). A group's broadcasts stay in order when their path changes
+//! (`streams`), also if a fault changes it (`order`).
 //!
 //! # Flooding
 //!
@@ -63,12 +64,14 @@ mod batch_tests;
 mod budget;
 mod compat;
 mod completion;
+mod congestion;
 mod hot;
 mod invariants;
 mod link;
 mod links;
 mod lookup;
 mod open;
+mod order;
 mod origin;
 mod peers;
 mod receiver;
@@ -94,18 +97,20 @@ use super::settings::Settings;
 use super::{Action, Time};
 
 use budget::{Budget, Load};
+use congestion::LinkWindow;
 use hot::HotGroup;
 use link::Link;
 use links::Links;
 use open::OpenBatch;
+use receiver::Origin;
 use seq_map::SeqMap;
 use streams::Streams;
-use window::Window;
 
 pub use super::places::Places;
 pub(crate) use budget::Blocker;
 #[cfg(feature = "testing")]
 pub(crate) use budget::DISTANCE_FACTOR;
+pub(crate) use congestion::MIN_WINDOW;
 pub(crate) use types::{Attempt, Confirmed, Drops, Features, Skipped};
 pub use types::{
     Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,
@@ -150,8 +155,10 @@ pub struct Relay {
     links: Links,
     /// The number of links that this relay has had.
     sessions: u64,
-    /// The deduplication window of each origin.
-    windows: BTreeMap<Peer, Window>,
+    origins: BTreeMap<Peer, Origin>,
+    hash_seed: u64,
+    /// True if the peers have been probed since the last timer tick.
+    probed: bool,
     settled: VecDeque<Confirmed>,
     /// Peers for which an acknowledgement is pending.
     wake: BTreeSet<Peer>,
@@ -188,7 +195,9 @@ impl Relay {
             seq_at_last_tick: 1,
             links: Links::default(),
             sessions: 0,
-            windows: BTreeMap::new(),
+            origins: BTreeMap::new(),
+            hash_seed: settings.hash_seed,
+            probed: false,
             settled: VecDeque::new(),
             wake: BTreeSet::new(),
             capacity_freed: false,
@@ -243,7 +252,7 @@ impl Relay {
         self.open()
             + self.streams.len()
             + self.lookups.len()
-            + self.windows.values().map(Window::len).sum::<usize>()
+            + self.origins.values().map(|origin| origin.window.len()).sum::<usize>()
             + self.links.iter().map(Link::footprint).sum::<usize>()
             + self.settled.len()
             + self.hot.values().map(|hot| 1 + hot.holders.len()).sum::<usize>()
@@ -252,7 +261,7 @@ impl Relay {
     /// Returns the entries of all deduplication windows, and of the largest one.
     #[cfg(feature = "testing")]
     pub(super) fn window_entries(&self) -> (usize, usize) {
-        let lengths = self.windows.values().map(Window::len);
+        let lengths = self.origins.values().map(|origin| origin.window.len());
         (lengths.clone().sum(), lengths.max().unwrap_or(0))
     }
 
@@ -281,7 +290,9 @@ impl Relay {
             self.handle_peer_down(&earlier, wire);
         }
         self.sessions += 1;
-        self.links.insert(Link::new(peer.clone(), self.sessions, self.next_seq));
+        let mut link = Link::new(peer.clone(), self.sessions, self.next_seq);
+        link.window = self.streams.min_window.map(LinkWindow::new);
+        self.links.insert(link);
         self.check_annotation_support();
     }
 
@@ -298,24 +309,32 @@ impl Relay {
     /// Marks a link as suspect. Broadcasts that wait for the peer as router are flooded. Receipts and routing
     /// results stop waiting for it, but broadcasts sent to it stay open.
     pub fn handle_peer_suspect(&mut self, peer: &Peer, wire: &mut impl Wire) {
-        let Some(link) = self.link_mut(peer) else { return };
+        let Some(link) = self.links.get_mut(peer) else { return };
+        // A broken connection is suspect at once, but a silent peer has held its groups up for a while already.
+        let (now, timed) = (wire.now(), link.window.as_ref().and_then(LinkWindow::waiting_since));
+        link.waited_since = link
+            .window
+            .is_some()
+            .then(|| timed.into_iter().chain(self.streams.waiting_since()).fold(now, Time::min));
         link.suspect = true;
+        self.capacity_freed = true;
+        self.check_stalls(now);
         self.fail_relay_target(peer);
         self.give_up_router(peer, wire);
-        self.start_deferred(wire);
+        self.advance_streams(wire);
     }
 
     /// Floods the broadcasts that wait for `router`, which could not decode a frame. For those broadcasts this is
     /// the same as a suspicion that ends at once.
     pub(super) fn handle_flood_request(&mut self, router: &Peer, wire: &mut impl Wire) {
         self.give_up_router(router, wire);
-        self.start_deferred(wire);
+        self.advance_streams(wire);
     }
 
     /// Clears the suspect flag of a link that lost no frames, and retries its queue.
     pub fn handle_peer_resumed(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
-        link.suspect = false;
+        (link.suspect, link.waited_since, link.stalled) = (false, None, false);
         self.handle_room(peer, wire);
     }
 
@@ -330,7 +349,7 @@ impl Relay {
         self.fail_relay_target(peer);
         self.forget_target(peer, link.since, wire);
         self.give_up_router(peer, wire);
-        self.start_deferred(wire);
+        self.advance_streams(wire);
         self.capacity_freed = true;
     }
 
@@ -353,7 +372,7 @@ impl Relay {
             }
         }
         self.capacity_freed |= was_full && self.link(peer).is_some_and(|link| !link.is_full());
-        self.start_deferred(wire);
+        self.advance_streams(wire);
     }
 
     /// Tries to send this node's oldest queued frame for `peer`. Returns `false` if there is none or no capacity.
@@ -377,17 +396,21 @@ impl Relay {
         self.evict_hot_groups();
         self.expire_lookups();
         let (links, ttl) = (&self.links, self.window_ttl);
-        self.windows.retain(|origin, window| {
-            links.get(origin).is_some() || window.last_used.saturating_add(ttl) > now
+        self.origins.retain(|origin, state| {
+            links.get(origin).is_some() || state.window.last_used.saturating_add(ttl) > now
         });
+        self.check_stalls(now);
+        self.probed = false;
+        if self.streams.handle_tick() {
+            self.probe_peers();
+        }
         let waiting = self.links.iter().filter(|link| link.has_unsent());
         let waiting: Vec<Peer> = waiting.map(|link| link.peer.clone()).collect();
         waiting.iter().for_each(|peer| self.handle_room(peer, wire));
         self.open.shrink();
-        self.streams.shrink();
         shrink_queue(&mut self.settled);
-        self.links.iter_mut().for_each(Link::shrink);
-        self.windows.values_mut().for_each(Window::shrink);
+        self.links.iter_mut().for_each(Link::handle_tick);
+        self.origins.values_mut().for_each(Origin::shrink);
     }
 
     fn wake(&mut self, peer: &Peer) {
@@ -403,18 +426,22 @@ impl Relay {
     pub(super) fn effects(&self) -> usize {
         self.wake.len()
             + self.settled.len()
+            + self.streams.reopened.len()
             + usize::from(self.capacity_freed)
             + usize::from(self.release_due)
     }
 
-    /// Returns the next effect: transmit requests first, then the release request, receipts and the capacity
-    /// notification.
+    /// Returns the next effect: transmit requests first, then the release request, retries, receipts and the
+    /// capacity notification.
     pub(super) fn poll_action(&mut self) -> Option<Action> {
         if let Some(peer) = self.wake.pop_first() {
             return Some(Action::Acknowledge(peer));
         }
         if std::mem::take(&mut self.release_due) {
             return Some(Action::Effect(Effect::Release));
+        }
+        if let Some(group) = self.streams.reopened.pop() {
+            return Some(Action::Retry(group));
         }
         match self.settled.pop_front() {
             Some(receipt) => Some(Action::Receipt(receipt)),

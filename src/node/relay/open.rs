@@ -16,8 +16,10 @@ use crate::types::{BroadcastId, Group, Peer};
 
 use super::budget::Load;
 use super::link::{FrameOwner, Link};
+use super::order::unordered_mark;
 use super::origin::{FrameKind, Plan, RouteRequest};
 use super::peers::Receivers;
+use super::streams::Path;
 use super::{NewCast, Places, Reach, Sent, Wire};
 
 /// An open batch of this node's broadcasts. A single broadcast is a batch of one.
@@ -40,8 +42,8 @@ pub(super) struct OpenBatch {
     pub(super) turns: Vec<u32>,
     pub(super) unsettled: Places,
     pub(super) unfinished: Places,
-    /// False for a broadcast to one node, which is not ordered with the rest of its group.
-    pub(super) ordered: bool,
+    /// `None` for a broadcast to one node, which is not ordered with the rest of its group.
+    pub(super) path: Option<Path>,
     /// True while the frames wait for earlier broadcasts on another path; see the `streams` module.
     pub(super) deferred: bool,
     pub(super) delays: Option<Box<Delays>>,
@@ -64,6 +66,8 @@ pub(super) struct Delays {
     pub(super) departed: Vec<Peer>,
     /// Intended recipients that this node had no link to.
     pub(super) unreachable: Vec<Peer>,
+    /// Peers that had vanished when the batch began, and may hold its groups.
+    pub(super) absent: Vec<Peer>,
 }
 
 /// The length of a batched payload, which is always short enough for a `u32`.
@@ -79,6 +83,7 @@ pub(super) fn content_bytes(headers: &[(String, Bytes)], body: &Bytes) -> usize 
 impl OpenBatch {
     pub(super) fn new(cast: &NewCast, id: BroadcastId, plan: &Plan) -> Self {
         let NewCast { group, body, except, headers, ticket, at_most_once, audience: _ } = cast.clone();
+        let except = except.or_else(|| plan.path.is_none().then(|| unordered_mark(&id.origin)));
         let (lengths, turns) = (Vec::new(), Vec::new());
         let mut receivers = Receivers::default();
         for (peer, kind) in &plan.frames {
@@ -97,7 +102,7 @@ impl OpenBatch {
             turns: Vec::new(),
             unsettled: Places::one(0),
             unfinished: Places::one(0),
-            ordered: plan.path.is_some(),
+            path: plan.path,
             deferred: false,
             delays: (!plan.unreachable.is_empty()).then(|| delays(&plan.unreachable)),
         }
@@ -208,6 +213,10 @@ impl OpenBatch {
         };
         let sent = wire.try_send(&link.peer, message, &self.body);
         (self.cast.hop, self.cast.floor) = (0, 0);
+        let hop = link.next_hop();
+        if let Some(window) = link.window.as_mut().filter(|_| sent == Sent::Accepted) {
+            window.handle_sent(hop, self.load(), || wire.now());
+        }
         match sent {
             Sent::Accepted if self.cast.at_most_once => link.sent_at_most_once(self.load()),
             Sent::Accepted => link.sent(FrameOwner::Own(self.cast.id.seq)),

@@ -42,6 +42,14 @@ impl FrameKind {
     pub(super) fn is_route(self) -> bool {
         matches!(self, Self::Route(_))
     }
+
+    /// Turns a request to forward on `path` into one that verifies an empty list, which the router answers with the
+    /// holders.
+    pub(super) fn stop_forwarding(&mut self, path: &mut Path) {
+        if let (Self::Route(request), Path::Forwarded(session)) = (self, *path) {
+            (request.sent_to, *path) = (Some(PeersMark::default()), Path::Listed(session, request.hash));
+        }
+    }
 }
 
 /// The parameters of a route request.
@@ -74,6 +82,11 @@ impl Plan {
             _ => None,
         }
     }
+}
+
+/// The amount that a new broadcast counts against a budget.
+pub(super) fn load_of(cast: &NewCast) -> Load {
+    Load::one(cast.group.as_bytes().len() + content_bytes(&cast.headers, &cast.body))
 }
 
 // Commands.
@@ -132,23 +145,43 @@ impl Relay {
         if cast.at_most_once {
             return self.send_at_most_once(cast, world, wire);
         }
-        let load = Load::one(cast.group.as_bytes().len() + content_bytes(&cast.headers, &cast.body));
+        self.group_congestion(&cast.group)?;
+        let id = self.admit_acknowledged(cast, world, wire)?;
+        let weight = Load::one(content_bytes(&cast.headers, &cast.body)).weight();
+        self.streams.handle_sent(&cast.group, weight, || wire.now());
+        self.advance_streams(wire);
+        Ok(id)
+    }
+
+    fn admit_acknowledged(
+        &mut self,
+        cast: &NewCast,
+        world: &impl World,
+        wire: &mut impl Wire,
+    ) -> Result<BroadcastId, Blocker> {
+        let load = load_of(cast);
         let spare = self.has_spare_capacity(load);
         if spare && let Some(id) = self.append_to_newest(cast, world) {
             return Ok(id);
         }
         let mut plan = self.plan(cast, world);
         self.add_hot_holders(&cast.group, &mut plan);
+        if let (true, Some((_, kind)), Some(path)) =
+            (self.is_lagging(&cast.group), plan.frames.first_mut(), &mut plan.path)
+        {
+            kind.stop_forwarding(path);
+        }
         let ordered = !self.rules.breaks(Mutation::PathChangeOvertakes);
-        let new_path = plan.path.filter(|path| ordered && self.streams.must_defer(&cast.group, *path));
-        if !spare && let Some(blocker) = self.blocker(&cast.group, load, &plan, new_path.is_some()) {
+        let deferred = plan.path.is_some_and(|path| ordered && self.streams.must_defer(&cast.group, path));
+        if !spare && let Some(blocker) = self.blocker(&cast.group, load, &plan, deferred) {
             return Err(blocker);
         }
+        self.link_congestion(&cast.group, load, &plan)?;
         if !spare && let Some(blocker) = self.require_lookup(&cast.group, &plan) {
             return Err(blocker);
         }
-        if let Some(path) = new_path {
-            return Ok(self.defer(cast, plan, path));
+        if deferred {
+            return Ok(self.defer(cast, &plan, wire));
         }
         let batching = self.may_batch(cast, &plan);
         if !batching {
@@ -162,13 +195,15 @@ impl Relay {
         {
             return Err(Blocker::Queue(router.clone()));
         }
-        if batching { Ok(self.hold(cast, &plan)) } else { self.send_now(cast, &plan, wire) }
+        if batching { Ok(self.hold(cast, &plan, wire)) } else { self.send_now(cast, &plan, wire) }
     }
 
     /// Chooses the first hop. Uses a router only if this node is `Ready` and the router's link is not suspect.
     pub(super) fn plan(&self, cast: &NewCast, world: &impl World) -> Plan {
         if let Audience::Node(peer) = &cast.audience {
-            return Plan { path: None, ..self.plan_targets(vec![peer.clone()]) };
+            // An exclusion leaves no place for the mark of an unordered broadcast.
+            let path = cast.except.as_ref().map(|_| Path::Direct);
+            return Plan { path, ..self.plan_targets(vec![peer.clone()]) };
         }
         let routed = world.with_published(|published| {
             let mutated = self.rules.breaks(Mutation::UnreadySenderTrusted);
@@ -220,11 +255,21 @@ impl Relay {
         BroadcastId::new(self.me.clone(), self.next_seq)
     }
 
-    /// Accepts a new broadcast as open. `path` is `None` if it is deferred or not subject to ordering.
-    pub(super) fn insert_open(&mut self, open: OpenBatch, path: Option<Path>) {
+    /// Creates the batch for the next acknowledged broadcast.
+    pub(super) fn new_batch(&self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> OpenBatch {
+        let mut open = OpenBatch::new(cast, self.next_id(), plan);
+        let named = cast.audience == Audience::Group && !self.rules.breaks(Mutation::AbsentNotNamed);
+        if let Some(absent) = named.then(|| wire.absent_peers()).filter(|absent| !absent.is_empty()) {
+            open.delays_mut().absent = absent;
+        }
+        open
+    }
+
+    /// Accepts a new broadcast as open.
+    pub(super) fn insert_open(&mut self, open: OpenBatch) {
         self.next_seq += 1;
         self.open_load += open.load();
-        self.streams.add(&open.cast.group, open.bytes_at(0), path);
+        self.streams.add(&open.cast.group, open.bytes_at(0), open.path.filter(|_| !open.deferred));
         self.open.insert(open.cast.id.seq, open);
     }
 
@@ -235,7 +280,7 @@ impl Relay {
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
         let (id, floor) = (self.next_id(), self.low_watermark());
-        let mut open = OpenBatch::new(cast, id.clone(), plan);
+        let mut open = self.new_batch(cast, plan, wire);
         // Try the route request before the sequence number is consumed, so that the caller can retry.
         let routed = plan.router().map(|(router, request)| {
             let link = self.links.get_mut(router);
@@ -247,7 +292,7 @@ impl Relay {
         if let Some((router, Sent::Busy)) = routed {
             return Err(Blocker::Queue(router.clone()));
         }
-        self.insert_open(open, plan.path);
+        self.insert_open(open);
         for (peer, kind) in plan.frames.iter().skip(usize::from(routed.is_some())) {
             self.transmit(id.seq, peer, *kind, wire);
         }
@@ -255,7 +300,6 @@ impl Relay {
             self.not_sent(id.seq, router, wire);
         }
         self.check_completion(id.seq);
-        self.start_deferred(wire);
         Ok(id)
     }
 
@@ -276,12 +320,17 @@ impl Relay {
         }
     }
 
-    /// Sends open batch `seq` to one of its receivers, or queues it behind the link's unsent frames.
+    /// Sends open batch `seq` to one of its receivers, or queues it behind the link's unsent frames, or skips a
+    /// stalled receiver whose budget is full.
     ///
     /// Does not check for completion. The caller may have more receivers to add, and the batch must not close
     /// before it has.
     pub(super) fn transmit(&mut self, seq: u64, peer: &Peer, kind: FrameKind, wire: &mut impl Wire) {
-        let queued = self.link(peer).is_some_and(|link| !link.unsent.is_empty());
+        let (queued, stalled) =
+            self.link(peer).map_or((false, false), |it| (!it.unsent.is_empty(), it.stalled));
+        if stalled && self.skip_if_full(seq, peer, wire) {
+            return;
+        }
         if (queued || self.send_own(seq, peer, kind, wire) == Sent::Busy)
             && let Some(link) = self.link_mut(peer)
         {

@@ -17,6 +17,7 @@ use crate::node::message::{Cast, DataMessage};
 use crate::node::rules::Mutation;
 use crate::types::Peer;
 
+use super::order::Latest;
 use super::origin::RouteRequest;
 use super::seq_map::SeqMap;
 use super::window::{SeqStatus, Window};
@@ -27,6 +28,21 @@ use super::{FrameId, Places, Received, Relay, Wire, World};
 const MAX_WINDOWS: usize = 65_536;
 /// Maximum number of frames in one selective acknowledgement.
 const MAX_SELECTIVE_FRAMES: usize = 512;
+
+/// What this node has received of one origin's broadcasts, on all links.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Origin {
+    pub(super) window: Window,
+    latest: Latest,
+}
+
+impl Origin {
+    pub(super) fn shrink(&mut self) {
+        self.window.shrink();
+        self.latest.expire(self.window.low_watermark());
+        self.latest.shrink();
+    }
+}
 
 /// The incoming frames of one link.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -119,7 +135,7 @@ impl Relay {
         now: Time,
     ) -> Option<Received> {
         let (frame, cast, targeted) = self.accept(from, message, &body, world, wire)?;
-        let duplicates = self.find_duplicates(&cast, now);
+        let duplicates = self.find_duplicates(from, &cast, now);
         Some(Received { frame, cast, body, targeted, duplicates })
     }
 
@@ -131,6 +147,14 @@ impl Relay {
         if link.inbox.complete(hop, Places::ALL) {
             self.wake(from);
         }
+    }
+
+    /// Like [`Relay::skip`], for a frame that may have been a route request, which its origin will flood.
+    pub(in crate::node) fn handle_undecodable(&mut self, from: &Peer) {
+        if let Some(link) = self.link_mut(from) {
+            link.detours.all = true;
+        }
+        self.skip(from);
     }
 
     /// See [`Node::complete`](crate::node::Node::complete).
@@ -179,8 +203,8 @@ impl Relay {
         Some((frame, cast, targeted))
     }
 
-    /// Records the broadcasts of a frame in their origin's window and returns those seen before.
-    fn find_duplicates(&mut self, cast: &Cast, now: Time) -> Places {
+    /// Records the broadcasts of a frame in their origin's state, and returns those that are duplicates or late.
+    fn find_duplicates(&mut self, from: &Peer, cast: &Cast, now: Time) -> Places {
         // The origin has already delivered to its own members.
         if cast.id.origin == self.me {
             return Places::range(0..cast.lengths.len().max(1));
@@ -189,11 +213,17 @@ impl Relay {
         if cast.at_most_once || self.rules.breaks(Mutation::NoDedupe) {
             return Places::NONE;
         }
-        let window = match self.windows.get_mut(&cast.id.origin) {
-            Some(window) => window,
-            None => self.new_window(&cast.id.origin, now),
+        let keeps_order =
+            |peer| self.links.get(peer).and_then(|link| link.features).is_some_and(|it| it.keeps_order);
+        let origin = &cast.id.origin;
+        let (enforced, in_order) = (keeps_order(origin), from == origin || keeps_order(from));
+        let checks_order = !self.rules.breaks(Mutation::LateBroadcastDelivered);
+        let Origin { window, latest } = match self.origins.get_mut(origin) {
+            Some(state) => state,
+            None => self.new_origin(origin, now),
         };
-        let (mut duplicates, mut out_of_range) = (Places::NONE, 0);
+        latest.enforced |= enforced && checks_order;
+        let (mut duplicates, mut out_of_range) = (latest.check(cast, in_order), 0);
         for (place, (seq, _)) in cast.items().enumerate() {
             let status = window.note(seq, cast.floor, MAX_DEDUPE_WINDOW, now);
             out_of_range += u64::from(status == SeqStatus::OutOfRange);
@@ -205,12 +235,13 @@ impl Relay {
         duplicates
     }
 
-    fn new_window(&mut self, origin: &Peer, now: Time) -> &mut Window {
-        if self.windows.len() >= MAX_WINDOWS {
+    fn new_origin(&mut self, origin: &Peer, now: Time) -> &mut Origin {
+        if self.origins.len() >= MAX_WINDOWS {
             let oldest =
-                self.windows.iter().min_by_key(|(_, window)| window.last_used).map(|(o, _)| o.clone());
-            oldest.and_then(|origin| self.windows.remove(&origin));
+                self.origins.iter().min_by_key(|(_, it)| it.window.last_used).map(|(o, _)| o.clone());
+            oldest.and_then(|origin| self.origins.remove(&origin));
         }
-        self.windows.entry(origin.clone()).or_insert_with(|| Window::new(now))
+        let new = || Origin { window: Window::new(now), latest: Latest::new(self.hash_seed) };
+        self.origins.entry(origin.clone()).or_insert_with(new)
     }
 }

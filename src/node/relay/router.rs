@@ -1,9 +1,9 @@
 //! The router's role: forwards a broadcast to the holders of its group and reports the result to the origin.
 //!
-//! A target that is suspect, disconnected or unable to read the batch is left to the origin. A frame that waits for
-//! send capacity or for the target's capabilities is queued instead, because the origin's copy could arrive after
-//! frames that the router forwards later. The origin's budgets bound that queue, and the router enforces the same
-//! limit itself.
+//! A target that is suspect, disconnected or unable to read the batch is left to the origin, and so are the later
+//! batches that could overtake the origin's copy; see the `order` module. A frame that waits for send capacity or for
+//! the target's capabilities is queued instead, which also keeps the order of an older origin. The origin's budgets
+//! bound that queue, and the router enforces the same limit itself.
 //!
 //! An origin with the capability also gets *interim results*: when some groups of a batch are complete before the
 //! others, and when a holder is slow. For a hot group the router only verifies the origin's holder list; see the
@@ -24,12 +24,13 @@ use smallvec::SmallVec;
 use crate::node::message::{Cast, DataMessage, Interim, PeersMark, Routed, RoutedOutcome};
 use crate::node::published::Flood;
 use crate::node::rules::Mutation;
-use crate::types::Peer;
+use crate::types::{Group, Peer};
 use crate::view::ViewHash;
 
 use super::budget::Load;
 use super::link::{FrameOwner, Link};
 use super::open::content_bytes;
+use super::order::Detours;
 use super::origin::RouteRequest;
 use super::{Places, Relay, Sent, Wire, World};
 
@@ -48,8 +49,9 @@ pub(super) struct RelayedBatch {
     /// for a flood.
     holders: Option<(u32, Vec<u32>)>,
     pub(super) load: Load,
-    /// True if the batch has several segments, whose groups may complete at different times.
-    mixed: bool,
+    /// The first index and the group of each segment. Several may complete at different times.
+    segments: SmallVec<[(usize, Group); 1]>,
+    last_seq: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -74,6 +76,16 @@ pub(super) struct Forward {
 }
 
 impl RelayedBatch {
+    fn is_mixed(&self) -> bool {
+        self.segments.len() > 1
+    }
+
+    /// Records that the origin sends the broadcasts at `places` to `holder`, or to holders that are unknown here.
+    fn add_detours(&self, places: Places, holder: Option<&Peer>, detours: &mut Detours) {
+        let segments = self.segments.iter().filter(|(start, _)| places.contains(*start));
+        segments.for_each(|(_, group)| detours.add(group, holder, self.last_seq));
+    }
+
     fn pending(&self) -> Places {
         self.targets.iter().fold(self.failed_places, |all, target| all | target.pending)
     }
@@ -117,10 +129,8 @@ fn places_for(target: &Peer, cast: &Cast, per_segment: &[Vec<Peer>]) -> Places {
     if per_segment.is_empty() {
         return Places::range(0..count);
     }
-    let turns = cast.turns.iter().map(|turn| turn.place as usize);
-    let segments = std::iter::once(0).chain(turns.clone()).zip(turns.chain([count]));
-    let held = segments.zip(per_segment).filter(|(_, holders)| holders.contains(target));
-    held.flat_map(|((start, end), _)| start..end).collect()
+    let held = cast.segments().zip(per_segment).filter(|(_, holders)| holders.contains(target));
+    held.flat_map(|((places, _), _)| places).collect()
 }
 
 fn count(peers: &[Peer]) -> u32 {
@@ -177,9 +187,8 @@ impl Relay {
             return;
         }
         let seq = cast.id.seq;
-        if self.link(origin).is_none_or(|link| link.relayed.contains(seq)) {
-            return;
-        }
+        let Some(link) = self.link_mut(origin).filter(|link| !link.relayed.contains(seq)) else { return };
+        link.detours.handle_floor(cast.floor);
         let decision = decide(cast, request.hash, world).ok();
         if let Some(mark) = request.sent_to {
             let outcome = self.verify(origin, mark, decision);
@@ -199,7 +208,7 @@ impl Relay {
             return self.respond(origin, seq, relayed);
         }
         let has_news = relayed.targets.iter().any(|target| target.slow)
-            || (relayed.mixed && relayed.pending().len() < relayed.load.count);
+            || (relayed.is_mixed() && relayed.pending().len() < relayed.load.count);
         if let Some(link) = self.link_mut(origin) {
             link.relayed_load += relayed.load;
             link.relayed.insert(seq, relayed);
@@ -236,6 +245,13 @@ impl Relay {
         let load = Load { bytes: content_bytes(&cast.headers, body), count: cast.lengths.len().max(1) };
         // Above an origin's own limits, leave the targets to it rather than keep more state or payloads.
         let used = self.link(&cast.id.origin).map_or(Load::default(), |link| link.relayed_load);
+        // An older origin does not pause a group, so its detours would never end.
+        let ordered = |link: &&mut Link| link.features.is_none_or(|features| features.keeps_order);
+        // Only the queue keeps such an origin's order, so the queue's mutation treats every origin as one.
+        let mutations = [Mutation::ForwardOvertakesResend, Mutation::FullQueueSkipsHolder];
+        let checked = !cast.at_most_once && !mutations.into_iter().any(|it| self.rules.breaks(it));
+        let origin = self.links.get_mut(&cast.id.origin).filter(|_| checked).filter(ordered);
+        let mut detours = origin.map(|link| std::mem::take(&mut link.detours));
         let limit = self.budget.total(true);
         let may_queue = used.bytes < limit.bytes && !self.rules.breaks(Mutation::FullQueueSkipsHolder);
         let mut relayed = RelayedBatch {
@@ -245,11 +261,13 @@ impl Relay {
             failed_places: Places::NONE,
             holders,
             load,
-            mixed: !cast.turns.is_empty(),
+            segments: cast.segments().map(|(places, group)| (places.start, group.clone())).collect(),
+            last_seq: cast.last_seq(),
         };
         targets.sort_unstable();
         for peer in targets {
             let places = places_for(&peer, cast, &per_segment);
+            let detoured = detours.as_ref().is_some_and(|detours| detours.covers(cast, places, &peer));
             let mut part =
                 (places.len() < load.count).then(|| cast.only(body, |at| places.contains(at))).flatten();
             let (cast, body) = part.as_mut().map_or((&mut *cast, body), |(cast, body)| (cast, &*body));
@@ -266,16 +284,26 @@ impl Relay {
                 } else {
                     self.drops.at_most_once += places.len() as u64;
                 }
-            } else if let Some(link) = link.filter(|_| used.count < limit.count)
+            } else if let Some(link) = link.filter(|_| used.count < limit.count && !detoured)
                 && link.forward(cast, body, targeted, batch_seq, may_queue, wire)
             {
                 link.forwarded += load;
                 let slow = self.budget.is_slow(link.forwarded);
                 relayed.targets.push(Target { peer, sent: places, pending: places, slow });
             } else {
+                detours.iter_mut().for_each(|detours| relayed.add_detours(places, Some(&peer), detours));
                 relayed.failed.push(peer);
                 relayed.failed_places = relayed.failed_places | places;
             }
+        }
+        if let Some((mut detours, link)) =
+            detours.and_then(|it| Some((it, self.links.get_mut(&cast.id.origin)?)))
+        {
+            if !targeted {
+                // The origin may have peers that this node meets only later.
+                relayed.add_detours(Places::ALL, None, &mut detours);
+            }
+            link.detours = detours;
         }
         relayed
     }
@@ -330,7 +358,7 @@ impl Relay {
     pub(super) fn handle_target_ack(&mut self, origin: &Peer, seq: u64, by: &Peer, pending: Places) {
         let Some(relayed) = self.link_mut(origin).and_then(|link| link.relayed.get_mut(seq)) else { return };
         let Some(index) = relayed.index(by) else { return };
-        let before = relayed.mixed.then(|| relayed.pending());
+        let before = relayed.is_mixed().then(|| relayed.pending());
         let Some(target) = relayed.targets.get_mut(index) else { return };
         target.pending = target.pending & target.sent.select(pending);
         let (done, slow) = (target.pending.is_empty(), target.slow);
@@ -357,6 +385,7 @@ impl Relay {
             for (seq, relayed) in link.relayed.iter_mut() {
                 let Some(index) = relayed.index(peer) else { continue };
                 let target = relayed.targets.remove(index);
+                relayed.add_detours(target.sent, Some(peer), &mut link.detours);
                 relayed.failed_places = relayed.failed_places | target.pending;
                 relayed.failed.push(target.peer);
                 affected.push((link.peer.clone(), seq));

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
+use std::ops::Range;
 
 use crate::node::hashing::shrink_queue;
 
@@ -113,6 +114,13 @@ impl<T> SeqMap<T> {
     /// Iterates in ascending key order.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &T)> {
         self.entries.iter().filter_map(|(number, entry)| Some((*number, entry.as_ref()?)))
+    }
+
+    /// Iterates over the entries whose keys are in `keys`, in ascending order.
+    pub(super) fn range(&self, keys: Range<u64>) -> impl DoubleEndedIterator<Item = (u64, &T)> {
+        let [start, end] = [keys.start, keys.end].map(|key| self.index(key).unwrap_or_else(|index| index));
+        let entries = self.entries.range(start..end.max(start));
+        entries.filter_map(|(number, entry)| Some((*number, entry.as_ref()?)))
     }
 
     /// Iterates in ascending key order.

@@ -5,7 +5,7 @@
 //!
 //! * P1: every holder that stays connected to the origin receives the broadcast.
 //! * P2: no node receives a broadcast twice.
-//! * P3: without faults, the broadcasts of one origin to one group arrive in order.
+//! * P3: the broadcasts of one origin to one group arrive in order. With a node of an older release, only without faults.
 //! * P6: every awaited receipt is issued.
 //! * P7: open broadcasts stay within their limits, and only the deduplication windows outlive the traffic.
 //!
@@ -149,8 +149,8 @@ struct Storm {
     rings: Vec<Ring>,
     /// In a fault-free run, the index of the router of all groups.
     fixed_router: Option<usize>,
-    /// In a fault-free run, the last sequence number delivered per `(receiver, origin, group)`.
-    last: BTreeMap<(usize, usize, usize), u64>,
+    /// The last sequence number delivered per `(receiver, origin, group)`.
+    last: BTreeMap<((usize, u64), Peer, usize), u64>,
 }
 
 impl Storm {
@@ -233,7 +233,7 @@ impl Storm {
                     assert!(right, "seed {}: receipt exceeds {have} receivers: {settled:?}", self.seed);
                 }
                 // The schedule releases batches and retries broadcasts at random.
-                Action::Effect(_) => {}
+                Action::Effect(_) | Action::Retry(_) => {}
             }
         }
         Some(result)
@@ -467,8 +467,10 @@ impl Storm {
                     "seed {}",
                     self.seed
                 );
-                if self.fixed_router.is_some() && !delivery.cast.at_most_once {
-                    let last = self.last.insert((to, index(origin), usize::from(group.as_bytes()[0])), seq);
+                if (self.fixed_router.is_some() || !self.seed.is_multiple_of(3))
+                    && !delivery.cast.at_most_once
+                {
+                    let last = self.last.insert((me, origin.clone(), usize::from(group.as_bytes()[0])), seq);
                     let rises = last.is_none_or(|last| last < seq);
                     assert!(rises, "seed {}: P3: n{to} got {origin}:{seq} after {last:?}", self.seed);
                 }
@@ -628,7 +630,10 @@ impl Storm {
             for link in relay.links.iter() {
                 assert_eq!(link.footprint(), 0, "seed {seed}: n{n}: {link:?}");
             }
-            assert!(relay.windows.values().all(|w| w.len() as u64 <= 32 * DEDUPE_WINDOW), "seed {seed}");
+            assert!(
+                relay.origins.values().all(|it| it.window.len() as u64 <= 32 * DEDUPE_WINDOW),
+                "seed {seed}"
+            );
             assert_eq!(relay.violations(), 0, "seed {seed}: n{n}");
         }
         assert!(self.tickets.is_empty(), "seed {seed}: P6: receipts never issued: {:?}", self.tickets);
@@ -695,17 +700,22 @@ fn order_is_preserved_without_faults() {
 fn random_faults_detect_every_relay_mutation() {
     let missed = "P1";
     for (mutation, expected) in [
+        (Mutation::LateBroadcastDelivered, "P3"),
         (Mutation::NoFloodOnDeadRouter, missed),
         (Mutation::NoDedupe, "P2"),
         (Mutation::FailedNotResent, missed),
         // This mutation also lifts the limit on open broadcasts, so most seeds fail on P7 first.
         (Mutation::FloorRunsAhead, missed),
         (Mutation::HotNotChecked, missed),
-        (Mutation::HotOvertakes, "P3"),
+        // A receiver drops a broadcast that was overtaken, which is a loss.
+        (Mutation::HotOvertakes, missed),
+        (Mutation::ForwardOvertakesResend, missed),
+        (Mutation::ResendOvertakes, missed),
+        (Mutation::LaggingGroupForwarded, missed),
     ] {
         let found = (0..300).any(|seed| {
-            let storm = || match expected {
-                "P3" => run_calm(seed, Rules::broken(mutation)),
+            let storm = || match mutation {
+                Mutation::HotOvertakes => run_calm(seed, Rules::broken(mutation)),
                 _ => drop(run(seed, Rules::broken(mutation))),
             };
             let Err(why) = std::panic::catch_unwind(storm) else { return false };

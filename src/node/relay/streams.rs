@@ -1,29 +1,30 @@
-//! The origin's state per group, which keeps the group's broadcasts in order when their path changes.
+//! The origin's state per group: its broadcasts in flight, their path and their congestion window.
 //!
 //! Each [`Path`] is FIFO, but a broadcast on one path can overtake an earlier one on another. A broadcast whose
 //! path differs from that of its group's unsettled broadcasts is therefore *deferred*: it is accepted and
 //! numbered, but its frames are sent only when the earlier ones have their receipts. A change of path costs the
 //! group one round trip and does not affect other groups.
 //!
-//! Receipts do not wait for suspect peers, and neither does this barrier. Order can therefore break after a
-//! suspicion or a crash.
+//! Receipts do not wait for suspect peers, and neither does this barrier. A group with broadcasts that are still
+//! queued for such a peer is *lagging*. Only the origin sends for it, so that later frames queue behind those.
 //!
 //! # Invariants
 //!
 //! * All unsettled broadcasts of a group that have been sent took the same path.
-//! * A group with deferred batches has unsettled broadcasts, or is listed in `unblocked`.
-//! * A group has an entry exactly while one of its broadcasts is unfinished.
+//! * A group with deferred batches has unsettled broadcasts, or is listed in `changed`.
+//! * A group has an entry while one of its broadcasts is unfinished, and after that only to keep its window.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
-use indexmap::IndexMap;
-
 use super::budget::Load;
+use super::congestion::SendWindow;
 use super::open::OpenBatch;
 use super::origin::Plan;
 use super::{NewCast, Relay, Wire};
-use crate::node::hashing::{SeededState, shrink_table};
+use crate::node::Time;
+use crate::node::hashing::{GroupTable, shrink_table};
+use crate::node::rules::Mutation;
 use crate::types::{BroadcastId, Group, Peer};
 use crate::view::ViewHash;
 
@@ -37,176 +38,326 @@ pub(super) enum Path {
     Forwarded(u64),
     /// The origin sends to the holders of a hot group, and the router verifies them in this view.
     Verified(u64, ViewHash),
+    /// The router lists the holders of a lagging group in this view, and the origin then sends to them.
+    Listed(u64, ViewHash),
+    /// Forwarded in part, and in part sent by the origin after a fault. No new broadcast takes this path.
+    Interrupted,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Stream {
     /// The broadcasts that some recipient has yet to acknowledge, including deferred ones.
     unfinished: Load,
+    /// The weight of those that have no receipt yet.
+    in_flight: usize,
     /// The number of broadcasts that were sent on `path` and have no receipt yet.
     unsettled: usize,
+    /// The number of broadcasts with a path that have their receipts and wait for a suspect peer.
+    lagging: usize,
     path: Path,
     /// The deferred batches, oldest first.
-    deferred: VecDeque<(u64, Path)>,
+    deferred: VecDeque<u64>,
     /// Holders behind the router that it has reported as slow or unreachable.
     slow: Vec<Peer>,
+    /// Created when the smallest window is in flight, which for most groups it never is.
+    window: Option<Box<SendWindow>>,
+    /// True if the window has refused a broadcast and has not opened since.
+    refused: bool,
+}
+
+/// The broadcasts of one group that an input has completed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Completed {
+    /// Those that got their receipts.
+    pub(super) settled: Load,
+    /// Those that no peer has yet to acknowledge.
+    pub(super) finished: Load,
+    /// False for a broadcast to one node.
+    pub(super) ordered: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Streams {
-    groups: IndexMap<Group, Stream, SeededState>,
-    /// Groups whose deferred batches can start.
-    unblocked: Vec<Group>,
-    /// The index that the last lookup found. A broadcast looks its group up twice in a row.
+    groups: GroupTable<Stream>,
+    /// Groups whose deferred batches can start, or whose windows have yet to learn of receipts.
+    changed: Vec<Group>,
+    /// Groups whose refused broadcasts can be retried.
+    pub(super) reopened: Vec<Group>,
+    /// The sum of [`Stream::lagging`].
+    lagging: usize,
+    /// The smallest congestion window. `None` without congestion control.
+    pub(super) min_window: Option<usize>,
+    /// The number of groups with a window.
+    windows: usize,
+    /// The index that the last lookup found. A broadcast looks its group up several times in a row.
     recent: usize,
 }
 
 impl PartialEq for Streams {
     fn eq(&self, other: &Self) -> bool {
-        (&self.groups, &self.unblocked) == (&other.groups, &other.unblocked)
+        (&self.groups, &self.changed, &self.reopened) == (&other.groups, &other.changed, &other.reopened)
     }
 }
 
 impl Eq for Streams {}
 
 impl Hash for Streams {
-    /// Ignores the table's order, as equality does.
     fn hash<H: Hasher>(&self, state: &mut H) {
-        let mut groups: Vec<_> = self.groups.iter().collect();
-        groups.sort_unstable_by_key(|(group, _)| *group);
-        (groups, &self.unblocked).hash(state);
+        (&self.groups, &self.changed, &self.reopened).hash(state);
     }
 }
 
+// Getters.
 impl Streams {
     pub(super) fn new(seed: u64) -> Self {
-        Self { groups: IndexMap::with_hasher(SeededState(seed)), unblocked: Vec::new(), recent: 0 }
+        let (groups, changed, reopened) = (GroupTable::new(seed), Vec::new(), Vec::new());
+        Self { groups, changed, reopened, lagging: 0, min_window: None, windows: 0, recent: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.groups.len()
+        self.groups.0.len()
     }
 
+    fn get(&self, group: &Group) -> Option<&Stream> {
+        self.groups.0.get(group)
+    }
+
+    fn get_mut(&mut self, group: &Group) -> Option<&mut Stream> {
+        if self.groups.0.get_index(self.recent).is_none_or(|(there, _)| there != group) {
+            self.recent = self.groups.0.get_index_of(group)?;
+        }
+        self.groups.0.get_index_mut(self.recent).map(|(_, stream)| stream)
+    }
+
+    /// True if one of the group's broadcasts is unfinished.
     pub(super) fn contains(&self, group: &Group) -> bool {
-        self.groups.contains_key(group)
+        self.get(group).is_some_and(|stream| stream.unfinished.count > 0)
     }
 
     /// True if a broadcast on `path` could overtake an earlier one to `group`.
     pub(super) fn must_defer(&mut self, group: &Group, path: Path) -> bool {
-        let blocks = |it: &Stream| !it.deferred.is_empty() || (it.unsettled > 0 && it.path != path);
-        let Some((index, _, stream)) = self.groups.get_full(group) else { return false };
-        self.recent = index;
-        blocks(stream)
+        self.get_mut(group).is_some_and(|it| !it.deferred.is_empty() || (it.unsettled > 0 && it.path != path))
     }
 
-    /// Returns the group's load in flight and its slow holders.
+    /// Returns the group's unfinished load and its slow holders.
     pub(super) fn pressure(&self, group: &Group) -> (Load, &[Peer]) {
-        self.groups.get(group).map_or((Load::default(), &[]), |stream| (stream.unfinished, &stream.slow))
+        self.get(group).map_or((Load::default(), &[]), |stream| (stream.unfinished, &stream.slow))
     }
 
+    /// Returns the weight of the group's broadcasts without a receipt.
+    pub(super) fn in_flight(&self, group: &Group) -> usize {
+        self.get(group).map_or(0, |stream| stream.in_flight)
+    }
+
+    /// Returns the start of the oldest round trip that a group's window is timing.
+    pub(super) fn waiting_since(&self) -> Option<Time> {
+        self.groups.0.values().filter_map(|stream| stream.window.as_ref()?.waiting_since()).min()
+    }
+
+    /// Checks the invariants against the numbers of unsettled, lagging and unfinished broadcasts in the open batches.
+    pub(super) fn check(&self, expected: [usize; 3]) -> Result<(), String> {
+        let mut counted = [0; 3];
+        for (group, stream) in &self.groups.0 {
+            let is_idle = stream.unfinished.count == 0 && (stream.window.is_none() || stream.in_flight > 0);
+            if is_idle || (stream.unsettled == 0 && !stream.deferred.is_empty()) {
+                return Err(format!("{group:?} waits for nothing: {stream:?}"));
+            }
+            let [unsettled, lagging, unfinished] = counted;
+            counted = [
+                unsettled + stream.unsettled,
+                lagging + stream.lagging,
+                unfinished + stream.unfinished.count,
+            ];
+        }
+        match counted == expected && counted[1] == self.lagging {
+            true => Ok(()),
+            false => Err(format!("the groups count {counted:?}, the batches {expected:?}")),
+        }
+    }
+}
+
+// Inputs.
+impl Streams {
     /// Records a new broadcast. `path` is `None` if it is deferred or not subject to ordering.
     pub(super) fn add(&mut self, group: &Group, bytes: usize, path: Option<Path>) {
-        let add = |stream: &mut Stream| {
-            stream.unfinished += Load::one(bytes);
-            if let Some(path) = path {
-                (stream.unsettled, stream.path) = (stream.unsettled + 1, path);
-            }
-        };
-        if let Some((_, stream)) = self.groups.get_index_mut(self.recent).filter(|(there, _)| *there == group)
-        {
-            return add(stream);
+        if self.groups.0.get_index(self.recent).is_none_or(|(there, _)| there != group) {
+            let entry = self.groups.0.entry(group.clone());
+            self.recent = entry.index();
+            entry.or_default();
         }
-        let entry = self.groups.entry(group.clone());
-        self.recent = entry.index();
-        add(entry.or_default());
+        let Some((_, stream)) = self.groups.0.get_index_mut(self.recent) else { return };
+        stream.unfinished += Load::one(bytes);
+        stream.in_flight += Load::one(bytes).weight();
+        if let Some(path) = path {
+            (stream.unsettled, stream.path) = (stream.unsettled + 1, path);
+        }
     }
 
-    /// Records that `settled` broadcasts have their receipts, and that all recipients are done with `finished`.
-    pub(super) fn remove(&mut self, group: &Group, settled: usize, finished: Load) {
-        let Some((index, _, stream)) = self.groups.get_full_mut(group) else { return };
-        stream.unsettled -= settled;
+    /// Tells the window of the group that was [added](Self::add) to last of a broadcast of `weight` bytes.
+    pub(super) fn handle_sent(&mut self, group: &Group, weight: usize, now: impl FnOnce() -> Time) {
+        let (Some(min), Some((there, stream))) = (self.min_window, self.groups.0.get_index_mut(self.recent))
+        else {
+            return;
+        };
+        if (stream.window.is_some() || stream.in_flight >= min) && there == group {
+            self.windows += usize::from(stream.window.is_none());
+            let new = || Box::new(SendWindow::new(min, stream.in_flight.saturating_sub(weight)));
+            stream.window.get_or_insert_with(new).handle_sent(weight, stream.in_flight, now);
+        }
+    }
+
+    /// Returns `true` if the group's window is full. The group is then listed in `reopened` when it opens.
+    pub(super) fn refuses(&mut self, group: &Group) -> bool {
+        let Some(stream) = (self.windows > 0).then(|| self.get_mut(group)).flatten() else { return false };
+        let full = stream.window.as_ref().is_some_and(|window| window.is_full(stream.in_flight));
+        stream.refused |= full;
+        full
+    }
+
+    pub(super) fn remove(&mut self, group: &Group, Completed { settled, finished, ordered }: Completed) {
+        let Some((index, _, stream)) = self.groups.0.get_full_mut(group) else { return };
+        stream.in_flight -= settled.weight();
         stream.unfinished -= finished;
+        if ordered {
+            stream.unsettled -= settled.count;
+            stream.lagging = stream.lagging + settled.count - finished.count;
+            self.lagging = self.lagging + settled.count - finished.count;
+        }
+        let unblocked = stream.unsettled == 0 && !stream.deferred.is_empty();
         if stream.unfinished.count == 0 {
-            self.groups.swap_remove_index(index);
-        } else if settled > 0 && stream.unsettled == 0 && !stream.deferred.is_empty() {
-            self.unblocked.push(group.clone());
+            stream.slow.clear();
+        }
+        if stream.unfinished.count == 0 && stream.window.is_none() {
+            self.groups.0.swap_remove_index(index);
+        } else if settled.count > 0
+            && (unblocked || stream.window.is_some())
+            && self.changed.last() != Some(group)
+        {
+            self.changed.push(group.clone());
+        }
+    }
+
+    /// Makes the group's next broadcast wait until the router has nothing of it left to forward.
+    pub(super) fn interrupt(&mut self, group: &Group) {
+        if let Some(stream) = self.get_mut(group).filter(|stream| matches!(stream.path, Path::Forwarded(_))) {
+            stream.path = Path::Interrupted;
         }
     }
 
     /// Makes the group's next broadcasts subject to the budget of `holder`, until it has none in flight.
     pub(super) fn add_slow_holder(&mut self, group: &Group, holder: &Peer) {
-        if let Some(stream) = self.groups.get_mut(group).filter(|stream| !stream.slow.contains(holder)) {
+        let applies = |it: &&mut Stream| it.unfinished.count > 0 && !it.slow.contains(holder);
+        if let Some(stream) = self.get_mut(group).filter(applies) {
             stream.slow.push(holder.clone());
         }
     }
 
     pub(super) fn forget_holder(&mut self, holder: &Peer) {
-        self.groups.values_mut().for_each(|stream| stream.slow.retain(|peer| peer != holder));
+        self.groups.0.values_mut().for_each(|stream| stream.slow.retain(|peer| peer != holder));
     }
 
-    pub(super) fn shrink(&mut self) {
-        shrink_table(&mut self.groups);
-    }
-
-    /// Checks the invariants against the numbers of unsettled and unfinished broadcasts in the open batches.
-    pub(super) fn check(&self, unsettled: usize, unfinished: usize) -> Result<(), String> {
-        let mut counted = (0, 0);
-        for (group, stream) in &self.groups {
-            if stream.unfinished.count == 0 || (stream.unsettled == 0 && !stream.deferred.is_empty()) {
-                return Err(format!("{group:?} waits for nothing: {stream:?}"));
-            }
-            counted = (counted.0 + stream.unsettled, counted.1 + stream.unfinished.count);
+    /// Forgets the windows of idle groups. Returns `true` if a group waits for its window.
+    pub(super) fn handle_tick(&mut self) -> bool {
+        let mut waiting = false;
+        if self.windows > 0 {
+            self.groups.0.retain(|_, stream| {
+                let Some(window) = &mut stream.window else { return true };
+                let kept = window.handle_tick() || stream.unfinished.count > 0;
+                self.windows -= usize::from(!kept);
+                waiting |= stream.refused;
+                kept
+            });
         }
-        match counted == (unsettled, unfinished) {
-            true => Ok(()),
-            false => Err(format!("the groups count {counted:?}, the batches {:?}", (unsettled, unfinished))),
-        }
+        shrink_table(&mut self.groups.0);
+        waiting
     }
 }
 
 impl Relay {
+    /// True if a router's frames for `group` could overtake those that this node has queued for a suspect peer.
+    pub(super) fn is_lagging(&self, group: &Group) -> bool {
+        self.streams.lagging > 0
+            && self.streams.get(group).is_some_and(|stream| stream.lagging > 0)
+            && !self.rules.breaks(Mutation::LaggingGroupForwarded)
+    }
+
     /// Accepts a broadcast without sending it. It joins the group's last deferred batch if that has the same
     /// recipients.
-    pub(super) fn defer(&mut self, cast: &NewCast, plan: Plan, path: Path) -> BroadcastId {
-        let last = self.streams.groups.get(&cast.group).and_then(|stream| stream.deferred.back().copied());
-        if let Some(id) = last.and_then(|(first, _)| self.append_to_deferred(first, cast, &plan)) {
+    pub(super) fn defer(&mut self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> BroadcastId {
+        let last = self.streams.get(&cast.group).and_then(|stream| stream.deferred.back().copied());
+        if let Some(id) = last.and_then(|first| self.append_to_deferred(first, cast, plan)) {
             return id;
         }
-        let mut open = OpenBatch::new(cast, self.next_id(), &plan);
+        let mut open = self.new_batch(cast, plan, wire);
         open.deferred = true;
         if self.is_batchable(cast) {
             open.start_batch();
         }
         let id = open.cast.id.clone();
         self.deferred_load += open.load();
-        self.insert_open(open, None);
-        if let Some(stream) = self.streams.groups.get_mut(&cast.group) {
-            stream.deferred.push_back((id.seq, path));
+        self.insert_open(open);
+        if let Some(stream) = self.streams.get_mut(&cast.group) {
+            stream.deferred.push_back(id.seq);
         }
         id
     }
 
-    /// Sends the deferred batches whose barrier has lifted. Every input that can issue a receipt ends with this.
-    pub(super) fn start_deferred(&mut self, wire: &mut impl Wire) {
-        while let Some(group) = self.streams.unblocked.pop() {
-            let Some(stream) = self.streams.groups.get_mut(&group) else { continue };
-            let Some(&(_, path)) = stream.deferred.front() else { continue };
-            let same_path = stream.deferred.iter().take_while(|(_, other)| *other == path).count();
-            let batches: Vec<u64> = stream.deferred.drain(..same_path).map(|(seq, _)| seq).collect();
-            // Count all of them first: a batch that settles at once must not lift the next barrier.
-            stream.path = path;
-            stream.unsettled =
-                batches.iter().filter_map(|seq| self.open.get(*seq)).map(OpenBatch::count).sum();
-            for seq in batches {
-                let Some(open) = self.open.get_mut(seq) else { continue };
-                open.seal();
-                open.deferred = false;
-                self.deferred_load -= open.load();
-                self.capacity_freed = true;
-                let frames: Vec<_> = open.receivers.waiting().map(|it| (it.peer.clone(), it.kind)).collect();
-                frames.iter().for_each(|(peer, kind)| self.transmit(seq, peer, *kind, wire));
-                self.check_completion(seq);
+    /// Passes new receipts on to their groups' windows, and sends the deferred batches whose barrier has lifted.
+    /// Every input that can issue a receipt ends with this.
+    pub(super) fn advance_streams(&mut self, wire: &mut impl Wire) {
+        while let Some(group) = self.streams.changed.pop() {
+            let Some(stream) = self.streams.get_mut(&group) else { continue };
+            let unblocked = stream.unsettled == 0 && !stream.deferred.is_empty();
+            if let Some(window) = &mut stream.window {
+                window.handle_progress(stream.in_flight, || wire.now());
+                let reopened = !window.is_full(stream.in_flight) && std::mem::take(&mut stream.refused);
+                if reopened && !self.rules.breaks(Mutation::WindowNotReopened) {
+                    self.streams.reopened.push(group.clone());
+                }
             }
+            if unblocked {
+                self.start_deferred(&group, wire);
+            }
+        }
+    }
+
+    /// Sends the first deferred batch of `group`, and those after it that take the same path.
+    fn start_deferred(&mut self, group: &Group, wire: &mut impl Wire) {
+        let lagging = self.is_lagging(group);
+        let Some(stream) = self.streams.get_mut(group) else { return };
+        let path_of = |seq: &u64| self.open.get(*seq).and_then(|open| open.path);
+        let path = stream.deferred.front().and_then(path_of);
+        let same_path = stream.deferred.iter().take_while(|seq| path_of(seq) == path).count();
+        let batches: Vec<u64> = stream.deferred.drain(..same_path).collect();
+        // Count all of them first: a batch that settles at once must not lift the next barrier.
+        for seq in &batches {
+            let Some(open) = self.open.get_mut(*seq) else { continue };
+            if lagging {
+                open.stop_forwarding();
+            }
+            (stream.path, stream.unsettled) =
+                (open.path.unwrap_or_default(), stream.unsettled + open.count());
+        }
+        for seq in batches {
+            let Some(open) = self.open.get_mut(seq) else { continue };
+            open.seal();
+            open.deferred = false;
+            self.deferred_load -= open.load();
+            self.capacity_freed = true;
+            let frames: Vec<_> = open.receivers.waiting().map(|it| (it.peer.clone(), it.kind)).collect();
+            frames.iter().for_each(|(peer, kind)| self.transmit(seq, peer, *kind, wire));
+            self.check_completion(seq);
+        }
+    }
+}
+
+impl OpenBatch {
+    /// Makes a deferred batch ask its router to list the holders instead of forwarding to them.
+    fn stop_forwarding(&mut self) {
+        if let (Some(path), Some(router)) =
+            (&mut self.path, self.receivers.iter_mut().find(|it| it.response_pending))
+        {
+            router.kind.stop_forwarding(path);
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::node::Time;
 use crate::node::effect::Ticket;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::published::{Flood, Published};
@@ -62,6 +63,16 @@ pub trait Wire {
     /// Called when the relay gives up on `peer` for one of this node's own acknowledged broadcasts or batches,
     /// which the peer may lack.
     fn broadcast_abandoned(&mut self, _peer: &Peer, _cast: &Cast) {}
+
+    /// Returns the peers that have vanished and may still have members. Receipts name them as skipped.
+    fn absent_peers(&self) -> Vec<Peer> {
+        Vec::new()
+    }
+
+    /// Returns the current time. The relay asks for it about once per round trip, for its congestion windows.
+    fn now(&self) -> Time {
+        Time::ZERO
+    }
 }
 
 /// The parts of the protocol that a peer has beyond those of release 0.1.0.
@@ -71,12 +82,17 @@ pub(crate) struct Features {
     pub(crate) selective_acks: bool,
     /// It understands [annotated batches](crate::node::annotations).
     pub(crate) annotated_batches: bool,
+    /// It tells its members of the broadcasts that this node reports as missed.
+    pub(crate) gap_reports: bool,
+    /// Its frames never overtake an earlier broadcast that their receiver is due; see the `order` module.
+    pub(crate) keeps_order: bool,
 }
 
 impl Features {
     /// The features of this release.
     #[cfg(any(test, feature = "testing"))]
-    pub(crate) const ALL: Self = Self { selective_acks: true, annotated_batches: true };
+    pub(crate) const ALL: Self =
+        Self { selective_acks: true, annotated_batches: true, gap_reports: true, keeps_order: true };
 }
 
 /// The recipients of a broadcast.
@@ -215,7 +231,8 @@ pub struct Received {
     pub body: Bytes,
     /// As [`LocalDelivery::targeted`].
     pub targeted: bool,
-    /// The broadcasts that arrived before. Do not deliver them, and complete each only after its first copy.
+    /// The broadcasts that arrived before, or after a later one to their group. Do not deliver them, and complete
+    /// each only after the broadcasts that its group has received so far.
     pub duplicates: Places,
 }
 

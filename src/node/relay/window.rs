@@ -43,6 +43,10 @@ impl Window {
         self.seen.iter().map(|word| word.count_ones() as usize).sum()
     }
 
+    pub(super) fn low_watermark(&self) -> u64 {
+        self.low_watermark
+    }
+
     pub(super) fn shrink(&mut self) {
         shrink_queue(&mut self.seen);
     }

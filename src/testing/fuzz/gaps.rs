@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::peer;
 use crate::config::Config;
 use crate::delivery::GapCause;
-use crate::delivery::gaps::{Gaps, Limits, Now, Report};
+use crate::delivery::gaps::{GRACE, Gaps, Limits, Now, Report};
 use crate::node::Settings;
 use crate::types::Group;
 
@@ -25,6 +25,7 @@ pub fn gap_report(input: &[u8]) -> bool {
     gaps.handle_capabilities(&peer, true, now);
     gaps.handle_report(&peer, report, now);
     gaps.handle_peer_down(&peer, 0, now);
+    gaps.handle_timeout(false, Now { time: GRACE, ..now });
     let raised: Vec<_> = std::iter::from_fn(|| gaps.poll_notice()).map(|it| (it.cause, it.known)).collect();
 
     let fields = postcard::from_bytes::<(bool, u32, Vec<(Group, u64)>)>(input).ok().filter(|it| it.1 <= 2);

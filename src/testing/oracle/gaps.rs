@@ -1,20 +1,24 @@
 //! Checks P9, "delivered or told": a member receives every acknowledged broadcast that began after it joined,
 //! or is told of a gap that names the origin. No crash and no lost link excuses a surviving member.
 //!
-//! * The gap must follow the broadcast, so that a resynchronization covers it. If the origin is never seen
-//!   again, the gap that reported its loss is enough.
+//! * The gap must follow the broadcast, so that a resynchronization covers it. Only for a broadcast that began after
+//!   its origin was presumed dead, the gap that reported the loss is enough.
+//! * The receipt of a missed broadcast must name the member's node, unless the origin presumes that node dead.
 //! * The gap must be *known* if the origin had met the member's node and returns with its record intact. The
 //!   exception is a member that joined after its node lost the origin, before the origin noticed that.
-//! * A run without faults must have no gap.
+//! * A run without faults must have no gap. A peer is not reported lost within its grace period, and a certain death
+//!   is reported once.
 //!
 //! The guarantee covers the origins that a member's node meets. A node cannot know of one that lives and dies
 //! without reaching it, or that it had presumed dead before the member joined and never meets again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use super::{Joined, Life, NewCast, Violation};
+use crate::delivery::GapCause;
+use crate::delivery::gaps::{GRACE, REPORT_TIME};
 
 /// The fate of the deliveries that acknowledged broadcasts owed to members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,6 +41,8 @@ pub struct GapTally {
     pub presumed_dead: u64,
     /// Gaps that members were told of.
     pub gaps: u64,
+    /// Those of `gaps` whose member had missed no broadcast of that origin since its previous gap for it.
+    pub false_gaps: u64,
 }
 
 impl GapTally {
@@ -50,18 +56,21 @@ impl GapTally {
         self.unmet += other.unmet;
         self.presumed_dead += other.presumed_dead;
         self.gaps += other.gaps;
+        self.false_gaps += other.false_gaps;
     }
 }
 
 impl fmt::Display for GapTally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { expected, delivered, told_known, told_possible, silent, unmet, presumed_dead, gaps } =
-            self;
-        let told = told_known + told_possible;
+        let Self {
+            expected, delivered, told_known, told_possible, silent, unmet, presumed_dead, gaps, ..
+        } = self;
+        let (told, false_percent) = (told_known + told_possible, 100 * self.false_gaps / gaps.max(&1));
         write!(
             f,
             "expected = delivered + told: {expected} = {delivered} + {told} ({told_known} known, \
-             {told_possible} possible); {silent} silent; {gaps} gaps raised; not covered: {unmet} from \
+             {told_possible} possible); {silent} silent; {gaps} gaps raised, {false_percent} % of them false; \
+             not covered: {unmet} from \
              origins never met, {presumed_dead} from origins presumed dead"
         )
     }
@@ -75,6 +84,11 @@ struct Sessions {
     met: bool,
     /// The event number and the time at which the last session ended.
     ended: (u64, Duration),
+    /// The time at which the last session began, and whether one was too short for a report.
+    began: Duration,
+    flapped: bool,
+    /// If the peer is known to be dead, the number of times that all members were told since.
+    dead: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -97,6 +111,9 @@ struct Told {
 struct Owed {
     group: usize,
     began: u64,
+    began_at: Duration,
+    /// The time at which the origin had lost the member's node, if it had met that and does not know it to be dead.
+    lost_at: Option<Duration>,
     /// True if the origin is able to record the broadcast for the member's node.
     recordable: bool,
 }
@@ -112,6 +129,13 @@ pub(in crate::testing) struct GapOracle {
     told: BTreeMap<(Joined, Life), Told>,
     /// By origin, sequence number and member.
     owed: BTreeMap<(Life, u64, Joined), Owed>,
+    /// The event numbers of the gaps, by member and origin.
+    gaps: BTreeMap<(Joined, Life), Vec<u64>>,
+    /// The broadcasts that have a receipt, and the nodes that it names, by origin and sequence number.
+    receipts: BTreeSet<(Life, u64)>,
+    named: BTreeSet<(Life, u64, Life)>,
+    /// The time of the next broadcast.
+    pub(in crate::testing) now: Duration,
     /// If true, every gap is a violation.
     pub(in crate::testing) fault_free: bool,
     pub(in crate::testing) tally: GapTally,
@@ -135,8 +159,47 @@ impl GapOracle {
         self.sessions.get(&(at, of)).copied().unwrap_or_default()
     }
 
-    pub(in crate::testing) fn session_began(&mut self, at: Life, of: Life) {
-        self.sessions.entry((at, of)).or_default().up = true;
+    pub(in crate::testing) fn session_began(&mut self, at: Life, of: Life, now: Duration) {
+        let sessions = self.sessions.entry((at, of)).or_default();
+        (sessions.up, sessions.began) = (true, now);
+    }
+
+    pub(in crate::testing) fn death_seen(&mut self, at: Life, of: Life) {
+        self.sessions.entry((at, of)).or_default().dead = Some(0);
+    }
+
+    pub(in crate::testing) fn receipt_issued(&mut self, origin: Life, seq: u64) {
+        self.receipts.insert((origin, seq));
+    }
+
+    pub(in crate::testing) fn named(&mut self, origin: Life, seq: u64, node: Life) {
+        self.named.insert((origin, seq, node));
+    }
+
+    /// Checks a possible gap for all members on `at`. `running` is true if a node runs at the origin's place.
+    pub(in crate::testing) fn all_told(
+        &mut self,
+        at: Life,
+        origin: Life,
+        cause: GapCause,
+        running: bool,
+        now: Duration,
+    ) -> Result<(), Violation> {
+        let sessions = self.sessions.entry((at, origin)).or_default();
+        let lost = matches!(cause, GapCause::PeerLost | GapCause::PeerRestarted);
+        sessions.dead = sessions.dead.map(|times| times + u32::from(lost));
+        let expected =
+            running && sessions.met && !sessions.up && !sessions.flapped && sessions.dead.is_none();
+        let early = cause == GapCause::PeerLost && expected && now < sessions.ended.1 + GRACE;
+        match (early, sessions.dead > Some(1)) {
+            (true, _) => {
+                Err(Violation::new("false gap", format!("{at} reports {origin} in its grace period")))
+            }
+            (_, true) => {
+                Err(Violation::new("false gap", format!("{at} reports the death of {origin} twice")))
+            }
+            (false, false) => Ok(()),
+        }
     }
 
     pub(in crate::testing) fn heard(&mut self, at: Life, of: Life) {
@@ -146,6 +209,8 @@ impl GapOracle {
     pub(in crate::testing) fn session_ended(&mut self, at: Life, of: Life, now: Duration) {
         let event = self.next_event();
         let sessions = self.sessions.entry((at, of)).or_default();
+        let returned = sessions.ended.0 > 0;
+        sessions.flapped = returned && now < sessions.began + REPORT_TIME;
         (sessions.up, sessions.ended) = (false, (event, now));
     }
 
@@ -165,7 +230,9 @@ impl GapOracle {
             (self.sessions(cast.origin, member.at), self.sessions(member.at, cast.origin));
         let joined = self.members.get(&member).map_or(0, |member| member.joined);
         let unnoticed = at_origin.up && !at_member.up && joined > at_member.ended.0;
-        let owed = Owed { group: cast.group, began, recordable: at_origin.met && !unnoticed };
+        let lost_at = (at_origin.met && !at_origin.up && cast.only.is_none()).then_some(at_origin.ended.1);
+        let recordable = at_origin.met && !unnoticed;
+        let owed = Owed { group: cast.group, began, began_at: self.now, lost_at, recordable };
         self.owed.insert((cast.origin, cast.seq, member), owed);
     }
 
@@ -188,6 +255,7 @@ impl GapOracle {
         told.any = event;
         told.known = if known { event } else { told.known };
         self.tally.gaps += 1;
+        self.gaps.entry((member, origin)).or_default().push(event);
         if self.fault_free {
             return Err(Violation::new("P9", format!("{member:?} got a gap for {origin} without a fault")));
         }
@@ -196,6 +264,7 @@ impl GapOracle {
 
     /// Checks every delivery that is still owed to one of `members`, which are listed by group.
     pub(super) fn judge(&mut self, members: &[Vec<Joined>], healed: &Healed<'_>) -> Result<(), Violation> {
+        self.count_false_gaps();
         for ((origin, seq, member), owed) in std::mem::take(&mut self.owed) {
             if !members.get(owed.group).is_some_and(|members| members.contains(&member)) {
                 continue;
@@ -214,6 +283,14 @@ impl GapOracle {
                     format!("{what}: member {number} of group {group} on {at} missed {origin}:{seq}"),
                 )
             };
+            let absent =
+                owed.lost_at.is_some_and(|lost_at| owed.began_at < lost_at + healed.presume_dead_after);
+            if absent
+                && self.receipts.contains(&(origin, seq))
+                && !self.named.contains(&(origin, seq, member.at))
+            {
+                return Err(missed("the receipt does not name the absent node"));
+            }
             if told.any < since && !covered {
                 match self.sessions(member.at, origin).met {
                     true => self.tally.presumed_dead += 1,
@@ -236,6 +313,16 @@ impl GapOracle {
         Ok(())
     }
 
+    /// Counts the gaps that are not the first after a missed broadcast.
+    fn count_false_gaps(&mut self) {
+        let gaps = std::mem::take(&mut self.gaps);
+        let first_after = |((origin, _, member), owed): (&(Life, u64, Joined), &Owed)| {
+            gaps.get(&(*member, *origin))?.iter().find(|event| **event > owed.began)
+        };
+        let needed: BTreeSet<&u64> = self.owed.iter().filter_map(first_after).collect();
+        self.tally.false_gaps += (gaps.values().map(Vec::len).sum::<usize>() - needed.len()) as u64;
+    }
+
     /// Returns the earliest event number at which a gap counts, and whether the guarantee covers the delivery.
     fn for_stopped_origin(
         &self,
@@ -247,7 +334,7 @@ impl GapOracle {
         let Sessions { met, ended: (ended, ended_at), .. } = self.sessions(member.at, origin);
         let key = |life| (member.at, Life { life, ..origin });
         let restarted = self.sessions.range(key(origin.life + 1)..=key(u64::MAX)).next().is_some();
-        if !met || restarted {
+        if !met || restarted || owed.began_at < ended_at + healed.presume_dead_after {
             return (owed.began, met);
         }
         let since = self.members.get(&member).map_or(Duration::ZERO, |member| member.since);
@@ -270,7 +357,7 @@ mod tests {
         let mut oracle = GapOracle::default();
         oracle.joined(M);
         for (at, of) in [(A, B), (B, A)] {
-            oracle.session_began(at, of);
+            oracle.session_began(at, of, Duration::ZERO);
             oracle.heard(at, of);
             oracle.session_ended(at, of, Duration::ZERO);
         }
@@ -295,11 +382,15 @@ mod tests {
     }
 
     #[test]
-    fn the_gap_for_a_lost_origin_is_enough_unless_it_restarts() {
+    fn a_lost_origin_owes_a_gap_after_the_broadcast_and_a_receipt_that_names_the_node() {
         let mut oracle = apart();
-        assert_eq!(verdict(oracle.clone(), &[B]).unwrap().told_possible, 1);
-        oracle.session_began(B, Life { life: 2, ..A });
-        assert!(verdict(oracle, &[B]).unwrap_err().starts_with("silent loss"));
+        assert!(verdict(oracle.clone(), &[B]).unwrap_err().starts_with("silent loss"));
+        oracle.told(M, A, false).unwrap();
+        oracle.receipt_issued(A, 1);
+        assert!(verdict(oracle.clone(), &[B]).unwrap_err().starts_with("the receipt does not name"));
+        oracle.named(A, 1, B);
+        let tally = verdict(oracle, &[B]).unwrap();
+        assert_eq!((tally.told_possible, tally.gaps, tally.false_gaps), (1, 2, 1));
     }
 
     #[test]

@@ -90,6 +90,8 @@ pub struct Cluster {
     lane_capacity: usize,
     /// See [`Cluster::defer_deliveries`].
     deferring: bool,
+    /// True if the nodes that start from now on have congestion control.
+    pub(super) windows: bool,
     /// Broadcasts whose receipt is awaited.
     receipts: BTreeMap<Ticket, CastId>,
     /// Broadcasts that were refused because a queue was full.
@@ -152,6 +154,7 @@ impl Cluster {
             calm: false,
             lane_capacity: usize::MAX,
             deferring: false,
+            windows: false,
             receipts: BTreeMap::new(),
             refused: 0,
             view_changed: 0,

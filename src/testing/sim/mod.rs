@@ -175,6 +175,8 @@ struct Setup {
     lane_capacity: usize,
     /// See [`Cluster::defer_deliveries`].
     deferring: bool,
+    /// True if the nodes have congestion control.
+    windows: bool,
     /// The configuration and rules of the link layers, and the capacity of a raw connection in frames.
     links: Option<(LinkConfig, LinkRules, usize)>,
 }
@@ -197,7 +199,8 @@ impl Setup {
         });
         // Not drawn, for the same reason.
         let deferring = options.seed.is_multiple_of(10);
-        Self { nodes, groups, settings, ready, profile, lane_capacity, deferring, links }
+        let windows = options.seed.is_multiple_of(20);
+        Self { nodes, groups, settings, ready, profile, lane_capacity, deferring, windows, links }
     }
 
     fn build(&self) -> Result<Cluster, Violation> {
@@ -205,6 +208,7 @@ impl Setup {
         if let Some((config, rules, connection_capacity)) = self.links.clone() {
             cluster.link_layers(config, rules, connection_capacity);
         }
+        cluster.windows = self.windows;
         cluster.start_all(0..self.ready)?;
         cluster.run()?;
         cluster.set_room(self.lane_capacity);

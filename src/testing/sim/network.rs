@@ -165,6 +165,8 @@ pub(super) struct NodeWire<'a> {
     /// transport contract.
     pub(super) unreported: Option<usize>,
     pub(super) gaps: &'a mut Gaps,
+    /// The number of each own broadcast that the node has given a peer up for.
+    pub(super) abandoned: Vec<(Peer, u64)>,
 }
 
 impl NodeWire<'_> {
@@ -199,6 +201,15 @@ impl Wire for NodeWire<'_> {
 
     fn broadcast_abandoned(&mut self, peer: &Peer, cast: &Cast) {
         self.gaps.handle_abandoned(peer, cast.items().map(|(_, group)| group));
+        self.abandoned.extend(cast.items().map(|(seq, _)| (peer.clone(), seq)));
+    }
+
+    fn absent_peers(&self) -> Vec<Peer> {
+        self.gaps.absent_peers()
+    }
+
+    fn now(&self) -> Time {
+        self.now
     }
 
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {

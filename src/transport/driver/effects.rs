@@ -95,13 +95,17 @@ impl LinkDriver {
                 Event::Unlinked(peer.node)
             }
             Effect::Resumed(peer) => {
+                self.state.lock().refused.remove(&peer.node);
                 inbound.peer_resumed(&peer);
                 Event::Linked(peer.node)
             }
             Effect::Down(peer, reason) => {
                 tracing::debug!(me = %self.node, %peer, %reason, "peer down");
-                if reason == DownReason::Left {
-                    inbound.peer_left(&peer);
+                let refused = self.state.lock().refused.remove(&peer.node);
+                match reason {
+                    DownReason::Left => inbound.peer_left(&peer),
+                    DownReason::NoConnection if refused => inbound.peer_died(&peer),
+                    _ => {}
                 }
                 inbound.peer_down(&peer);
                 self.waiters.forget(&peer);

@@ -99,6 +99,8 @@ struct State {
     handles: BTreeMap<RawId, Arc<RawHandle>>,
     /// Connections that tried to write while effects were pending.
     waiting_writers: BTreeSet<RawId>,
+    /// The suspect peers whose last dial found no process.
+    refused: BTreeSet<NodeId>,
     last_raw: u64,
     events: Vec<Event>,
     /// True while a task is running effects.
@@ -143,6 +145,7 @@ impl LinkDriver {
             links: Links::new(me, inbound.terms().clone(), config),
             handles: BTreeMap::new(),
             waiting_writers: BTreeSet::new(),
+            refused: BTreeSet::new(),
             last_raw: 0,
             events: Vec::new(),
             running: false,
@@ -224,6 +227,17 @@ impl LinkDriver {
         state.links.try_send_at(to, frame, || self.now())?;
         self.unlock(state);
         Ok(())
+    }
+
+    /// Records a failed dial to `node`. `refused` is true if its host answered that no process listens there. If its
+    /// session then ends for lack of a connection, the peer is reported dead.
+    pub(crate) fn dial_failed(&self, node: &NodeId, refused: bool) {
+        let mut state = self.state.lock();
+        if refused && state.links.peers().any(|peer| peer.node == *node) {
+            state.refused.insert(node.clone());
+        } else {
+            state.refused.remove(node);
+        }
     }
 
     /// Passes an event to the driver's task.

@@ -93,6 +93,8 @@ impl Io for MemoryIo {
             // The network itself reconnects a partitioned pair when the partition heals.
             if *at <= now && !self.network.connect(&self.end, node) {
                 self.backoffs.remove(node);
+                let is_cut = self.network.state.lock().is_cut(&self.end.peer.node, node);
+                self.end.driver.dial_failed(node, !is_cut);
             }
             *at > now
         });

@@ -70,6 +70,9 @@ impl Dialer {
             Err(error) => {
                 tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
                 mesh.counters.lock().failed_dials += 1;
+                if let Some(node) = &target.node {
+                    mesh.driver.dial_failed(node, error.kind() == io::ErrorKind::ConnectionRefused);
+                }
                 return Outcome::Failed;
             }
         };

@@ -43,8 +43,7 @@ impl Cluster {
         }
     }
 
-    /// Records a delivery and checks P2 (no duplicates) and P3 (order per origin and group). Without a crash, a
-    /// cut or a suspicion, P3 holds through view changes too.
+    /// Records a delivery and checks P2 (no duplicates) and P3 (order per origin and group, whatever the faults).
     pub(super) fn record_delivery(&self, s: &mut State, to: &Peer, ticket: u64) {
         let Some(cast) = s.broadcasts.get_mut(&ticket) else { return };
         let times = cast.received.entry(to.clone()).or_default();
@@ -52,16 +51,11 @@ impl Cluster {
         if *times > 1 {
             s.violation.get_or_insert(format!("P2: {to} received broadcast {ticket} twice"));
         }
-        let (origin, group, precise) = (cast.origin, cast.group, cast.precise);
-        let faults = |budget: Budget| (budget.crashes, budget.cuts, budget.suspects);
-        let faultless = faults(s.budget) == faults(self.budget);
+        let (origin, group) = (cast.origin, cast.group);
         let mut later = s.broadcasts.iter().filter(|(other, _)| **other > ticket);
-        if let Some((late, _)) = later.find(|(_, cast)| {
-            (faultless || (precise && cast.precise))
-                && cast.origin == origin
-                && cast.group == group
-                && cast.received.contains_key(to)
-        }) {
+        if let Some((late, _)) = later
+            .find(|(_, cast)| cast.origin == origin && cast.group == group && cast.received.contains_key(to))
+        {
             s.violation.get_or_insert(format!("P3: {to} received broadcast {ticket} after {late}"));
         }
     }

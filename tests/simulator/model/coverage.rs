@@ -44,6 +44,8 @@ pub(super) enum CoverPoint {
     Deferred,
     /// A frame carried several broadcasts.
     Batch,
+    /// A batch carried the headers of single broadcasts.
+    AnnotatedBatch,
     /// A router sent the holders of a hot group to the origin.
     HoldersListed,
     /// A router answered a broadcast to a hot group without listing the holders.
@@ -63,7 +65,7 @@ pub(super) enum CoverPoint {
 }
 
 impl CoverPoint {
-    pub(super) const ALL: [CoverPoint; 29] = [
+    pub(super) const ALL: [CoverPoint; 30] = [
         CoverPoint::JoinCompleted,
         CoverPoint::JoinFailed,
         CoverPoint::LateClaim,
@@ -85,6 +87,7 @@ impl CoverPoint {
         CoverPoint::TransientRow,
         CoverPoint::Deferred,
         CoverPoint::Batch,
+        CoverPoint::AnnotatedBatch,
         CoverPoint::HoldersListed,
         CoverPoint::HoldersKnown,
         CoverPoint::SelectiveAck,

@@ -190,7 +190,14 @@ impl Cluster {
         if cast.lengths.len() > 1 {
             self.coverage.mark(CoverPoint::Batch);
         }
-        for (place, (seq, group)) in cast.items().enumerate() {
+        if cast.lengths.len() > 1 && !cast.headers.is_empty() {
+            self.coverage.mark(CoverPoint::AnnotatedBatch);
+        }
+        for (place, ((seq, group), headers)) in cast.items().zip(entry::headers(&cast)).enumerate() {
+            if headers != self.headers(self.ticket_of(s, &cast.id.origin, seq)) && self.annotated {
+                s.violation
+                    .get_or_insert(format!("{to} received broadcast {seq} with the headers {headers:?}"));
+            }
             let g = self.groups.iter().position(|known| known == group).unwrap();
             let (origin, duplicate) = (cast.id.origin.clone(), duplicates.contains(place));
             let waits = s.hosts[i].backlog.contains_key(&g);

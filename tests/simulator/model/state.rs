@@ -45,6 +45,8 @@ pub(super) struct Cluster {
     pub(super) hot: bool,
     /// Defers every broadcast for batching, until [`Action::Release`].
     pub(super) batching: bool,
+    /// Gives every other broadcast a header, so that batches are annotated.
+    pub(super) annotated: bool,
     /// Queues each received broadcast per group until [`Action::Complete`].
     pub(super) queued: bool,
     /// The `(node, group)` memberships of the initial state.
@@ -228,6 +230,7 @@ impl Cluster {
             stepwise_gathers: false,
             hot: false,
             batching: false,
+            annotated: false,
             queued: false,
             members: &[],
             roles: None,
@@ -264,6 +267,12 @@ impl Cluster {
 
     pub(super) fn peer(&self, s: &State, i: usize) -> Peer {
         Peer::new(name(i), Incarnation::new(s.hosts[i].incarnation).unwrap())
+    }
+
+    /// The headers of the broadcast with this ticket.
+    pub(super) fn headers(&self, ticket: u64) -> Vec<(String, Bytes)> {
+        let header = || ("ticket".to_owned(), Bytes::from(ticket.to_string()));
+        (self.annotated && ticket % 2 == 1).then(header).into_iter().collect()
     }
 
     pub(super) fn now(&self, s: &State) -> Time {

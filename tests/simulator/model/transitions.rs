@@ -321,7 +321,7 @@ impl Model for Cluster {
                     group: self.groups[g].clone(),
                     body: Bytes::new(),
                     except: None,
-                    headers: Vec::new(),
+                    headers: self.headers(ticket),
                     at_most_once: false,
                     audience: Audience::Group,
                     ticket: Some(Ticket(ticket)),

@@ -23,11 +23,14 @@ impl Cluster {
         head.map(Bytes::from).map_err(|_| Violation::new("wire", format!("{message:?} cannot be encoded")))
     }
 
-    /// Tells a node the capabilities of a new peer. In a quarter of the seeded runs, place 0 has none,
-    /// like a released node.
+    /// True in a quarter of the seeded runs, in which place 0 has no capabilities, like a node of release 0.1.0.
+    pub(super) fn is_mixed(&self) -> bool {
+        (self.settings.hash_seed >> 24) % 4 == 3
+    }
+
+    /// Tells a node the capabilities of a new peer.
     pub(super) fn negotiate(&mut self, place: usize, peer: &Peer) -> Checked {
-        let mixed = (self.settings.hash_seed >> 24) % 4 == 3;
-        let released = mixed && (place == 0 || self.names.get(&peer.node) == Some(&0));
+        let released = self.is_mixed() && (place == 0 || self.names.get(&peer.node) == Some(&0));
         let features = if released { Features::default() } else { Features::ALL };
         let sent = self.act(place, |node, wire| node.handle_features(peer, features, wire));
         self.count_payload(place, sent)
@@ -161,6 +164,7 @@ impl Cluster {
         new.seq = id.seq;
         let oracle::NewCast { origin, only, at_most_once, .. } = new;
         let mut oracle = std::mem::take(&mut self.oracle);
+        oracle.gaps.now = self.now;
         let cast = oracle.began(new, |life| {
             if life == origin {
                 return Some(0);
@@ -249,6 +253,7 @@ impl Cluster {
                 format!("n{place}: {settled:?} has no outstanding receipt"),
             ));
         };
+        self.oracle.gaps.receipt_issued(self.life(place), settled.id.seq);
         // The caller also waits for the local delivery, which the final judgement checks.
         let undelivered = self.slots[place].queues.undelivered.contains(&cast);
         let mut oracle = std::mem::take(&mut self.oracle);

@@ -6,6 +6,7 @@
 use super::*;
 use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report};
 use crate::testing::oracle::{GapTally, Healed};
+use crate::types::BroadcastId;
 
 /// The most control frames that overtake a report or a confirmation.
 const MAX_DELAY: u64 = 3;
@@ -90,7 +91,7 @@ impl Cluster {
     pub(in crate::testing::sim) fn peer_up(&mut self, place: usize, peer: Peer) -> Checked {
         let now = self.now;
         self.input(place, |node, wire| node.handle_peer_up(peer.clone(), wire, now))?;
-        self.oracle.gaps.session_began(self.life(place), self.life_of(&peer));
+        self.oracle.gaps.session_began(self.life(place), self.life_of(&peer), now);
         self.gaps[place].unheard.push(peer.clone());
         self.gap_input(place, |core, now| core.handle_peer_up(&peer, now))
     }
@@ -116,6 +117,16 @@ impl Cluster {
         let Some(node) = self.node(place) else { return Ok(()) };
         let ready = node.with_published(|published| published.status == Status::Ready);
         self.gap_input(place, |core, now| core.handle_timeout(ready, now))
+    }
+
+    /// Reports that the process of `peer` has certainly ended, before the end of its session.
+    pub(super) fn peer_died(&mut self, place: usize, peer: &Peer) -> Checked {
+        self.oracle.gaps.death_seen(self.life(place), self.life_of(peer));
+        self.gap_input(place, |core, _| core.handle_died(peer))
+    }
+
+    pub(super) fn named_in_receipt(&mut self, id: &BroadcastId, peer: &Peer) {
+        self.oracle.gaps.named(self.life_of(&id.origin), id.seq, self.life_of(peer));
     }
 
     /// Handles the arrival of a control or bulk frame, which the node sees afterwards.
@@ -211,6 +222,15 @@ impl Cluster {
         let numbers: Vec<u64> =
             members.map(|member| member.number).chain(pending.map(|join| join.number)).collect();
         let origin = self.life_of(&notice.peer);
+        if notice.known.is_none() && notice.generations.start == 0 {
+            self.oracle.gaps.all_told(
+                at,
+                origin,
+                notice.cause,
+                self.node(origin.place).is_some(),
+                self.now,
+            )?;
+        }
         for number in numbers.into_iter().filter(|number| notice.generations.contains(number)) {
             self.oracle.gaps.told(Joined { at, number }, origin, notice.known.is_some()).map_err(
                 |violation| {
@@ -221,7 +241,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn life_of(&self, peer: &Peer) -> Life {
+    pub(super) fn life_of(&self, peer: &Peer) -> Life {
         Life { place: self.place_of(peer).unwrap_or(usize::MAX), life: peer.incarnation.get() }
     }
 }

@@ -42,7 +42,7 @@ pub(super) enum Outcome {
 impl Queues {
     pub(super) fn new(settings: &Settings) -> Self {
         let quantum = 1 + (settings.hash_seed >> 32) as usize % 2;
-        let (admission, fanout) = (Admission::new(settings.rules), FanOut::new(quantum, usize::MAX, 0));
+        let (admission, fanout) = (Admission::new(settings), FanOut::new(quantum, usize::MAX, 0));
         Self { admission, fanout, started: BTreeMap::new(), undelivered: BTreeSet::new() }
     }
 
@@ -95,6 +95,11 @@ impl Cluster {
     /// Makes the nodes queue deliveries and refused broadcasts from now on, as a node under load does.
     pub fn defer_deliveries(&mut self) {
         self.deferring = true;
+    }
+
+    /// Gives the nodes that start from now on congestion windows, and queues for the broadcasts that those refuse.
+    pub fn control_congestion(&mut self) {
+        (self.windows, self.deferring) = (true, true);
     }
 
     /// Derives a number below `bound` from the run so far.
@@ -191,6 +196,12 @@ impl Cluster {
             return Err(Violation::new("P3", what));
         }
         Ok(outcome)
+    }
+
+    pub(super) fn retry_group(&mut self, place: usize, group: &Group) {
+        let slot = &mut self.slots[place];
+        slot.queues.admission.retry_group(group);
+        slot.work |= slot.queues.has_work();
     }
 
     pub(super) fn retry_broadcasts(&mut self, place: usize) {

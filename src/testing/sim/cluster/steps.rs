@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 
 use super::*;
+use crate::node::Action;
 
 impl Cluster {
     /// Applies one step. A step that is not enabled is a no-op.
@@ -101,6 +102,10 @@ impl Cluster {
         }
         self.gaps[place] = gaps::GapLayer::new(&settings);
         let node = Node::new(me, settings, self.now);
+        // A window holds two to eight broadcasts at first.
+        if self.windows {
+            node.control_congestion(128 << ((node.settings().hash_seed >> 40) % 3));
+        }
         self.slots[place].node = Some(node);
         self.collect(place)
     }
@@ -126,7 +131,6 @@ impl Cluster {
 
     /// Crashes the node. If it `vanished`, its raw connections stay open but silent.
     pub(in crate::testing::sim) fn terminate(&mut self, place: usize, vanished: bool) -> Checked {
-        self.order_sees_stop(place);
         if self.slots[place].node.take().is_none() {
             return Ok(());
         }
@@ -216,6 +220,10 @@ impl Cluster {
         };
         self.calm_is_stale = true;
         let peer = Peer::new(self.slots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
+        // The connection to a crashed node closes, unless the network has lost its last frames too.
+        if !lose && (self.node(of).is_none() || self.peer(of) != peer) {
+            self.peer_died(at, &peer)?;
+        }
         self.peer_down(at, &peer)
     }
 
@@ -358,9 +366,17 @@ impl Cluster {
             links: self.linked.as_mut().and_then(|linked| linked.at(place)),
             unreported: None,
             gaps: &mut self.gaps[place].core,
+            abandoned: Vec::new(),
         };
         act(node, &mut out);
-        let NodeWire { sent, busy, unreported, .. } = out;
+        let NodeWire { sent, busy, unreported, abandoned, .. } = out;
+        for (peer, seq) in abandoned {
+            let at = self.life_of(&peer);
+            let (link, side) = self.net.link(place, at.place);
+            if link.suspect[side] {
+                self.oracle.skipped(self.life(place), seq, at);
+            }
+        }
         if let (Some(to), Some(linked)) = (unreported, self.linked.as_mut()) {
             let what = format!("n{place}'s link accepted a frame for n{to} before reporting it up");
             linked.broken.get_or_insert_with(|| Violation::new("contract", what));
@@ -406,7 +422,22 @@ impl Cluster {
                 actions.extend(self.node(place).into_iter().flat_map(Node::take_actions));
             }
             let Some(action) = actions.pop_front() else { break };
-            match Effect::from(action) {
+            let effect = match action {
+                Action::Retry(group) => {
+                    self.retry_group(place, &group);
+                    continue;
+                }
+                Action::Receipt(receipt) => {
+                    receipt
+                        .skipped
+                        .peers()
+                        .iter()
+                        .for_each(|peer| self.named_in_receipt(&receipt.settled.id, peer));
+                    Effect::Settled(receipt.settled)
+                }
+                other => other.into(),
+            };
+            match effect {
                 Effect::Transmit(peer) => {
                     if let Some(to) = self.names.get(&peer.node).copied() {
                         let (link, side) = self.net.link_mut(place, to);
@@ -427,7 +458,7 @@ impl Cluster {
                 Effect::Room => self.retry_broadcasts(place),
                 Effect::Event(NodeEvent::Superseded { .. }) => self.slots[place].superseded = true,
                 Effect::Event(NodeEvent::PeerUp(peer)) => outcome = outcome.and(self.negotiate(place, &peer)),
-                Effect::Event(event) => self.order_sees_event(&event),
+                Effect::Event(_) => {}
             }
         }
         if changed {
@@ -454,7 +485,6 @@ impl Cluster {
         if std::mem::take(&mut self.calm_is_stale) {
             self.calm = !self.net.disturbed() && self.ends_are_reported() && self.is_ready();
             self.oracle.set_calm(self.calm);
-            self.order_sees_calm();
         }
     }
 

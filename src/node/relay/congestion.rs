@@ -1,0 +1,279 @@
+//! Congestion control for all of an origin's broadcasts, however they are sent.
+//!
+//! The budgets bound memory, but not time: callers that outrun a link would fill it with seconds of work, which every
+//! other group on it must wait for. So a broadcast is admitted only while two [`SendWindow`]s are open, and otherwise
+//! waits in the admission queue, where groups take turns.
+//!
+//! * Each **link** has a window for this node's frames, until the peer acknowledges them or a later one. It limits
+//!   the queue on the first hop, however many groups share it. A slow holder behind a router does not count.
+//! * Each **busy group** has a window for its broadcasts, until their receipts. It limits the queue at a bottleneck
+//!   anywhere on the group's path, and affects no other group.
+//!
+//! A *quiet* group may pass a link's full window, by up to another window. Otherwise a group whose members are slow
+//! could keep the window full of unacknowledged frames.
+
+use std::collections::VecDeque;
+
+use super::Relay;
+use super::budget::{Blocker, Load};
+use super::link::Link;
+use super::origin::Plan;
+use crate::node::Time;
+use crate::node::hashing::shrink_queue;
+use crate::types::Group;
+
+/// The smallest window of a server, in bytes.
+pub(crate) const MIN_WINDOW: usize = 16 << 10;
+/// The size of a new window and of the largest one, in multiples of the smallest.
+const INITIAL_FACTOR: usize = 4;
+const MAX_FACTOR: usize = 4096;
+/// The delay beyond the fastest round trip at which a window shrinks. Half the fastest is allowed besides, because
+/// a burst on a long path queues behind itself.
+const MAX_QUEUEING: Time = Time::from_millis(25);
+
+/// A limit on the bytes in flight. As in TCP Vegas, it grows while round trips are about as fast as they have been,
+/// and shrinks when they queue. One round trip is timed at a time, and only a window that is in use grows.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct SendWindow {
+    min: usize,
+    limit: usize,
+    /// The total of all bytes sent.
+    sent: u64,
+    fastest: Option<Time>,
+    timed: Option<Timed>,
+    /// True if at least half of the window was in flight since the last timer tick.
+    used: bool,
+}
+
+/// The send whose round trip is being timed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Timed {
+    /// The value of [`SendWindow::sent`] after it.
+    end: u64,
+    at: Time,
+    used: bool,
+    /// Its bytes if they were most of those in flight, so that its delay is not due to this window.
+    alone: Option<usize>,
+}
+
+impl SendWindow {
+    /// Creates a window for which `in_flight` bytes have been sent already.
+    pub(super) fn new(min: usize, in_flight: usize) -> Self {
+        let (limit, sent) = (INITIAL_FACTOR * min, in_flight as u64);
+        Self { min, limit, sent, fastest: None, timed: None, used: false }
+    }
+
+    pub(super) fn is_full(&self, in_flight: usize) -> bool {
+        in_flight >= self.limit
+    }
+
+    /// The start of the round trip that is being timed.
+    pub(super) fn waiting_since(&self) -> Option<Time> {
+        self.timed.map(|timed| timed.at)
+    }
+
+    /// Records a send of `bytes`, which `in_flight` includes.
+    pub(super) fn handle_sent(&mut self, bytes: usize, in_flight: usize, now: impl FnOnce() -> Time) {
+        let used = 2 * in_flight >= self.limit;
+        self.sent += bytes as u64;
+        self.used |= used;
+        // Only the second of two large payloads shows whether they queue.
+        let follows =
+            |timed: Timed| self.fastest.is_some() && timed.alone.is_some_and(|first| first <= 2 * bytes);
+        if self.timed.is_none_or(follows) && (used || self.fastest.is_none()) {
+            // A small frame that passes a full window is fast because of its size, not because the path has capacity.
+            let used = used && !self.is_full(in_flight.saturating_sub(bytes));
+            self.timed = Some(Timed {
+                end: self.sent,
+                at: now(),
+                used,
+                alone: (in_flight < 2 * bytes).then_some(bytes),
+            });
+        }
+    }
+
+    /// Records that only the last `in_flight` bytes are outstanding.
+    pub(super) fn handle_progress(&mut self, in_flight: usize, now: impl FnOnce() -> Time) {
+        let done = self.sent.saturating_sub(in_flight as u64);
+        let Some(timed) = self.timed.take_if(|timed| timed.end <= done) else { return };
+        let delay = now().saturating_sub(timed.at);
+        let fastest = self.fastest.map_or(delay, |fastest| fastest.min(delay));
+        self.fastest = Some(fastest);
+        let (queued, allowed) = (delay - fastest, MAX_QUEUEING + fastest / 2);
+        let limit = match timed.alone {
+            _ if !timed.used => self.limit,
+            // A large payload's own transmission is no queue. A second one helps if the path idles between them.
+            Some(bytes) if queued < allowed || 8 * fastest > delay => self.limit.max(bytes + bytes / 8),
+            Some(_) => self.limit,
+            None if 2 * queued < allowed => self.limit * 2,
+            None if queued < allowed => self.limit * 9 / 8,
+            None if queued < 2 * allowed => self.limit * 7 / 8,
+            None => self.limit / 2,
+        };
+        self.limit = limit.clamp(self.min, MAX_FACTOR * self.min);
+    }
+
+    /// Runs the timer, and returns `true` if the window has been in use since the last call. An unused one measures
+    /// its path again, which may have become longer.
+    pub(super) fn handle_tick(&mut self) -> bool {
+        self.fastest.take_if(|_| !self.used && self.timed.is_none());
+        std::mem::take(&mut self.used)
+    }
+}
+
+/// The window of one link, with this node's frames in flight on it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct LinkWindow {
+    window: SendWindow,
+    /// The number and the bytes of each frame that is not known to have arrived.
+    frames: VecDeque<(u64, usize)>,
+    in_flight: usize,
+    /// The bytes sent since the frame that last filled the window.
+    beyond: usize,
+}
+
+impl LinkWindow {
+    pub(super) fn new(min: usize) -> Self {
+        Self { window: SendWindow::new(min, 0), frames: VecDeque::new(), in_flight: 0, beyond: 0 }
+    }
+
+    fn is_full(&self, quiet: bool) -> bool {
+        self.window.is_full(if quiet { self.in_flight.min(self.beyond) } else { self.in_flight })
+    }
+
+    pub(super) fn handle_sent(&mut self, hop: u64, load: Load, now: impl FnOnce() -> Time) {
+        let bytes = load.weight();
+        self.beyond = if self.is_full(false) { self.beyond + bytes } else { 0 };
+        self.in_flight += bytes;
+        self.frames.push_back((hop, bytes));
+        self.window.handle_sent(bytes, self.in_flight, now);
+    }
+
+    /// Records that frame `hop` has arrived. The link is FIFO, so all earlier ones have too.
+    pub(super) fn handle_arrived(&mut self, hop: u64, now: impl FnOnce() -> Time) {
+        let arrived = self.frames.partition_point(|(frame, _)| *frame <= hop);
+        self.in_flight -= self.frames.drain(..arrived).map(|(_, bytes)| bytes).sum::<usize>();
+        self.window.handle_progress(self.in_flight, now);
+    }
+
+    pub(super) fn waiting_since(&self) -> Option<Time> {
+        self.window.waiting_since()
+    }
+
+    pub(super) fn handle_tick(&mut self) {
+        self.window.handle_tick();
+        shrink_queue(&mut self.frames);
+    }
+}
+
+impl Relay {
+    /// Switches congestion control on, with windows of at least `min` bytes. Call it before any peer is up.
+    pub(in crate::node) fn control_congestion(&mut self, min: usize) {
+        self.streams.min_window = Some(min);
+    }
+
+    /// Refuses a broadcast while the window of its group is full.
+    pub(super) fn group_congestion(&mut self, group: &Group) -> Result<(), Blocker> {
+        if !self.streams.refuses(group) {
+            return Ok(());
+        }
+        self.probe_peers();
+        Err(Blocker::GroupWindow)
+    }
+
+    /// Refuses a broadcast of size `load` while the window of one of its first hops is full. A suspect link has
+    /// only its budget.
+    pub(super) fn link_congestion(&self, group: &Group, load: Load, plan: &Plan) -> Result<(), Blocker> {
+        let links = plan.frames.iter().filter_map(|(peer, _)| self.link(peer)).filter(|link| !link.suspect);
+        for (link, window) in links.filter_map(|link| Some((link, link.window.as_ref()?))) {
+            if window.is_full(false) {
+                let quiet = self.streams.in_flight(group) + load.weight() <= window.window.min / 4;
+                if window.is_full(quiet) {
+                    return Err(Blocker::LinkWindow { peer: link.peer.clone(), quiet });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats the acknowledgement on every link without a frame in flight, at most once per timer tick.
+    ///
+    /// A group may be waiting for a holder behind its router that has stopped. The transport suspects only a peer
+    /// with a frame outstanding, and would otherwise start counting when the router has given that holder up.
+    pub(super) fn probe_peers(&mut self) {
+        if self.streams.min_window.is_none() || std::mem::replace(&mut self.probed, true) {
+            return;
+        }
+        let is_idle = |link: &&mut Link| link.unconfirmed() == 0 && link.unsent.is_empty() && !link.suspect;
+        for link in self.links.iter_mut().filter(is_idle) {
+            link.probe_due = true;
+            self.wake.insert(link.peer.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Saturates a path for 30 s. Returns the broadcasts per second, and their longest delay after the first second.
+    fn saturate(bytes: usize, round_trip: Time, per_broadcast: Time) -> (usize, Time) {
+        let (mut window, mut arrivals) = (SendWindow::new(MIN_WINDOW, 0), VecDeque::<Time>::new());
+        let (mut now, mut longest, mut count) = (Time::ZERO, Time::ZERO, 0);
+        while now < Time::from_secs(30) {
+            if window.is_full(arrivals.len() * bytes) {
+                now = arrivals.pop_front().unwrap();
+                window.handle_progress(arrivals.len() * bytes, || now);
+                count += 1;
+                continue;
+            }
+            let arrival = (now + round_trip).max(*arrivals.back().unwrap_or(&now)) + per_broadcast;
+            arrivals.push_back(arrival);
+            longest = if now < Time::from_secs(1) { Time::ZERO } else { longest.max(arrival - now) };
+            window.handle_sent(bytes, arrivals.len() * bytes, || now);
+        }
+        (count / 30, longest)
+    }
+
+    // Catches: a fixed window, which queues 23 s of work here
+    #[test]
+    fn a_slow_path_is_kept_busy_with_a_short_queue() {
+        let (rate, longest) = saturate(356, Time::from_millis(1), Time::from_millis(1));
+        assert!(rate >= 990 && longest < Time::from_millis(150), "{rate} a second, up to {longest:?}");
+    }
+
+    // Catches: a long round trip that is mistaken for a queue
+    #[test]
+    fn a_long_path_is_filled() {
+        let (rate, longest) = saturate(356, Time::from_millis(200), Time::from_micros(100));
+        assert!(rate >= 8000 && longest < Time::from_millis(700), "{rate} a second, up to {longest:?}");
+    }
+
+    // Catches: a window below the payload's size that opens by small steps
+    #[test]
+    fn large_payloads_fill_a_long_path_within_a_few_round_trips() {
+        let (mut window, bytes, mut counts) = (SendWindow::new(MIN_WINDOW, 0), 200_000, Vec::new());
+        for round in 0..5 {
+            let (now, mut in_flight) = (|| Time::from_millis(80 * round), 0);
+            window.handle_progress(0, now);
+            while !window.is_full(in_flight) {
+                in_flight += bytes;
+                window.handle_sent(bytes, in_flight, now);
+            }
+            counts.push(in_flight / bytes);
+        }
+        assert!(counts[4] >= 8, "{counts:?}");
+    }
+
+    // Catches: a window that small broadcasts open, so that the next burst fills the link
+    #[test]
+    fn an_unused_window_does_not_grow() {
+        let mut window = SendWindow::new(MIN_WINDOW, 0);
+        for second in 0..40 {
+            window.handle_sent(356, 356, || Time::from_secs(second));
+            window.handle_progress(0, || Time::from_secs(second));
+            window.handle_tick();
+        }
+        assert_eq!(window.limit, INITIAL_FACTOR * MIN_WINDOW);
+    }
+}

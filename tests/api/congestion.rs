@@ -1,0 +1,134 @@
+//! A burst or a frozen node holds up no other group or member for long.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_router::transport::link::LinkConfig;
+use muster_router::transport::memory::Network;
+use muster_router::*;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::latency::{Load, Throttled, slowest_delivery};
+use crate::support::*;
+
+const BURST: usize = 50;
+
+#[derive(Clone, Copy, Debug)]
+enum Way {
+    Awaited,
+    Detached,
+    Publishers,
+    AtMostOnce,
+    ToNode,
+}
+
+async fn send(way: Way, muster: Muster, group: String, payload: Bytes) {
+    let once = BroadcastOptions::default().delivery(Delivery::AtMostOnce);
+    match way {
+        Way::Awaited => drop(muster.broadcast(group, payload).await.unwrap()),
+        Way::Detached => muster.try_broadcast(group, payload).unwrap(),
+        Way::Publishers => muster.publisher().publish(group, payload).await.unwrap(),
+        Way::AtMostOnce => drop(muster.broadcast_with(group, payload, once).await.unwrap()),
+        Way::ToNode => muster.send_to_node("c", group, payload).await.unwrap(),
+    }
+}
+
+/// Sends 50 MiB from a to `groups` groups on c, through the slow uplink of the groups' router. Returns the slowest
+/// delivery to a quiet group on the same path, and the duration of the burst.
+async fn beside_a_burst(way: Way, router: &str, groups: usize) -> (Duration, Duration) {
+    let network = Network::new();
+    let mut all = Vec::new();
+    for name in ["a", "b", "c"] {
+        let transport: Box<dyn transport::Transport> = if name == router {
+            Box::new(Throttled::new(network.node(name)))
+        } else {
+            Box::new(network.node(name))
+        };
+        all.push(Muster::builder("rooms").transport(transport).start().await.unwrap());
+    }
+    settle(&all).await;
+    let (a, c, received, mut members) = (&all[0], &all[2], Counter::default(), Vec::new());
+    let busy: Vec<String> = (0..groups).map(|n| group_routed_by(a, router, &format!("busy{n}-"))).collect();
+    for group in &busy {
+        members.push(c.join(group, received.clone()).await.unwrap());
+    }
+    let burst = async {
+        // The quiet group has the link to itself at first, which must not open its window.
+        sleep(Duration::from_secs(1)).await;
+        let (start, payload) = (Instant::now(), Bytes::from(vec![0; 1 << 20]));
+        let calls =
+            busy.iter().cycle().take(BURST).map(|group| send(way, a.clone(), group.clone(), payload.clone()));
+        calls.collect::<JoinSet<()>>().join_all().await;
+        eventually("the burst arrives", || received.deliveries() == BURST).await;
+        start.elapsed()
+    };
+    let (quiet, load) =
+        (group_routed_by(a, router, "quiet"), Load { per_second: 20, bytes: 100, lasts: WATCHDOG / 10 });
+    tokio::join!(slowest_delivery((a, c), &quiet, load, || {}), burst)
+}
+
+// Catches: a way of sending without a window, which delays the quiet group by 4.2 s; a window that idles the link
+#[tokio::test(start_paused = true)]
+async fn a_burst_does_not_occupy_its_link() {
+    use Way::*;
+    let first_hop = [Awaited, Detached, Publishers, AtMostOnce, ToNode].map(|way| (way, "a", 1));
+    for (way, router, groups) in first_hop.into_iter().chain([(Awaited, "a", BURST), (Awaited, "b", 1)]) {
+        let (slowest, took) = beside_a_burst(way, router, groups).await;
+        // The link takes 84 ms for one payload, and 4.2 s for all.
+        assert!(
+            slowest <= Duration::from_millis(170) && took < Duration::from_millis(4500),
+            "{way:?} to {groups} groups of {router}: waited {slowest:?} beside a burst of {took:?}"
+        );
+    }
+}
+
+// Catches: a window that refuses a burst which the budget allows
+#[tokio::test(start_paused = true)]
+async fn a_loop_that_never_yields_may_fill_the_budget() {
+    let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
+    let received = Counter::default();
+    let _member = b.join("room", received.clone()).await.unwrap();
+    let payload = Bytes::from(vec![0; 16 << 10]);
+    let accepted = (0..10_000).take_while(|_| a.try_broadcast("room", payload.clone()).is_ok()).count();
+    assert!((4096..4200).contains(&accepted), "{accepted}");
+    eventually("all arrive", || received.deliveries() == accepted).await;
+}
+
+// Catches: a group that waits for a frozen holder until its session ends; one that skips it without a gap
+#[tokio::test(start_paused = true)]
+async fn a_frozen_holder_delays_its_group_until_it_is_suspect_and_is_told() {
+    for router in ["a", "b", "c"] {
+        let network = Network::new();
+        let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+        let room = group_routed_by(&a, router, "room");
+        let mut frozen = c.subscribe_with(&room, MailboxOptions::default().capacity(1000)).await.unwrap();
+        let load = Load { per_second: 200, bytes: 256 << 10, lasts: Duration::from_secs(2) };
+        let slowest = slowest_delivery((&a, &b), &room, load, || network.freeze("c")).await;
+        assert!(slowest <= LinkConfig::default().suspect_after, "router {router}: {slowest:?}");
+
+        network.thaw("c");
+        sleep(WATCHDOG).await;
+        let seqs: Vec<u64> = std::iter::from_fn(|| frozen.try_recv()).map(|it| it.id().seq).collect();
+        assert!(seqs.is_sorted() && seqs.len() >= 250, "router {router}: {seqs:?}");
+        assert!(frozen.missed() > 0 && seqs.len() as u64 + frozen.missed() >= 400, "{}", frozen.missed());
+    }
+}
+
+// Catches: a second frozen holder that the origin begins to suspect only when the router has given it up
+#[tokio::test(start_paused = true)]
+async fn holders_that_freeze_one_after_another_delay_their_group_once() {
+    let network = Network::new();
+    let [a, _b, c, d, e] = cluster(&network, ["a", "b", "c", "d", "e"]).await;
+    let room = group_routed_by(&a, "b", "room");
+    let _frozen = (c.subscribe(&room).await.unwrap(), d.subscribe(&room).await.unwrap());
+    let freeze = async {
+        for name in ["c", "d"] {
+            sleep(Duration::from_millis(400)).await;
+            network.freeze(name);
+        }
+    };
+    let load = Load { per_second: 20, bytes: 64, lasts: Duration::from_secs(2) };
+    let (slowest, ()) = tokio::join!(slowest_delivery((&a, &e), &room, load, || {}), freeze);
+    assert!(slowest <= LinkConfig::default().suspect_after, "{slowest:?}");
+}

@@ -1,0 +1,115 @@
+//! One caller's broadcasts to a group arrive in order through broken links, frozen nodes and crashes.
+
+use std::time::Duration;
+
+use muster_router::transport::memory::{Fault, Network};
+use muster_router::*;
+use tokio::time::{Instant, sleep};
+
+use crate::support::*;
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+#[derive(Clone, Copy, Debug)]
+enum Trouble {
+    Cut(&'static str, &'static str),
+    Freeze(&'static str),
+    Crash(&'static str),
+}
+
+/// Sends from a, through the router b, to members on c and d while `trouble` lasts for `millis`. Several `rooms` in
+/// turn keep each from becoming hot. Returns the numbers of missed broadcasts and of gaps.
+async fn run(trouble: Trouble, millis: u32, rooms: usize, awaits: bool) -> (usize, usize) {
+    let network = Network::new();
+    network.rule("*", "*", Fault::Delay(MILLISECOND..5 * MILLISECOND));
+    let [a, _b, c, d] = cluster(&network, ["a", "b", "c", "d"]).await;
+    let rooms: Vec<String> = (0..rooms).map(|n| group_routed_by(&a, "b", &format!("room{n}-"))).collect();
+    let mut inboxes = Vec::new();
+    for (node, room) in [&c, &d].into_iter().flat_map(|node| rooms.iter().map(move |room| (node, room))) {
+        inboxes.push(node.subscribe_with(room, MailboxOptions::default().capacity(10_000)).await.unwrap());
+    }
+    let end = Instant::now() + (millis + 400) * MILLISECOND;
+    let traffic = async {
+        let (mut publisher, mut sent) = (a.publisher(), 0);
+        while Instant::now() < end {
+            for room in &rooms {
+                match awaits {
+                    true => drop(a.broadcast(room, "x").await.unwrap()),
+                    false => publisher.publish(room, "x").await.unwrap(),
+                }
+            }
+            sent += 1;
+            sleep(3 * MILLISECOND).await;
+        }
+        sent
+    };
+    let fault = async {
+        sleep(200 * MILLISECOND).await;
+        match trouble {
+            Trouble::Cut(one, other) => network.cut(one, other),
+            Trouble::Freeze(node) => network.freeze(node),
+            Trouble::Crash(node) => network.crash(node),
+        }
+        sleep(millis * MILLISECOND).await;
+        network.heal_all();
+        ["b", "c"].iter().for_each(|node| network.thaw(node));
+    };
+    let (sent, ()) = tokio::join!(traffic, fault);
+    sleep(3000 * MILLISECOND).await;
+    let (mut missed, mut gaps) = (0, 0);
+    for inbox in &mut inboxes {
+        let (mut seqs, mut told) = (Vec::new(), false);
+        while let Some(received) = inbox.try_recv_or_gap() {
+            match received {
+                Received::Message(message) => seqs.push(message.id().seq),
+                Received::Gap(_) => told = true,
+            }
+        }
+        let inversion = seqs.windows(2).find(|pair| pair[0] >= pair[1]);
+        assert_eq!(inversion, None, "{trouble:?} for {millis} ms, {} rooms, awaits: {awaits}", rooms.len());
+        assert!(told || seqs.len() == sent, "{trouble:?} for {millis} ms: {} of {sent}", seqs.len());
+        (missed, gaps) = (missed + sent - seqs.len(), gaps + usize::from(told));
+    }
+    (missed, gaps)
+}
+
+const BREAKS: [Trouble; 5] = [
+    Trouble::Cut("a", "b"),
+    Trouble::Cut("a", "c"),
+    Trouble::Cut("b", "c"),
+    Trouble::Freeze("b"),
+    Trouble::Freeze("c"),
+];
+
+// Catches: 48, 0, 1, 2 from a publisher; 49, 29, 50 from a caller that awaits each receipt
+#[tokio::test(start_paused = true)]
+async fn a_short_break_loses_nothing_and_reorders_nothing() {
+    for (trouble, millis) in BREAKS.into_iter().flat_map(|trouble| [(trouble, 100), (trouble, 700)]) {
+        for (rooms, awaits) in [(1, false), (1, true), (2, false), (2, true)] {
+            assert_eq!(run(trouble, millis, rooms, awaits).await, (0, 0), "{trouble:?} for {millis} ms");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_outage_or_a_crashed_router_reorders_nothing() {
+    for trouble in BREAKS {
+        run(trouble, 3500, 2, false).await;
+    }
+    assert_eq!(run(Trouble::Crash("b"), 100, 2, false).await.0, 0);
+}
+
+// Catches: a broadcast to one node that is dropped as late, or that makes the group's earlier ones late
+#[tokio::test(start_paused = true)]
+async fn a_broadcast_to_one_node_may_overtake_its_group_and_be_overtaken() {
+    for slow in ["a", "b"] {
+        let network = Network::new();
+        let [a, _b, c] = cluster(&network, ["a", "b", "c"]).await;
+        let room = group_routed_by(&a, "b", "room");
+        let mut inbox = c.subscribe(&room).await.unwrap();
+        network.delay(slow, "c", 50 * MILLISECOND..51 * MILLISECOND);
+        let (first, second, third) = tokio::join!(biased; a.broadcast(&room, "1"), a.send_to_node("c", &room, "2"), a.broadcast(&room, "3"));
+        assert!(first.is_ok() && second.is_ok() && third.is_ok());
+        assert_eq!(drain_texts(&mut inbox), if slow == "a" { ["1", "3", "2"] } else { ["2", "1", "3"] });
+    }
+}
