@@ -228,9 +228,10 @@ impl Cache {
     /// **Do not use this as a readiness probe**: one crash makes it fail on all survivors at once, although they
     /// still serve. [`Muster::health`] has the checks for [probes and rollouts](crate::guide::operations#probes).
     ///
-    /// A crashed node is detected when its connection breaks, and a silent one after
-    /// [`LinkConfig::suspect_after`](crate::transport::link::LinkConfig::suspect_after) (500 ms by default). The
-    /// method visits every partition, so call it about once a second, not for every request.
+    /// A crashed node is detected when its connection breaks, and a silent one when a frame or a ping has had no
+    /// answer for [`LinkConfig::suspect_after`](crate::transport::link::LinkConfig::suspect_after) (500 ms by
+    /// default). An idle link is pinged every second; on the memory network it carries only a heartbeat every 10 s.
+    /// The method visits every partition, so call it about once a second, not for every request.
     ///
     /// # Examples
     /// ```
