@@ -102,7 +102,7 @@ pub(crate) struct Outgoing {
     pub(crate) report: Report,
 }
 
-/// What is known of the end of a connected peer.
+/// The evidence that a connected peer is ending, weakest first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Farewell {
     #[default]

@@ -119,7 +119,10 @@ async fn keep(guard: StopOnDrop, port: Arc<Port>) {
     driver.stop.notified().await;
     // Before the transport stops, so that the extensions can tell their peers.
     driver.extensions().for_each(|extension| extension.close(driver));
-    driver.update(|node, wire| node.release(wire));
+    driver.update(|node, wire| {
+        node.end_congestion_control();
+        node.release(wire);
+    });
     driver.send_last_reports().await;
     driver.leave_network().await;
     driver.finish_own_deliveries().await;

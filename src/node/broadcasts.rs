@@ -15,6 +15,11 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.control_congestion(min));
     }
 
+    /// Switches congestion control off, so that a shutdown sends the broadcasts that wait for a window.
+    pub(crate) fn end_congestion_control(&self) {
+        self.relay.with(|relay| relay.end_congestion_control());
+    }
+
     /// Starts a broadcast, or returns the cause of its refusal.
     pub(crate) fn try_broadcast(&self, cast: &NewCast, wire: &mut impl Wire) -> Attempt {
         self.relay.with(|relay| relay.try_broadcast(cast, self, wire))

@@ -132,3 +132,48 @@ async fn holders_that_freeze_one_after_another_delay_their_group_once() {
     let (slowest, ()) = tokio::join!(slowest_delivery((&a, &e), &room, load, || {}), freeze);
     assert!(slowest <= LinkConfig::default().suspect_after, "{slowest:?}");
 }
+
+// Catches: a window that holds a group up for each stall, so that the stalls add up
+#[tokio::test(start_paused = true)]
+async fn stalls_of_holders_do_not_add_up() {
+    for (router, frozen) in [("a", ["c", "c", "c"]), ("b", ["c", "c", "c"]), ("b", ["c", "d", "f"])] {
+        let (network, names) = (Network::new(), ["a", "b", "c", "d", "e", "f"]);
+        let [a, _b, c, d, e, f] = cluster(&network, names).await;
+        for (from, to) in names.iter().flat_map(|from| names.map(|to| (from, to))).filter(|(x, y)| *x != y) {
+            network.delay(from, to, Duration::from_millis(1)..Duration::from_millis(2));
+        }
+        let room = group_routed_by(&a, router, "room");
+        let mut members = Vec::new();
+        for holder in [&c, &d, &f] {
+            members.push(holder.join(&room, Counter::default()).await.unwrap());
+        }
+        let freeze = async {
+            sleep(Duration::from_secs(1)).await;
+            for name in frozen {
+                network.freeze(name);
+                sleep(Duration::from_millis(450)).await;
+                network.thaw(name);
+            }
+        };
+        let load = Load { per_second: 100, bytes: 50_000, lasts: Duration::from_secs(3) };
+        let (slowest, ()) = tokio::join!(slowest_delivery((&a, &e), &room, load, || {}), freeze);
+        assert!(slowest <= Duration::from_millis(400), "router {router}, {frozen:?}: {slowest:?}");
+    }
+}
+
+// Catches: a shutdown that discards the broadcasts which wait for a window
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_sends_a_burst_without_waiting_for_its_window() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let received = Counter::default();
+    let _member = b.join("room", received.clone()).await.unwrap();
+    let delay = Duration::from_millis(49)..Duration::from_millis(50);
+    network.delay("a", "b", delay.clone());
+    network.delay("b", "a", delay);
+    let payload = Bytes::from(vec![0; 4096]);
+    (0..2000).for_each(|_| a.try_broadcast("room", payload.clone()).unwrap());
+    a.shutdown().await;
+    sleep(WATCHDOG).await;
+    assert_eq!(received.deliveries(), 2000);
+}

@@ -20,7 +20,7 @@ impl Relay {
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
         let mut plan = self.plan(cast, world);
-        self.link_congestion(&cast.group, load_of(cast), &plan)?;
+        self.link_congestion(&cast.group, load_of(cast), &plan, wire)?;
         if let Some((router, request)) = plan.router() {
             match self.offer(cast, &plan, router, FrameKind::Route(request), wire) {
                 Sent::Accepted => plan.frames.clear(),

@@ -11,15 +11,19 @@
 //!
 //! A *quiet* group may pass a link's full window, by up to another window. Otherwise a group whose members are slow
 //! could keep the window full of unacknowledged frames.
+//!
+//! A full window that gets no acknowledgement goes on admitting at the rate that its path has recently delivered. That
+//! builds no queue at a bottleneck, and lets a group's other holders keep up while one of them pauses.
 
 use std::collections::VecDeque;
 
-use super::Relay;
 use super::budget::{Blocker, Load};
 use super::link::Link;
 use super::origin::Plan;
+use super::{Relay, Wire};
 use crate::node::Time;
 use crate::node::hashing::shrink_queue;
+use crate::node::rules::Mutation;
 use crate::types::Group;
 
 /// The smallest window of a server, in bytes.
@@ -30,6 +34,8 @@ const MAX_FACTOR: usize = 4096;
 /// The delay beyond the fastest round trip at which a window shrinks. Half the fastest is allowed besides, because
 /// a burst on a long path queues behind itself.
 const MAX_QUEUEING: Time = Time::from_millis(25);
+/// The shortest period over which a delivery rate is measured.
+const MIN_RATE_PERIOD: Time = Time::from_millis(100);
 
 /// A limit on the bytes in flight. As in TCP Vegas, it grows while round trips are about as fast as they have been,
 /// and shrinks when they queue. One round trip is timed at a time, and only a window that is in use grows.
@@ -39,6 +45,14 @@ pub(super) struct SendWindow {
     limit: usize,
     /// The total of all bytes sent.
     sent: u64,
+    /// The total of those that are no longer in flight.
+    done: u64,
+    /// While the limit is reached, the time since which there has been no progress.
+    full_since: Option<Time>,
+    /// The last two delivery rates, in bytes per second. The latest may include a part of a pause.
+    rates: [u64; 2],
+    /// The start of the current measurement, and the value of `done` then.
+    measured_from: (Time, u64),
     fastest: Option<Time>,
     timed: Option<Timed>,
     /// True if at least half of the window was in flight since the last timer tick.
@@ -57,14 +71,34 @@ struct Timed {
 }
 
 impl SendWindow {
-    /// Creates a window for which `in_flight` bytes have been sent already.
-    pub(super) fn new(min: usize, in_flight: usize) -> Self {
-        let (limit, sent) = (INITIAL_FACTOR * min, in_flight as u64);
-        Self { min, limit, sent, fastest: None, timed: None, used: false }
+    /// Creates a window for which `in_flight` bytes have been sent already. `rate` stands in for its delivery rate
+    /// until that is measured.
+    pub(super) fn new(min: usize, in_flight: usize, rate: u64, now: Time) -> Self {
+        Self {
+            min,
+            limit: INITIAL_FACTOR * min,
+            sent: in_flight as u64,
+            done: 0,
+            full_since: None,
+            rates: [rate; 2],
+            measured_from: (now, 0),
+            fastest: None,
+            timed: None,
+            used: false,
+        }
     }
 
-    pub(super) fn is_full(&self, in_flight: usize) -> bool {
-        in_flight >= self.limit
+    /// True if nothing more may be sent while `in_flight` bytes are outstanding.
+    pub(super) fn is_full(&self, in_flight: usize, now: impl FnOnce() -> Time) -> bool {
+        in_flight.checked_sub(self.limit).is_some_and(|excess| {
+            let silence = self.full_since.map_or(Time::ZERO, |since| now().saturating_sub(since));
+            // An eighth more, so that a stream which has waited catches up.
+            excess as u128 >= u128::from(self.rate()) * silence.as_micros() / 1_000_000 * 9 / 8
+        })
+    }
+
+    fn rate(&self) -> u64 {
+        self.rates[0].max(self.rates[1])
     }
 
     /// The start of the round trip that is being timed.
@@ -73,7 +107,10 @@ impl SendWindow {
     }
 
     /// Records a send of `bytes`, which `in_flight` includes.
-    pub(super) fn handle_sent(&mut self, bytes: usize, in_flight: usize, now: impl FnOnce() -> Time) {
+    pub(super) fn handle_sent(&mut self, bytes: usize, in_flight: usize, now: impl Fn() -> Time) {
+        if in_flight >= self.limit {
+            self.full_since.get_or_insert_with(&now);
+        }
         let used = 2 * in_flight >= self.limit;
         self.sent += bytes as u64;
         self.used |= used;
@@ -82,7 +119,7 @@ impl SendWindow {
             |timed: Timed| self.fastest.is_some() && timed.alone.is_some_and(|first| first <= 2 * bytes);
         if self.timed.is_none_or(follows) && (used || self.fastest.is_none()) {
             // A small frame that passes a full window is fast because of its size, not because the path has capacity.
-            let used = used && !self.is_full(in_flight.saturating_sub(bytes));
+            let used = used && in_flight.saturating_sub(bytes) < self.limit;
             self.timed = Some(Timed {
                 end: self.sent,
                 at: now(),
@@ -93,10 +130,19 @@ impl SendWindow {
     }
 
     /// Records that only the last `in_flight` bytes are outstanding.
-    pub(super) fn handle_progress(&mut self, in_flight: usize, now: impl FnOnce() -> Time) {
+    pub(super) fn handle_progress(&mut self, in_flight: usize, now: impl Fn() -> Time) {
         let done = self.sent.saturating_sub(in_flight as u64);
-        let Some(timed) = self.timed.take_if(|timed| timed.end <= done) else { return };
-        let delay = now().saturating_sub(timed.at);
+        if std::mem::replace(&mut self.done, done) == done {
+            return;
+        }
+        if let Some(timed) = self.timed.take_if(|timed| timed.end <= done) {
+            self.resize(timed, now());
+        }
+        self.full_since = (in_flight >= self.limit).then(now);
+    }
+
+    fn resize(&mut self, timed: Timed, now: Time) {
+        let delay = now.saturating_sub(timed.at);
         let fastest = self.fastest.map_or(delay, |fastest| fastest.min(delay));
         self.fastest = Some(fastest);
         let (queued, allowed) = (delay - fastest, MAX_QUEUEING + fastest / 2);
@@ -115,7 +161,16 @@ impl SendWindow {
 
     /// Runs the timer, and returns `true` if the window has been in use since the last call. An unused one measures
     /// its path again, which may have become longer.
-    pub(super) fn handle_tick(&mut self) -> bool {
+    pub(super) fn handle_tick(&mut self, now: Time) -> bool {
+        let (period, bytes) =
+            (now.saturating_sub(self.measured_from.0), self.done.saturating_sub(self.measured_from.1));
+        if bytes > 0 && period >= MIN_RATE_PERIOD {
+            let rate = u128::from(bytes) * 1_000_000 / period.as_micros();
+            self.rates = [u64::try_from(rate).unwrap_or(u64::MAX), self.rates[0]];
+            self.measured_from = (now, self.done);
+        } else if bytes == 0 && self.done == self.sent {
+            self.measured_from.0 = now;
+        }
         self.fastest.take_if(|_| !self.used && self.timed.is_none());
         std::mem::take(&mut self.used)
     }
@@ -133,24 +188,29 @@ pub(super) struct LinkWindow {
 }
 
 impl LinkWindow {
-    pub(super) fn new(min: usize) -> Self {
-        Self { window: SendWindow::new(min, 0), frames: VecDeque::new(), in_flight: 0, beyond: 0 }
+    pub(super) fn new(min: usize, now: Time) -> Self {
+        Self { window: SendWindow::new(min, 0, 0, now), frames: VecDeque::new(), in_flight: 0, beyond: 0 }
     }
 
-    fn is_full(&self, quiet: bool) -> bool {
-        self.window.is_full(if quiet { self.in_flight.min(self.beyond) } else { self.in_flight })
+    fn is_full(&self, quiet: bool, now: impl FnOnce() -> Time) -> bool {
+        self.window.is_full(if quiet { self.in_flight.min(self.beyond) } else { self.in_flight }, now)
     }
 
-    pub(super) fn handle_sent(&mut self, hop: u64, load: Load, now: impl FnOnce() -> Time) {
+    /// The bytes per second that the link has recently delivered.
+    pub(super) fn rate(&self) -> u64 {
+        self.window.rate()
+    }
+
+    pub(super) fn handle_sent(&mut self, hop: u64, load: Load, now: impl Fn() -> Time) {
         let bytes = load.weight();
-        self.beyond = if self.is_full(false) { self.beyond + bytes } else { 0 };
+        self.beyond = if self.in_flight >= self.window.limit { self.beyond + bytes } else { 0 };
         self.in_flight += bytes;
         self.frames.push_back((hop, bytes));
         self.window.handle_sent(bytes, self.in_flight, now);
     }
 
     /// Records that frame `hop` has arrived. The link is FIFO, so all earlier ones have too.
-    pub(super) fn handle_arrived(&mut self, hop: u64, now: impl FnOnce() -> Time) {
+    pub(super) fn handle_arrived(&mut self, hop: u64, now: impl Fn() -> Time) {
         let arrived = self.frames.partition_point(|(frame, _)| *frame <= hop);
         self.in_flight -= self.frames.drain(..arrived).map(|(_, bytes)| bytes).sum::<usize>();
         self.window.handle_progress(self.in_flight, now);
@@ -160,9 +220,11 @@ impl LinkWindow {
         self.window.waiting_since()
     }
 
-    pub(super) fn handle_tick(&mut self) {
-        self.window.handle_tick();
+    /// Runs the timer. Returns `true` if the window may have refused a broadcast that it now admits.
+    pub(super) fn handle_tick(&mut self, now: Time) -> bool {
+        self.window.handle_tick(now);
         shrink_queue(&mut self.frames);
+        self.window.full_since.is_some()
     }
 }
 
@@ -172,9 +234,27 @@ impl Relay {
         self.streams.min_window = Some(min);
     }
 
+    /// Switches congestion control off, so that only the budgets limit what is sent.
+    pub(in crate::node) fn end_congestion_control(&mut self) {
+        self.links.iter_mut().for_each(|link| link.window = None);
+        self.streams.remove_windows();
+        self.capacity_freed = true;
+    }
+
+    /// Runs the timers of all windows, and has the broadcasts that they have refused retried.
+    pub(super) fn tick_windows(&mut self, now: Time) {
+        for window in self.links.iter_mut().filter_map(|link| link.window.as_mut()) {
+            self.capacity_freed |= window.handle_tick(now);
+        }
+        self.probed = false;
+        if self.streams.handle_tick(!self.rules.breaks(Mutation::WindowNotReopened), now) {
+            self.probe_peers();
+        }
+    }
+
     /// Refuses a broadcast while the window of its group is full.
-    pub(super) fn group_congestion(&mut self, group: &Group) -> Result<(), Blocker> {
-        if !self.streams.refuses(group) {
+    pub(super) fn group_congestion(&mut self, group: &Group, wire: &impl Wire) -> Result<(), Blocker> {
+        if !self.streams.refuses(group, || wire.now()) {
             return Ok(());
         }
         self.probe_peers();
@@ -183,12 +263,18 @@ impl Relay {
 
     /// Refuses a broadcast of size `load` while the window of one of its first hops is full. A suspect link has
     /// only its budget.
-    pub(super) fn link_congestion(&self, group: &Group, load: Load, plan: &Plan) -> Result<(), Blocker> {
+    pub(super) fn link_congestion(
+        &self,
+        group: &Group,
+        load: Load,
+        plan: &Plan,
+        wire: &impl Wire,
+    ) -> Result<(), Blocker> {
         let links = plan.frames.iter().filter_map(|(peer, _)| self.link(peer)).filter(|link| !link.suspect);
         for (link, window) in links.filter_map(|link| Some((link, link.window.as_ref()?))) {
-            if window.is_full(false) {
+            if window.is_full(false, || wire.now()) {
                 let quiet = self.streams.in_flight(group) + load.weight() <= window.window.min / 4;
-                if window.is_full(quiet) {
+                if window.is_full(quiet, || wire.now()) {
                     return Err(Blocker::LinkWindow { peer: link.peer.clone(), quiet });
                 }
             }
@@ -218,10 +304,11 @@ mod tests {
 
     /// Saturates a path for 30 s. Returns the broadcasts per second, and their longest delay after the first second.
     fn saturate(bytes: usize, round_trip: Time, per_broadcast: Time) -> (usize, Time) {
-        let (mut window, mut arrivals) = (SendWindow::new(MIN_WINDOW, 0), VecDeque::<Time>::new());
+        let (mut window, mut arrivals) =
+            (SendWindow::new(MIN_WINDOW, 0, 0, Time::ZERO), VecDeque::<Time>::new());
         let (mut now, mut longest, mut count) = (Time::ZERO, Time::ZERO, 0);
         while now < Time::from_secs(30) {
-            if window.is_full(arrivals.len() * bytes) {
+            if window.is_full(arrivals.len() * bytes, || now) {
                 now = arrivals.pop_front().unwrap();
                 window.handle_progress(arrivals.len() * bytes, || now);
                 count += 1;
@@ -252,11 +339,12 @@ mod tests {
     // Catches: a window below the payload's size that opens by small steps
     #[test]
     fn large_payloads_fill_a_long_path_within_a_few_round_trips() {
-        let (mut window, bytes, mut counts) = (SendWindow::new(MIN_WINDOW, 0), 200_000, Vec::new());
+        let (mut window, bytes, mut counts) =
+            (SendWindow::new(MIN_WINDOW, 0, 0, Time::ZERO), 200_000, Vec::new());
         for round in 0..5 {
             let (now, mut in_flight) = (|| Time::from_millis(80 * round), 0);
             window.handle_progress(0, now);
-            while !window.is_full(in_flight) {
+            while !window.is_full(in_flight, now) {
                 in_flight += bytes;
                 window.handle_sent(bytes, in_flight, now);
             }
@@ -268,11 +356,11 @@ mod tests {
     // Catches: a window that small broadcasts open, so that the next burst fills the link
     #[test]
     fn an_unused_window_does_not_grow() {
-        let mut window = SendWindow::new(MIN_WINDOW, 0);
+        let mut window = SendWindow::new(MIN_WINDOW, 0, 0, Time::ZERO);
         for second in 0..40 {
             window.handle_sent(356, 356, || Time::from_secs(second));
             window.handle_progress(0, || Time::from_secs(second));
-            window.handle_tick();
+            window.handle_tick(Time::from_secs(second));
         }
         assert_eq!(window.limit, INITIAL_FACTOR * MIN_WINDOW);
     }

@@ -178,7 +178,6 @@ impl Link {
 
     /// Runs the link's timers, and frees the memory of past bursts.
     pub(super) fn handle_tick(&mut self) {
-        self.window.iter_mut().for_each(LinkWindow::handle_tick);
         self.detours.expire();
         self.in_flight.shrink();
         self.relayed.shrink();

@@ -291,7 +291,7 @@ impl Relay {
         }
         self.sessions += 1;
         let mut link = Link::new(peer.clone(), self.sessions, self.next_seq);
-        link.window = self.streams.min_window.map(LinkWindow::new);
+        link.window = self.streams.min_window.map(|min| LinkWindow::new(min, wire.now()));
         self.links.insert(link);
         self.check_annotation_support();
     }
@@ -400,10 +400,7 @@ impl Relay {
             links.get(origin).is_some() || state.window.last_used.saturating_add(ttl) > now
         });
         self.check_stalls(now);
-        self.probed = false;
-        if self.streams.handle_tick() {
-            self.probe_peers();
-        }
+        self.tick_windows(now);
         let waiting = self.links.iter().filter(|link| link.has_unsent());
         let waiting: Vec<Peer> = waiting.map(|link| link.peer.clone()).collect();
         waiting.iter().for_each(|peer| self.handle_room(peer, wire));

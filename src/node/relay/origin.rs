@@ -145,10 +145,10 @@ impl Relay {
         if cast.at_most_once {
             return self.send_at_most_once(cast, world, wire);
         }
-        self.group_congestion(&cast.group)?;
+        self.group_congestion(&cast.group, wire)?;
         let id = self.admit_acknowledged(cast, world, wire)?;
         let weight = Load::one(content_bytes(&cast.headers, &cast.body)).weight();
-        self.streams.handle_sent(&cast.group, weight, || wire.now());
+        self.streams.handle_sent(&cast.group, weight, &self.links, || wire.now());
         self.advance_streams(wire);
         Ok(id)
     }
@@ -176,7 +176,7 @@ impl Relay {
         if !spare && let Some(blocker) = self.blocker(&cast.group, load, &plan, deferred) {
             return Err(blocker);
         }
-        self.link_congestion(&cast.group, load, &plan)?;
+        self.link_congestion(&cast.group, load, &plan, wire)?;
         if !spare && let Some(blocker) = self.require_lookup(&cast.group, &plan) {
             return Err(blocker);
         }

@@ -19,6 +19,7 @@ use std::hash::{Hash, Hasher};
 
 use super::budget::Load;
 use super::congestion::SendWindow;
+use super::links::Links;
 use super::open::OpenBatch;
 use super::origin::Plan;
 use super::{NewCast, Relay, Wire};
@@ -194,22 +195,36 @@ impl Streams {
     }
 
     /// Tells the window of the group that was [added](Self::add) to last of a broadcast of `weight` bytes.
-    pub(super) fn handle_sent(&mut self, group: &Group, weight: usize, now: impl FnOnce() -> Time) {
+    pub(super) fn handle_sent(
+        &mut self,
+        group: &Group,
+        weight: usize,
+        links: &Links,
+        now: impl Fn() -> Time,
+    ) {
         let (Some(min), Some((there, stream))) = (self.min_window, self.groups.0.get_index_mut(self.recent))
         else {
             return;
         };
         if (stream.window.is_some() || stream.in_flight >= min) && there == group {
             self.windows += usize::from(stream.window.is_none());
-            let new = || Box::new(SendWindow::new(min, stream.in_flight.saturating_sub(weight)));
-            stream.window.get_or_insert_with(new).handle_sent(weight, stream.in_flight, now);
+            let new = || {
+                // The group's own rate is not known yet, but the links on its path have carried it.
+                let on_path = links.iter().filter(|link| match stream.path {
+                    Path::Forwarded(session) => link.session == session,
+                    Path::Direct | Path::Verified(..) | Path::Listed(..) | Path::Interrupted => true,
+                });
+                let rate = on_path.filter_map(|link| Some(link.window.as_ref()?.rate())).max().unwrap_or(0);
+                Box::new(SendWindow::new(min, stream.in_flight.saturating_sub(weight), rate, now()))
+            };
+            stream.window.get_or_insert_with(new).handle_sent(weight, stream.in_flight, &now);
         }
     }
 
-    /// Returns `true` if the group's window is full. The group is then listed in `reopened` when it opens.
-    pub(super) fn refuses(&mut self, group: &Group) -> bool {
+    /// Returns `true` if the group's window is full. The group is then listed in `reopened` when it may be open.
+    pub(super) fn refuses(&mut self, group: &Group, now: impl FnOnce() -> Time) -> bool {
         let Some(stream) = (self.windows > 0).then(|| self.get_mut(group)).flatten() else { return false };
-        let full = stream.window.as_ref().is_some_and(|window| window.is_full(stream.in_flight));
+        let full = stream.window.as_ref().is_some_and(|window| window.is_full(stream.in_flight, now));
         stream.refused |= full;
         full
     }
@@ -256,15 +271,26 @@ impl Streams {
         self.groups.0.values_mut().for_each(|stream| stream.slow.retain(|peer| peer != holder));
     }
 
-    /// Forgets the windows of idle groups. Returns `true` if a group waits for its window.
-    pub(super) fn handle_tick(&mut self) -> bool {
+    pub(super) fn remove_windows(&mut self) {
+        (self.min_window, self.windows) = (None, 0);
+        self.groups.0.retain(|group, stream| {
+            stream.window = None;
+            self.reopened.extend(std::mem::take(&mut stream.refused).then(|| group.clone()));
+            stream.unfinished.count > 0
+        });
+    }
+
+    /// Forgets the windows of idle groups. Returns `true` if a group waits for its window, and lists such groups in
+    /// `reopened` if they are to be `retried`.
+    pub(super) fn handle_tick(&mut self, retried: bool, now: Time) -> bool {
         let mut waiting = false;
         if self.windows > 0 {
-            self.groups.0.retain(|_, stream| {
+            self.groups.0.retain(|group, stream| {
                 let Some(window) = &mut stream.window else { return true };
-                let kept = window.handle_tick() || stream.unfinished.count > 0;
+                let kept = window.handle_tick(now) || stream.unfinished.count > 0;
                 self.windows -= usize::from(!kept);
                 waiting |= stream.refused;
+                self.reopened.extend((retried && std::mem::take(&mut stream.refused)).then(|| group.clone()));
                 kept
             });
         }
@@ -310,7 +336,8 @@ impl Relay {
             let unblocked = stream.unsettled == 0 && !stream.deferred.is_empty();
             if let Some(window) = &mut stream.window {
                 window.handle_progress(stream.in_flight, || wire.now());
-                let reopened = !window.is_full(stream.in_flight) && std::mem::take(&mut stream.refused);
+                let reopened = stream.refused && !window.is_full(stream.in_flight, || wire.now());
+                stream.refused &= !reopened;
                 if reopened && !self.rules.breaks(Mutation::WindowNotReopened) {
                     self.streams.reopened.push(group.clone());
                 }
