@@ -115,22 +115,27 @@ async fn a_frozen_holder_delays_its_group_until_it_is_suspect_and_is_told() {
     }
 }
 
-// Catches: a second frozen holder that the origin begins to suspect only when the router has given it up
+// Catches: a second frozen holder that the origin begins to suspect only when the router has given it up; a second
+// change of path, which waits for the third
 #[tokio::test(start_paused = true)]
 async fn holders_that_freeze_one_after_another_delay_their_group_once() {
-    let network = Network::new();
-    let [a, _b, c, d, e] = cluster(&network, ["a", "b", "c", "d", "e"]).await;
-    let room = group_routed_by(&a, "b", "room");
-    let _frozen = (c.subscribe(&room).await.unwrap(), d.subscribe(&room).await.unwrap());
-    let freeze = async {
-        for name in ["c", "d"] {
-            sleep(Duration::from_millis(400)).await;
-            network.freeze(name);
+    for per_second in [20, 1000] {
+        let network = Network::new();
+        let [a, _b, c, d, e, f] = cluster(&network, ["a", "b", "c", "d", "e", "f"]).await;
+        let (room, mut frozen) = (group_routed_by(&a, "b", "room"), Vec::new());
+        for holder in [&c, &d, &f] {
+            frozen.push(holder.subscribe(&room).await.unwrap());
         }
-    };
-    let load = Load { per_second: 20, bytes: 64, lasts: Duration::from_secs(2) };
-    let (slowest, ()) = tokio::join!(slowest_delivery((&a, &e), &room, load, || {}), freeze);
-    assert!(slowest <= LinkConfig::default().suspect_after, "{slowest:?}");
+        let freeze = async {
+            for name in ["c", "d", "f"] {
+                sleep(Duration::from_millis(400)).await;
+                network.freeze(name);
+            }
+        };
+        let load = Load { per_second, bytes: 64, lasts: Duration::from_secs(2) };
+        let (slowest, ()) = tokio::join!(slowest_delivery((&a, &e), &room, load, || {}), freeze);
+        assert!(slowest <= LinkConfig::default().suspect_after, "{per_second} a second: {slowest:?}");
+    }
 }
 
 // Catches: a window that holds a group up for each stall, so that the stalls add up

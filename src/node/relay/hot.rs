@@ -91,7 +91,8 @@ impl Relay {
     /// newest open batch or since the last timer tick.
     fn is_hot(&mut self, group: &Group) -> bool {
         if self.open.last().map_or(0, |(_, open)| open.trailing_count(group)) >= self.hot_from {
-            return true;
+            // After a fault, a second change of path could make the group wait for a second silent holder.
+            return !self.streams.is_disturbed(group);
         }
         match &mut self.streak {
             Some((last, repeats)) if last == group => {

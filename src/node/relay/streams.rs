@@ -140,6 +140,11 @@ impl Streams {
         self.get_mut(group).is_some_and(|it| !it.deferred.is_empty() || (it.unsettled > 0 && it.path != path))
     }
 
+    /// True if the group waits for a change of path, or for a suspect peer.
+    pub(super) fn is_disturbed(&self, group: &Group) -> bool {
+        self.get(group).is_some_and(|stream| stream.lagging > 0 || !stream.deferred.is_empty())
+    }
+
     /// Returns the group's unfinished load and its slow holders.
     pub(super) fn pressure(&self, group: &Group) -> (Load, &[Peer]) {
         self.get(group).map_or((Load::default(), &[]), |stream| (stream.unfinished, &stream.slow))
@@ -352,16 +357,17 @@ impl Relay {
     fn start_deferred(&mut self, group: &Group, wire: &mut impl Wire) {
         let lagging = self.is_lagging(group);
         let Some(stream) = self.streams.get_mut(group) else { return };
+        // Before the paths are compared, because that can make them equal.
+        for seq in stream.deferred.iter().filter(|_| lagging) {
+            self.open.get_mut(*seq).into_iter().for_each(OpenBatch::stop_forwarding);
+        }
         let path_of = |seq: &u64| self.open.get(*seq).and_then(|open| open.path);
         let path = stream.deferred.front().and_then(path_of);
         let same_path = stream.deferred.iter().take_while(|seq| path_of(seq) == path).count();
         let batches: Vec<u64> = stream.deferred.drain(..same_path).collect();
         // Count all of them first: a batch that settles at once must not lift the next barrier.
         for seq in &batches {
-            let Some(open) = self.open.get_mut(*seq) else { continue };
-            if lagging {
-                open.stop_forwarding();
-            }
+            let Some(open) = self.open.get(*seq) else { continue };
             (stream.path, stream.unsettled) =
                 (open.path.unwrap_or_default(), stream.unsettled + open.count());
         }
