@@ -100,6 +100,7 @@ mod golden;
 pub mod guide;
 #[cfg(feature = "history")]
 pub mod history;
+mod majority;
 mod muster;
 mod mutation;
 #[doc(hidden)]

@@ -89,7 +89,7 @@ pub enum ReadMode {
 #[non_exhaustive]
 pub enum LossPolicy {
     /// `Wait` if the cache is `Strong`, `min_copies` is above 1 or `expected_nodes` is set, and otherwise
-    /// `Majority`.
+    /// `Majority`. With `require_majority`, it never continues without an owner that is merely away.
     #[default]
     Auto,
     /// Stalls until the owners return or an operator calls [`accept_loss`](super::Cache::accept_loss).
@@ -221,7 +221,8 @@ pub struct CacheConfig {
     /// Range: 1 to `replicas`. Default: 1.
     #[serde(deserialize_with = "input::number")]
     pub min_copies: usize,
-    /// The intended size of the cluster. Set it whenever the size is fixed.
+    /// The intended size of the cluster. Outside `Strong` mode, prefer
+    /// [`require_majority`](Self#structfield.require_majority), which follows the cluster's size.
     ///
     /// When it is set, a side of a network split with at most half of these nodes rejects `Sync` writes, and
     /// a partition starts empty only if a majority of these nodes hold no replica of it.
@@ -248,8 +249,8 @@ pub struct CacheConfig {
     /// The minimum time for which a tombstone records a delete. A tombstone is also kept until all owners
     /// have it.
     ///
-    /// A replica that has missed a purged tombstone is discarded instead of merged, so choose a value longer
-    /// than the longest network split that should be merged.
+    /// A delete on the losing side of a network split is undone if its tombstone expires before the heal, so choose
+    /// a value longer than the longest split that should be merged.
     ///
     /// Range: 1 s to 7 days. Default: 10 min.
     #[serde(with = "input::duration")]
@@ -325,6 +326,15 @@ pub struct CacheConfig {
     /// `None`.
     #[serde(deserialize_with = "input::optional_bytes")]
     pub max_memory: Option<u64>,
+    /// Whether a node outside the [majority](crate::guide::cache#network-splits-and-pauses) refuses writes, with
+    /// [`CacheError::NoQuorum`]. Once all nodes have it set, a network split loses no acknowledged `Sync` write or
+    /// atomic operation. A rolling restart can change it.
+    ///
+    /// The survivors of crashes can be a minority too. They then wait for
+    /// [`Muster::accept_loss`](crate::Muster::accept_loss).
+    ///
+    /// Default: `false`.
+    pub require_majority: bool,
 }
 
 impl Default for CacheConfig {
@@ -354,6 +364,7 @@ impl Default for CacheConfig {
             max_pending: 1 << 16,
             ttl: None,
             max_memory: None,
+            require_majority: false,
         }
     }
 }
@@ -400,6 +411,7 @@ setters! {
     expected_nodes: Option<usize>,
     loss_policy: LossPolicy,
     loss_grace: Duration,
+    require_majority: bool,
     tombstone_ttl: Duration,
     transfer_rate: u64,
     operation_timeout: Duration,
@@ -672,8 +684,9 @@ impl CacheConfig {
             max_pending,
             ttl,
             max_memory,
+            require_majority,
         } = self;
-        let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 24] = [
+        let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 25] = [
             ("name", name, &other.name),
             ("key_field", key_field, &other.key_field),
             ("partition_field", partition_field, &other.partition_field),
@@ -698,6 +711,7 @@ impl CacheConfig {
             ("max_pending", max_pending, &other.max_pending),
             ("ttl", ttl, &other.ttl),
             ("max_memory", max_memory, &other.max_memory),
+            ("require_majority", require_majority, &other.require_majority),
         ];
         let texts = pairs.map(|(option, here, there)| (option, format!("{here:?}"), format!("{there:?}")));
         texts.into_iter().find(|(_, here, there)| here != there)

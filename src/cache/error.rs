@@ -215,7 +215,8 @@ pub enum CacheError {
         /// The number required.
         need: usize,
     },
-    /// The operation did not start, because too few owners or too few of the `expected_nodes` are reachable.
+    /// The operation did not start, because too few owners or too few of the `expected_nodes` are reachable, or
+    /// because the cache has `require_majority` set and the node is outside the majority.
     #[error("no quorum: only {got} of {need} required nodes are reachable; nothing was changed")]
     NoQuorum {
         /// The number of reachable owners or nodes.

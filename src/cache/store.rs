@@ -24,7 +24,8 @@
 //! # Deletes
 //! A tombstone is kept until all owners have it and `tombstone_ttl` has elapsed ([`Store::purge`]).
 //! [`Store::purged_through`] records how far tombstones have been purged. A replica that was last in sync
-//! before that version may still hold deleted records, so it is discarded instead of merged.
+//! before that version may still hold deleted records. The store therefore remembers the keys of the tombstones
+//! that it purges while a node is missing, and a merge does not adopt those.
 //!
 //! Deleting everything leaves no per-key tombstones. It sets a low watermark, [`Store::floor`], and entries
 //! at or below that version are ignored.
@@ -61,6 +62,7 @@ mod expiry;
 mod index;
 mod ledger;
 mod purge;
+mod purged;
 mod slot;
 mod stamp;
 #[cfg(test)]
@@ -73,6 +75,7 @@ use index::Slots;
 pub use ledger::Digest;
 use ledger::{Ledger, OVERHEAD};
 use purge::PurgeQueue;
+use purged::PurgedKeys;
 use slot::Slot;
 use stamp::Epochs;
 
@@ -258,6 +261,8 @@ pub struct Store {
     floor: Option<Version>,
     purged_through: Option<Version>,
     purge_queue: PurgeQueue,
+    /// `None` unless a merge may be due.
+    purged_keys: Option<Box<PurgedKeys>>,
     deadlines: Deadlines,
     /// `None` while nothing is evicted.
     policy: Option<Box<Policy>>,
@@ -279,6 +284,7 @@ impl Store {
             floor: None,
             purged_through: None,
             purge_queue: PurgeQueue::default(),
+            purged_keys: None,
             deadlines: Deadlines::default(),
             policy: config.max_memory.map(|_| Box::default()),
             removals: 0,
@@ -308,7 +314,7 @@ impl Store {
     }
 
     /// Returns the version up to which tombstones may have been purged. A replica that was last in sync
-    /// before this version must be discarded instead of merged.
+    /// before this version may hold deleted records.
     pub fn purged_through(&self) -> Option<&Version> {
         self.purged_through.as_ref()
     }

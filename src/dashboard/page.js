@@ -84,6 +84,7 @@ const latest = (samples) => (samples?.length ? compact(samples.at(-1)) : '–');
 function health(node) {
   if (node.state !== 'reported') return ABSENT[node.state];
   if (node.not_serving.length) return ['warn', 'Not serving', `Not serving: ${node.not_serving.join('; ')}.`];
+  if (new Map(node.numbers).get('minority')) return ['warn', 'Minority', 'Serving, but cut off from the majority of the nodes.'];
   const waits = node.unsafe_to_restart.join('; ');
   return ['good', 'Serving', waits && `${node.status}, but not safe to restart: ${waits}.`];
 }

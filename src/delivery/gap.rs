@@ -24,7 +24,8 @@ pub enum GapCause {
     /// A peer reports broadcasts to this group that this node had not confirmed when their session ended, or that
     /// left this node out while it was stalled. Always a known gap; all causes below are possible gaps.
     Disconnected,
-    /// A peer has crashed, or has been absent for some seconds. Its broadcasts may be missing until it returns.
+    /// A peer has crashed, or has been absent for some seconds, or the member has joined on a node that is cut off from
+    /// the majority. The absent nodes' broadcasts may be missing until they return.
     PeerLost,
     /// A lost peer came back as a new process, which has no record of the earlier one's broadcasts.
     PeerRestarted,

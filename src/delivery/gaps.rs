@@ -168,6 +168,8 @@ pub(crate) struct Gaps {
     presume_dead_after: Time,
     connected: BTreeMap<Peer, Connected>,
     absent: BTreeMap<Peer, Absent>,
+    /// While this node is outside the majority, the peers that may form it.
+    majority: Vec<Peer>,
     has_broadcast: bool,
     /// The broadcasts since the set of absent peers last changed, so that one update serves all their records.
     shared: Record,
@@ -189,13 +191,35 @@ impl Gaps {
     /// Returns false while [`Gaps::handle_broadcast`] would have no effect.
     pub(crate) fn needs_broadcasts(&self) -> bool {
         !self.has_broadcast
+            || !self.majority.is_empty()
             || self.absent.values().any(|absent| absent.recording || absent.stage < Stage::PresumedDead)
     }
 
-    /// Returns the peers that have vanished and are not presumed dead. None while [`Gaps::needs_broadcasts`] is false.
+    /// Returns the peers that have vanished and may be running. None while [`Gaps::needs_broadcasts`] is false.
     pub(crate) fn absent_peers(&self) -> Vec<Peer> {
         let alive = self.absent.iter().filter(|(_, absent)| absent.stage < Stage::PresumedDead);
-        alive.map(|(peer, _)| peer.clone()).collect()
+        alive.map(|(peer, _)| peer).chain(self.beyond_split()).cloned().collect()
+    }
+
+    /// Returns the peers that a minority must not presume dead, however long they stay away.
+    fn beyond_split(&self) -> impl Iterator<Item = &Peer> {
+        self.majority.iter().filter(|peer| !self.is_dead(peer) && !self.connected.contains_key(*peer))
+    }
+
+    /// Returns those of them that a member must be told of when it joins, because the others have been.
+    pub(crate) fn lost_to_new_members(&self) -> Vec<&Peer> {
+        let is_told =
+            |peer: &&Peer| self.absent.get(*peer).is_none_or(|absent| absent.stage > Stage::Expected);
+        self.beyond_split().filter(is_told).collect()
+    }
+
+    pub(crate) fn is_dead(&self, peer: &Peer) -> bool {
+        self.absent.get(peer).is_some_and(|absent| absent.stage == Stage::Dead)
+    }
+
+    /// Returns false for a connected peer of an older release.
+    pub(crate) fn sends_reports(&self, peer: &Peer) -> bool {
+        self.connected.get(peer).is_none_or(|connected| connected.reports != Some(false))
     }
 
     /// Returns false while [`Gaps::handle_heard`] would have no effect.
@@ -275,6 +299,11 @@ impl Gaps {
                 self.possible(GapCause::PeerRestarted, &other, 0..now.generation);
             }
         }
+    }
+
+    /// Handles the peers that are absent while this node is outside the majority, and none otherwise.
+    pub(crate) fn handle_minority(&mut self, absent: Vec<Peer>) {
+        self.majority = absent;
     }
 
     /// Notes a control or bulk frame from `peer`. Call it before the node handles the frame: a member that

@@ -132,6 +132,7 @@ impl Driver {
             self.log_view_change(&before, &after);
         }
         self.events.publish_status(|| self.node.with_published(|p| (self.status_of(p), p.hash)));
+        self.update_majority(|_| {});
         self.extensions().for_each(|extension| extension.view_changed(self));
         self.pulse.notify_waiters();
         self.retry_broadcasts();

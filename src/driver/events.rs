@@ -71,6 +71,14 @@ pub enum Event {
     Lagged(u64),
     /// The scope has stopped. This is the last event.
     Stopped,
+    /// This node may be on the smaller side of a [network split](crate::guide::operations#network-splits).
+    #[non_exhaustive]
+    MajorityLost {
+        /// The nodes that have vanished without a goodbye.
+        absent: Vec<Peer>,
+    },
+    /// This node is in the majority again.
+    MajorityRegained,
 }
 
 impl From<NodeEvent> for Event {

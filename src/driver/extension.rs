@@ -69,6 +69,9 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// Adds the data that a drain still waits for.
     fn hand_over(&self, _state: &mut HandOver) {}
 
+    /// The operator has declared the reachable nodes to be the whole cluster.
+    fn accept_loss(&self, _driver: &Driver) {}
+
     /// Adds the reasons why this node should get no traffic. Another node's failure is never one.
     fn check_serving(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
 

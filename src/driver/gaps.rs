@@ -10,8 +10,9 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::Driver;
-use crate::delivery::Gap;
 use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report};
+use crate::delivery::{Gap, GapCause};
+use crate::majority::Fate;
 use crate::node::message::Cast;
 use crate::node::{Settings, Status};
 use crate::sync::Mutex;
@@ -59,6 +60,17 @@ impl GapTracker {
         if self.needs_broadcasts() { self.core.lock().absent_peers() } else { Vec::new() }
     }
 
+    /// Returns true if the process of an absent peer has certainly ended.
+    pub(super) fn is_dead(&self, peer: &Peer) -> bool {
+        self.core.lock().is_dead(peer)
+    }
+
+    pub(super) fn handle_minority(&self, absent: Vec<Peer>) {
+        let mut core = self.core.lock();
+        core.handle_minority(absent);
+        self.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
+    }
+
     pub(super) fn broadcast_abandoned(&self, peer: &Peer, cast: &Cast) {
         self.core.lock().handle_abandoned(peer, cast.items().map(|(_, group)| group));
     }
@@ -104,6 +116,10 @@ impl Driver {
         let drained = self.node.with_published(|published| {
             published.serves(peer) && published.view.standing(peer) == Some(Standing::Draining)
         });
+        let says_goodbye = self.gaps.core.lock().sends_reports(peer);
+        if drained && !says_goodbye {
+            self.update_majority(|stable| stable.record(peer, Fate::Ended));
+        }
         let oldest_pending = self.registry.oldest_pending();
         self.update_gaps(|gaps, now| {
             if drained {
@@ -111,6 +127,19 @@ impl Driver {
             }
             gaps.handle_peer_down(peer, oldest_pending, now);
         });
+    }
+
+    /// Tells a member that has just joined if the majority's broadcasts cannot reach it.
+    pub(crate) fn tell_if_cut_off(&self, group: &Group, generation: u64) {
+        if !self.majority.is_lost() {
+            return;
+        }
+        let node = match self.gaps.core.lock().lost_to_new_members()[..] {
+            [] => return,
+            [only] => Some(only.node.clone()),
+            _ => None,
+        };
+        self.raise_gap(Some(group), Gap::possible(GapCause::PeerLost, node), generation..generation + 1);
     }
 
     pub(super) fn gap_timers(self: &Arc<Self>) {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{Driver, Out, session};
+use crate::majority::Fate;
 use crate::node::Time;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
@@ -33,6 +34,7 @@ impl Driver {
 
     pub(super) fn peer_left(self: &Arc<Self>, peer: &Peer) {
         self.update_gaps(|gaps, _| gaps.handle_goodbye(peer));
+        self.update_majority(|stable| stable.record(peer, Fate::Ended));
         self.extensions().for_each(|extension| extension.peer_left(self, peer));
     }
 
@@ -53,6 +55,7 @@ impl Driver {
         self.calls.handle_timeout(self.now());
         self.update(|node, wire| node.handle_timeout(wire, self.now()));
         self.gap_timers();
+        self.majority_timers();
         self.expire_bursts();
         // A transport does not report that a full queue has space again.
         self.retry_broadcasts();

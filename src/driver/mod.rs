@@ -23,6 +23,7 @@ pub(crate) mod extension;
 mod fanout;
 mod gaps;
 mod inbound;
+mod majority;
 pub(crate) mod member;
 pub(crate) mod pipeline;
 mod port;
@@ -134,6 +135,7 @@ pub(crate) struct Driver {
     broadcasts: Broadcasts,
     deliveries: Deliveries,
     gaps: gaps::GapTracker,
+    majority: majority::Majority,
     extensions: Vec<Box<dyn Extension>>,
     pub(crate) carrier: Carrier,
     gate: Mutex<readiness::Gate>,
@@ -190,6 +192,7 @@ impl Driver {
         settings.chunk_bytes = settings.chunk_bytes.min(chunk_bytes);
         let start = Instant::now();
         let gaps = gaps::GapTracker::new(&settings, max_frame);
+        let majority = majority::Majority::new(&settings);
         let node = Node::new(me, settings, Time::ZERO);
         node.control_congestion(MIN_WINDOW);
         let broadcasts = Broadcasts::new(node.settings());
@@ -209,6 +212,7 @@ impl Driver {
             broadcasts,
             deliveries,
             gaps,
+            majority,
             extensions,
             carrier: Carrier::new(transport, max_frame),
             gate: Mutex::default(),

@@ -83,6 +83,28 @@ pub enum Reason {
         /// The name of the cache.
         cache: String,
     },
+    /// Without this node, a cache would have at most half of its `expected_nodes`, and refuse `Sync` writes.
+    #[error(
+        "cache {cache:?} has {nodes} nodes, and needs more than half of expected_nodes ({expected_nodes}) to write"
+    )]
+    CacheExpectedNodes {
+        /// The name of the cache.
+        cache: String,
+        /// The number of nodes that have it open.
+        nodes: usize,
+        /// The configured number.
+        expected_nodes: usize,
+    },
+    /// This node may be on the smaller side of a network split.
+    #[error("this node reaches {present} of the {needed} nodes that a majority needs; absent: {}", names(.absent))]
+    Minority {
+        /// The nodes of the last stable membership that are in this node's view.
+        present: usize,
+        /// The number of them that would be a majority.
+        needed: usize,
+        /// The nodes that have vanished without a goodbye.
+        absent: Vec<Peer>,
+    },
 }
 
 fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {

@@ -236,6 +236,7 @@ pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
         driver.update_gaps(|gaps, now| {
             gaps.handle_capabilities(peer, learned.has(Capability::GapReports), now)
         });
+        driver.share_departures(&session, &[]);
         driver.extensions().for_each(|extension| extension.capabilities_learned(&driver, &session, learned));
     }
     if learned.has(Capability::FloodsOnRequest) {

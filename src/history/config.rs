@@ -61,6 +61,9 @@ pub struct HistoryConfig {
     /// group. Range: 1 ms to 5 minutes. Default: 10 s.
     #[serde(with = "input::duration")]
     pub timeout: Duration,
+    /// Whether a node outside the [majority](crate::guide::operations#network-splits) refuses to publish and to read.
+    /// No position then changes at a heal. Default: `false`.
+    pub require_majority: bool,
     #[serde(skip)]
     pub(crate) rules: Rules,
 }
@@ -77,6 +80,7 @@ impl Default for HistoryConfig {
             expected_nodes: None,
             idempotency_window: Duration::from_secs(120),
             timeout: Duration::from_secs(10),
+            require_majority: false,
             rules: Rules::all(),
         }
     }
@@ -106,6 +110,7 @@ setters! {
     expected_nodes: Option<usize>,
     idempotency_window: Duration,
     timeout: Duration,
+    require_majority: bool,
 }
 
 impl HistoryConfig {
@@ -137,6 +142,7 @@ impl HistoryConfig {
             .partitions(64)
             .replicas(self.replicas)
             .expected_nodes(self.expected_nodes)
+            .require_majority(self.require_majority)
             .write_mode(if self.rules.breaks(Mutation::AsyncAppend) {
                 WriteMode::Async
             } else {
@@ -144,7 +150,7 @@ impl HistoryConfig {
             })
             // A reset reports the loss, so a partition need not wait for an operator. Crashed nodes may be
             // replaced under other names, which leaves no majority of the former ones.
-            .loss_policy(if self.expected_nodes.is_some() {
+            .loss_policy(if self.expected_nodes.is_some() || self.require_majority {
                 LossPolicy::Majority
             } else {
                 LossPolicy::AnySide

@@ -121,6 +121,16 @@ impl Muster {
         }
     }
 
+    /// Declares that the nodes which have vanished will not return, so that the reachable ones are the
+    /// [majority](crate::guide::operations#network-splits) again. Call it on any one of them.
+    ///
+    /// The caches and histories that are open on this node continue without the data that only those nodes had. A
+    /// `Strong` cache does so only if its voters can decide, and otherwise logs a warning. **If the absent nodes are
+    /// still running, both sides accept writes**, and one side's lose when they meet.
+    pub fn accept_loss(&self) {
+        self.driver().accept_loss();
+    }
+
     /// Stops the scope and waits until it has stopped.
     ///
     /// The node leaves the network, the scope's tasks end, its caches close, and every subscription closes

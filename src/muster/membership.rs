@@ -164,6 +164,7 @@ pub(super) async fn join(
                     return Err(closed(driver, &group)); // dropping `pending` removes the member
                 }
                 pending.done = true;
+                driver.tell_if_cut_off(&group, pending.member.generation());
                 return Ok(guard(pending.member.generation()));
             }
             Begin::Shared(generation) => {

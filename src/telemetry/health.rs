@@ -21,6 +21,9 @@ pub struct Health {
     /// For a rollout. Passes when the cluster is stable and every cache is fully replicated on its assigned
     /// owners, or when this node has finished draining or has stopped.
     pub safe_to_restart: Check,
+    /// For an alert. Fails while this node may be on the smaller side of a
+    /// [network split](crate::guide::operations#network-splits), which the survivor of several crashes may also be.
+    pub majority: Check,
 }
 
 /// The result of one check of [`Health`]. `Display` gives `ok`, or the reasons.
@@ -48,7 +51,7 @@ impl fmt::Display for Check {
 }
 
 impl Muster {
-    /// Checks whether this node is live, serving and safe to restart.
+    /// Checks whether this node is live, serving, safe to restart and in the majority.
     ///
     /// The call reads local state only. Its cost grows with the number of cache partitions, not with groups.
     ///
@@ -75,7 +78,8 @@ impl Muster {
 pub(crate) fn health(driver: &Driver) -> Health {
     if driver.is_stopped() {
         let stopped = Check::new(vec![Reason::Stopped]);
-        return Health { live: stopped.clone(), serving: stopped, safe_to_restart: Check::new(Vec::new()) };
+        let (live, serving) = (stopped.clone(), stopped.clone());
+        return Health { live, serving, safe_to_restart: Check::new(Vec::new()), majority: stopped };
     }
     let published = driver.node.published();
     let mut serving = driver.obstacles();
@@ -100,5 +104,6 @@ pub(crate) fn health(driver: &Driver) -> Health {
         live: Check::new(Vec::new()),
         serving: Check::new(serving),
         safe_to_restart: Check::new(restart),
+        majority: Check::new(driver.minority().into_iter().collect()),
     }
 }

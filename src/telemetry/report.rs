@@ -42,6 +42,7 @@ impl Report {
             ("dropped", counters.dropped + counters.at_most_once_dropped),
             ("gaps", counters.gaps().iter().map(|(_, count)| count).sum()),
             ("bytes_out", counters.bytes_out),
+            ("minority", u64::from(health.live.ok && !health.majority.ok)),
         ];
         Self {
             status: driver.node.with_published(|published| driver.status_of(published)).to_string(),

@@ -34,6 +34,8 @@ pub(crate) enum Service {
     Flood = 2,
     /// An origin's report of the broadcasts that the peer may lack. Needs the capability `GapReports`.
     Gaps = 5,
+    /// The nodes that have left the caller's view. Needs the capability `CacheSplits`.
+    Departures = 6,
     /// The peer's health and counters, for the status page. Release 0.1.0 declines it as unknown.
     Status = 7,
     /// A batch of presence messages. Needs the capability `Presence`.
@@ -73,7 +75,15 @@ pub(crate) fn lane_for(bytes: usize) -> Lane {
 impl Service {
     /// Returns the service with this number, or `None` if this version does not have it.
     pub(crate) fn of(number: u8) -> Option<Self> {
-        let all = [Self::Members, Self::Capabilities, Self::Flood, Self::Gaps, Self::Status, Self::Presence];
+        let all = [
+            Self::Members,
+            Self::Capabilities,
+            Self::Flood,
+            Self::Gaps,
+            Self::Departures,
+            Self::Status,
+            Self::Presence,
+        ];
         all.into_iter().find(|service| *service as u8 == number)
     }
 }

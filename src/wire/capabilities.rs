@@ -40,8 +40,8 @@ pub(crate) enum Capability {
     CacheEviction = 10,
     /// The node executes the cache commands beyond those of release 0.1.0, and reads the cache's new data format.
     CacheCommands = 11,
-    /// After a network split, the node lets the majority's writes win, keeps both sides' history messages, and
-    /// recovers a `Strong` group whose voters have all returned.
+    /// The node accepts a peer's departures. After a network split, it lets the majority's writes win and keeps both
+    /// sides' history messages. It recovers a `Strong` group whose voters have all returned.
     CacheSplits = 12,
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,
@@ -128,10 +128,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 78, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 94, 0, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits"]"#
         );
     }
 

@@ -47,7 +47,8 @@ impl Subscriber for GapLog {
     }
 
     fn on_gap(&self, gap: &Gap) {
-        self.0.lock().unwrap().push(format!("{:?} {} {}", gap.cause(), gap.node().unwrap(), gap.missed()));
+        let node = gap.node().map_or("several", NodeId::as_str);
+        self.0.lock().unwrap().push(format!("{:?} {node} {}", gap.cause(), gap.missed()));
     }
 }
 
@@ -312,7 +313,7 @@ async fn a_member_that_a_paused_origin_never_heard_of_is_told_when_the_origin_re
         sleep(before_join).await;
         let (log, _member) = watch(&b, &room).await;
         sleep(after_join).await;
-        // In the grace period; or after it, and when the origin is presumed dead.
+        // In the grace period; or at the join, and when the origin is presumed dead.
         assert_eq!(log.take().len(), if after_join == MINUTE { 2 } else { 0 });
         old.take();
         assert_eq!(a.broadcast(room.as_str(), "to no holder").await.unwrap().nodes, Some(0));
@@ -331,6 +332,8 @@ async fn an_origin_that_drains_away_during_a_cut_is_a_gap_after_the_cut() {
     network.cut("b", "c");
     sleep(MINUTE).await;
     let (log, _member) = watch(&b, "room").await;
+    sleep(SECOND).await;
+    assert_eq!(log.take(), ["PeerLost several 0"]);
     a.broadcast("room", "lost").await.unwrap();
     a.drain(WATCHDOG).await.unwrap();
     a.shutdown().await;

@@ -42,7 +42,7 @@ async fn health_serializes_with_its_reasons() {
     let draining = serde_json::json!({ "ok": false, "reasons": [{ "reason": "draining" }] });
     assert_eq!(
         serde_json::to_value(a.health()).unwrap(),
-        serde_json::json!({ "live": passes, "serving": draining, "safe_to_restart": passes })
+        serde_json::json!({ "live": passes, "serving": draining, "safe_to_restart": passes, "majority": passes })
     );
     a.shutdown().await;
     assert_eq!(a.health().live.reasons, [Reason::Stopped]);

@@ -16,6 +16,7 @@ mod large_group;
 #[path = "../support/latency.rs"]
 mod latency;
 mod lifecycle;
+mod majority;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod options;

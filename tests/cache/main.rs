@@ -13,6 +13,7 @@ mod healing;
 mod history;
 #[cfg(feature = "consensus")]
 mod linearizable;
+mod majority;
 mod operations;
 mod splits;
 #[cfg(feature = "consensus")]

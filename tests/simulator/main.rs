@@ -20,3 +20,5 @@ mod mutations;
 mod presence;
 mod routing;
 mod runner;
+#[cfg(feature = "cache")]
+mod splits;

@@ -414,7 +414,8 @@ impl Cache {
         self.hosted.accept_loss(&self.driver, partition)
     }
 
-    /// Resumes every stalled partition, as [`Cache::accept_loss`] does for one. Call it on any one node.
+    /// Resumes every stalled partition, as [`Cache::accept_loss`] does for one, and makes the reachable nodes this
+    /// cache's majority. Call it on any one node.
     ///
     /// **This can lose data.** Partitions that are not stalled keep theirs. The call returns before the
     /// partitions have resumed; wait for them with [`Cache::until_ready`].
@@ -425,11 +426,7 @@ impl Cache {
     /// * [`CacheError::Stopped`] if the cache is closed.
     pub fn accept_all_losses(&self) -> Result<(), CacheError> {
         self.check_open()?;
-        let mut result = Ok(());
-        for partition in PartitionId::all(self.config().partitions) {
-            result = result.and(self.hosted.accept_loss(&self.driver, partition));
-        }
-        result
+        self.hosted.accept_all_losses(&self.driver)
     }
 
     /// Hands this node's partitions over to other nodes, and waits until the handover is complete.

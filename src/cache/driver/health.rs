@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::HostedCache;
 use crate::cache::replica::OwnerState;
-use crate::cache::{PartitionStatus, Readiness};
+use crate::cache::{PartitionStatus, Readiness, WriteMode};
 use crate::driver::Driver;
 use crate::driver::readiness::Reason;
 
@@ -43,6 +43,12 @@ impl HostedCache {
         let has_records = all.iter().any(|status| status.records > 0);
         if self.has_no_taker() || (readiness.nodes <= 1 && has_records) {
             return Some(Reason::CacheOnlyReplica { cache });
+        }
+        // A `Strong` cache needs its expected nodes only to start.
+        let expected = self.config.expected_nodes.filter(|_| self.config.write_mode != WriteMode::Strong);
+        let nodes = readiness.nodes as usize;
+        if let Some(expected_nodes) = expected.filter(|expected| nodes.saturating_sub(1) * 2 <= *expected) {
+            return Some(Reason::CacheExpectedNodes { cache, nodes, expected_nodes });
         }
         let draining = driver.node.with_published(|published| published.draining);
         let moving = all.iter().filter(|status| match draining {

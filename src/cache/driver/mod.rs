@@ -307,6 +307,14 @@ impl Extension for Caches {
         reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_serving(driver)));
     }
 
+    fn accept_loss(&self, driver: &Driver) {
+        for hosted in self.all() {
+            if let Err(error) = hosted.accept_all_losses(driver) {
+                tracing::warn!(scope = driver.scope, cache = &*hosted.name, %error, "could not accept the loss");
+            }
+        }
+    }
+
     fn check_restart(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
         reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_restart(driver)));
     }

@@ -28,6 +28,7 @@ use crate::cache::{
 };
 use crate::driver::Driver;
 use crate::muster::FOREVER;
+use crate::node::Status;
 use crate::sync::{Mutex, MutexGuard};
 use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
@@ -159,10 +160,11 @@ impl ShardState {
     /// Passes the current view to the node. It is read under the shard's lock, so that an older view cannot
     /// follow a newer one.
     fn read_view(&mut self, driver: &Driver) {
-        let (members, settled) = driver.node.with_published(|published| {
-            (published.view.peers().cloned().collect::<Vec<Peer>>(), published.settled)
+        let (members, settled, agreed) = driver.node.with_published(|published| {
+            let members: Vec<Peer> = published.view.peers().cloned().collect();
+            (members, published.settled, driver.status_of(published) == Status::Ready)
         });
-        self.node.handle_view(&members, settled, driver.now());
+        self.node.handle_view_and_agreement(&members, settled, agreed, driver.now());
     }
 
     /// Passes a message to the node, unless the session with its sender has ended.
@@ -431,6 +433,14 @@ impl HostedCache {
         self.step_all(driver, |state| state.node.switch_format(driver.now()));
         self.new_format.store(true, Ordering::Release);
         Ok(true)
+    }
+
+    /// Makes this side the majority, and resumes every stalled partition.
+    pub(crate) fn accept_all_losses(&self, driver: &Driver) -> Result<(), CacheError> {
+        self.step_all(driver, |state| state.node.give_up_absent(driver.now()));
+        let results =
+            PartitionId::all(self.config.partitions).map(|partition| self.accept_loss(driver, partition));
+        results.collect::<Vec<_>>().into_iter().collect()
     }
 
     pub(crate) fn accept_loss(&self, driver: &Driver, partition: PartitionId) -> Result<(), CacheError> {

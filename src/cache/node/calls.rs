@@ -19,7 +19,7 @@ use crate::cache::error::{Applied, CacheError};
 use crate::cache::id_map::IdMap;
 use crate::cache::operation::{Command, Options, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::Coverage;
+use crate::cache::replica::{Coverage, check_majority};
 use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -232,7 +232,12 @@ impl CacheNode {
             return;
         }
         let (is_write, read_mode) = (pending.is_write(), pending.options.read_mode);
-        if let Some(Err(error)) = pending.operation.new_feature().map(|feature| self.is_upgraded(feature)) {
+        let new_feature = pending.operation.new_feature();
+        if is_write && let Err(error) = check_majority(self.context(now).base) {
+            self.finish_reconciled(id, Err(error));
+            return;
+        }
+        if let Some(Err(error)) = new_feature.map(|feature| self.is_upgraded(feature)) {
             self.finish_reconciled(id, Err(error));
             return;
         }

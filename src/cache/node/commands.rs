@@ -102,11 +102,11 @@ impl CacheNode {
             return Err(CacheError::NotActive { partition: self.partition_at(index) });
         }
         log.serving = replica.serving().cloned();
-        log.in_minority = self.absences.is_minority().then(|| self.partition_at(index));
-        log.nodes = if self.config.expected_nodes.is_some() {
+        log.in_minority = self.members.minority.map(|_| self.partition_at(index));
+        log.nodes = if self.config.expected_nodes.is_some() || self.config.require_majority {
             // Only one side commits, and it has the later epoch.
             0
-        } else if self.absences.is_any_absent() || replica.has_replicated_epoch(&self.me) {
+        } else if self.is_any_absent() || replica.has_replicated_epoch(&self.me) {
             self.members.live.len()
         } else {
             // This primary may have been paused and replaced. Its successor would not know this epoch, and so

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::absences::Fate;
 use super::peers::PeerUpdate;
 use super::{CacheEffect, CacheNode};
 use crate::cache::replica::{CacheEvent, Members};
+use crate::majority::Fate;
 use crate::ring::{Ring, RingConfig};
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
@@ -26,8 +26,11 @@ impl CacheNode {
             self.on_peer_down(peer, now);
         }
         if outcome.ended {
-            self.absences.record(peer, Fate::Ended);
-            self.share_departures(None);
+            self.stable.record(peer, Fate::Ended);
+            self.share_departures(None, &[]);
+        }
+        if (outcome.changed || outcome.up) && self.peers.can_answer(peer) {
+            self.await_replicas(peer, now);
         }
         if outcome.changed || outcome.down || outcome.up {
             self.members_changed(now);
@@ -37,10 +40,16 @@ impl CacheNode {
         }
     }
 
+    /// Lets the primaries hold their operations until they know whether `peer` has writes of another side.
+    fn await_replicas(&mut self, peer: &Peer, now: Duration) {
+        self.members.returning.retain(|_, until| now < *until);
+        self.members.returning.insert(peer.clone(), now.saturating_add(self.config.operation_timeout / 2));
+    }
+
     /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
     pub(super) fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.members.up.insert(peer.clone());
-        self.share_departures(Some(peer));
+        self.share_departures(Some(peer), &[]);
         #[cfg(feature = "consensus")]
         self.strong_peer_up(peer, now);
         for index in 0..self.replicas.len() {
@@ -67,7 +76,10 @@ impl CacheNode {
     /// Recomputes the participants. If they changed, recomputes the placement and notifies every replica.
     pub(super) fn members_changed(&mut self, now: Duration) {
         let live = self.peers.participants().cloned().collect();
-        self.absences.handle_members(self.peers.view(), &live, self.grace_end(now));
+        self.stable.handle_members(self.peers.view(), &live, now);
+        let absent = self.stable.absent().map(|(peer, _)| peer);
+        let mut returning = self.members.returning.clone();
+        returning.retain(|peer, _| self.peers.can_answer(peer));
         let members = Members {
             live,
             up: self.peers.up().cloned().collect(),
@@ -78,9 +90,16 @@ impl CacheNode {
                 .cloned()
                 .collect(),
             complete: self.peers.is_complete(),
-            ended: self.absences.with_fate(Fate::Ended).cloned().collect(),
-            given_up: self.absences.with_fate(Fate::GivenUp).cloned().collect(),
+            ended: self.stable.with_fate(Fate::Ended).cloned().collect(),
+            given_up: self.given_up(now),
             heals: self.config.continues_after_loss() && self.support(Capability::CacheHeals).is_unanimous(),
+            missing: absent.chain(self.stable.with_fate(Fate::GivenUp)).cloned().collect(),
+            absence_count: self.stable.absence_count(),
+            returning,
+            voters: self.stable.voters(),
+            minority: (!self.stable.has_majority()).then(|| self.stable.count()),
+            has_joined: self.stable.was_agreed(),
+            all_rank_sides: self.support(Capability::CacheSplits).lacking.is_empty(),
         };
         let outvoted = self.peers.outvoted();
         if outvoted != self.outvoted {

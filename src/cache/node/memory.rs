@@ -123,7 +123,7 @@ impl CacheNode {
         let store = replica.store();
         account.requested.take_if(|request| request.removals != store.removals() || request.until <= now);
         let leaving = account.requested.map_or(0, |request| request.bytes)
-            + if under_pressure { store.tombstone_heap_bytes() } else { 0 };
+            + if under_pressure && !store.spares_tombstones() { store.tombstone_heap_bytes() } else { 0 };
         let demand = replica.heap_bytes().saturating_sub(leaving);
         self.memory.demand = self.memory.demand - std::mem::replace(&mut account.demand, demand) + demand;
     }

@@ -53,6 +53,7 @@ use super::replica::{Budget, CacheEvent, Context, Coverage, Members, Mutation, O
 use super::store::Store;
 use super::term::{EncodedTerm, Record};
 use super::version::Version;
+use crate::majority::StableView;
 use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
@@ -90,7 +91,6 @@ pub(crate) use loads::LOAD_LEASE;
 pub use message::{CacheMessage, ForwardOptions};
 pub(crate) use tagged::{Message, Output};
 
-use absences::Absences;
 use any_replica::{AnyEffect, AnyMessage, InputContext, Replica};
 use commands::ForwardCommand;
 use peers::{Hello, Peers};
@@ -114,7 +114,7 @@ pub struct CacheNode {
     closed: bool,
     draining: bool,
     peers: Peers,
-    absences: Absences,
+    stable: StableView,
     members: Members,
     /// The nodes from which `wanted` was last computed.
     ring: Vec<NodeId>,
@@ -183,7 +183,7 @@ impl CacheNode {
             #[cfg(feature = "consensus")]
             strong,
             peers: Peers::new(me.clone(), shard.of, opened as u32),
-            absences: Absences::default(),
+            stable: StableView::new(config.loss_grace),
             members,
             ring: Vec::new(),
             replicas,
@@ -391,11 +391,21 @@ impl CacheNode {
     /// `settled` is `false` while a newly started node is still discovering its peers. Until then, the node
     /// does not start any partition empty.
     pub fn handle_view(&mut self, members: &[Peer], settled: bool, now: Duration) {
-        if self.closed || !self.peers.handle_view(members, settled) {
-            return;
+        self.handle_view_and_agreement(members, settled, true, now);
+    }
+
+    /// Like [`CacheNode::handle_view`]. `agreed` is `false` unless all members are known to have the same view.
+    pub(crate) fn handle_view_and_agreement(
+        &mut self,
+        members: &[Peer],
+        settled: bool,
+        agreed: bool,
+        now: Duration,
+    ) {
+        if !self.closed && (self.stable.handle_agreement(agreed) | self.peers.handle_view(members, settled)) {
+            self.members_changed(now);
+            self.settle(now);
         }
-        self.members_changed(now);
-        self.settle(now);
     }
 
     /// Handles a link to `peer` coming up. The driver also calls this for every link that is already up when
@@ -417,7 +427,7 @@ impl CacheNode {
         }
         self.release_learned(peer, now);
         self.ask_for_clock(peer, now);
-        self.share_departures(Some(peer));
+        self.share_departures(Some(peer), &[]);
         self.members_changed(now);
         self.ready.extend(self.pending.waiting());
         self.changed = true;
@@ -745,7 +755,7 @@ impl CacheNode {
             return None;
         }
         let mut next = earliest(self.alarms.first().map(|(at, _)| *at), self.pending.next_wake());
-        next = earliest(next, earliest(self.peers.next_wake(), self.absences.next_wake()));
+        next = earliest(next, earliest(self.peers.next_wake(), self.stable.next_wake()));
         #[cfg(feature = "consensus")]
         let next = earliest(next, self.strong_wake());
         earliest(next, earliest(self.expiry.wake, self.memory.wake))

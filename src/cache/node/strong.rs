@@ -144,7 +144,7 @@ impl CacheNode {
     pub(super) fn is_needed_as_voter(&self, has_taker: bool) -> bool {
         let is_missing = |voter: &Peer| !self.members.live.contains(voter) && !self.members.has_ended(voter);
         self.strong.as_ref().is_some_and(|strong| strong.needs_me())
-            && (has_taker || self.absences.is_any_absent() || self.voters().iter().any(is_missing))
+            && (has_taker || self.is_any_absent() || self.voters().iter().any(is_missing))
             && self
                 .peers
                 .participants()

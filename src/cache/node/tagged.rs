@@ -10,13 +10,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::absences::Departures;
 use super::clocks::ClockMessage;
 use super::codec::{self, CodecError, compact};
 use super::commands::ForwardCommand;
 use super::memory::Evict;
 use super::{CacheEffect, CacheMessage, CacheNode};
 use crate::cache::term::Reader;
+use crate::majority::Departures;
 use crate::node::hashing::shrink_queue;
 use crate::transport::Lane;
 use crate::types::Peer;

@@ -82,9 +82,10 @@ pub enum CacheEvent {
         /// The number required.
         need: usize,
     },
-    /// A replica was discarded instead of merged, because it missed deletes whose tombstones have been
-    /// purged. The entries that only it held are reported as [`CacheEvent::Conflict`]. Deletes that only it
-    /// applied, and whose tombstones it has purged, are undone; no other event reports them.
+    /// A replica was not merged completely, because tombstones had been purged on one side of the split.
+    ///
+    /// Its records that the surviving side may have deleted are reported as [`CacheEvent::Conflict`]. Deletes that
+    /// only it applied, and whose tombstones it has purged, are undone; no other event reports them.
     Discarded {
         /// The partition that was merged.
         partition: PartitionId,

@@ -1,5 +1,5 @@
-//! Reconciliation after a network split, by last-writer-wins on versions. A diverged replica offers its own
-//! writes to the surviving primary before it is dropped.
+//! Reconciliation after a network split, key by key. A diverged replica offers its own writes to the surviving
+//! primary before it is dropped.
 //!
 //! ```text
 //!  replica ── Position ──▶ primary   the replica's last write is not in the primary's history
@@ -10,17 +10,18 @@
 //!  the replica is dropped, and rebuilt if its node is an owner
 //! ```
 //!
-//! * The primary with the higher epoch survives, and merges only while its config is effective. For each key
-//!   the higher version wins, and the loser is reported as [`CacheEvent::Conflict`].
+//! * The primary with the higher epoch survives, and merges only while its config is effective. If both sides
+//!   have written a key, its write wins, and the loser is reported as [`CacheEvent::Conflict`]. Between two other
+//!   sides, the higher version wins.
 //! * Merged entries keep their versions, so merging is idempotent: a second replica from the same side
 //!   changes nothing.
 //! * A chunk is acknowledged only when a majority has all of the primary's writes up to its merge, because
 //!   the offering replica may hold the only other copy. This includes a chunk that changes nothing: an
 //!   earlier offer of it may have reached only the primary.
-//! * If the primary has purged tombstones that the replica missed, merging could resurrect deleted records.
-//!   The primary then takes nothing and reports every offered entry as lost. In the opposite case it steps
-//!   down and nominates the replica's node, whose data replaces its own. If both sides have purged such
-//!   tombstones, the one with the higher last version survives.
+//! * If the primary has purged tombstones that the replica missed, it checks the offered records against the keys that
+//!   it remembers. If those were too many, it adopts no record of a key that it lacks ([`CacheEvent::Discarded`]).
+//! * While a participant runs release 0.1.1 or earlier, that release's rule applies: the higher version wins, and a
+//!   replica that has missed purged tombstones is discarded, even if it is the primary's.
 //! * The primary purges no tombstones while a merge is in progress.
 
 use std::collections::BTreeSet;
@@ -29,6 +30,7 @@ use super::history::is_prefix;
 use super::message::ReplicaMessage;
 use super::stream::Phase;
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role};
+use crate::cache::operation::log::CACHE_PREFIX;
 use crate::cache::store::{Cursor, Entry, Loser, MergePlan, SnapshotHeader, Write};
 use crate::cache::term::{Record, Term};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -46,6 +48,8 @@ pub(super) struct IncomingMerge {
     header: SnapshotHeader,
     /// `None` until `Want` has been sent.
     plan: Option<MergePlan>,
+    /// True if the primary's side wins, so that only the plan's common write matters.
+    is_ranked: bool,
     /// The number of the next chunk.
     next_chunk_number: u64,
     /// For the chunk that awaits its commit: the sequence number that a majority must have, and whether the
@@ -55,7 +59,7 @@ pub(super) struct IncomingMerge {
 
 impl IncomingMerge {
     pub(super) fn new(header: SnapshotHeader) -> Self {
-        Self { header, plan: None, next_chunk_number: 0, pending: None }
+        Self { header, plan: None, is_ranked: false, next_chunk_number: 0, pending: None }
     }
 }
 
@@ -78,6 +82,12 @@ fn mark_reported(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool
     let record = loser.record.as_ref().map_or(1, Record::stable_hash);
     let write = (loser.version.clone(), key.rotate_left(1) ^ record);
     if reported.len() >= MAX_REPORTED_CONFLICTS { !reported.contains(&write) } else { reported.insert(write) }
+}
+
+/// Returns true for the cache of a history. Its sides write their messages under different keys, so the deletes of
+/// one side never concern the other's.
+fn holds_logs(ctx: Context<'_>) -> bool {
+    ctx.config.name.starts_with(CACHE_PREFIX)
 }
 
 /// The payload of a received [`ReplicaMessage::Offer`].
@@ -123,6 +133,14 @@ impl Replica {
             let plan = self.store.merge_plan(&merging.header);
             match &plan {
                 MergePlan::Merge { .. } => {}
+                MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }
+                    if ctx.members.all_rank_sides =>
+                {
+                    let theirs_are_known = merging.header.purged_through <= *common;
+                    let is_complete = theirs_are_known && self.store.knows_deletes_after(common.as_ref());
+                    discarded
+                        .extend((!is_complete && !holds_logs(ctx)).then(|| (peer.clone(), common.clone())));
+                }
                 MergePlan::KeepOurs { common } => discarded.push((peer.clone(), common.clone())),
                 MergePlan::KeepTheirs { .. } => {
                     replaced_by = Some(peer.clone());
@@ -130,6 +148,7 @@ impl Replica {
                 }
             }
             merging.plan = Some(plan);
+            merging.is_ranked = ctx.members.all_rank_sides;
             wanted.push(peer.clone());
         }
         if let Some(peer) = replaced_by {
@@ -159,7 +178,14 @@ impl Replica {
         if merging.next_chunk_number != offered.number {
             return;
         }
-        let Ok((write, losers)) = self.store.plan_merge(plan, &offered.entries) else { return };
+        let (MergePlan::Merge { common } | MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }) =
+            plan;
+        let ignore_purged = holds_logs(ctx) || ctx.rules.breaks(Mutation::PurgedDeletesForgotten);
+        let planned = match merging.is_ranked && !ctx.rules.breaks(Mutation::HigherVersionWins) {
+            true => self.store.plan_adoption(common.as_ref(), &offered.entries, ignore_purged),
+            false => self.store.plan_merge(plan, &offered.entries),
+        };
+        let Ok((write, losers)) = planned else { return };
         // If both writes are in the offering replica's history, one simply overwrote the other. That is not a
         // conflict, even if they arrive in different chunks.
         let in_their_history = |write: &Version| {

@@ -23,7 +23,7 @@
 //! * An epoch has one primary.
 //! * Without a network split, a committed `Sync` write survives `floor(replicas / 2)` simultaneous crashes,
 //!   and further crashes once the lost replicas are rebuilt.
-//! * A deleted record does not reappear after a split that is shorter than `tombstone_ttl`.
+//! * A record that the surviving side has deleted does not reappear after a split.
 //! * A write that loses in a merge is reported as [`CacheEvent::Conflict`].
 //!
 //! # When is a write committed?
@@ -75,17 +75,16 @@
 //!
 //! # Merging after a split
 //! Both sides of a split may serve: the old primary on one, and a quorum of the owners on the other. When
-//! they meet, the primary with the lower epoch steps down. Each replica that has writes outside the surviving
-//! history offers them to the surviving primary, and is dropped only afterwards. For each key the higher
-//! version wins. If one side has purged tombstones that the other never saw, a merge could resurrect deleted
-//! records, so the replica that missed them is discarded instead ([`CacheEvent::Discarded`]).
+//! they meet, the primary with the lower epoch steps down, and the majority has made sure that its own is the higher
+//! one. Each replica that has writes outside the surviving history offers them to the surviving primary, and is
+//! dropped only afterwards. If both sides have written a key, the survivor's write wins.
 //!
 //! # Source files
 //! Each file gives its part of the argument in detail: `takeover` (starting an epoch), `primary` (serving and
 //! committing), `stream` and `snapshot` (replication), `follower` (fencing), `reconfigure` (owner changes,
-//! hand-over, purging tombstones) and `merge`.
+//! hand-over, purging tombstones), `split` (which side survives) and `merge`.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::config::{CacheConfig, WriteMode};
@@ -94,6 +93,7 @@ use super::operation::{Reply, WriteCommand};
 use super::partition::PartitionId;
 use super::store::Store;
 use super::version::{Epoch, Version};
+use crate::majority::Voters;
 use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -109,6 +109,7 @@ mod primary;
 mod reconfigure;
 mod rules;
 mod snapshot;
+mod split;
 mod stream;
 mod takeover;
 #[cfg(test)]
@@ -131,6 +132,7 @@ use merge::OutgoingOffer;
 pub use message::{Config, ReplicaMessage, Report, Writes};
 use primary::Leading;
 pub use rules::{Mutation, Rules};
+pub(crate) use split::check_majority;
 use takeover::{Inquiry, Nomination};
 
 /// The modulus that reduces an incarnation to an initial epoch counter. A Unix time in nanoseconds stays
@@ -156,6 +158,19 @@ pub(crate) struct Members {
     /// True if the loss policy lets a partition continue without an operator, and every participant runs a
     /// release that reports such a loss.
     pub(crate) heals: bool,
+    /// Former participants that have not ended, and so may be across a network split.
+    pub(crate) missing: BTreeSet<Peer>,
+    /// How often a participant has gone missing.
+    pub(crate) absence_count: u64,
+    /// The peers that have just connected, each with the time until which operations may wait for its replicas.
+    pub(crate) returning: BTreeMap<Peer, Duration>,
+    pub(crate) voters: Voters,
+    /// Outside the majority: the number of voters in the view, and the number that a majority needs.
+    pub(crate) minority: Option<(usize, usize)>,
+    /// True once this node has been in an agreed view.
+    pub(crate) has_joined: bool,
+    /// True unless a participant runs a release in which versions alone decide a merge.
+    pub(crate) all_rank_sides: bool,
 }
 
 impl Members {
@@ -296,7 +311,7 @@ impl Replica {
 
     // ---- getters
 
-    /// Returns the epoch in which this node accepts operations as primary; `None` during a hand-over.
+    /// Returns the epoch in which this node accepts operations as primary; `None` during a hand-over or a hold.
     pub(crate) fn serving(&self) -> Option<&Epoch> {
         match &self.role {
             Role::Leading(leading) if leading.accepts() => Some(&leading.config.epoch),
@@ -561,6 +576,7 @@ impl Replica {
             Role::Idle | Role::Following(_) => self.advance_takeover(ctx),
         }
         self.report_stale_promise(ctx);
+        self.remember_purges(ctx);
         self.plan_purge(ctx);
         self.acknowledge_if_due(ctx);
         let state = self.compute_state(ctx);

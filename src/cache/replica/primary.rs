@@ -20,7 +20,8 @@ use smallvec::SmallVec;
 
 use super::history::{majority, quorum, with_epoch};
 use super::merge::IncomingMerge;
-use super::message::{Config, ReplicaMessage, next_counter};
+use super::message::{Config, ReplicaMessage};
+use super::split::{Contest, check_majority};
 use super::stream::{Phase, Stream};
 use super::takeover::BACK_OFF;
 use super::waiters::{Waiter, Waiters};
@@ -70,6 +71,7 @@ pub(super) struct Leading {
     /// by the current one, which is not below that promise, so the node will accept it.
     pub(super) renew: bool,
     pub(super) purge_at: Option<Duration>,
+    pub(super) contest: Contest,
 }
 
 impl Leading {
@@ -90,6 +92,7 @@ impl Leading {
             accept_loss: false,
             renew: false,
             purge_at: None,
+            contest: Contest::default(),
         }
     }
 
@@ -105,7 +108,7 @@ impl Leading {
 
     /// Returns true if the primary accepts operations now.
     pub(super) fn accepts(&self) -> bool {
-        self.serving && self.pending_hand_over.is_none()
+        self.serving && self.pending_hand_over.is_none() && !self.contest.holds
     }
 
     pub(super) fn peers(&self) -> impl Iterator<Item = &Peer> {
@@ -200,13 +203,18 @@ impl Replica {
         self.changed = true;
     }
 
-    /// Moves this primary to its next epoch, with new owners. Returns false if this node is not the primary
-    /// or the epoch counter is exhausted.
-    pub(super) fn begin_next_epoch(&mut self, owners: Vec<Peer>, before: Vec<Vec<Peer>>) -> bool {
+    /// Moves this primary to a later epoch, with new owners. Returns false if this node is not the primary
+    /// or the epoch `counter` is exhausted.
+    pub(super) fn begin_next_epoch(
+        &mut self,
+        counter: Option<u64>,
+        owners: Vec<Peer>,
+        before: Vec<Vec<Peer>>,
+    ) -> bool {
         let base = self.end().cloned();
         let Role::Leading(leading) = &mut self.role else { return false };
         let since = leading.config.epoch.clone();
-        let Some(counter) = next_counter(since.counter) else { return false };
+        let Some(counter) = counter else { return false };
         let epoch = Epoch::new(counter, since.primary.clone());
         let config = Config { epoch: epoch.clone(), base, owners, before };
         leading.config = config.clone();
@@ -230,12 +238,13 @@ impl Replica {
         // A reconfiguration restarts these steps. The next one normally has to wait for acknowledgements, so
         // a few iterations suffice.
         for _ in 0..4 {
+            self.update_contest(ctx);
             self.check_effective(ctx);
             if let Role::Idle | Role::Following(_) = self.role {
                 return self.advance_takeover(ctx);
             }
             self.update_streams(ctx);
-            if !self.change_owners(ctx) {
+            if !self.change_owners(ctx) && !self.outrank_other_sides(ctx) {
                 break;
             }
         }
@@ -246,6 +255,7 @@ impl Replica {
         if let Role::Leading(_) = self.role {
             self.hand_over(ctx);
         }
+        self.update_hold(ctx);
     }
 
     /// Marks the config effective once its conditions hold, or steps down if they no longer can.
@@ -263,7 +273,7 @@ impl Replica {
         let old = before.iter().all(|set| set.iter().filter(fenced).count() >= quorum(set.len()));
         let base = seq_of(leading.config.base.as_ref());
         let new = leading.count(base, ctx.me, end) >= majority(leading.config.owners.len());
-        if !(old && new) {
+        if !(old && new) || leading.lacks_witnesses(ctx) {
             // If too many owners have left in the meantime, a new inquiry must find the survivors.
             let lives = |peer: &&Peer| ctx.members.live.contains(*peer);
             let known = |peer: &&Peer| lives(peer) || ctx.members.has_ended(peer);
@@ -348,6 +358,7 @@ impl Replica {
     }
 
     fn check_write(&self, mode: WriteMode, ctx: Context<'_>) -> Result<(), CacheError> {
+        check_majority(ctx)?;
         let leading = match &self.role {
             Role::Leading(leading) if leading.accepts() => leading,
             Role::Leading(_) | Role::Idle | Role::Following(_) => {

@@ -20,6 +20,7 @@ use std::time::Duration;
 use super::history::quorum;
 use super::message::{ReplicaMessage, next_counter};
 use super::primary::PendingHandOver;
+use super::split::may_begin_epochs;
 use super::stream::Stream;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::Store;
@@ -44,7 +45,7 @@ impl Replica {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return false };
         leading.settled = false;
-        if !leading.effective || leading.pending_hand_over.is_some() {
+        if !leading.effective || leading.pending_hand_over.is_some() || !may_begin_epochs(ctx) {
             return false;
         }
         let owners = &leading.config.owners;
@@ -97,20 +98,26 @@ impl Replica {
             }
         }
         let before = if forced { Vec::new() } else { vec![owners.clone()] };
+        let missing: Vec<Peer> = owners.iter().filter(|peer| !live(peer)).cloned().collect();
+        if missing.iter().any(|peer| !dead(&peer)) {
+            leading.contest(ctx);
+        }
+        let counter = next_counter(leading.config.epoch.counter);
         if forced {
-            let missing = owners.iter().filter(|peer| !live(peer)).cloned().collect();
             self.report_loss(missing);
         }
         self.stalled = None;
-        self.begin_next_epoch(target, before)
+        self.begin_next_epoch(counter, target, before)
     }
 
     /// Starts, aborts or completes a hand-over to the ring's first owner.
     pub(super) fn hand_over(&mut self, ctx: Context<'_>) {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return };
-        let successor =
-            self.wanted.first().filter(|first| *first != ctx.me && ctx.members.complete && leading.effective);
+        // The successor would not know that the majority has yet to get ahead.
+        let is_free = may_begin_epochs(ctx) && (!leading.contest.open || ctx.members.minority.is_some());
+        let may = ctx.members.complete && leading.effective && is_free;
+        let successor = self.wanted.first().filter(|first| *first != ctx.me && may);
         if let Some(pending_hand_over) = &leading.pending_hand_over {
             if successor != Some(&pending_hand_over.to) || pending_hand_over.until <= ctx.now {
                 leading.pending_hand_over = None;

@@ -54,6 +54,16 @@ mutations! {
         ExpectedIgnored,
         /// A Raft group that replaces a defunct one starts without the configs that its founders know.
         InheritanceDropped in STRONG,
+        /// The majority of a split does not skip epochs, so the minority's can be the later ones.
+        MinorityOutranks in SPLITS,
+        /// A primary serves while a returning peer may have writes to merge.
+        ServesBeforeMerge in SPLITS,
+        /// A merge lets the higher version win, even over a write of the surviving side.
+        HigherVersionWins in SPLITS,
+        /// A merge adopts records whose tombstones the primary has purged.
+        PurgedDeletesForgotten in SPLITS,
+        /// With `require_majority`, a config becomes effective without witnesses.
+        UnwitnessedConfig in SPLITS,
     }
 
     /// The mutations of `Async` and `Sync` that the cluster simulator detects.
@@ -62,6 +72,8 @@ mutations! {
     pub const BY_HAND;
     /// The mutations of write mode `Strong`.
     pub const STRONG;
+    /// The mutations of the rules for network splits.
+    pub const SPLITS;
 }
 
 rules!(#[derive(Hash)] pub struct Rules for Mutation);

@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 use super::history::is_prefix;
 use super::log::Log;
 use super::merge::IncomingMerge;
-use super::message::{ReplicaMessage, Writes};
+use super::message::{Config, ReplicaMessage, Writes};
 use super::primary::check_expected_nodes;
 use super::snapshot::OutgoingSnapshot;
 use super::{Context, Mutation, Replica, Role};
@@ -43,6 +43,8 @@ pub(super) enum Phase {
     Open,
     /// The follower has writes outside the primary's history, which must be merged first.
     Diverged,
+    /// The peer has only adopted the config as a witness, and gets no writes.
+    Witness,
 }
 
 /// The primary's state for one follower.
@@ -161,6 +163,13 @@ impl Stream {
     }
 }
 
+impl Config {
+    /// Returns the nodes to which the primary sends its writes.
+    fn followers<'a>(&'a self, effective: bool, wanted: &'a [Peer]) -> impl Iterator<Item = &'a Peer> {
+        self.owners.iter().chain(self.before.iter().flatten().filter(move |_| !effective)).chain(wanted)
+    }
+}
+
 /// The payload of a received [`ReplicaMessage::Position`].
 pub(super) struct PositionArgs {
     pub(super) header: SnapshotHeader,
@@ -171,11 +180,18 @@ pub(super) struct PositionArgs {
 
 impl Replica {
     /// Keeps a stream to each reachable owner and wanted node, and to the preceding owners until the config
-    /// is effective. Closes all others, and sends `NewConfig` where it is due.
+    /// is effective, and to the witnesses. Closes all others, and sends `NewConfig` where it is due.
     pub(super) fn update_streams(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
-        let old = leading.config.before.iter().flatten().filter(|_| !leading.effective);
-        let peers = leading.config.owners.iter().chain(old).chain(&self.wanted);
+        let followers = || leading.config.followers(leading.effective, &self.wanted);
+        for (_, stream) in leading
+            .streams
+            .iter_mut()
+            .filter(|(peer, it)| it.phase == Phase::Witness && followers().any(|of| of == *peer))
+        {
+            (stream.phase, stream.config_sent) = (Phase::AwaitingPosition, false);
+        }
+        let peers = followers().chain(leading.witnesses(ctx).map(|peer| &*peer));
         let mut peers: SmallVec<[&Peer; 8]> =
             peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).collect();
         peers.sort_unstable();
@@ -252,6 +268,9 @@ impl Replica {
                 if diverged {
                     stream.phase = Phase::Diverged;
                     leading.merges.insert(from.clone(), IncomingMerge::new(header));
+                } else if !leading.config.followers(leading.effective, &self.wanted).any(|peer| peer == from)
+                {
+                    (stream.phase, stream.whole) = (Phase::Witness, false);
                 } else {
                     let applied = header.applied.filter(|_| whole);
                     stream.phase = Phase::Open;

@@ -45,6 +45,7 @@ use std::time::Duration;
 
 use super::history::{is_prefix, quorum};
 use super::message::{Config, ReplicaMessage, Report, next_counter};
+use super::split::{STRIDE, may_begin_epochs};
 use super::{CacheEvent, Context, KnownConfig, Mutation, Replica, Role};
 use crate::cache::version::{Epoch, Version};
 use crate::ring::key_hash;
@@ -267,7 +268,7 @@ impl Replica {
         let live = &ctx.members.live;
         let skip_checks =
             ctx.rules.breaks(Mutation::BirthUnasked) || ctx.rules.breaks(Mutation::QuorumCountsSilence);
-        if !live.contains(ctx.me) || !(ctx.members.complete || skip_checks) {
+        if !live.contains(ctx.me) || !(ctx.members.complete || skip_checks) || !may_begin_epochs(ctx) {
             return false;
         }
         let owners = self.config().map_or(&[][..], |config| &config.owners);
@@ -279,7 +280,10 @@ impl Replica {
     /// Starts an inquiry for an epoch above all that this node has seen, and promises that epoch itself.
     fn start_inquiry(&mut self, ctx: Context<'_>) {
         let promised = self.promised.as_ref().map_or(0, |promised| promised.counter);
-        let Some(counter) = next_counter(self.highest_counter.max(promised)) else { return };
+        let skipped = if ctx.config.require_majority && self.known.is_some() { STRIDE } else { 0 };
+        let Some(counter) = next_counter(self.highest_counter.max(promised).saturating_add(skipped)) else {
+            return;
+        };
         let attempt = Epoch::new(counter, ctx.me.clone());
         self.highest_counter = counter;
         let promised_before = self.promised.replace(attempt.clone());

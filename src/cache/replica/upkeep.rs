@@ -30,11 +30,15 @@ impl Replica {
     }
 
     pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
-        self.store.plan_eviction(bytes)
+        let keys = self.store.plan_eviction(bytes);
+        if !keys.is_empty() {
+            self.store.expect_eviction();
+        }
+        keys
     }
 
     /// Frees the memory that holds no record: the tombstones that all owners have, whatever their age, and
-    /// most of the log.
+    /// most of the log. A contested primary keeps its users' deletes for the merge, as far as they fit.
     pub(crate) fn reclaim(&mut self, ctx: Context<'_>) {
         let (all_have, sent) = match &self.role {
             Role::Leading(leading) => {
@@ -46,7 +50,13 @@ impl Replica {
             Role::Following(_) | Role::Idle => (None, None),
         };
         if let Some(all_have) = all_have {
-            self.store.purge(ctx.now, Duration::ZERO, &all_have, usize::MAX);
+            let contested = matches!(&self.role, Role::Leading(leading) if leading.contest.open);
+            if contested {
+                self.store.purge_evictions(&all_have);
+            }
+            if !contested || self.has_excess_tombstones(ctx) {
+                self.store.purge(ctx.now, Duration::ZERO, &all_have, usize::MAX);
+            }
         }
         self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));
     }

@@ -177,6 +177,7 @@ impl Store {
         let bags = if self.table.is_set() { 0 } else { self.slots.len() as u64 * BAG_BYTES };
         self.entries_heap_bytes(self.ledger.records, self.ledger.bytes)
             + self.tombstone_heap_bytes()
+            + self.purged_keys.as_ref().map_or(0, |keys| keys.heap_bytes())
             + bags
             + indexes as u64
     }

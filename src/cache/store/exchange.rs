@@ -4,8 +4,10 @@
 //!   the header's position onwards, and converges because entries commute.
 //! * A merge is last-writer-wins per entry. It reports the writes that were made after the replicas diverged
 //!   and then overridden.
-//! * A merge is safe only if neither side has purged a tombstone that the other has not seen. Otherwise
-//!   deleted records could reappear, so one side is discarded instead.
+//! * The surviving replica's own writes since the divergence win whatever their versions, and so do the deletes whose
+//!   tombstones it has purged ([`Store::plan_adoption`]).
+//! * Beside a node of release 0.1.1 or earlier, versions alone decide, and one replica is discarded if the other has
+//!   purged tombstones that it has not seen ([`Store::merge_plan`]).
 
 use std::time::Duration;
 
@@ -87,8 +89,8 @@ pub struct Loser {
     pub record: Option<Record>,
     /// The version of the overridden write.
     pub version: Version,
-    /// The version of the winning write. If the losing replica was discarded, this can be the last write of
-    /// the surviving replica.
+    /// The version of the winning write, which can be the lower one. If the surviving replica has purged that write's
+    /// tombstone, this can be its last write.
     pub by: Version,
 }
 
@@ -225,12 +227,47 @@ impl Store {
     /// # Errors
     /// Returns [`CacheError::RecordTooShort`] if a record has no key field.
     pub fn plan_merge(&self, plan: &MergePlan, entries: &[Entry]) -> Result<(Write, Vec<Loser>), CacheError> {
+        match plan {
+            MergePlan::Merge { common } => self.plan_with_veto(common.as_ref(), entries, |_, _| None),
+            MergePlan::KeepOurs { common } => {
+                self.plan_with_veto(common.as_ref(), entries, |_, _| self.applied.clone())
+            }
+            MergePlan::KeepTheirs { .. } => {
+                self.check_entries(entries).map(|()| (Write::Merge(Vec::new()), Vec::new()))
+            }
+        }
+    }
+
+    /// Like [`Store::plan_merge`], but adopts only entries that override none of this replica's writes after `common`.
+    /// Those include its purged deletes, unless `ignore_purged` is set.
+    pub(crate) fn plan_adoption(
+        &self,
+        common: Option<&Version>,
+        entries: &[Entry],
+        ignore_purged: bool,
+    ) -> Result<(Write, Vec<Loser>), CacheError> {
+        let is_shared = |write: &Version| Some(write) <= common;
+        let is_here = |write: &Version| self.lineage.surely_contains(self.applied.as_ref(), write);
+        self.plan_with_veto(common, entries, |entry, overridden| {
+            let own = overridden.iter().map(|loser| &loser.version).find(|it| !is_shared(it) && is_here(it));
+            own.cloned().or_else(|| match entry {
+                Entry::Put { record, .. } if !ignore_purged => {
+                    self.purged_delete(record, common).filter(|delete| !is_shared(delete) || !is_here(delete))
+                }
+                _ => None,
+            })
+        })
+    }
+
+    /// Plans a merge by last-writer-wins. `veto` gets each winning entry with the writes that it would override, and
+    /// may name a version to which it loses instead.
+    fn plan_with_veto(
+        &self,
+        common: Option<&Version>,
+        entries: &[Entry],
+        veto: impl Fn(&Entry, &[Loser]) -> Option<Version>,
+    ) -> Result<(Write, Vec<Loser>), CacheError> {
         self.check_entries(entries)?;
-        let (take, common) = match plan {
-            MergePlan::Merge { common } => (true, common.as_ref()),
-            MergePlan::KeepOurs { common } => (false, common.as_ref()),
-            MergePlan::KeepTheirs { .. } => return Ok((Write::Merge(Vec::new()), Vec::new())),
-        };
         // Only writes that one side has not seen can conflict. An entry adopted from a third side keeps its
         // version, which can be lower than `common`. It is unknown whether such an entry arrived before the
         // divergence, so it is reported too.
@@ -243,22 +280,28 @@ impl Store {
                 MergeEffect::Redundant => {}
                 MergeEffect::Loses(by) if may_conflict(entry.version()) => losers.push(self.loser(entry, by)),
                 MergeEffect::Loses(_) => {}
-                MergeEffect::Wins(_) if !take => {
-                    let by = self.applied.clone().filter(|_| may_conflict(entry.version()));
-                    losers.extend(by.map(|by| self.loser(entry, by)));
-                }
                 MergeEffect::Wins(lost) => {
-                    losers
-                        .extend(self.overridden_deletes(entry).filter(|loser| may_conflict(&loser.version)));
-                    let since = lost.into_iter().filter(|(_, _, version)| may_conflict(version));
                     let by = entry.version();
-                    losers.extend(since.map(|(key, record, version)| Loser {
+                    let lost = lost.into_iter().map(|(key, record, version)| Loser {
                         key,
                         record,
                         version,
                         by: by.clone(),
-                    }));
-                    taken.push(entry.clone());
+                    });
+                    let overridden: Vec<Loser> = self
+                        .overridden_deletes(entry)
+                        .chain(lost)
+                        .filter(|it| may_conflict(&it.version))
+                        .collect();
+                    match veto(entry, &overridden) {
+                        Some(by) => {
+                            losers.extend(may_conflict(entry.version()).then(|| self.loser(entry, by)))
+                        }
+                        None => {
+                            losers.extend(overridden);
+                            taken.push(entry.clone());
+                        }
+                    }
                 }
             }
         }

@@ -13,10 +13,13 @@ use crate::cache::version::Version;
 /// A tombstone in a bag: its version, and its record unless it covers the whole key.
 pub(super) type BagTombstone = (Version, Option<Record>);
 
+/// The arrival time of an eviction's tombstone, whose age does not matter.
+const EVICTED: u64 = u64::MAX;
+
 /// An entry of the purge queue. It becomes stale if its tombstone is overwritten.
 #[derive(Clone, Debug)]
 struct QueuedTombstone {
-    /// The time at which this store received the tombstone.
+    /// The time at which this store received the tombstone, or [`EVICTED`].
     since_nanos: u64,
     /// The log position at which the tombstone arrived. Every owner that has applied it has the tombstone. It
     /// differs from the tombstone's version after a merge, a snapshot or an expiry.
@@ -44,6 +47,10 @@ impl QueuedTombstone {
 pub(super) struct PurgeQueue {
     queue: VecDeque<QueuedTombstone>,
     next_serial: u32,
+    /// The sequence number of the latest write that evicts keys.
+    eviction_seq: u64,
+    /// A number of leading entries that are known to be no evictions.
+    spared: usize,
 }
 
 impl PurgeQueue {
@@ -66,7 +73,9 @@ impl PurgeQueue {
         self.shrink();
     }
 
+    /// Must be called after entries other than evictions have been removed.
     fn shrink(&mut self) {
+        self.spared = 0;
         if self.queue.capacity() > 4 * self.queue.len() {
             self.queue.shrink_to_fit();
         }
@@ -78,9 +87,10 @@ impl Store {
     pub(super) fn queue_tombstone(&mut self, slot: SlotId, in_bag: Option<BagTombstone>, now: Duration) {
         let own = || self.slots.at(slot)?.version();
         let Some(arrived) = self.applied.clone().or_else(own) else { return };
+        let evicted = arrived.seq == self.purge_queue.eviction_seq;
         let (arrived, in_bag) = (self.epochs.stamp(&arrived), in_bag.map(Box::new));
-        let since_nanos = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
-        let PurgeQueue { queue, next_serial } = &mut self.purge_queue;
+        let since_nanos = u64::try_from(now.as_nanos()).ok().filter(|_| !evicted).unwrap_or(EVICTED);
+        let PurgeQueue { queue, next_serial, .. } = &mut self.purge_queue;
         if queue.len() == queue.capacity() {
             queue.reserve_exact(queue.len() / 4 + 2);
         }
@@ -105,7 +115,8 @@ impl Store {
             let Some(queued) = self.purge_queue.queue.front() else { break };
             let held = queued.is_held(&self.slots);
             let since = Duration::from_nanos(queued.since_nanos);
-            let due = now.saturating_sub(since) >= ttl && queued.arrived <= *all_have;
+            let is_old = queued.since_nanos == EVICTED || now.saturating_sub(since) >= ttl;
+            let due = is_old && queued.arrived <= *all_have;
             if held && !due {
                 break;
             }
@@ -120,7 +131,32 @@ impl Store {
         purged
     }
 
+    /// Marks the next write as an eviction.
+    pub(crate) fn expect_eviction(&mut self) {
+        self.purge_queue.eviction_seq = self.next_seq();
+    }
+
+    /// Purges the tombstones of this store's own evictions that every owner has, and spares all others.
+    pub(crate) fn purge_evictions(&mut self, all_have: &Version) {
+        loop {
+            let PurgeQueue { queue, spared, .. } = &mut self.purge_queue;
+            let Some(next) = queue.get(*spared).filter(|queued| queued.arrived <= *all_have) else { break };
+            if next.since_nanos != EVICTED {
+                *spared += 1;
+            } else if let Some(queued) = queue.remove(*spared).filter(|queued| queued.is_held(&self.slots)) {
+                self.purge_one(queued);
+            }
+        }
+        self.compact();
+    }
+
+    /// Returns `true` if [`Store::purge_evictions`] has spared tombstones.
+    pub(crate) fn spares_tombstones(&self) -> bool {
+        self.purge_queue.spared > 0
+    }
+
     fn purge_one(&mut self, queued: QueuedTombstone) {
+        let key_hash = self.remembers_purges().then(|| self.slots.hash(self.slots.key(queued.slot)));
         let Some(slot) = self.slots.at_mut(queued.slot) else { return };
         let (version, is_empty) = match (slot, queued.in_bag.map(|in_bag| *in_bag)) {
             (Slot::Bag(bag), Some((version, record))) => {
@@ -135,6 +171,10 @@ impl Store {
         if is_empty {
             self.slots.remove(queued.slot);
         }
+        key_hash
+            .zip(version.as_ref())
+            .into_iter()
+            .for_each(|(hash, version)| self.record_purge(hash, version));
         // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own version is
         // lower.
         self.purged_through = self.purged_through.take().max(version).max(Some(queued.arrived.version()));

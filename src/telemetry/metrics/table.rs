@@ -75,6 +75,7 @@ fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
         ("live", health.live.ok.into()),
         ("serving", health.serving.ok.into()),
         ("safe_to_restart", health.safe_to_restart.ok.into()),
+        ("majority", health.majority.ok.into()),
     ];
     table.by("muster_health", "1 if the health check passes.", "check", &checks);
     table.one("muster_nodes", "Nodes in this node's view.", published.view.len() as u64);

@@ -73,6 +73,8 @@ pub(super) struct Setup {
     pub(super) view_delay: u64,
     /// Whether every second place runs release 0.1.0.
     pub(super) mixed: bool,
+    /// Whether every second place reports the capabilities of release 0.1.1.
+    pub(super) beside_previous: bool,
     /// Whether clocks drift by up to 3%, one frame in 50 is up to 200 ms late, and one broken link in three is
     /// detected up to 2.2 s late.
     pub(super) erratic: bool,
@@ -98,6 +100,7 @@ impl Setup {
             delay: 8,
             view_delay: 250,
             mixed: false,
+            beside_previous: false,
             erratic: false,
             oracle_knows_writes: true,
             rules,

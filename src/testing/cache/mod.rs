@@ -29,7 +29,7 @@
 //! | Where it takes `accept_loss`, one call per partition on any node is enough. | all |
 //!
 //! The seed also selects the loss policy, whether the cache is `Strong` (one seed in 8, with the `consensus`
-//! feature), and whether some nodes behave as release 0.1.0 does.
+//! feature), and whether some nodes report the capabilities of release 0.1.0 or 0.1.1.
 //!
 //! ```
 //! use muster_router::testing::cache::{Options, run};
@@ -220,6 +220,7 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
         places,
         first: if strong { places } else { first },
         mixed: !strong && options.seed % 7 == 2,
+        beside_previous: !strong && options.seed % 7 == 5,
         keys: [3, 8, 24][random.below(3)],
         sessions: [2, 4, 10][random.below(3)],
         shards,

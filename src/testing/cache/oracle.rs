@@ -330,11 +330,14 @@ impl Oracle {
         self.tally.cuts += 1;
     }
 
-    /// Records and checks the report of a write that lost in a merge.
-    pub(super) fn conflict(&mut self, partition: u32, loser: Loser) -> Result<(), Violation> {
+    /// Records and checks the report of a write that lost in a merge. `survives` is true if the winner is a write of
+    /// the surviving history.
+    pub(super) fn conflict(&mut self, partition: u32, loser: Loser, survives: bool) -> Result<(), Violation> {
         self.tally.conflicts += 1;
-        // The higher version must win, unless the loser's whole replica was discarded.
-        if loser.by <= loser.version && !self.was_discarded(partition, &loser.version) {
+        // The higher version must win, except against a concurrent write of the surviving side, or if the loser's
+        // replica was discarded.
+        let outranked = survives && !self.holds(partition, &loser.version, &loser.by);
+        if loser.by <= loser.version && !outranked && !self.was_discarded(partition, &loser.version) {
             return broken("conflict", format!("partition {partition}: the lower version won: {loser:?}"));
         }
         let op = self.versions.get(&(partition, loser.version.clone())).map(|op| &self.ops[*op]);

@@ -54,3 +54,17 @@ fn by_script(mutation: Mutation) -> Option<String> {
     assert_eq!(violation.promise, "fencing", "{violation}");
     Some(format!("scripted schedule: {violation}").chars().take(110).collect())
 }
+
+/// A seed of the split checker that is known to catch each mutation.
+const SPLIT_SEEDS: &[(Mutation, u64)] = &[];
+
+#[test]
+fn every_split_mutation_is_caught() {
+    catch_all("splits", Mutation::SPLITS, |mutation| {
+        seeds(SPLIT_SEEDS, mutation, 1, RUNS).into_iter().find_map(|seed| {
+            let violation = crate::splits::run(seed, Rules::broken(mutation)).err()?;
+            crate::splits::run(seed, Rules::all()).expect("the seed passes without a mutation");
+            Some(format!("seed {seed}: {violation}").chars().take(110).collect())
+        })
+    });
+}

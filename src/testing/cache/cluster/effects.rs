@@ -149,7 +149,11 @@ impl Cluster {
     pub(super) fn event(&mut self, place: usize, event: CacheEvent) -> Checked {
         self.note(|| format!("n{place} event {event:?}"));
         match event {
-            CacheEvent::Conflict { partition, loser } => self.oracle.conflict(partition.get(), loser),
+            CacheEvent::Conflict { partition, loser } => {
+                let store = self.store(place, partition).map(|(store, _)| store);
+                let survives = store.is_some_and(|it| it.lineage().surely_contains(it.applied(), &loser.by));
+                self.oracle.conflict(partition.get(), loser, survives)
+            }
             CacheEvent::DataLoss { partition, .. } => {
                 self.loss_reported.insert(partition);
                 self.check_loss(place, partition)

@@ -167,6 +167,11 @@ impl Harness {
         }
     }
 
+    /// Delays the frames from one node to another by `millis`, until their link is healed.
+    pub fn slow(&mut self, from: usize, to: usize, millis: u16) -> Result<(), Violation> {
+        self.cluster.apply(Step::Slow(from as Place, to as Place, millis))
+    }
+
     /// Starts an operation and returns its ticket, or `None` if the node is stopped or paused.
     pub fn begin(
         &mut self,

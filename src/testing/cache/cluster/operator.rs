@@ -15,6 +15,15 @@ impl Setup {
         self.mixed && place % 2 == 1
     }
 
+    /// Returns the capabilities that a place reports.
+    pub(super) fn capabilities(&self, place: usize) -> Capabilities {
+        match place % 2 {
+            1 if self.mixed => Capabilities::default(),
+            1 if self.beside_previous => Capabilities::decode(&[0xaf, 0x4e]),
+            _ => Capabilities::current(),
+        }
+    }
+
     /// True if a partition continues by itself once all its missing owners have restarted.
     pub(in crate::testing::cache) fn heals(&self) -> bool {
         self.config.continues_after_loss() && !self.mixed

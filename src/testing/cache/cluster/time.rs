@@ -72,8 +72,7 @@ impl Cluster {
                 let (link, side) = self.links.link(at, of);
                 if link.session == session && link.ends[side] == End::Up && !self.setup.is_released(at) {
                     let peer = self.session_peer(at, of);
-                    let theirs =
-                        if self.setup.is_released(of) { Default::default() } else { Capabilities::current() };
+                    let theirs = self.setup.capabilities(of);
                     self.input(at, |node, now| node.handle_capabilities(&peer, theirs, now))?;
                 }
             }
@@ -255,7 +254,23 @@ impl Cluster {
         self.slots[at].most_seen = self.slots[at].most_seen.max(view.len());
         let settled = self.slots[at].settled;
         self.note(|| format!("n{at} view {view:?} settled {settled}"));
-        self.input(at, |node, now| node.handle_view(&view, settled, now))
+        // The view is agreed once all its members have it, which only their links can tell.
+        for place in (0..self.len()).filter(|place| self.is_running(*place)).collect::<Vec<_>>() {
+            let slot = &self.slots[place];
+            let others =
+                || (0..self.len()).filter(|other| *other != place && slot.view.contains(&self.peer(*other)));
+            let is_heard = |other: usize| self.links.link(place, other).0.is_up();
+            let is_same = |other: usize| self.slots[other].view == slot.view;
+            let agreed = slot.settled
+                && others().count() + 1 == slot.view.len()
+                && others().all(|other| is_heard(other) && is_same(other));
+            let is_told = others().any(|other| other == at && is_heard(other) && (agreed || !is_same(other)));
+            if place == at || (is_told && !self.is_paused(place)) {
+                let (view, settled): (Vec<Peer>, _) = (slot.view.iter().cloned().collect(), slot.settled);
+                self.input(place, |node, now| node.handle_view_and_agreement(&view, settled, agreed, now))?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, lane: usize, session: u32) -> Checked {

@@ -257,13 +257,13 @@ fn writes_lost_in_a_split_must_be_reported() {
     };
     assert_eq!(promise(lost().0.account(0, &other)), "unreported");
     let mut fixture = lost();
-    fixture.0.conflict(0, loser(1, version(1, "a", 1), version(2, "b", 1))).unwrap();
+    fixture.0.conflict(0, loser(1, version(1, "a", 1), version(2, "b", 1)), false).unwrap();
     assert_eq!(promise(fixture.0.account(0, &other)), "kept");
     let mut fixture = lost();
-    fixture.0.conflict(0, loser(1, version(1, "a", 7), version(2, "b", 1))).unwrap();
+    fixture.0.conflict(0, loser(1, version(1, "a", 7), version(2, "b", 1)), false).unwrap();
     assert_eq!(promise(fixture.0.account(0, &other)), "kept", "a later write was reported");
     let mut fixture = lost();
-    fixture.0.conflict(0, loser(2, version(1, "a", 1), version(2, "b", 1))).unwrap();
+    fixture.0.conflict(0, loser(2, version(1, "a", 1), version(2, "b", 1)), false).unwrap();
     assert_eq!(promise(fixture.0.account(0, &other)), "unreported", "another key");
 }
 
@@ -484,9 +484,9 @@ fn a_discarded_replica_excuses_only_its_own_writes() {
     assert_eq!(promise(fixture.0.account(0, &other)), "unreported", "the loss was not reported");
     let lower =
         |at: Version| Loser { key: Some(1.into()), record: None, version: at, by: version(1, "0", 9) };
-    assert_eq!(promise(fixture.0.conflict(0, lower(version(1, "a", 1)))), "kept");
+    assert_eq!(promise(fixture.0.conflict(0, lower(version(1, "a", 1)), false)), "kept");
     assert_eq!(
-        promise(fixture.0.conflict(0, lower(version(1, "a", 2)))),
+        promise(fixture.0.conflict(0, lower(version(1, "a", 2)), false)),
         "conflict",
         "the replica did not hold it"
     );
@@ -535,7 +535,7 @@ fn a_loser_of_a_batch_is_reported_by_its_own_version() {
         fixture.0.succeed(op, Some(version(1, "a", 3)), None).unwrap();
         let (version, by) = (version(1, "a", lost), version(2, "b", 1));
         let loser = Loser { key: Some(1.into()), record: Some(record(1, numbers[0])), version, by };
-        fixture.0.conflict(0, loser).unwrap();
+        fixture.0.conflict(0, loser, false).unwrap();
         promise(fixture.read(ReadMode::Primary, 1, &[]))
     };
     assert_eq!((with(1), with(3)), ("kept", "session"), "the record is the first of three");

@@ -1,0 +1,178 @@
+//! A primary's part in a network split: it makes the majority's history the surviving one, and serves nothing that
+//! a merge may change.
+//!
+//! Both sides may begin epochs, and the later epoch survives. So only the majority takes large steps:
+//!
+//! * **A primary is *contested*** if another node may be continuing its partition: it has replaced a missing owner, or
+//!   is in a minority. It serves as usual, in epochs that count up by one.
+//! * **It asks every member to adopt its config as a *witness*.** Its own view proves nothing, because a node that is
+//!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it skips [`STRIDE`]
+//!   epochs, which no minority catches up with.
+//! * **A new partition is contested too**, until all of several members have adopted it. It then skips
+//!   [`ESTABLISHED`] epochs, and so outranks what a node that starts alone creates later.
+//! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
+//!   has reported its position and has been merged. The hold has a deadline, so that it fails no operation.
+//!
+//! With `require_majority` no side continues on its own authority. Every config needs a majority of witnesses to
+//! become effective, and every takeover skips [`STRIDE`] epochs. Takeovers are then ordered like the terms of Raft:
+//! of two rival configs, the witnesses adopt only one.
+
+use std::time::Duration;
+
+use super::message::next_counter;
+use super::primary::Leading;
+use super::stream::Phase;
+use super::{Context, Mutation, Replica, Role, initial_counter};
+use crate::cache::config::LossPolicy;
+use crate::cache::error::CacheError;
+use crate::types::Peer;
+
+/// The number of epochs by which the majority gets ahead.
+pub(super) const STRIDE: u64 = 1 << 20;
+/// The lead of an established partition over a node's initial counter: 570 years, if that counts microseconds.
+const ESTABLISHED: u64 = 1 << 54;
+
+/// A primary's state with respect to splits.
+#[derive(Debug, Default)]
+pub(super) struct Contest {
+    /// True while another side may have an epoch as late as this one.
+    pub(super) open: bool,
+    /// The last value of [`Members::absence_count`](super::Members::absence_count).
+    absence_count: Option<u64>,
+    /// True while the primary accepts no operation, because a merge may be due.
+    pub(super) holds: bool,
+}
+
+/// Fails with `NoQuorum` if the cache requires a majority and this node knows that it is outside it.
+pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
+    match ctx.members.minority.filter(|_| ctx.config.require_majority) {
+        Some((got, need)) => Err(CacheError::NoQuorum { got, need }),
+        None => Ok(()),
+    }
+}
+
+/// Returns `true` unless the cache requires a majority, and this node lacks one or is still joining.
+pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
+    !ctx.config.require_majority || (ctx.members.has_joined && ctx.members.minority.is_none())
+}
+
+/// Returns the peers that have just connected, each with the deadline of the hold for it.
+fn returning(ctx: Context<'_>) -> impl Iterator<Item = (&Peer, Duration)> {
+    ctx.members
+        .returning
+        .iter()
+        .map(|(peer, until)| (peer, *until))
+        .filter(move |(_, until)| ctx.now < *until)
+}
+
+impl Leading {
+    fn is_adopted_by(&self, peer: &Peer, ctx: Context<'_>) -> bool {
+        peer == ctx.me || self.streams.get(peer).is_some_and(|stream| stream.adopted)
+    }
+
+    /// Returns `true` if a majority of the voters has adopted the current config.
+    fn is_witnessed(&self, ctx: Context<'_>) -> bool {
+        let adopted = || ctx.members.live.iter().filter(|peer| self.is_adopted_by(peer, ctx));
+        ctx.members.voters.is_majority(|name| adopted().any(|peer| peer.node == *name))
+    }
+
+    /// Returns `true` if the config cannot become effective yet for lack of witnesses.
+    pub(super) fn lacks_witnesses(&self, ctx: Context<'_>) -> bool {
+        ctx.config.require_majority
+            && !self.is_witnessed(ctx)
+            && !ctx.rules.breaks(Mutation::UnwitnessedConfig)
+    }
+
+    /// Returns the members that get a stream whether or not they are to hold a replica.
+    pub(super) fn witnesses<'a>(&self, ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> + use<'a> {
+        let contested = self.contest.open;
+        let all =
+            (contested && ctx.members.minority.is_none()) || (ctx.config.require_majority && !self.effective);
+        let is_asked =
+            move |peer: &&Peer| all || ctx.members.returning.get(*peer).is_some_and(|at| ctx.now < *at);
+        (all || contested).then_some(&ctx.members.live).into_iter().flatten().filter(is_asked)
+    }
+
+    fn is_established(&self, ctx: Context<'_>) -> bool {
+        self.config.epoch.counter >= initial_counter(ctx).saturating_add(ESTABLISHED / 2)
+    }
+
+    /// Records that an owner has been dropped which may still be running.
+    pub(super) fn contest(&mut self, ctx: Context<'_>) {
+        self.contest.open |= ctx.members.all_rank_sides && !ctx.config.require_majority;
+    }
+}
+
+impl Replica {
+    /// Opens the contest if the membership calls for it.
+    pub(super) fn update_contest(&mut self, ctx: Context<'_>) {
+        let (Role::Leading(leading), members) = (&mut self.role, ctx.members) else { return };
+        let seen = leading.contest.absence_count.replace(members.absence_count);
+        let took_over =
+            seen.is_none() && leading.since == leading.config.epoch && !members.missing.is_empty();
+        // Under this policy the other side continues even the partitions of which it has no replica.
+        let copied = seen.is_some_and(|seen| seen != members.absence_count)
+            && ctx.config.loss_policy == LossPolicy::AnySide;
+        if took_over || copied || members.minority.is_some() {
+            leading.contest(ctx);
+        }
+        // Only a config that is adopted after the absence shows who is still here.
+        leading.renew |= copied && leading.contest.open;
+        let has_company = members.live.len() > 1 || !members.up.is_empty();
+        leading.contest.open |= has_company && !leading.is_established(ctx);
+        leading.contest.open &= members.all_rank_sides;
+    }
+
+    /// Ends the contest with a much later epoch, once enough members have adopted the current one. Returns `true` if
+    /// it did.
+    pub(super) fn outrank_other_sides(&mut self, ctx: Context<'_>) -> bool {
+        let Role::Leading(leading) = &self.role else { return false };
+        let is_steady = leading.effective && !leading.renew && leading.pending_hand_over.is_none();
+        if !leading.contest.open || !is_steady || !leading.is_witnessed(ctx) {
+            return false;
+        }
+        let (counter, live) = (leading.config.epoch.counter, &ctx.members.live);
+        let counter = if leading.is_established(ctx) {
+            counter.saturating_add(if ctx.rules.breaks(Mutation::MinorityOutranks) { 0 } else { STRIDE })
+        } else if live.len() > 1 && live.iter().all(|peer| leading.is_adopted_by(peer, ctx)) {
+            initial_counter(ctx).saturating_add(ESTABLISHED)
+        } else {
+            return false;
+        };
+        let owners = leading.config.owners.clone();
+        let began = self.begin_next_epoch(next_counter(counter), owners.clone(), vec![owners]);
+        // The witnesses get the new config too, so that they reject the other side's.
+        self.update_streams(ctx);
+        if let Role::Leading(leading) = &mut self.role {
+            leading.contest.open = false;
+        }
+        began
+    }
+
+    /// Decides whether the primary holds its operations.
+    pub(super) fn update_hold(&mut self, ctx: Context<'_>) {
+        let Role::Leading(leading) = &mut self.role else { return };
+        let is_awaited = |(peer, _): &(&Peer, Duration)| {
+            // Until a missing peer is in the view, the ring does not tell which partitions it has held.
+            let may_hold = leading.contest.open
+                || ctx.members.missing.contains(*peer)
+                || leading.config.owners.contains(peer)
+                || self.wanted.contains(peer);
+            let is_silent = leading.streams.get(*peer).is_none_or(|it| it.phase == Phase::AwaitingPosition);
+            (may_hold && is_silent) || leading.merges.contains_key(*peer)
+        };
+        let until = returning(ctx).filter(is_awaited).map(|(_, until)| until).min();
+        let holds = until.is_some() && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
+        self.changed |= std::mem::replace(&mut leading.contest.holds, holds) != holds;
+        until.into_iter().for_each(|until| self.wake_at(until));
+    }
+
+    /// Makes the store remember the deletes that it purges, for as long as another side may have to be merged.
+    pub(super) fn remember_purges(&mut self, ctx: Context<'_>) {
+        let is_unheard = |peer: &Peer| peer != ctx.me && !ctx.members.can_reach(peer);
+        let may_return = || returning(ctx).next().is_some() || ctx.members.live.iter().any(is_unheard);
+        let may_merge = || may_return() || self.awaits_position() || self.is_merging();
+        let remembers = !ctx.members.missing.is_empty() || (self.store.remembers_purges() && may_merge());
+        self.store.remember_purges(remembers.then_some(ctx.members.absence_count));
+    }
+}

@@ -1,0 +1,135 @@
+//! Feeds the scope's [`StableView`], and reports when this node loses or regains the majority.
+//!
+//! Lock order: the event hub, the stable view, the gap state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Driver;
+use super::events::Event;
+use super::readiness::Reason;
+use super::session::Session;
+use crate::majority::{Departures, Fate, StableView};
+use crate::node::{Settings, Status};
+use crate::sync::Mutex;
+use crate::transport::Lane;
+use crate::types::Peer;
+use crate::wire::calls::{Declined, Service};
+use crate::wire::capabilities::Capability;
+
+/// How long a minority whose absent nodes have been replaced waits for those that may still be running.
+const REPLACED_AFTER: Duration = Duration::from_secs(3600);
+
+/// The scope's stable view, with a flag that keeps its lock off the path of a join.
+pub(super) struct Majority {
+    stable: Mutex<StableView>,
+    lost: AtomicBool,
+}
+
+impl Majority {
+    pub(super) fn new(settings: &Settings) -> Self {
+        Self { stable: Mutex::new(StableView::new(settings.tombstone_ttl)), lost: AtomicBool::new(false) }
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.lost.load(Ordering::Acquire)
+    }
+}
+
+/// Returns the reason why a node with this view is outside the majority, if it is.
+fn minority(stable: &StableView) -> Option<Reason> {
+    (stable.was_agreed() && !stable.has_majority()).then(|| {
+        let (present, needed) = stable.count();
+        Reason::Minority { present, needed, absent: stable.absent().map(|(peer, _)| peer.clone()).collect() }
+    })
+}
+
+impl Driver {
+    /// Returns the reason why this node is outside the majority, if it is.
+    pub(crate) fn minority(&self) -> Option<Reason> {
+        minority(&self.majority.stable.lock())
+    }
+
+    /// Gives the stable view an input and then the current view, and reports a change of sides.
+    pub(super) fn update_majority(&self, input: impl FnOnce(&mut StableView)) {
+        let mut change = None;
+        self.events.publish_all(|| {
+            let mut stable = self.majority.stable.lock();
+            input(&mut stable);
+            let published = self.node.published();
+            let view: BTreeSet<Peer> = published.view.peers().cloned().collect();
+            // A goodbye precedes the view change.
+            let mut members = view.clone();
+            stable.with_fate(Fate::Ended).for_each(|peer| _ = members.remove(peer));
+            stable.handle_agreement(self.status_of(&published) == Status::Ready);
+            stable.handle_members(&view, &members, self.now());
+            // A node that stops loses all its peers.
+            let reason = minority(&stable).filter(|_| !self.is_stopped());
+            let lost = reason.is_some();
+            let absent: Vec<Peer> = stable.absent().filter(|_| lost).map(|(peer, _)| peer.clone()).collect();
+            self.gaps.handle_minority(absent.clone());
+            let changed = self.majority.lost.swap(lost, Ordering::AcqRel) != lost && !self.is_stopped();
+            change = changed.then_some(reason);
+            changed.then_some(if lost { Event::MajorityLost { absent } } else { Event::MajorityRegained })
+        });
+        let (scope, node) = (&self.scope, &self.node.me().node);
+        match change {
+            Some(Some(reason)) => tracing::warn!(scope, %node, %reason, "possible network split"),
+            Some(None) => tracing::info!(scope, %node, "this node is in the majority again"),
+            None => {}
+        }
+    }
+
+    /// Gives up the peers that the majority has missed for long enough, and those that a minority has replaced.
+    pub(super) fn majority_timers(self: &Arc<Self>) {
+        let now = self.now();
+        if self.majority.stable.lock().next_wake().is_some_and(|due| due <= now) {
+            self.give_up(|stable| {
+                let is_gone = |(peer, since)| self.gaps.is_dead(peer) || now >= since + REPLACED_AFTER;
+                let replaced = stable.is_replenished() && stable.absent().all(is_gone);
+                stable.handle_timeout(stable.is_agreed() && (stable.has_majority() || replaced), now)
+            });
+        }
+    }
+
+    /// Makes this side the majority, in the scope and in every cache.
+    pub(crate) fn accept_loss(self: &Arc<Self>) {
+        self.give_up(StableView::give_up_absent);
+        self.extensions().for_each(|extension| extension.accept_loss(self));
+    }
+
+    fn give_up(self: &Arc<Self>, choose: impl FnOnce(&mut StableView) -> Vec<Peer>) {
+        let mut given_up = Vec::new();
+        self.update_majority(|stable| given_up = choose(stable));
+        for session in self.sessions().iter().filter(|_| !given_up.is_empty()) {
+            self.share_departures(session, &given_up);
+        }
+    }
+
+    /// Tells a peer of the absent nodes, and of those that have just been `given_up`.
+    pub(super) fn share_departures(self: &Arc<Self>, session: &Arc<Session>, given_up: &[Peer]) {
+        let understood = session.capabilities().is_some_and(|theirs| theirs.has(Capability::CacheSplits));
+        let departures = self.majority.stable.lock().departures(|peer| given_up.contains(peer));
+        let Some(Ok(request)) = departures.filter(|_| understood).as_ref().map(postcard::to_allocvec) else {
+            return;
+        };
+        let request = Bytes::from(request);
+        session.spawn(self, "departures", move |driver, session| {
+            let request = request.clone();
+            async move {
+                let call = driver.call_until_answered(&session.peer, Service::Departures, request);
+                session.while_open(Lane::Bulk, call).await;
+            }
+        });
+    }
+
+    pub(super) fn serve_departures(&self, request: &Bytes) -> Result<Bytes, Declined> {
+        let departures: Departures = postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
+        self.update_majority(|stable| stable.handle_departures(departures, self.now()));
+        Ok(Bytes::new())
+    }
+}

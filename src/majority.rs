@@ -1,0 +1,308 @@
+//! Decides whether this node is on the majority side of a network split, and which former members have ended.
+//!
+//! The scope applies it to its nodes, and each cache shard to the nodes that have the cache open.
+//!
+//! ```text
+//!             leaves the view            grace period over, on the majority side
+//!  member ──────────────────▶ absent ──────────────────────────────────────────▶ given up
+//!     └── says goodbye, or a later incarnation is in the view (from any state) ───▶ ended
+//! ```
+//!
+//! # Invariants
+//! * A member is never absent, given up or ended. A peer that returns starts afresh.
+//! * The *stable view* follows the members only while none is absent and they agree on the view. Nodes that join one
+//!   side of a split therefore cannot turn it into a majority.
+//! * The *voters* are the nodes of the stable view that are present or absent. One that has ended counts for neither
+//!   side. Two disjoint sets of voters are never both a majority.
+//!
+//! A node that joins has not seen the departures, so its peers send it their [`Departures`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::{NodeId, Peer};
+
+/// The most peers that are remembered as absent, and as gone.
+const MAX_REMEMBERED: usize = 1024;
+
+/// The reason for which nothing waits for a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    /// The peer has restarted, shut down or closed the cache.
+    Ended,
+    /// The peer stayed away for the grace period, and may still be running.
+    GivenUp,
+}
+
+/// One node's knowledge of former members, as sent to a peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Departures {
+    /// The stable view. Empty unless a peer is absent.
+    pub(crate) stable: Vec<NodeId>,
+    pub(crate) absent: Vec<Peer>,
+    pub(crate) ended: Vec<Peer>,
+    pub(crate) given_up: Vec<Peer>,
+}
+
+/// The nodes among which a majority is counted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Voters(BTreeSet<NodeId>);
+
+impl Voters {
+    /// Returns the number of voters that `chosen` selects, and the number that would make them a majority. Half
+    /// suffice if they include the lowest name.
+    pub(crate) fn count(&self, chosen: impl Fn(&NodeId) -> bool) -> (usize, usize) {
+        let wins_ties = self.0.first().is_none_or(&chosen);
+        let needed = if wins_ties { self.0.len().div_ceil(2) } else { self.0.len() / 2 + 1 };
+        (self.0.iter().filter(|name| chosen(name)).count(), needed)
+    }
+
+    pub(crate) fn is_majority(&self, chosen: impl Fn(&NodeId) -> bool) -> bool {
+        let (got, needed) = self.count(chosen);
+        got >= needed
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Absence {
+    since: Duration,
+    /// When to consider giving the peer up.
+    due: Duration,
+}
+
+/// See the [module documentation](self). Methods are getters, inputs (`handle_*`) and commands.
+#[derive(Debug, Default)]
+pub(crate) struct StableView {
+    grace: Duration,
+    members: BTreeSet<Peer>,
+    /// All nodes in the view by name, members or not.
+    view: BTreeMap<NodeId, Peer>,
+    stable: BTreeSet<NodeId>,
+    absent: BTreeMap<Peer, Absence>,
+    /// Oldest first.
+    gone: VecDeque<(Peer, Fate)>,
+    /// True while the nodes in the view do not agree on it.
+    disputed: bool,
+    was_agreed: bool,
+    absence_count: u64,
+}
+
+// Getters.
+impl StableView {
+    pub(crate) fn new(grace: Duration) -> Self {
+        Self { grace, ..Self::default() }
+    }
+
+    pub(crate) fn with_fate(&self, fate: Fate) -> impl Iterator<Item = &Peer> {
+        self.gone.iter().filter(move |(_, of)| *of == fate).map(|(peer, _)| peer)
+    }
+
+    /// Returns the former members that may still be running, each with the time at which it left.
+    pub(crate) fn absent(&self) -> impl Iterator<Item = (&Peer, Duration)> {
+        self.absent.iter().map(|(peer, absence)| (peer, absence.since))
+    }
+
+    /// Returns how often a peer has become absent.
+    #[cfg(feature = "cache")]
+    pub(crate) fn absence_count(&self) -> u64 {
+        self.absence_count
+    }
+
+    /// Returns the time at which to call [`StableView::handle_timeout`].
+    pub(crate) fn next_wake(&self) -> Option<Duration> {
+        self.absent.values().map(|absence| absence.due).min()
+    }
+
+    pub(crate) fn voters(&self) -> Voters {
+        let away: BTreeSet<&NodeId> = self.absent.keys().map(|peer| &peer.node).collect();
+        let counts = |name: &&NodeId| self.view.contains_key(*name) || away.contains(name);
+        Voters(self.stable.iter().filter(counts).cloned().collect())
+    }
+
+    /// Returns the number of voters in the view, and the number that a majority needs.
+    pub(crate) fn count(&self) -> (usize, usize) {
+        self.voters().count(|name| self.view.contains_key(name))
+    }
+
+    pub(crate) fn has_majority(&self) -> bool {
+        self.absent.is_empty() || self.voters().is_majority(|name| self.view.contains_key(name))
+    }
+
+    /// Returns `true` if the nodes in the view agree on it. They do not if one of them still reaches an absent peer.
+    pub(crate) fn is_agreed(&self) -> bool {
+        !self.disputed
+    }
+
+    /// Returns `false` while this node is still joining, and so has no stable view.
+    pub(crate) fn was_agreed(&self) -> bool {
+        self.was_agreed
+    }
+
+    /// Returns `true` if as many nodes have joined as voters are absent.
+    pub(crate) fn is_replenished(&self) -> bool {
+        self.members.len() >= self.voters().0.len()
+    }
+
+    /// Returns the absent peers and the gone peers that still matter, or `None` if there are none.
+    pub(crate) fn departures(&self, matters: impl Fn(&Peer) -> bool) -> Option<Departures> {
+        let gone = |fate| self.with_fate(fate).filter(|peer| matters(peer)).cloned().collect();
+        let departures = Departures {
+            stable: self.stable.iter().filter(|_| !self.absent.is_empty()).cloned().collect(),
+            absent: self.absent.keys().cloned().collect(),
+            ended: gone(Fate::Ended),
+            given_up: gone(Fate::GivenUp),
+        };
+        (departures != Departures::default()).then_some(departures)
+    }
+}
+
+// Inputs and commands.
+impl StableView {
+    /// Records whether the nodes agree on the view that is passed to [`StableView::handle_members`] next. Returns
+    /// `true` if that has changed.
+    pub(crate) fn handle_agreement(&mut self, agreed: bool) -> bool {
+        std::mem::replace(&mut self.disputed, !agreed) == agreed
+    }
+
+    /// Handles the current view, and the `members` among its nodes.
+    pub(crate) fn handle_members(&mut self, view: &BTreeSet<Peer>, members: &BTreeSet<Peer>, now: Duration) {
+        self.view = view.iter().map(|peer| (peer.node.clone(), peer.clone())).collect();
+        let before = std::mem::replace(&mut self.members, members.clone());
+        self.absent.retain(|peer, _| !members.contains(peer));
+        self.gone.retain(|(peer, _)| !members.contains(peer));
+        for peer in before.difference(members).filter(|peer| !view.contains(*peer)) {
+            self.add_absent(peer, now);
+        }
+        let has_restarted =
+            |peer: &&Peer| self.view.get(&peer.node).is_some_and(|now| now.incarnation > peer.incarnation);
+        let waited_for = self.absent.keys().chain(self.with_fate(Fate::GivenUp));
+        let restarted: Vec<Peer> = waited_for.filter(has_restarted).cloned().collect();
+        restarted.iter().for_each(|peer| self.record(peer, Fate::Ended));
+        if self.absent.is_empty() && !(self.disputed && self.was_agreed) {
+            self.stable = members.iter().map(|peer| peer.node.clone()).collect();
+        }
+        self.was_agreed |= !self.disputed && !members.is_empty();
+    }
+
+    /// Adds a peer's knowledge, except about this node's members.
+    pub(crate) fn handle_departures(&mut self, theirs: Departures, now: Duration) {
+        let away = |peers: Vec<Peer>| -> Vec<Peer> {
+            peers.into_iter().filter(|peer| !self.members.contains(peer)).take(MAX_REMEMBERED).collect()
+        };
+        let (ended, given_up, absent) = (away(theirs.ended), away(theirs.given_up), away(theirs.absent));
+        ended.iter().for_each(|peer| self.record(peer, Fate::Ended));
+        given_up.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
+        if absent.iter().filter(|peer| self.add_absent(peer, now)).count() > 0 {
+            // The sender saw a departure that this node missed, so its stable view is the older one.
+            self.stable = theirs.stable.into_iter().take(MAX_REMEMBERED).collect();
+        }
+    }
+
+    /// Gives up the peers whose grace period is over if this side `may`, and returns them. Otherwise they get another
+    /// grace period.
+    pub(crate) fn handle_timeout(&mut self, may: bool, now: Duration) -> Vec<Peer> {
+        let mut overdue = Vec::new();
+        for (peer, absence) in self.absent.iter_mut().filter(|(_, absence)| absence.due <= now) {
+            absence.due = now.saturating_add(self.grace);
+            overdue.extend(may.then(|| peer.clone()));
+        }
+        overdue.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
+        overdue
+    }
+
+    /// Gives up all absent peers, which makes this side the majority, and returns them.
+    pub(crate) fn give_up_absent(&mut self) -> Vec<Peer> {
+        let absent: Vec<Peer> = self.absent.keys().cloned().collect();
+        absent.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
+        absent
+    }
+
+    /// Records that `peer` is missing. Returns `true` if nothing was known about it.
+    pub(crate) fn add_absent(&mut self, peer: &Peer, now: Duration) -> bool {
+        let known = self.absent.contains_key(peer) || self.gone.iter().any(|(gone, _)| gone == peer);
+        let new = !known && self.absent.len() < MAX_REMEMBERED;
+        if new {
+            self.absent.insert(peer.clone(), Absence { since: now, due: now.saturating_add(self.grace) });
+            self.absence_count += 1;
+        }
+        new
+    }
+
+    pub(crate) fn record(&mut self, peer: &Peer, fate: Fate) {
+        self.absent.remove(peer);
+        match self.gone.iter_mut().find(|(gone, _)| gone == peer) {
+            Some((_, Fate::Ended)) => {}
+            Some((_, known)) => *known = fate,
+            None => self.gone.push_back((peer.clone(), fate)),
+        }
+        if self.gone.len() > MAX_REMEMBERED {
+            self.gone.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Incarnation;
+
+    /// Parses names such as `a`, or `a2` for a later incarnation.
+    fn peers(names: &str) -> BTreeSet<Peer> {
+        let peer = |name: &str| {
+            let incarnation = Incarnation::new(name[1..].parse().unwrap_or(1)).unwrap();
+            Peer::new(NodeId::new(&name[..1]).unwrap(), incarnation)
+        };
+        names.split_whitespace().map(peer).collect()
+    }
+
+    /// Passes a series of views. One that ends in `?` is not agreed.
+    fn after(views: &[&str]) -> StableView {
+        let mut stable = StableView::default();
+        for view in views {
+            let members = peers(view.trim_end_matches('?'));
+            stable.handle_agreement(!view.ends_with('?'));
+            stable.handle_members(&members, &members, Duration::ZERO);
+        }
+        stable
+    }
+
+    // Catches: a majority of the previous view instead of the stable one, and counting newcomers.
+    #[test]
+    fn the_majority_is_that_of_the_stable_view() {
+        assert!(after(&["a b c d e", "c d e"]).has_majority());
+        assert!(after(&["a b c d e", "d e", "c2 d e"]).has_majority());
+        assert!(!after(&["a b c d e", "a b c d", "a b c", "a b"]).has_majority());
+        assert!(!after(&["a b c", "a", "a x y z"]).has_majority());
+        assert!(!after(&["a b c", "a b c x y?", "c x y"]).has_majority(), "a and b never saw x and y");
+    }
+
+    #[test]
+    fn exactly_one_side_of_any_split_is_the_majority() {
+        let names = ["a", "b", "c", "d", "e", "f"];
+        for (nodes, mask) in (2..=6).flat_map(|nodes| (1..(1 << nodes) - 1).map(move |mask| (nodes, mask))) {
+            let side =
+                |bit| (0..nodes).filter(|at| mask >> at & 1 == bit).map(|at| names[at]).collect::<Vec<_>>();
+            let wins = |bit| after(&[&names[..nodes].join(" "), &side(bit).join(" ")]).has_majority();
+            assert_ne!(wins(0), wins(1), "{:?} and {:?}", side(0), side(1));
+        }
+    }
+
+    // Catches: a newcomer that takes the minority which it joined for the whole cluster.
+    #[test]
+    fn a_newcomer_judges_by_the_stable_view_of_its_peers() {
+        for (side, expected) in [("a b", false), ("a b c", true)] {
+            let mut newcomer = after(&[&format!("{side} x y")]);
+            let departures = after(&["a b c d e", side]).departures(|_| true).unwrap();
+            newcomer.handle_departures(departures, Duration::ZERO);
+            assert_eq!(newcomer.has_majority(), expected);
+        }
+    }
+
+    #[test]
+    fn a_restart_is_remembered_after_the_node_has_left_again() {
+        let stable = after(&["a b", "a", "a b2", "a"]);
+        assert_eq!(stable.with_fate(Fate::Ended).cloned().collect::<BTreeSet<_>>(), peers("b"));
+    }
+}

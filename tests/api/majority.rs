@@ -1,0 +1,87 @@
+//! A node knows when it is outside the majority, and tells its operator, its callers and its new members.
+
+use std::time::Duration;
+
+use muster_router::transport::memory::Network;
+use muster_router::*;
+use tokio::time::{sleep, timeout};
+
+use crate::support::*;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn majority_events(events: &mut Events) -> Vec<bool> {
+    let side = |event| match event {
+        Event::MajorityLost { .. } => Some(false),
+        Event::MajorityRegained => Some(true),
+        _ => None,
+    };
+    std::iter::from_fn(|| events.try_recv()).filter_map(side).collect()
+}
+
+async fn gaps_so_far(inbox: &mut Subscription) -> usize {
+    let mut gaps = 0;
+    while let Ok(Some(received)) = timeout(Duration::from_millis(1), inbox.recv_or_gap()).await {
+        gaps += usize::from(matches!(received, Received::Gap(_)));
+    }
+    gaps
+}
+
+// Catches: a member that joins during a long split and hears nothing; a receipt that omits the presumed dead
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_says_so_however_long_the_split_lasts() {
+    let network = Network::new();
+    let all = cluster(&network, ["a", "b", "c"]).await;
+    let [a, b, c] = &all;
+    let (mut of_a, mut of_b) = (a.events(), b.events());
+    network.cut("a", "b");
+    network.cut("a", "c");
+    sleep(MINUTE).await;
+    let health = a.health();
+    assert!(health.serving.ok && b.health().majority.ok && c.health().majority.ok);
+    assert_eq!(
+        health.majority.to_string(),
+        "this node reaches 1 of the 2 nodes that a majority needs; absent: b, c"
+    );
+    assert_eq!(a.broadcast("room", "x").await.unwrap().skipped, [node_id("b"), node_id("c")]);
+    let (mut cut_off, mut served) = (a.subscribe("room").await.unwrap(), b.subscribe("room").await.unwrap());
+    assert_eq!((gaps_so_far(&mut cut_off).await, gaps_so_far(&mut served).await), (1, 0));
+
+    network.heal_all();
+    settle(&all).await;
+    sleep(MINUTE).await;
+    assert_eq!(gaps_so_far(&mut cut_off).await, 1);
+    assert_eq!((majority_events(&mut of_a), majority_events(&mut of_b)), (vec![false, true], vec![]));
+    assert!(a.health().majority.ok && a.broadcast("room", "x").await.unwrap().skipped.is_empty());
+}
+
+// Catches: a minority that grows into a majority; a newcomer that takes its side for the whole cluster
+#[tokio::test(start_paused = true)]
+async fn nodes_that_join_a_minority_are_outside_the_majority_until_the_loss_is_accepted() {
+    let network = Network::new();
+    let [a, _b, _c] = cluster(&network, ["a", "b", "c"]).await;
+    for (here, there) in ["a", "x", "y"].into_iter().flat_map(|here| [(here, "b"), (here, "c")]) {
+        network.cut(here, there);
+    }
+    sleep(MINUTE).await;
+    let side = [a, start(&network, "x").await, start(&network, "y").await];
+    sleep(MINUTE).await;
+    assert!(side.iter().all(|node| node.health().serving.ok && !node.health().majority.ok));
+    side[1].accept_loss();
+    eventually("the side is the majority", || side.iter().all(|node| node.health().majority.ok)).await;
+}
+
+// Catches: a goodbye that counts as an absence; a stable view that keeps a crashed node for good
+#[tokio::test(start_paused = true)]
+async fn shutdowns_and_crashes_one_at_a_time_keep_the_majority() {
+    let network = Network::new();
+    let [a, b, c, _d, _e, _f] = cluster(&network, ["a", "b", "c", "d", "e", "f"]).await;
+    let mut events = c.events();
+    for name in ["d", "e", "f"] {
+        network.crash(name);
+        sleep(MINUTE).await;
+    }
+    tokio::join!(a.shutdown(), b.shutdown());
+    sleep(MINUTE).await;
+    assert!(c.health().majority.ok && majority_events(&mut events).is_empty());
+}

@@ -1,0 +1,268 @@
+//! The majority of a network split wins, and `require_majority` keeps the minority from writing.
+//!
+//! Each test cuts off every node in turn, because the nodes' epochs start from their incarnations.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, Record};
+use muster_router::transport::memory::Network;
+use muster_router::{Muster, Reason, record};
+use tokio::time::sleep;
+
+use crate::cluster::*;
+use crate::support::*;
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+const KEYS: usize = 48;
+
+/// Three nodes with a fault between one of them and the others.
+struct Split {
+    network: Network,
+    nodes: Vec<Muster>,
+    all: Vec<Cache>,
+    minority: Cache,
+    majority: Cache,
+}
+
+impl Split {
+    /// Starts the nodes a second apart, and fills the cache.
+    async fn prepare(config: CacheConfig, cut_off: usize) -> Self {
+        let (network, mut nodes) = (Network::new(), Vec::new());
+        for name in NAMES {
+            nodes.push(start(&network, name).await);
+            sleep(Duration::from_secs(1)).await;
+        }
+        settle(&nodes).await;
+        let all = open_all(&nodes, &config).await;
+        add_latency(&network);
+        fill(&all[0], KEYS, "old").await;
+        Self { minority: all[cut_off].clone(), majority: all[(cut_off + 1) % 3].clone(), network, nodes, all }
+    }
+
+    async fn cut(&self) {
+        let alone = name(&self.minority);
+        let others: Vec<&str> = NAMES.into_iter().filter(|name| *name != alone).collect();
+        split(&self.network, &self.nodes, &[&alone], &others).await;
+        sleep(Duration::from_secs(1)).await;
+    }
+
+    /// Heals the network while one task for each key repeats `step` on the majority.
+    async fn heal_beside<F: Future<Output = ()> + Send>(
+        &self,
+        step: impl Fn(Cache, usize) -> F + Send + Clone + 'static,
+    ) {
+        let (healed, mut tasks) = (Arc::new(AtomicBool::new(false)), tokio::task::JoinSet::new());
+        for key in 0..KEYS {
+            let (cache, healed, step) = (self.majority.clone(), healed.clone(), step.clone());
+            tasks.spawn(async move {
+                while !healed.load(Ordering::Relaxed) {
+                    step(cache.clone(), key).await;
+                    sleep(Duration::from_millis(8)).await;
+                }
+            });
+        }
+        heal(&self.network, &self.nodes, &self.all).await;
+        sleep(Duration::from_millis(100)).await;
+        healed.store(true, Ordering::Relaxed);
+        tasks.join_all().await;
+    }
+
+    /// Returns the keys that the cut-off node can write, because it has a replica.
+    fn held_by_minority(&self, keys: impl Iterator<Item = usize>) -> Vec<usize> {
+        let cache = &self.minority;
+        keys.filter(|i| cache.status(cache.partition_of(format!("user:{i}"))).unwrap().serving).collect()
+    }
+}
+
+// Catches: a minority that serves first after the heal, because its epochs are the later ones
+#[tokio::test(start_paused = true)]
+async fn the_majority_reads_nothing_stale_and_loses_no_increment_through_a_heal() {
+    for (cut_off, expected_nodes) in [(0, None), (1, None), (2, None), (2, Some(3))] {
+        let split = Split::prepare(config().expected_nodes(expected_nodes), cut_off).await;
+        split.cut().await;
+        fill(&split.majority, KEYS, "new").await;
+        let counts = Arc::new([const { AtomicUsize::new(0) }; KEYS]);
+        let step = move |cache: Cache, key: usize| {
+            let counts = counts.clone();
+            async move {
+                assert_eq!(cache.get_key(format!("user:{key}")).await.unwrap(), [user(key, "new")]);
+                let expected = counts[key].fetch_add(1, Ordering::Relaxed) as i64 + 1;
+                assert_eq!(cache.increment(key as i64, 1).await, Ok(expected), "{cut_off} was cut off");
+            }
+        };
+        for key in 0..KEYS {
+            step(split.majority.clone(), key).await;
+        }
+        split.heal_beside(step).await;
+    }
+}
+
+// Catches: a `touch` that brings a deleted session back, before or during the heal
+#[tokio::test(start_paused = true)]
+async fn the_majoritys_deletes_win_and_the_minoritys_touches_are_reported() {
+    for cut_off in 0..3 {
+        let split = Split::prepare(config(), cut_off).await;
+        let (reported, ttl) = (Arc::new(AtomicUsize::new(0)), Duration::from_secs(600));
+        for cache in &split.all {
+            let reported = reported.clone();
+            cache.on_conflict(move |_, loser| {
+                _ = reported.fetch_add(loser.record.iter().count(), Ordering::Relaxed)
+            });
+        }
+        split.cut().await;
+        let touched = split.held_by_minority(0..KEYS / 2);
+        for key in &touched {
+            assert!(split.minority.touch(format!("user:{key}"), ttl).await.unwrap());
+        }
+        for key in 0..KEYS {
+            split.majority.delete_key(format!("user:{key}")).await.unwrap();
+        }
+        let touch = move |cache: Cache, key| async move {
+            assert_eq!(cache.touch(format!("user:{key}"), ttl).await, Ok(false), "{cut_off} was cut off");
+        };
+        split.heal_beside(touch).await;
+        assert_eq!(count_readable(&split.minority, KEYS, "old").await, 0);
+        assert!(touched.len() > 3 && reported.load(Ordering::Relaxed) == touched.len(), "{reported:?}");
+    }
+}
+
+// Catches: a replica that is discarded because evictions have purged tombstones on the other side
+#[tokio::test(start_paused = true)]
+async fn a_full_cache_keeps_both_sides_deletes_and_new_keys() {
+    let filler =
+        |side: usize, i: usize| -> Record { record![format!("filler:{side}:{i}"), "x".repeat(4000)] };
+    for cut_off in if cfg!(debug_assertions) { 2..3 } else { 0..3 } {
+        let config = config().partitions(8).max_record_len(4096).max_memory(Some(1 << 20));
+        let split = Split::prepare(config, cut_off).await;
+        split.cut().await;
+        let (ours, theirs): (Vec<_>, Vec<_>) =
+            split.held_by_minority(0..KEYS).into_iter().partition(|i| i % 2 == 0);
+        for key in &ours {
+            split.minority.put(user(*key, "touched")).await.unwrap();
+            split.majority.delete_key(format!("user:{key}")).await.unwrap();
+        }
+        for key in &theirs {
+            split.minority.delete_key(format!("user:{key}")).await.unwrap();
+        }
+        let minority = with_timeout(&split.minority, Duration::from_millis(1));
+        for i in 0..450 {
+            split.majority.put(filler(0, i)).await.unwrap();
+            let _fails_without_a_replica = minority.put(filler(1, i)).await;
+            // Reads keep the records that must stay deleted from being evicted.
+            let key = format!("user:{}", i % KEYS);
+            let _ = (split.majority.get_key(key.as_str()).await, minority.get_key(key.as_str()).await);
+        }
+        assert!(split.all.iter().all(|cache| cache.stats().evictions > 0));
+        assert!(theirs.len() > 3 && count_readable(&split.majority, KEYS, "old").await >= theirs.len());
+        let new: Vec<usize> = split.held_by_minority(1000..1040).into_iter().chain(2000..2020).collect();
+        for key in &new {
+            let side = if *key < 2000 { &split.minority } else { &split.majority };
+            side.put(user(*key, "new")).await.unwrap();
+        }
+        // Leaves space for the merge, which would evict otherwise.
+        for i in 0..450 {
+            split.majority.delete_key(format!("filler:0:{i}")).await.unwrap();
+            let _fails_without_a_replica = minority.delete_key(format!("filler:1:{i}")).await;
+        }
+        heal(&split.network, &split.nodes, &split.all).await;
+        for (key, expected) in
+            ours.iter().chain(&theirs).map(|key| (key, 0)).chain(new.iter().map(|key| (key, 1)))
+        {
+            let found = split.majority.get_key(format!("user:{key}")).await.unwrap();
+            assert_eq!(found.len(), expected, "user:{key} after {cut_off} was cut off");
+        }
+    }
+}
+
+// Catches: a node that starts alone and deposes the cluster's primaries, because it is the youngest
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_started_alone_is_the_minority() {
+    let (network, mut nodes, mut all) = three_nodes(&config()).await;
+    fill(&all[0], KEYS, "cluster").await;
+    sleep(Duration::from_secs(1)).await;
+    NAMES.into_iter().for_each(|name| network.cut("0", name));
+    nodes.push(start(&network, "0").await);
+    all.push(open(&nodes[3], &config()).await);
+    ready(&all[3..]).await;
+    fill(&all[3], 2 * KEYS, "alone").await;
+    heal(&network, &nodes, &all).await;
+    assert_eq!(count_readable(&all[3], KEYS, "cluster").await, KEYS);
+    assert_eq!(count_readable(&all[0], 2 * KEYS, "alone").await, KEYS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn require_majority_refuses_the_minoritys_writes_until_the_heal() {
+    for cut_off in 0..3 {
+        let split = Split::prepare(config().require_majority(true), cut_off).await;
+        split.cut().await;
+        sleep(Duration::from_secs(12)).await;
+        fill(&split.majority, KEYS, "new").await;
+        for key in 0..KEYS {
+            let error = split.minority.put(user(key, "alone")).await.unwrap_err();
+            assert_eq!((error.applied(), error), (Applied::No, CacheError::NoQuorum { got: 1, need: 2 }));
+        }
+        heal(&split.network, &split.nodes, &split.all).await;
+        assert_eq!(count_readable(&split.minority, KEYS, "new").await, KEYS);
+        fill(&split.minority, KEYS, "healed").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn require_majority_follows_a_rolling_restart_a_scale_out_and_drains() {
+    let (network, mut nodes, mut all) = three_nodes(&config()).await;
+    let strict = config().require_majority(true);
+    fill(&all[0], KEYS, "v").await;
+    for (leaves, joins) in
+        [("a", "a"), ("b", "b"), ("c", "c"), ("", "d"), ("", "e"), ("a", ""), ("b", ""), ("c", ""), ("d", "")]
+    {
+        if let Some(node) = nodes.iter().find(|node| node.node().as_str() == leaves) {
+            node.graceful_shutdown(WATCHDOG).await.unwrap();
+            remove_node(leaves, &mut nodes, &mut all);
+        }
+        if !joins.is_empty() {
+            nodes.push(start(&network, joins).await);
+            all.push(open(&nodes[nodes.len() - 1], &strict).await);
+        }
+        settled(&nodes, &all).await;
+        for cache in &all {
+            assert_eq!(count_readable(cache, KEYS, "v").await, KEYS);
+            fill(cache, KEYS, "v").await;
+        }
+    }
+    assert!(nodes.len() == 1 && nodes[0].health().majority.ok);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_survivors_of_crashes_write_again_once_the_operator_accepts_the_loss() {
+    let network = Network::new();
+    let mut nodes = Vec::from(cluster(&network, ["a", "b", "c", "d", "e"]).await);
+    let mut all = open_all(&nodes, &config().require_majority(true)).await;
+    for name in NAMES {
+        network.crash(name);
+        remove_node(name, &mut nodes, &mut all);
+    }
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(all[0].put(user(0, "v")).await, Err(CacheError::NoQuorum { got: 2, need: 3 }));
+    nodes[1].accept_loss();
+    ready(&all).await;
+    fill(&all[0], KEYS, "v").await;
+    assert!(nodes.iter().all(|node| node.health().majority.ok));
+}
+
+// Catches: a rollout that drains the cluster below what `expected_nodes` needs
+#[tokio::test(start_paused = true)]
+async fn it_is_not_safe_to_restart_the_last_node_that_expected_nodes_needs() {
+    let network = Network::new();
+    let mut nodes = Vec::from(cluster(&network, ["a", "b", "c", "d", "e"]).await);
+    let mut all = open_all(&nodes, &config().expected_nodes(Some(5))).await;
+    for name in ["a", "b"] {
+        eventually("a restart is safe", || nodes[0].health().safe_to_restart.ok).await;
+        nodes[0].graceful_shutdown(WATCHDOG).await.unwrap();
+        remove_node(name, &mut nodes, &mut all);
+    }
+    settled(&nodes, &all).await;
+    let reason = Reason::CacheExpectedNodes { cache: "users".into(), nodes: 3, expected_nodes: 5 };
+    assert_eq!(nodes[0].health().safe_to_restart.reasons, [reason]);
+}

@@ -1,0 +1,282 @@
+//! Network splits of an `Async` or `Sync` cache, with traffic on both sides and through the heal.
+//!
+//! The cache simulation requires a lost write to be reported. This checker requires that it is the minority's, that
+//! the majority reads nothing stale, and that nothing is lost with `require_majority`. `SIM_SEED` and `SIM_RUNS` choose
+//! the seeds.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use muster_router::cache::operation::Outcome;
+use muster_router::cache::replica::Rules;
+use muster_router::cache::{Applied, CacheConfig, LossPolicy, Term};
+use muster_router::testing::cache::{Harness, KeyOp};
+use muster_router::testing::oracle::Violation;
+use muster_router::testing::sim::Random;
+
+use crate::runner::{number, sized};
+
+/// Counters that both sides increment, each in its own half of the value.
+const SHARED: std::ops::Range<i64> = 0..8;
+/// Keys that the minority keeps overwriting, and that the majority puts or deletes once.
+const ONCE: std::ops::Range<i64> = 100..140;
+/// Counters that only a lone cut-off node increments, also through the heal.
+const OWN: std::ops::Range<i64> = 200..208;
+/// The minority's increment of a shared counter.
+const HIGH: i64 = 1 << 32;
+
+const fn ms(millis: usize) -> Duration {
+    Duration::from_millis(millis as u64)
+}
+
+/// What the callers know of the increments of one half of a counter.
+#[derive(Clone, Copy, Debug, Default)]
+struct Count {
+    acknowledged: i64,
+    /// Including those of unknown outcome.
+    begun: i64,
+}
+
+struct Run {
+    cluster: Harness,
+    config: CacheConfig,
+    random: Random,
+    majority: Vec<usize>,
+    minority: Vec<usize>,
+    /// By ticket: the key, the operation and, for a read, the least value that it may return.
+    pending: BTreeMap<u64, (i64, KeyOp, i64)>,
+    /// By key and increment.
+    counts: BTreeMap<(i64, i64), Count>,
+    /// The keys of `ONCE` that the majority has yet to write.
+    unwritten: Vec<i64>,
+    /// The results of the majority's acknowledged writes to them.
+    written: BTreeMap<i64, Option<i64>>,
+    /// The latest value read of each key.
+    read: BTreeMap<i64, Option<i64>>,
+    /// The keys and descriptions of the wrong results.
+    wrong: Vec<(i64, &'static str, String)>,
+}
+
+impl Run {
+    fn begin(&mut self, place: usize, key: i64, op: KeyOp, timeout: Duration) -> Result<(), Violation> {
+        let least = self.counts.get(&(key, 1)).map_or(0, |count| count.acknowledged);
+        if let KeyOp::Increment(delta) = op {
+            self.counts.entry((key, delta)).or_default().begun += 1;
+        }
+        let ticket = self.cluster.begin(place, key, op, timeout)?;
+        self.pending.extend(ticket.map(|ticket| (ticket, (key, op, least))));
+        Ok(())
+    }
+
+    fn wait(&mut self, time: Duration) -> Result<(), Violation> {
+        let end = self.cluster.now() + time;
+        while self.cluster.now() < end {
+            for (ticket, result) in self.cluster.run_until(end)? {
+                let (key, op, least) = self.pending.remove(&ticket).expect("every operation is recorded");
+                match (op, result) {
+                    (KeyOp::Increment(delta), result) => {
+                        let count = self.counts.entry((key, delta)).or_default();
+                        count.acknowledged += i64::from(result.is_ok());
+                        count.begun -= i64::from(result.is_err_and(|error| error.applied() == Applied::No));
+                    }
+                    (KeyOp::Put(value), Ok(_)) if value > 0 => _ = self.written.insert(key, Some(value)),
+                    (KeyOp::Delete, Ok(_)) => _ = self.written.insert(key, None),
+                    (KeyOp::Get, Ok(Outcome::Records(records))) => {
+                        let value = records.first().and_then(|record| record.get(1)).and_then(Term::as_int);
+                        if value.unwrap_or(0) % HIGH < least {
+                            self.wrong.push((
+                                key,
+                                "stale",
+                                format!("read {value:?} after {least} increments"),
+                            ));
+                        }
+                        self.read.insert(key, value);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn pick(&mut self, keys: std::ops::Range<i64>) -> i64 {
+        keys.start + self.random.below(keys.count()) as i64
+    }
+
+    /// Runs traffic for `time`. The minority writes the majority's keys only while it `conflicts`.
+    fn traffic(&mut self, time: Duration, conflicts: bool) -> Result<(), Violation> {
+        let end = self.cluster.now() + time;
+        while self.cluster.now() < end {
+            let here = self.majority[self.random.below(self.majority.len())];
+            let there = self.minority[self.random.below(self.minority.len())];
+            let (shared, once, own) = (self.pick(SHARED), self.pick(ONCE), self.pick(OWN));
+            let op = if self.random.one_in(2) { KeyOp::Get } else { KeyOp::Increment(1) };
+            self.begin(here, shared, op, ms(4000))?;
+            if conflicts {
+                self.begin(there, shared, KeyOp::Increment(HIGH), ms(1000))?;
+                self.begin(there, once, KeyOp::Put(-1), ms(1000))?;
+            }
+            if conflicts
+                && self.random.one_in(2)
+                && let Some(key) = self.unwritten.pop()
+            {
+                self.begin(here, key, if key % 2 == 0 { KeyOp::Delete } else { KeyOp::Put(key) }, ms(4000))?;
+            }
+            if self.minority.len() == 1 {
+                self.begin(there, own, KeyOp::Increment(1), ms(4000))?;
+            }
+            let pause = self.random.between(5, 40);
+            self.wait(ms(pause))?;
+        }
+        Ok(())
+    }
+
+    fn cut(&mut self) {
+        let minority = self.minority.clone();
+        self.cluster.set_cut(|a, b| minority.contains(&a) != minority.contains(&b));
+    }
+
+    fn check_the_end(&mut self) -> Result<(), Violation> {
+        self.wait(ms(5000))?;
+        for _ in 0..300 {
+            if !self.cluster.is_stable() {
+                self.wait(ms(100))?;
+            }
+        }
+        self.read.clear();
+        for key in SHARED.chain(ONCE).chain(OWN) {
+            self.begin(0, key, KeyOp::Get, ms(4000))?;
+        }
+        self.wait(ms(4100))?;
+        if !self.cluster.is_stable() || self.read.len() != SHARED.chain(ONCE).chain(OWN).count() {
+            return Err(Violation::new("convergence", self.cluster.describe()));
+        }
+        self.cluster.compare_replicas()?;
+        for ((key, delta), count) in &self.counts {
+            let found = self.read[key].unwrap_or(0) / delta % HIGH;
+            let may_lose = *delta == HIGH && !self.config.require_majority;
+            if found > count.begun || (found < count.acknowledged && !may_lose) {
+                self.wrong.push((*key, "counter", format!("{found} increments by {delta}, of {count:?}")));
+            }
+        }
+        for (key, value) in self.written.iter().filter(|(key, value)| self.read[*key] != **value) {
+            self.wrong.push((
+                *key,
+                "majority",
+                format!("{:?} instead of the majority's {value:?}", self.read[key]),
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Runs one split and its heal. Returns the number of acknowledged increments.
+pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
+    let mut random = Random::new(seed);
+    let nodes = [2, 3, 3, 3, 4, 5][random.below(6)];
+    let strict = seed.is_multiple_of(3);
+    let policy =
+        if nodes == 3 && !strict && random.one_in(3) { LossPolicy::AnySide } else { LossPolicy::Auto };
+    let config = CacheConfig::new("splits")
+        .partitions(4)
+        .replicas(if nodes > 2 && random.one_in(4) { 3 } else { 2 })
+        .tombstone_ttl(ms(1000))
+        .loss_grace(ms(3000))
+        .loss_policy(policy)
+        .require_majority(strict);
+    let mut places: Vec<usize> = (0..nodes).collect();
+    let mut minority = Vec::new();
+    for _ in 0..random.between(1, nodes / 2) {
+        minority.push(places.remove(random.below(places.len())));
+    }
+    // The lowest name breaks a tie.
+    let wins_tie = places.len() == minority.len() && minority.contains(&0);
+    let (majority, minority) = if wins_tie { (minority, places) } else { (places, minority) };
+    let mut run = Run {
+        cluster: Harness::new(nodes, config.clone(), rules, seed)?,
+        config,
+        random,
+        majority,
+        minority,
+        pending: BTreeMap::new(),
+        counts: BTreeMap::new(),
+        unwritten: ONCE.collect(),
+        written: BTreeMap::new(),
+        read: BTreeMap::new(),
+        wrong: Vec::new(),
+    };
+    ONCE.into_iter().try_for_each(|key| run.begin(0, key, KeyOp::Put(0), ms(4000)))?;
+    run.wait(ms(1000))?;
+    if strict && nodes > 2 {
+        // Arbitrary links fail and return, so that several nodes take themselves for the majority.
+        for _ in 0..run.random.below(4) {
+            let (links, time) = (run.random.next(), run.random.between(200, 4000));
+            run.cluster.set_cut(|a, b| links >> (a * 8 + b) & 1 == 1);
+            run.increments_everywhere(ms(time))?;
+        }
+        run.cluster.set_cut(|_, _| false);
+        run.check_the_end()?;
+    }
+    run.cut();
+    let time = run.random.between(5000, 9000);
+    run.traffic(ms(time), true)?;
+    run.traffic(ms(1200), false)?;
+    run.cluster.set_cut(|_, _| false);
+    if run.random.one_in(3) {
+        let (from, to, delay) = (run.minority[0], run.majority[0], run.random.between(20, 150));
+        run.cluster.slow(from, to, delay as u16)?;
+    }
+    if run.random.one_in(3) {
+        let time = run.random.between(1, 900);
+        run.traffic(ms(time), false)?;
+        run.cut();
+        run.traffic(ms(4000), false)?;
+        run.cluster.set_cut(|_, _| false);
+    }
+    run.traffic(ms(2500), false)?;
+    run.check_the_end()?;
+    // With more nodes, the majority can lack a quorum of a partition's owners. The loss policy then reports a loss.
+    let reported = run.cluster.take_reported_losses();
+    let is_reported =
+        |key: i64| nodes > 3 && !strict && reported.contains(&run.config.partition_of(&key.into()));
+    match run.wrong.iter().find(|(key, ..)| !is_reported(*key)) {
+        Some((key, promise, what)) => {
+            let partition = run.config.partition_of(&(*key).into());
+            let sides = (&run.majority, &run.minority);
+            Err(Violation::new(
+                promise,
+                format!("key {key} of partition {partition}, sides {sides:?}: {what}"),
+            ))
+        }
+        None => Ok(run.counts.values().map(|count| count.acknowledged).sum()),
+    }
+}
+
+impl Run {
+    /// Increments the shared counters from every node, without reading them.
+    fn increments_everywhere(&mut self, time: Duration) -> Result<(), Violation> {
+        let end = self.cluster.now() + time;
+        while self.cluster.now() < end {
+            let (place, key) =
+                (self.random.below(self.majority.len() + self.minority.len()), self.pick(SHARED));
+            self.begin(place, key, KeyOp::Increment(HIGH), ms(1000))?;
+            self.wait(ms(15))?;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn the_majority_loses_nothing_and_reads_nothing_stale() {
+    let (first, runs) = (number("SIM_SEED").unwrap_or(1), number("SIM_RUNS").unwrap_or(sized(3, 600)));
+    let (mut increments, mut failed) = (0, Vec::new());
+    for seed in first..first + runs {
+        match run(seed, Rules::all()) {
+            Ok(acknowledged) => increments += acknowledged,
+            Err(violation) => failed.push(format!("seed {seed}: {violation}")),
+        }
+    }
+    println!("{runs} splits, {increments} acknowledged increments, {} failed", failed.len());
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
+    assert!(increments > 100 * runs as i64);
+}
