@@ -294,10 +294,10 @@ async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
     assert!(seen["told"] > 0, "{seen:?}");
 }
 
-/// During a long network partition, one side's tombstones expire. The other side's replica missed those
-/// deletes and cannot be merged safely, so it is discarded and reported.
+/// During a long network partition, one side's tombstones expire. The other side's writes to those keys
+/// still lose, and the rest of its replica is merged.
 #[tokio::test(start_paused = true)]
-async fn measured_a_replica_that_missed_purged_tombstones_is_discarded_and_reported() {
+async fn measured_writes_that_missed_purged_tombstones_lose_and_are_reported() {
     let brief = Duration::from_secs(2);
     let config = config().write_mode(WriteMode::Async).tombstone_ttl(brief);
     let (network, nodes, all) = three_nodes(&config).await;
@@ -341,7 +341,7 @@ async fn measured_a_replica_that_missed_purged_tombstones_is_discarded_and_repor
             discarded += usize::from(matches!(event, CacheEvent::Discarded { .. }));
         }
     }
-    assert!(discarded > 0, "no Discarded event");
+    assert_eq!(discarded, 0);
     let reported: BTreeSet<Option<Term>> =
         losers.lock().unwrap().iter().map(|loser| loser.key.clone()).collect();
     for i in written.values().filter(|i| **i < 100) {
