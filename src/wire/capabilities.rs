@@ -40,12 +40,15 @@ pub(crate) enum Capability {
     CacheEviction = 10,
     /// The node executes the cache commands beyond those of release 0.1.0, and reads the cache's new data format.
     CacheCommands = 11,
+    /// After a network split, the node lets the majority's writes win, keeps both sides' history messages, and
+    /// recovers a `Strong` group whose voters have all returned.
+    CacheSplits = 12,
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 11] = [
+const ALL: [(Capability, &str); 12] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -57,6 +60,7 @@ const ALL: [(Capability, &str); 11] = [
     (Capability::CacheCommands, "cache-commands"),
     (Capability::Presence, "presence"),
     (Capability::KeepsOrder, "keeps-order"),
+    (Capability::CacheSplits, "cache-splits"),
 ];
 
 impl Capability {
