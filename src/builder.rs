@@ -155,6 +155,8 @@ fn extensions() -> Vec<Box<dyn Extension>> {
     vec![
         #[cfg(feature = "cache")]
         Box::<crate::cache::driver::Caches>::default(),
+        #[cfg(feature = "history")]
+        Box::<crate::history::Histories>::default(),
         #[cfg(feature = "presence")]
         Box::<crate::presence::driver::Presences>::default(),
         Box::new(crate::telemetry::report::Reporter),

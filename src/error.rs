@@ -360,6 +360,8 @@ pub struct DrainTimeout {
     pub stopped: bool,
     /// The number of this node's broadcasts that were accepted but have not been confirmed.
     pub broadcasts: usize,
+    /// The number of this node's publishes to a history that were accepted but have not finished.
+    pub publishes: usize,
 }
 
 impl DrainTimeout {
@@ -367,7 +369,14 @@ impl DrainTimeout {
     pub fn new(mut waiting_for: Vec<NodeId>) -> Self {
         waiting_for.sort_unstable();
         waiting_for.dedup();
-        Self { waiting_for, caches: Vec::new(), without_taker: Vec::new(), stopped: false, broadcasts: 0 }
+        Self {
+            waiting_for,
+            caches: Vec::new(),
+            without_taker: Vec::new(),
+            stopped: false,
+            broadcasts: 0,
+            publishes: 0,
+        }
     }
 
     /// Sets the caches that still have data to hand over.
@@ -401,9 +410,9 @@ impl DrainTimeout {
 }
 
 fn describe_drain(error: &DrainTimeout) -> String {
-    let DrainTimeout { waiting_for, caches, without_taker, stopped, broadcasts } = error;
+    let DrainTimeout { waiting_for, caches, without_taker, stopped, broadcasts, publishes } = error;
     let mut parts = Vec::new();
-    if !waiting_for.is_empty() || (caches.is_empty() && *broadcasts == 0) {
+    if !waiting_for.is_empty() || (caches.is_empty() && broadcasts + publishes == 0) {
         parts.push(format!(
             "{} of the nodes have not confirmed it ({})",
             waiting_for.len(),
@@ -415,6 +424,9 @@ fn describe_drain(error: &DrainTimeout) -> String {
     }
     if *broadcasts > 0 {
         parts.push(format!("{broadcasts} broadcasts are not confirmed"));
+    }
+    if *publishes > 0 {
+        parts.push(format!("{publishes} publishes are not finished"));
     }
     let mut text = parts.join(", ");
     if *stopped {

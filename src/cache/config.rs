@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::error::CacheError;
+use super::operation::log::MergeRules;
 use super::partition::PartitionId;
 use super::pattern::{PatternError, RecordPattern};
 use super::term::{Record, Term};
@@ -325,6 +326,8 @@ pub struct CacheConfig {
     /// `None`.
     #[serde(deserialize_with = "input::optional_bytes")]
     pub max_memory: Option<u64>,
+    #[serde(skip)]
+    pub(crate) merge_rules: MergeRules,
 }
 
 impl Default for CacheConfig {
@@ -354,6 +357,7 @@ impl Default for CacheConfig {
             max_pending: 1 << 16,
             ttl: None,
             max_memory: None,
+            merge_rules: MergeRules::all(),
         }
     }
 }
@@ -672,6 +676,7 @@ impl CacheConfig {
             max_pending,
             ttl,
             max_memory,
+            merge_rules: _,
         } = self;
         let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 24] = [
             ("name", name, &other.name),

@@ -23,6 +23,8 @@ pub(crate) struct HandOver {
     pub(crate) pending: Vec<String>,
     /// The subset of `pending` that no remaining node can take over.
     pub(crate) without_taker: Vec<String>,
+    /// The number of publishes to a history that were accepted before the drain and have not finished.
+    pub(crate) publishes: usize,
 }
 
 /// A layer that shares the scope's transport and view.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MAX_PAYLOAD_LEN;
 use super::rules::{Mutation, Rules};
-use crate::cache::operation::log::{CACHE_PREFIX, Retention, WRITER_TTL};
+use crate::cache::operation::log::{CACHE_PREFIX, MergeRules, Retention, WRITER_TTL};
 use crate::cache::{CacheConfig, LossPolicy, WriteMode};
 use crate::config::{ConfigError, input, within};
 
@@ -50,7 +50,7 @@ pub struct HistoryConfig {
     #[serde(deserialize_with = "input::number")]
     pub replicas: usize,
     /// The size of the cluster. If it is set, a side of a network split with at most half of the nodes
-    /// refuses to publish, so that the other side keeps its messages. Range: `replicas` to 1024. Default:
+    /// refuses to publish, so that no message changes its position. Range: `replicas` to 1024. Default:
     /// none.
     #[serde(deserialize_with = "input::optional_number")]
     pub expected_nodes: Option<usize>,
@@ -63,6 +63,8 @@ pub struct HistoryConfig {
     pub timeout: Duration,
     #[serde(skip)]
     pub(crate) rules: Rules,
+    #[serde(skip)]
+    pub(crate) merge_rules: MergeRules,
 }
 
 impl Default for HistoryConfig {
@@ -78,6 +80,7 @@ impl Default for HistoryConfig {
             idempotency_window: Duration::from_secs(120),
             timeout: Duration::from_secs(10),
             rules: Rules::all(),
+            merge_rules: MergeRules::all(),
         }
     }
 }
@@ -133,7 +136,8 @@ impl HistoryConfig {
     }
 
     pub(super) fn cache_config(&self) -> CacheConfig {
-        CacheConfig::new(format!("{CACHE_PREFIX}{}", self.name))
+        let named = CacheConfig::new(format!("{CACHE_PREFIX}{}", self.name));
+        CacheConfig { merge_rules: self.merge_rules, ..named }
             .partitions(64)
             .replicas(self.replicas)
             .expected_nodes(self.expected_nodes)

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::position::Tag;
 use super::rules::{Mutation, Rules};
+use super::window::Content;
 use super::{HistoryEvent, HistoryMessage, Position, Reset, ResetCause, Start};
 use crate::cache::operation::log::{Extent, LogPage, Mark};
 
@@ -79,16 +80,21 @@ impl Cursor {
     }
 
     /// Moves to the message that follows the cursor.
-    pub(super) fn advance(&mut self, mark: Mark, payload: Bytes) -> HistoryEvent {
+    pub(super) fn advance(&mut self, mark: Mark, Content { payload, former }: Content) -> HistoryEvent {
         self.move_to(mark);
         self.optional_through = 0;
-        HistoryEvent::Message(HistoryMessage { position: self.position, payload })
+        let former = former.map(|mark| Position { mark, ..self.position });
+        HistoryEvent::Message(HistoryMessage { position: self.position, former, payload })
     }
 
     /// Returns the next item, or `None` if `page` has no more for this cursor.
     pub(super) fn next_in(&mut self, page: &LogPage) -> Option<HistoryEvent> {
         let (cause, silent) = match judge(page, self.mark()) {
-            Verdict::Message(mark, payload) => return Some(self.advance(mark, payload.clone())),
+            Verdict::Message(mark, payload) => {
+                return Some(
+                    self.advance(mark, Content { payload: payload.clone(), former: page.former(mark) }),
+                );
+            }
             Verdict::End | Verdict::Elsewhere => return None,
             Verdict::Trimmed(mark) if mark == self.mark() => return None,
             Verdict::Trimmed(mark) => {

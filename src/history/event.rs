@@ -41,13 +41,24 @@ impl HistoryEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryMessage {
     pub(super) position: Position,
+    pub(super) former: Option<Position>,
     pub(super) payload: Bytes,
 }
 
 impl HistoryMessage {
-    /// Returns the position that the publisher was given.
+    /// Returns the message's place in its group. The publisher was given this position, unless a network split
+    /// has moved the message.
     pub fn position(&self) -> Position {
         self.position
+    }
+
+    /// Returns the position at which the message was first appended, if that was on the losing side of a network
+    /// split and the message was appended again after the heal.
+    ///
+    /// A subscriber that was on that side has received the message before its [`Reset`], and can recognize it by
+    /// this position. Further splits do not change it.
+    pub fn former_position(&self) -> Option<Position> {
+        self.former
     }
 
     /// Returns the payload.
@@ -89,7 +100,7 @@ pub enum ResetCause {
     Trimmed,
     /// The previous position is not in the history: its epoch lost after a network split, or the group's data
     /// was lost or evicted. The stream goes back to the last position that it knows to have survived, or else
-    /// to the oldest retained message.
+    /// to the oldest retained message. The messages of a losing epoch come again, behind those of the winner.
     Lost,
 }
 

@@ -18,12 +18,10 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::cursor::{Verdict, judge};
 use super::notice::{Batch, Notice};
 use super::rules::{Mutation, Rules};
-use super::window::{WINDOW_BYTES, Window, cost};
+use super::window::{Content, WINDOW_BYTES, Window, cost};
 use crate::cache::operation::log::{LogPage, Mark};
 
 /// How long the notices of several publishers get to arrive in order.
@@ -36,7 +34,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(30);
 /// The next step of a subscriber.
 #[derive(Debug)]
 pub(super) enum Next {
-    Message(Mark, Bytes),
+    Message(Mark, Content),
     Page(Arc<LogPage>),
     /// The subscriber will be woken.
     Wait,
@@ -111,9 +109,9 @@ impl Feed {
         if let Some(page) = self.answers.remove(&id) {
             return Next::Page(page);
         }
-        if let Some((mark, payload)) = self.window.as_ref().and_then(|window| window.after(mark)) {
+        if let Some((mark, content)) = self.window.as_ref().and_then(|window| window.after(mark)) {
             self.requests.remove(&id);
-            return Next::Message(mark, payload);
+            return Next::Message(mark, content);
         }
         if self.closed {
             return Next::Closed;
@@ -198,7 +196,11 @@ impl Feed {
                 usize::try_from(end.offset.saturating_sub(batch.previous.offset)).unwrap_or(usize::MAX);
             if known <= batch.payloads.len() && (batch.mark_after(known) == end || !in_order) {
                 for (index, payload) in batch.payloads.iter().enumerate().skip(known) {
-                    window.push(batch.mark_after(index + 1), payload.clone(), now);
+                    window.push(
+                        batch.mark_after(index + 1),
+                        Content { payload: payload.clone(), former: None },
+                        now,
+                    );
                 }
             } else if batch.epoch != end.epoch && !window.contains(batch.end()) {
                 // The batch may be from the other side of a split.
@@ -298,7 +300,7 @@ impl Feed {
         while let Verdict::Message(mark, payload) = judge(page, window.end())
             && mark != window.end()
         {
-            window.push(mark, payload.clone(), now);
+            window.push(mark, Content { payload: payload.clone(), former: page.former(mark) }, now);
         }
     }
 }

@@ -22,11 +22,13 @@
 //! ```
 
 // `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
-// one sans-IO `feed` per group, which each subscription reads with its own `cursor`.
+// one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
+// `sweeper` starts the merges.
 mod config;
 mod cursor;
 mod error;
 mod event;
+mod extension;
 mod feed;
 mod follower;
 #[cfg(feature = "testing")]
@@ -39,6 +41,7 @@ mod publisher;
 pub(crate) mod rules;
 mod shared;
 mod subscription;
+mod sweeper;
 mod window;
 
 use std::fmt;
@@ -55,6 +58,7 @@ pub use config::HistoryConfig;
 use cursor::Cursor;
 pub use error::HistoryError;
 pub use event::{HistoryEvent, HistoryMessage, HistoryPage, Reset, ResetCause, Start};
+pub(crate) use extension::Histories;
 pub use position::{ParsePositionError, Position};
 use shared::Shared;
 pub use subscription::HistorySubscription;
@@ -87,8 +91,12 @@ impl Muster {
         let config = config.into();
         config.validate()?;
         let cache = self.cache(config.cache_config()).await?;
-        let shared =
-            cache.attach(&Arc::new(Shared::new(self.driver().clone(), cache.clone(), config.clone())));
+        let new = Arc::new(Shared::new(self.driver().clone(), cache.clone(), config.clone()));
+        let shared = cache.attach(&new);
+        if let Some(histories) = self.driver().extension::<Histories>().filter(|_| Arc::ptr_eq(&shared, &new))
+        {
+            histories.start_sweeper(&shared);
+        }
         match shared.config.retention_difference(&config) {
             None => Ok(History(shared)),
             Some((option, open, given)) => {
@@ -124,7 +132,11 @@ impl History {
     /// Appends `payload` to `group`, and returns its position once a majority of the replicas has it.
     ///
     /// The call retries through a change of primary, without appending twice. It does not wait for the
-    /// subscribers. Concurrent calls on one node are appended in the order of their first poll.
+    /// subscribers. Concurrent calls on one node are appended in the order of their first poll, and
+    /// [`Muster::drain`] waits for them.
+    ///
+    /// If this node's side of a network split loses, the message gets another position after the heal; see
+    /// [`HistoryMessage::former_position`].
     ///
     /// # Errors
     /// * [`HistoryError::Name`] or [`HistoryError::PayloadTooLarge`] if an argument is invalid.

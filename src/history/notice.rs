@@ -4,10 +4,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::cache::operation::log::Mark;
+use crate::node::relay::{Audience, NewCast};
+use crate::types::Group;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Notice {
-    /// The log may have grown: an append has an unknown outcome, or is too large for a broadcast.
+    /// The log may have grown: a merge has moved messages, or an append has an unknown outcome or is too large
+    /// for a broadcast.
     Check,
     Batch(Batch),
 }
@@ -43,5 +46,17 @@ impl Batch {
 
     pub(super) fn end(&self) -> Mark {
         self.mark_after(self.payloads.len())
+    }
+}
+
+pub(super) fn broadcast(group: &Group, body: &Bytes) -> NewCast {
+    NewCast {
+        group: group.clone(),
+        body: body.clone(),
+        except: None,
+        headers: Vec::new(),
+        at_most_once: false,
+        audience: Audience::Group,
+        ticket: None,
     }
 }

@@ -13,12 +13,12 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
-use super::notice::{Batch, Notice};
+use super::extension::{Accepted, Histories};
+use super::notice::{Batch, Notice, broadcast};
 use super::shared::Shared;
 use super::{HistoryError, MAX_PAYLOAD_LEN, Position, Start};
 use crate::cache::operation::log::{Action, Append, Appended, BATCH_BYTES, BATCH_LEN, Mark};
 use crate::cache::{Applied, CacheError};
-use crate::node::relay::{Audience, NewCast};
 use crate::sync::Mutex;
 use crate::types::Group;
 
@@ -35,6 +35,7 @@ struct Call {
     deadline: Duration,
     reply: oneshot::Sender<Result<Mark, HistoryError>>,
     _capacity: OwnedSemaphorePermit,
+    _accepted: Option<Accepted>,
 }
 
 impl Call {
@@ -87,10 +88,11 @@ pub(super) async fn publish(
     if shared.driver.is_stopped() {
         return Err(CacheError::Stopped.into());
     }
+    let _accepted = shared.driver.extension::<Histories>().map(Histories::accept);
     let deadline = shared.driver.now() + shared.config.timeout;
     let _capacity = shared.queues.reserve(given, shared.config.timeout).await.ok_or(NOT_STARTED)?;
     let (reply, result) = oneshot::channel();
-    if shared.queues.push(&group, Call { key, payload, deadline, reply, _capacity }) {
+    if shared.queues.push(&group, Call { key, payload, deadline, reply, _capacity, _accepted }) {
         shared.driver.spawn_untracked(Task { shared: shared.clone(), group, has_queue: true }.run());
     }
     let mark = result.await.map_err(|_| CacheError::Interrupted)??;
@@ -114,6 +116,9 @@ impl Task {
             late.into_iter().for_each(|call| call.finish(Err(NOT_STARTED.into())));
             if !calls.is_empty() {
                 self.append(calls, &notices).await;
+            }
+            if self.shared.driver.node.with_published(|published| published.draining) {
+                self.shared.driver.pulse.notify_waiters();
             }
             // Lets the callers that were just answered join the next batch.
             tokio::task::yield_now().await;
@@ -187,16 +192,4 @@ fn assign(calls: &[Call], appended: &Appended) -> (Vec<Result<Mark, HistoryError
     };
     let marks = calls.iter().enumerate().map(mark).collect();
     (marks, (!batch.payloads.is_empty()).then_some(Notice::Batch(batch)))
-}
-
-fn broadcast(group: &Group, body: &Bytes) -> NewCast {
-    NewCast {
-        group: group.clone(),
-        body: body.clone(),
-        except: None,
-        headers: Vec::new(),
-        at_most_once: false,
-        audience: Audience::Group,
-        ticket: None,
-    }
 }

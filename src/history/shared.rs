@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::follower::Follower;
+use super::notice::{Notice, broadcast};
 use super::position::Tag;
 use super::publisher::Queues;
 use super::rules::Mutation;
@@ -66,20 +67,53 @@ impl Shared {
         self.call(group, Action::Read(from)).await
     }
 
-    /// Runs a command, and repeats it after transient errors until the timeout.
+    fn command(&self, group: &Group, action: Action) -> LogCommand {
+        LogCommand::new(Bytes::copy_from_slice(group.as_bytes()), self.writer, action)
+    }
+
+    /// Appends the messages that the losing sides of a network split have published to `group`.
+    pub(super) async fn merge(&self, group: &Group, deadline: Duration) -> Result<(), CacheError> {
+        let command = self.command(group, Action::Merge(self.config.retention()));
+        let mut may_have_moved = false;
+        let result = loop {
+            let step = self.cache.call_log(command.clone(), deadline).await;
+            may_have_moved |= !step.as_ref().is_err_and(|error| error.applied() == Applied::No);
+            match step {
+                Ok(Some(true)) | Err(_) => break step.map(drop),
+                // A local primary without a backup answers at once.
+                Ok(Some(false) | None) => tokio::task::yield_now().await,
+            }
+        };
+        // Without the notice, subscribers would wait for their next check.
+        let notice = || broadcast(&self.notice_group(group), &Notice::Check.encode());
+        if may_have_moved && !self.driver.is_stopped() && !self.driver.try_broadcast(notice()) {
+            let limit = deadline.saturating_sub(self.driver.now());
+            drop(tokio::time::timeout(limit, self.driver.broadcast(notice())).await);
+        }
+        result
+    }
+
+    /// Runs a command, and repeats it after a merge or a transient error until the timeout.
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         group: &Group,
         action: Action,
     ) -> Result<T, CacheError> {
-        let log = Bytes::copy_from_slice(group.as_bytes());
-        let mut command =
-            LogCommand { log, writer: self.writer, action, serving: None, nodes: 0, in_minority: None };
+        let mut command = self.command(group, action);
         let deadline = self.driver.now() + self.config.timeout;
         let mut in_doubt = false;
         loop {
             let error = match self.cache.call_log(command.clone(), deadline).await {
-                Ok(result) => return Ok(result),
+                Ok(Some(result)) => return Ok(result),
+                Ok(None) => {
+                    // The cache may have made an earlier attempt.
+                    in_doubt = true;
+                    // Boxed, so that the future of every call need not have room for it.
+                    match Box::pin(self.merge(group, deadline)).await {
+                        Ok(()) => continue,
+                        Err(error) => error,
+                    }
+                }
                 Err(error) => error,
             };
             in_doubt |= error.applied() != Applied::No || error == CacheError::Busy;

@@ -63,7 +63,7 @@ impl Stream for HistorySubscription {
             }
             *page = None;
             match follower.poll(*id, cursor.mark(), context.waker()) {
-                Next::Message(mark, payload) => return Poll::Ready(Some(cursor.advance(mark, payload))),
+                Next::Message(mark, content) => return Poll::Ready(Some(cursor.advance(mark, content))),
                 Next::Page(new) => *page = Some(new),
                 Next::Wait | Next::WaitForRead => return Poll::Pending,
                 Next::Closed => return Poll::Ready(None),

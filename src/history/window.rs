@@ -17,11 +17,19 @@ pub(super) fn cost(payload: &Bytes) -> usize {
     payload.len() + 128
 }
 
+/// A message without its mark.
+#[derive(Clone, Debug)]
+pub(super) struct Content {
+    pub(super) payload: Bytes,
+    /// The first mark of a message that a merge has appended again.
+    pub(super) former: Option<Mark>,
+}
+
 #[derive(Debug)]
 pub(super) struct Window {
     start: Mark,
     /// Each message with its time of arrival.
-    messages: VecDeque<(Mark, Bytes, Duration)>,
+    messages: VecDeque<(Mark, Content, Duration)>,
     bytes: usize,
 }
 
@@ -46,14 +54,14 @@ impl Window {
     }
 
     /// Returns the message that follows `mark`.
-    pub(super) fn after(&self, mark: Mark) -> Option<(Mark, Bytes)> {
-        self.messages.get(self.count_through(mark)?).map(|(mark, payload, _)| (*mark, payload.clone()))
+    pub(super) fn after(&self, mark: Mark) -> Option<(Mark, Content)> {
+        self.messages.get(self.count_through(mark)?).map(|(mark, content, _)| (*mark, content.clone()))
     }
 
     /// Adds the message that follows the end.
-    pub(super) fn push(&mut self, mark: Mark, payload: Bytes, now: Duration) {
-        self.bytes += cost(&payload);
-        self.messages.push_back((mark, payload, now));
+    pub(super) fn push(&mut self, mark: Mark, content: Content, now: Duration) {
+        self.bytes += cost(&content.payload);
+        self.messages.push_back((mark, content, now));
         while self.bytes > WINDOW_BYTES && self.messages.len() > 1 {
             self.pop();
         }
@@ -70,9 +78,9 @@ impl Window {
     }
 
     fn pop(&mut self) {
-        if let Some((mark, payload, _)) = self.messages.pop_front() {
+        if let Some((mark, content, _)) = self.messages.pop_front() {
             self.start = mark;
-            self.bytes -= cost(&payload);
+            self.bytes -= cost(&content.payload);
         }
     }
 }

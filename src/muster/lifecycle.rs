@@ -24,14 +24,14 @@ impl Muster {
     /// cache operations keep working. Draining cannot be undone: call [`Muster::shutdown`] once your members
     /// have moved to other nodes.
     ///
-    /// The drain also waits for the broadcasts that this node has accepted. It returns `Ok` at once if the
-    /// scope has already stopped.
+    /// The drain also waits for the broadcasts and the publishes to a history that this node has accepted. It
+    /// returns `Ok` at once if the scope has already stopped.
     ///
     /// # Errors
     /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`, or if the scope stops before it
     /// has. The error lists the nodes that have not confirmed the drain and the caches that still have data to
-    /// hand over, and counts the unconfirmed broadcasts; call `drain` again to keep waiting. It is returned
-    /// early if only caches remain and no other node can take them over.
+    /// hand over, and counts the unconfirmed broadcasts and publishes; call `drain` again to keep waiting.
+    /// It is returned early if only caches remain and no other node can take them over.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
@@ -57,14 +57,19 @@ impl Muster {
         driver.update(|node, _| node.drain(driver.now()));
         driver.extensions().for_each(|extension| extension.drain(driver));
         let deadline = Instant::now() + timeout.min(FOREVER);
-        let mut last = None;
+        let mut last: Option<DrainTimeout> = None;
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = driver.pulse.notified();
-            let HandOver { pending, without_taker } = driver.hand_over();
+            let HandOver { pending, without_taker, publishes } = driver.hand_over();
+            if last.as_ref().is_some_and(|last| last.publishes > 0) {
+                // A publish ends with a broadcast.
+                barrier = driver.broadcast_barrier();
+            }
             let mut left = DrainTimeout::new(driver.node.drain_waiting_for())
                 .with_caches(pending)
                 .with_nobody_for(without_taker);
+            left.publishes = publishes;
             left.broadcasts = driver.unfinished_before(&mut barrier);
             // Checked last, because a stopping scope discards the state that was read above.
             if driver.is_stopped() {
@@ -151,5 +156,7 @@ impl Muster {
 
 /// Returns true if nothing is left but caches that no other node can take over, so that waiting is pointless.
 fn is_finished(left: &DrainTimeout) -> bool {
-    left.waiting_for.is_empty() && left.broadcasts == 0 && left.caches.len() == left.without_taker.len()
+    left.waiting_for.is_empty()
+        && left.broadcasts + left.publishes == 0
+        && left.caches.len() == left.without_taker.len()
 }

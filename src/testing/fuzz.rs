@@ -38,6 +38,8 @@ pub use msgpack::cache_msgpack;
 pub use presence::presence_batch;
 
 #[cfg(feature = "history")]
+pub use crate::cache::operation::log::fuzz::history_record;
+#[cfg(feature = "history")]
 pub use crate::history::fuzz::{history_notice, history_position};
 #[cfg(feature = "nats-no-provider")]
 pub use crate::transport::nats::fuzz::nats_envelope;

@@ -1,8 +1,14 @@
 //! Mutations of message history, which show that its fault tests detect a broken protocol.
 
+use bytes::Bytes;
+
+pub use crate::cache::operation::log::MergeMutation;
+use crate::cache::operation::log::MergeRules;
 use crate::history::HistoryConfig;
 pub use crate::history::rules::Mutation;
 use crate::history::rules::Rules;
+use crate::transport::Frame;
+use crate::wire::capabilities::{Capabilities, Capability};
 
 impl Mutation {
     /// Returns `config` with this mutation.
@@ -11,4 +17,26 @@ impl Mutation {
         config.rules = Rules::broken(self);
         config
     }
+}
+
+impl MergeMutation {
+    /// Returns `config` with this mutation.
+    #[must_use]
+    pub fn apply(self, mut config: HistoryConfig) -> HistoryConfig {
+        config.merge_rules = MergeRules::broken(self);
+        config
+    }
+}
+
+/// Replaces a report of this release's capabilities with one of a node that does not merge histories, as in
+/// release 0.1.1. Returns any other frame unchanged.
+#[must_use]
+pub fn hide_split_capability(mut frame: Frame) -> Frame {
+    if let Ok(bits) = <[u8; 8]>::try_from(&*frame.body)
+        && frame.body == Capabilities::current().encode()
+    {
+        let bits = u64::from_le_bytes(bits) & !(1 << Capability::CacheSplits as u32);
+        frame.body = Bytes::copy_from_slice(&bits.to_le_bytes());
+    }
+    frame
 }

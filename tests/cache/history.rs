@@ -1,6 +1,7 @@
 //! Message history through its public API. Seeded faults are in `tests/simulator/history.rs`.
 
 mod faults;
+mod splits;
 
 use std::ops::Range;
 use std::time::Duration;

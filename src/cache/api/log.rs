@@ -4,26 +4,69 @@ use std::any::Any;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
 
 use super::Cache;
-use crate::cache::CacheError;
-use crate::cache::operation::WriteCommand;
-use crate::cache::operation::log::LogCommand;
+use crate::cache::operation::log::{LogCommand, Tally, forked_logs};
+use crate::cache::operation::{Outcome, WriteCommand};
+use crate::cache::{CacheError, PartitionId, Version};
+use crate::types::Group;
 
 impl Cache {
-    /// Runs a command on a log, and decodes its result.
+    /// Runs a command on a log, and decodes its result. Returns `None` if the log must be merged first.
     ///
     /// After [`CacheError::Busy`] an append may have been applied, because a congested link drops the result.
     pub(crate) async fn call_log<T: DeserializeOwned>(
         &self,
         command: LogCommand,
         deadline: Duration,
-    ) -> Result<T, CacheError> {
+    ) -> Result<Option<T>, CacheError> {
         self.until_deadline(deadline)?.require_new_format("history").await?;
         let (cache, partition) = (self.until_deadline(deadline)?, command.partition(self.config()));
+        let log = command.log.clone();
         let reply = cache.call(partition, WriteCommand::Log(Box::new(command))).await?;
-        LogCommand::result(&reply.outcome).ok_or_else(|| self.unexpected_response())
+        if let Some(tally) = LogCommand::tally(&reply.outcome) {
+            self.record_tally(&log.into(), tally);
+        }
+        match reply.outcome {
+            Outcome::Nothing => Ok(None),
+            outcome => LogCommand::result(&outcome).map(Some).ok_or_else(|| self.unexpected_response()),
+        }
+    }
+
+    fn record_tally(&self, group: &Group, Tally { reappended, lost }: Tally) {
+        self.hosted.stats.messages_reappended.add(reappended);
+        self.hosted.stats.messages_lost.add(lost);
+        if lost > 0 {
+            tracing::warn!(
+                cache = self.name(),
+                %group,
+                lost,
+                "history messages from the losing side of a network split are lost: they were trimmed, expired \
+                 or evicted before the merge, or a node of release 0.1.1 takes part"
+            );
+        }
+    }
+
+    /// Returns the last write of a partition and its logs that have several heads. Returns `None` if this node
+    /// does not serve the partition, or if the last write is `unless_at`.
+    pub(crate) fn forked_logs(
+        &self,
+        partition: PartitionId,
+        unless_at: Option<&Version>,
+    ) -> Option<(Version, Vec<Bytes>)> {
+        self.hosted.inspect(partition, |node| {
+            let store = node.served_store(partition)?;
+            let version = store.applied().filter(|version| Some(*version) != unless_at)?;
+            Some((version.clone(), forked_logs(store)))
+        })
+    }
+
+    /// Returns the notifier that wakes its waiters when the status of a partition may have changed.
+    pub(crate) fn status_notifier(&self) -> &Notify {
+        &self.hosted.events.changed
     }
 
     /// Returns the state that a higher layer shares among its handles of this cache, or else `new`, which

@@ -88,6 +88,11 @@ counters! {
     /// Times that a partition continued on this node without a quorum of its owners. See
     /// [`CacheEvent::DataLoss`](crate::cache::CacheEvent::DataLoss).
     data_losses,
+    /// Messages of a history that this node has appended again after a network split.
+    messages_reappended,
+    /// Messages of a history that this node could not append again after a network split: they were trimmed,
+    /// expired or evicted first, or a node of release 0.1.1 took part. Some may never have been acknowledged.
+    messages_lost,
     /// Events dropped because a reader or callback was too slow.
     events_missed,
     /// Panics caught in callbacks.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::operation::log::CACHE_PREFIX;
+use crate::cache::operation::log::{Action, CACHE_PREFIX};
 use crate::cache::operation::{Command, ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
@@ -69,6 +69,10 @@ impl CacheNode {
 
     /// Returns `true` if `peer` is known to understand `command`, or the operation that stands in for it.
     pub(super) fn understands(&self, peer: &Peer, command: &Command) -> bool {
+        if matches!(command, Command::Write(WriteCommand::Log(log)) if matches!(log.action, Action::Merge(_)))
+        {
+            return self.peers.has(peer, Capability::CacheSplits) == Some(true);
+        }
         command.is_basic()
             || (self.peers.has(peer, Capability::CacheCommands))
                 .is_some_and(|upgraded| upgraded || command.new_feature().is_none())
@@ -98,7 +102,11 @@ impl CacheNode {
         let mut wanted = self.wanted.get(index).into_iter().flatten();
         let has_streams =
             self.members.complete && wanted.all(|peer| *peer == self.me || self.peers.is_up(peer));
-        if !has_streams || replica.awaits_position() || replica.is_merging() {
+        // A guess that a peer is old would discard the other side's messages.
+        let support = self.support(Capability::CacheSplits);
+        log.keeps_both = support.is_unanimous();
+        let knows_rule = log.keeps_both || !support.lacking.is_empty();
+        if !has_streams || !knows_rule || replica.awaits_position() || replica.is_merging() {
             return Err(CacheError::NotActive { partition: self.partition_at(index) });
         }
         log.serving = replica.serving().cloned();
@@ -114,6 +122,12 @@ impl CacheNode {
             1
         };
         Ok(())
+    }
+
+    /// Returns the store of a partition that this node serves.
+    #[cfg(feature = "history")]
+    pub(crate) fn served_store(&self, partition: PartitionId) -> Option<&crate::cache::store::Store> {
+        self.replica(partition).filter(|replica| replica.serving().is_some()).map(|replica| replica.store())
     }
 
     /// Checks the result of a write that the local primary has committed.

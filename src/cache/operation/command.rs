@@ -256,7 +256,7 @@ impl WriteCommand {
             WriteCommand::CompareAndSet(swap) => Ok(swap.plan(store, config, now)),
             WriteCommand::Increment(increment) => increment.plan(store, config, now),
             WriteCommand::Touch(touch) => Ok(touch.plan(store, config, now)),
-            WriteCommand::Log(log) => log.plan(store, now),
+            WriteCommand::Log(log) => log.plan(store, config.merge_rules, now),
         }
     }
 

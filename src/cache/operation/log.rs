@@ -7,7 +7,10 @@
 //! | epoch, offset modulo the segment's slots | a message | `max_age`, or until it is trimmed |
 //! | idempotency key, without and with the epoch | the mark of its message | `key_ttl` |
 //! | writer | the number and the result of its last append | [`WRITER_TTL`] |
+//! | writer, after a merge | the marks of its last append | [`WRITER_TTL`] |
 //! | head, by the partition's epoch | the [`Extent`] | `max_age` plus [`HEAD_TTL`], or until it is replaced |
+//!
+//! A [pinned] copy of a message, a head or a writer's record is one that no later write replaces.
 //!
 //! # Invariants
 //! * **A mark names one message.** An append opens a new epoch unless the head was written in the partition's
@@ -15,15 +18,23 @@
 //!   their own, and their messages have different keys.
 //! * **The head is the commit point.** It is logged after the records that it covers, and its key sorts last,
 //!   which is the order of a merge. A record counts only if the head contains its mark.
-//! * **The larger side of a split wins.** Each side writes a head of its own and deletes the earlier ones, so
-//!   a merge keeps both. The head that was written among more nodes counts, or else that of the later epoch.
+//! * **The majority's log continues.** Each side of a split writes a head of its own and deletes the earlier
+//!   ones, so the cache's merge keeps both. [`head`] chooses between them, and [`merge`] appends the loser's
+//!   messages to the winner. While a node of release 0.1.1 takes part, they are discarded and counted.
 //! * **A read never replaces a head**, because it could then win against real appends. It is still a write
 //!   command, so it returns only committed messages, and a superseded primary cannot answer it.
 //! * **Keys are reused**, so a busy log leaves no trail of tombstones.
 
+mod append;
 mod extent;
+#[cfg(all(feature = "testing", feature = "history"))]
+pub(crate) mod fuzz;
 #[cfg(test)]
 mod golden;
+mod head;
+mod merge;
+mod rules;
+mod trailer;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,14 +48,24 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::command::Plan;
 use super::{Outcome, belongs, check_batch_len, split_into_entries};
 use crate::cache::config::CacheConfig;
-use crate::cache::error::{Applied, CacheError};
+use crate::cache::error::CacheError;
 use crate::cache::partition::PartitionId;
 use crate::cache::store::{Store, Write};
 use crate::cache::term::{Record, Term, TermError};
 use crate::cache::version::Epoch;
 
+use append::Tail;
 use extent::Segment;
 pub(crate) use extent::{Extent, Mark};
+use head::Head;
+pub(crate) use merge::rescue;
+#[cfg_attr(
+    not(all(feature = "testing", feature = "history")),
+    allow(unreachable_pub, reason = "exported by `testing`")
+)]
+pub use rules::MergeMutation;
+pub(crate) use rules::MergeRules;
+pub(crate) use trailer::Trailer;
 
 /// The start of the name of every cache that holds logs.
 pub(crate) const CACHE_PREFIX: &str = "muster.history/";
@@ -58,10 +79,10 @@ pub(crate) const WRITER_TTL: Duration = Duration::from_secs(600);
 const HEAD_TTL: Duration = Duration::from_secs(7 * 86_400);
 /// The number of earlier epochs whose heads the first append in an epoch deletes. A takeover takes two or three.
 const SUPERSEDED_EPOCHS: usize = 8;
-/// The most epochs in a head. The messages of older ones are trimmed.
-const MAX_SEGMENTS: usize = 64;
 
-/// A command on one log. The outcome is the encoding of an [`Appended`] or a [`LogPage`].
+/// A command on one log. The first binding of its outcome is the result, and a second one is a [`Tally`].
+///
+/// The outcome of a read or an append is [`Outcome::Nothing`] while the log awaits an [`Action::Merge`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LogCommand {
     pub(crate) log: Bytes,
@@ -78,6 +99,9 @@ pub(crate) struct LogCommand {
     /// The log's partition, if the primary may be on the smaller side of a split. It sets this too.
     #[serde(skip)]
     pub(crate) in_minority: Option<PartitionId>,
+    /// True if every participant keeps both sides' messages after a split. The primary sets this too.
+    #[serde(skip)]
+    pub(crate) keeps_both: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -85,6 +109,8 @@ pub(crate) enum Action {
     /// Reads a page that starts at this offset.
     Read(u64),
     Append(Append),
+    /// Executes one step of a merge. The result is `true` if it was the last. Release 0.1.1 does not know it.
+    Merge(Retention),
 }
 
 /// Appends messages, once however often it is executed. A writer has one append per log in flight.
@@ -125,19 +151,21 @@ pub(crate) struct LogPage {
     /// The offset of the first payload.
     pub(crate) start: u64,
     pub(crate) payloads: Vec<Bytes>,
+    /// By offset, the first mark of each message that a merge has appended again.
+    pub(crate) formers: Trailer<BTreeMap<u64, Mark>>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Head {
-    extent: Extent,
-    /// The partition's epoch and the number of nodes when the head was written. Unset in an empty log.
-    written_in: Option<Epoch>,
-    nodes: usize,
-    /// True if the last segment was opened in `written_in`.
-    owns_segment: bool,
-    /// The payload bytes ever appended, and a lower bound of those before `extent.first`.
-    total_bytes: u64,
-    trimmed_bytes: u64,
+impl LogPage {
+    pub(crate) fn former(&self, mark: Mark) -> Option<Mark> {
+        self.formers.0.as_ref()?.get(&mark.offset).copied()
+    }
+}
+
+/// What a command did with the messages of the losing side of a split.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tally {
+    pub(crate) reappended: u64,
+    pub(crate) lost: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -146,6 +174,37 @@ struct Stored {
     /// The payload bytes of all earlier messages.
     bytes_before: u64,
     payload: Bytes,
+    /// Absent if a node of release 0.1.1 took part.
+    origin: Trailer<Origin>,
+}
+
+/// The identity of a message, which is the same in every log that has it.
+#[derive(Default, Serialize, Deserialize)]
+struct Origin {
+    /// Its append, and its place in that.
+    writer: u64,
+    number: u64,
+    index: usize,
+    key: Option<Bytes>,
+    /// The first mark of a message that a merge has appended again.
+    former: Option<Mark>,
+    /// The time by which merges have postponed its expiry.
+    extension: Duration,
+}
+
+/// By index, the marks that the messages of a writer's append have after a merge.
+#[derive(Serialize, Deserialize)]
+struct Moved {
+    number: u64,
+    marks: BTreeMap<usize, Mark>,
+}
+
+/// The heads of one log.
+struct Heads {
+    winner: Option<Head>,
+    /// The heads with messages that the winner does not cover.
+    losers: Vec<Head>,
+    keys: Vec<Term>,
 }
 
 /// The key of a record within its log.
@@ -155,9 +214,18 @@ enum Slot<'a> {
     Key(&'a Bytes, Option<u64>),
     Writer(u64),
     Head(Option<&'a Epoch>),
+    Moved(u64),
 }
 
 impl Slot<'_> {
+    /// The numbers of two variants in the encoding.
+    const MESSAGE: u32 = 0;
+    const WRITER: u32 = 2;
+
+    fn key(&self, log: &Bytes) -> Term {
+        encode(&(matches!(self, Slot::Head(_)), log, self))
+    }
+
     fn message(segment: &Segment, offset: u64) -> Self {
         Slot::Message { epoch: segment.epoch, slot: offset % segment.slots.max(1) }
     }
@@ -173,11 +241,45 @@ fn decode<T: DeserializeOwned>(term: &Term) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
+/// Returns the key of a copy of the record at `key`. It starts with `key`, and is different for each mark.
+fn pinned(key: &Term, mark: Mark) -> Term {
+    let Term::Bytes(key) = key else { return key.clone() };
+    Term::Bytes(postcard::to_extend(&mark, key.to_vec()).unwrap_or_default().into())
+}
+
+fn put(key: Term, value: &impl Serialize, deadline: Duration) -> Write {
+    let mut record = Record::new([key, encode(value)]);
+    record.pack();
+    Write::Put(record.with_deadline(Some(deadline)))
+}
+
+/// Returns the names of the logs that have several heads. Visits every head of the partition.
+pub(crate) fn forked_logs(store: &Store) -> Vec<Bytes> {
+    let log_of = |record: Record| decode::<(bool, Bytes)>(&*record.decode_field(0)?).map(|(_, log)| log);
+    let (mut forked, mut previous) = (Vec::new(), None);
+    for log in store.records_from(Some(&encode(&true))).filter_map(log_of) {
+        if previous.as_ref() == Some(&log) && forked.last() != Some(&log) {
+            forked.push(log.clone());
+        }
+        previous = Some(log);
+    }
+    forked
+}
+
 impl LogCommand {
+    pub(crate) fn new(log: Bytes, writer: u64, action: Action) -> Self {
+        Self { log, writer, action, serving: None, nodes: 0, in_minority: None, keeps_both: false }
+    }
+
     /// Decodes the result of a command.
     pub(crate) fn result<T: DeserializeOwned>(outcome: &Outcome) -> Option<T> {
         let Outcome::Bindings(rows) = outcome else { return None };
         decode(rows.first()?.first()?)
+    }
+
+    pub(crate) fn tally(outcome: &Outcome) -> Option<Tally> {
+        let Outcome::Bindings(rows) = outcome else { return None };
+        decode(rows.first()?.get(1)?)
     }
 
     pub(crate) fn partition(&self, config: &CacheConfig) -> PartitionId {
@@ -201,13 +303,16 @@ impl LogCommand {
         self.log.len() + append.messages.iter().map(len).sum::<usize>()
     }
 
-    pub(super) fn plan(&self, store: &Store, now: Duration) -> Result<Plan, CacheError> {
-        let mut planner = Planner { command: self, store, now, writes: SmallVec::new() };
+    pub(super) fn plan(&self, store: &Store, rules: MergeRules, now: Duration) -> Result<Plan, CacheError> {
+        let mut planner = Planner::new(self, store, rules, now);
         let result = match &self.action {
-            Action::Read(from) => encode(&planner.read(*from)?),
-            Action::Append(append) => encode(&planner.append(append)?),
+            Action::Read(from) => planner.read(*from)?.as_ref().map(encode),
+            Action::Append(append) => planner.append(append)?.as_ref().map(encode),
+            Action::Merge(retention) => Some(encode(&planner.merge(*retention))),
         };
-        Ok(Plan::new(planner.writes, Some(Outcome::Bindings(vec![vec![result]]))))
+        let tally = (planner.tally != Tally::default()).then(|| encode(&planner.tally));
+        let row = result.map(|result| std::iter::once(result).chain(tally).collect());
+        Ok(Plan::new(planner.writes, Some(row.map_or(Outcome::Nothing, |row| Outcome::Bindings(vec![row])))))
     }
 }
 
@@ -215,29 +320,56 @@ impl LogCommand {
 struct Planner<'a> {
     command: &'a LogCommand,
     store: &'a Store,
+    rules: MergeRules,
     now: Duration,
     writes: SmallVec<[Write; 1]>,
+    tally: Tally,
 }
 
 // Records.
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    fn new(command: &'a LogCommand, store: &'a Store, rules: MergeRules, now: Duration) -> Self {
+        Self { command, store, rules, now, writes: SmallVec::new(), tally: Tally::default() }
+    }
+
+    fn merges(&self) -> bool {
+        self.command.keeps_both && !self.rules.breaks(MergeMutation::DiscardLoser)
+    }
+
     fn key(&self, slot: &Slot<'_>) -> Term {
-        encode(&(matches!(slot, Slot::Head(_)), &self.command.log, slot))
+        slot.key(&self.command.log)
     }
 
     fn get<T: DeserializeOwned>(&self, slot: &Slot<'_>) -> Option<T> {
-        decode(self.store.records_of(&self.key(slot)).first()?.get(1)?)
+        self.get_until(&self.key(slot)).map(|(value, _)| value)
+    }
+
+    /// Returns a record's value and its deadline.
+    fn get_until<T: DeserializeOwned>(&self, key: &Term) -> Option<(T, Duration)> {
+        let record = self.store.records_of(key).pop()?;
+        Some((decode(record.get(1)?)?, record.deadline().unwrap_or(Duration::MAX)))
+    }
+
+    fn records_with_prefix(&self, prefix: Term) -> impl Iterator<Item = Record> + use<'a> {
+        self.store.records_from(Some(&prefix)).take_while(move |record| {
+            matches!((record.get(0), &prefix), (Some(Term::Bytes(key)), Term::Bytes(prefix)) if key.starts_with(prefix))
+        })
     }
 
     fn put(&mut self, slot: &Slot<'_>, value: &impl Serialize, ttl: Duration) {
-        let mut record = Record::new([self.key(slot), encode(value)]);
-        record.pack();
-        self.writes.push(Write::Put(record.with_deadline(Some(self.now.saturating_add(ttl)))));
+        self.writes.push(put(self.key(slot), value, self.now.saturating_add(ttl)));
     }
 
     fn message(&self, extent: &Extent, offset: u64) -> Option<Stored> {
-        let slot = Slot::message(extent.segment_at(offset)?, offset);
-        self.get(&slot).filter(|stored: &Stored| stored.offset == offset)
+        self.message_until(extent, offset).map(|(stored, _)| stored)
+    }
+
+    /// Returns a message and its deadline.
+    fn message_until(&self, extent: &Extent, offset: u64) -> Option<(Stored, Duration)> {
+        let segment = extent.segment_at(offset)?;
+        let key = self.key(&Slot::message(segment, offset));
+        let at = |key: &Term| self.get_until::<Stored>(key).filter(|(stored, _)| stored.offset == offset);
+        at(&key).or_else(|| at(&pinned(&key, Mark { epoch: segment.epoch, offset })))
     }
 
     /// Returns an identifier for the epoch that starts at `offset`. The partition's epoch and sequence number
@@ -248,20 +380,21 @@ impl Planner<'_> {
     }
 
     fn empty_head(&self) -> Head {
-        let extent = Extent::empty(self.new_epoch(0));
-        Head { extent, written_in: None, nodes: 0, owns_segment: false, total_bytes: 0, trimmed_bytes: 0 }
+        Head::empty(self.new_epoch(0))
     }
 
-    /// Returns the head that counts, and the keys of all heads.
-    fn heads(&self) -> (Option<Head>, Vec<Term>) {
-        let prefix = Bytes::from(postcard::to_stdvec(&(true, &self.command.log)).unwrap_or_default());
-        let is_own = |key: &Term| matches!(key, Term::Bytes(key) if key.starts_with(&prefix));
-        let records = self.store.records_from(Some(&Term::Bytes(prefix.clone())));
-        let keys: Vec<Term> =
-            records.map_while(|record| record.get(0).filter(|key| is_own(key)).cloned()).collect();
+    fn heads(&self) -> Heads {
+        let records = self.records_with_prefix(encode(&(true, &self.command.log)));
+        let keys: Vec<Term> = records.filter_map(|record| record.get(0).cloned()).collect();
         // Unlike the scan, a lookup protects a head from eviction.
-        let heads = keys.iter().filter_map(|key| decode::<Head>(self.store.records_of(key).first()?.get(1)?));
-        (heads.max_by(|a, b| (a.nodes, &a.written_in).cmp(&(b.nodes, &b.written_in))), keys)
+        let mut losers = keys.iter().filter_map(|key| Some(self.get_until(key)?.0)).collect();
+        Heads { winner: Head::take_winner(&mut losers, self.command.keeps_both), losers, keys }
+    }
+
+    /// Prepares the winner for changes by this primary.
+    fn prepare(&self, head: &mut Head) {
+        head.owns_segment &= head.written_in == self.command.serving;
+        head.branch.0 = self.command.keeps_both.then(|| head.branch.0.take().unwrap_or_default());
     }
 
     /// Writes `head` as that of the current epoch, and deletes the records of `obsolete` and the other heads.
@@ -273,6 +406,7 @@ impl Planner<'_> {
             obsolete.extend(earlier.map(|(epoch, _)| self.key(&Slot::Head(Some(epoch)))));
         }
         (head.written_in, head.nodes) = (serving.clone(), self.command.nodes);
+        head.branch.0.iter_mut().for_each(|branch| branch.in_minority = self.command.in_minority.is_some());
         let slot = Slot::Head(serving.as_ref());
         let own = self.key(&slot);
         obsolete.retain(|key| *key != own);
@@ -283,13 +417,17 @@ impl Planner<'_> {
 
 // Reading.
 impl Planner<'_> {
-    fn read(&mut self, from: u64) -> Result<LogPage, CacheError> {
-        let head = self.heads().0;
-        // The larger side may have continued the log, or dropped its last append. Until this side has appended,
+    /// Returns `None` if the log must be merged first.
+    fn read(&mut self, from: u64) -> Result<Option<LogPage>, CacheError> {
+        let Heads { winner: head, losers, .. } = self.heads();
+        // The majority may have continued the log, or dropped its last append. Until this side has appended,
         // waiting spares its readers a reset.
         let is_ours = head.as_ref().is_some_and(|head| head.written_in == self.command.serving);
         if let Some(partition) = self.command.in_minority.filter(|_| !is_ours) {
             return Err(CacheError::NotActive { partition });
+        }
+        if !losers.is_empty() && self.merges() {
+            return Ok(None);
         }
         // An empty head gives the reader a mark, with which it notices if the log is lost.
         let Head { extent, .. } = head.unwrap_or_else(|| {
@@ -299,16 +437,18 @@ impl Planner<'_> {
         });
         let from = from.min(extent.end().next());
         let start = self.skip_missing(&extent, from.max(extent.first));
-        let (mut payloads, mut bytes) = (Vec::new(), 0);
+        let (mut payloads, mut formers, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
         for offset in (start..=extent.last).take(BATCH_LEN) {
-            let Some(Stored { payload, .. }) = self.message(&extent, offset) else { break };
+            let Some(Stored { payload, origin, .. }) = self.message(&extent, offset) else { break };
             bytes += payload.len();
             if bytes > BATCH_BYTES && !payloads.is_empty() {
                 break;
             }
             payloads.push(payload);
+            formers.extend(origin.0.and_then(|origin| Some((offset, origin.former?))));
         }
-        Ok(LogPage { extent, from, start, payloads })
+        let formers = Trailer((!formers.is_empty()).then_some(formers));
+        Ok(Some(LogPage { extent, from, start, payloads, formers }))
     }
 
     /// Returns `from` if its message exists, and otherwise the offset that ends the hole. The search is
@@ -325,114 +465,6 @@ impl Planner<'_> {
             if exists(middle) { high = middle } else { low = middle + 1 }
         }
         high
-    }
-}
-
-// Appending.
-impl Planner<'_> {
-    fn append(&mut self, append: &Append) -> Result<Appended, CacheError> {
-        let (head, mut obsolete) = self.heads();
-        let mut head = head.unwrap_or_else(|| self.empty_head());
-        let is_current = head.written_in == self.command.serving;
-        head.owns_segment &= is_current;
-        let result = match self.get::<(u64, Appended)>(&Slot::Writer(self.command.writer)) {
-            // A delayed attempt, which its caller has given up.
-            Some((number, _)) if number > append.number => {
-                return Err(CacheError::Timeout { applied: Applied::Unknown });
-            }
-            Some((number, result)) if number == append.number && head.extent.may_contain(result.end) => {
-                result
-            }
-            Some(_) | None => self.extend(&mut head, append, &mut obsolete),
-        };
-        // Also for a repeated append, whose first head the other side of a split may have deleted.
-        if !self.writes.is_empty() || !is_current {
-            self.replace_head(head, obsolete, append.retention.max_age);
-        }
-        Ok(result)
-    }
-
-    /// Writes the messages that are not duplicates, and updates `head`.
-    fn extend(&mut self, head: &mut Head, append: &Append, obsolete: &mut Vec<Term>) -> Appended {
-        let (previous, retention) = (head.extent.end(), append.retention);
-        let segment = self.segment_to_write(head, retention.max_messages);
-        let (mut end, mut duplicates, mut keys) = (previous, BTreeMap::new(), BTreeMap::new());
-        let bytes_before = head.total_bytes;
-        for (index, (key, payload)) in append.messages.iter().enumerate() {
-            let known = |key| keys.get(key).copied().or_else(|| self.original(key, &head.extent));
-            if let Some(original) = key.as_ref().and_then(known) {
-                duplicates.insert(index, original);
-                continue;
-            }
-            end = Mark { epoch: segment.epoch, offset: end.next() };
-            let stored =
-                Stored { offset: end.offset, bytes_before: head.total_bytes, payload: payload.clone() };
-            head.total_bytes = head.total_bytes.saturating_add(payload.len() as u64);
-            self.put(&Slot::message(&segment, end.offset), &stored, retention.max_age);
-            if let Some(key) = key {
-                keys.insert(key, end);
-                self.put(&Slot::Key(key, None), &end, retention.key_ttl);
-                self.put(&Slot::Key(key, Some(end.epoch)), &end, retention.key_ttl);
-            }
-        }
-        let result = Appended { previous, end, duplicates };
-        if end != previous {
-            if head.extent.segments.last() != Some(&segment) {
-                head.extent.segments.push(segment);
-            }
-            (head.extent.last, head.owns_segment) = (end.offset, true);
-            self.trim(head, (previous.offset, bytes_before), retention, obsolete);
-            self.put(&Slot::Writer(self.command.writer), &(append.number, &result), WRITER_TTL);
-        }
-        result
-    }
-
-    /// Returns the mark of the message that was appended with an idempotency key.
-    fn original(&self, key: &Bytes, extent: &Extent) -> Option<Mark> {
-        let latest: Mark = self.get(&Slot::Key(key, None))?;
-        // The losing side of a split may have used the key too.
-        let by_epoch = extent.segments.iter().filter_map(|it| self.get(&Slot::Key(key, Some(it.epoch))));
-        std::iter::once(latest).chain(by_epoch).find(|mark| extent.may_contain(*mark))
-    }
-
-    /// Returns the last segment if this primary may extend it, and otherwise a new one.
-    fn segment_to_write(&self, head: &Head, slots: u64) -> Segment {
-        let first = head.extent.end().next();
-        let last = head.extent.segments.last().filter(|last| head.owns_segment && last.slots >= slots);
-        last.copied().unwrap_or_else(|| Segment { epoch: self.new_epoch(first), first, slots })
-    }
-
-    /// Drops the oldest messages until the log is within its limits, and adds their keys to `deletes`. `old`
-    /// is the last offset and the total bytes before this append. Each message is dropped once, so the
-    /// amortized cost is constant.
-    fn trim(&self, head: &mut Head, old: (u64, u64), retention: Retention, deletes: &mut Vec<Term>) {
-        let Head { extent, total_bytes, trimmed_bytes, .. } = head;
-        let oldest_kept =
-            extent.segments.len().checked_sub(MAX_SEGMENTS).and_then(|at| extent.segments.get(at));
-        let min_first = (extent.last.saturating_sub(retention.max_messages).saturating_add(1))
-            .max(oldest_kept.map_or(0, |segment| segment.first.saturating_add(1)));
-        let min_trimmed = total_bytes.saturating_sub(retention.max_bytes);
-        while extent.first <= old.0 && (extent.first < min_first || *trimmed_bytes < min_trimmed) {
-            let offset = extent.first;
-            if let Some((stored, segment)) = self.message(extent, offset).zip(extent.segment_at(offset)) {
-                *trimmed_bytes = stored.bytes_before;
-                // Expired messages have already freed enough.
-                if offset >= min_first && *trimmed_bytes >= min_trimmed {
-                    break;
-                }
-                *trimmed_bytes = trimmed_bytes.saturating_add(stored.payload.len() as u64);
-                let successor = offset.saturating_add(segment.slots);
-                if successor > extent.last || extent.segment_at(successor) != Some(segment) {
-                    deletes.push(self.key(&Slot::message(segment, offset)));
-                }
-            }
-            extent.first = offset.saturating_add(1);
-        }
-        if extent.first > old.0 {
-            *trimmed_bytes = old.1;
-        }
-        let covering = extent.segments.iter().rposition(|segment| segment.first < extent.first);
-        extent.segments.drain(..covering.unwrap_or(0));
     }
 }
 

@@ -29,6 +29,7 @@ use super::history::is_prefix;
 use super::message::ReplicaMessage;
 use super::stream::Phase;
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role};
+use crate::cache::operation::log;
 use crate::cache::store::{Cursor, Entry, Loser, MergePlan, SnapshotHeader, Write};
 use crate::cache::term::{Record, Term};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -160,6 +161,7 @@ impl Replica {
             return;
         }
         let Ok((write, losers)) = self.store.plan_merge(plan, &offered.entries) else { return };
+        let rescued = log::rescue(ctx.config, &losers);
         // If both writes are in the offering replica's history, one simply overwrote the other. That is not a
         // conflict, even if they arrive in different chunks.
         let in_their_history = |write: &Version| {
@@ -173,6 +175,10 @@ impl Replica {
         let unreported = conflicts.filter(|loser| mark_reported(reported, loser)).collect::<Vec<_>>();
         for loser in unreported {
             self.emit(CacheEvent::Conflict { partition: self.id, loser });
+        }
+        // Before the merge, which may replace the only other copy.
+        if rescued.into_iter().any(|write| self.append(write, ctx).is_err()) {
+            return;
         }
         let changes_store = !matches!(&write, Write::Merge(entries) if entries.is_empty());
         if changes_store && self.append(write, ctx).is_err() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache::operation::log::{Extent, LogPage, Mark};
+use crate::cache::operation::log::{Extent, LogPage, Mark, Trailer};
 use crate::history::cursor::Cursor;
 use crate::history::feed::{Feed, Next};
 use crate::history::notice::Notice;
@@ -110,7 +110,7 @@ impl Harness {
                 None => {
                     page = None;
                     match self.feed.poll(1, cursor.mark(), Waker::noop()) {
-                        Next::Message(mark, payload) => cursor.advance(mark, payload),
+                        Next::Message(mark, content) => cursor.advance(mark, content),
                         Next::Page(new) => {
                             page = Some(new);
                             continue;
@@ -133,7 +133,7 @@ impl Harness {
                 let (extent, from) = (self.log.clone(), from.min(self.log.last + 1));
                 let start = from.max(extent.first);
                 let payloads = (start..=extent.last).take(PAGE_LEN).map(|_| STORED).collect();
-                LogPage { extent, from, start, payloads }
+                LogPage { extent, from, start, payloads, formers: Trailer(None) }
             });
         }
     }

@@ -137,6 +137,9 @@ fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::Hoste
     table.one("muster_cache_memory_bytes", "The heap that max_memory limits.", stats.memory_bytes);
     table.one("muster_cache_data_losses_total", "Partitions that continued after a loss.", stats.data_losses);
     table.one("muster_cache_conflicts_total", "Writes discarded by a merge.", stats.conflicts);
+    let merged = [("reappended", stats.messages_reappended), ("lost", stats.messages_lost)];
+    let help = "History messages of the losing side of a split.";
+    table.by("muster_cache_split_messages_total", help, "outcome", &merged);
     table.one(
         "muster_cache_records",
         "Records in this node's replicas.",

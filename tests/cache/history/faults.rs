@@ -86,9 +86,10 @@ async fn a_burst_that_overflows_a_mailbox_is_delivered() {
 }
 
 // Catches: equal positions on both sides; a loser without a reset; a smaller side that wins by its later
-// epoch or its longer log; forgetting a key that both sides have used.
+// epoch or its longer log; forgetting a key that both sides have used; a reset or a missing message on the
+// larger side.
 #[tokio::test(start_paused = true)]
-async fn after_a_split_the_smaller_side_is_reset() {
+async fn after_a_split_the_smaller_side_follows_the_larger() {
     for cut in [0, 2] {
         let (network, nodes, histories) = open("h").await;
         let (alone, other) = (&histories[cut], &histories[1]);
@@ -103,14 +104,20 @@ async fn after_a_split_the_smaller_side_is_reset() {
         let (on_few, on_many) = tokio::join!(keyed(alone, "few"), keyed(other, "many"));
         assert!(on_few.iter().zip(&on_many).all(|(few, many)| many.is_ok() && few != many));
         assert!(on_few.iter().any(Result::is_ok));
-        publish_all(alone, "more").await;
+        let more = publish_all(alone, "more").await;
         tokio::join!(all_items(&mut few), all_items(&mut many));
         network.heal_all();
         settle(&nodes).await;
-        let expected: Vec<_> =
-            on_few.iter().map(|it| if it.is_ok() { "[lost] many" } else { "many" }).collect();
-        assert_eq!(all_items(&mut few).await, expected);
+        let expected =
+            |moved, other| more.iter().map(|it| if it.is_ok() { moved } else { other }).collect::<Vec<_>>();
+        assert_eq!(all_items(&mut few).await, expected("[lost] many more", "many"));
         assert_eq!(keyed(alone, "again").await, on_many);
+        for (subscription, former) in many.iter_mut().zip(&more).filter(|(_, more)| more.is_ok()) {
+            let Some(HistoryEvent::Message(moved)) = subscription.recv().now_or_never().flatten() else {
+                panic!("no message")
+            };
+            assert_eq!((moved.position().offset(), moved.former_position()), (3, former.clone().ok()));
+        }
         assert_eq!(all_items(&mut many).await, [""; 16]);
     }
 }

@@ -59,6 +59,12 @@ impl Extent {
         self.mark_near(self.last)
     }
 
+    /// Returns the last mark of each segment, oldest first.
+    pub(super) fn ends(&self) -> impl Iterator<Item = Mark> {
+        let lasts = self.segments.iter().skip(1).map(|next| next.first.saturating_sub(1)).chain([self.last]);
+        self.segments.iter().zip(lasts).map(|(segment, offset)| Mark { epoch: segment.epoch, offset })
+    }
+
     /// Returns `true` if the log leads through `mark`, or `mark` is so old that its epoch cannot be checked.
     pub(crate) fn may_contain(&self, mark: Mark) -> bool {
         self.last_shared(mark) == Some(mark) || self.segment_at(mark.offset).is_none()

@@ -26,10 +26,9 @@ fn check_result<T: Debug + PartialEq + Serialize + DeserializeOwned>(section: &s
 /// Checks the whole record, with its key. Values are compared as JSON, because they do not implement `PartialEq`.
 fn check_record<T: Serialize + DeserializeOwned>(section: &str, slot: Slot<'_>, value: T) {
     fn planner<'a>(command: &'a LogCommand, store: &'a Store) -> Planner<'a> {
-        Planner { command, store, now: Duration::ZERO, writes: SmallVec::new() }
+        Planner::new(command, store, MergeRules::all(), Duration::ZERO)
     }
-    let (log, action) = ("g".into(), Action::Read(0));
-    let command = LogCommand { log, writer: 7, action, serving: None, nodes: 0, in_minority: None };
+    let command = LogCommand::new("g".into(), 7, Action::Read(0));
     let empty = || Store::new(&CacheConfig::default());
     let write = |_: &serde_json::Value| {
         let store = empty();
@@ -53,15 +52,18 @@ fn commands_and_results() {
     let retention = Retention { max_messages: 2, max_bytes: 3, max_age, key_ttl };
     let messages = vec![(Some("k".into()), "p".into()), (None, "q".into())];
     let actions = [Action::Read(300), Action::Append(Append { number: 1, messages, retention })];
-    assert_covers::<Action>(&actions, &[]);
+    assert_covers::<Action>(&actions, &["Merge"]);
     check_postcard("log-action", &actions);
     check_result("log-appended", appended());
-    check_result("log-page", LogPage { extent: extent(), from: 5, start: 6, payloads: vec!["p".into()] });
+    check_result(
+        "log-page",
+        LogPage { extent: extent(), from: 5, start: 6, payloads: vec!["p".into()], formers: Trailer(None) },
+    );
 }
 
 #[test]
 fn stored_records() {
-    let message = Stored { offset: 5, bytes_before: 6, payload: "p".into() };
+    let message = Stored { offset: 5, bytes_before: 6, payload: "p".into(), origin: Trailer(None) };
     check_record("log-message", Slot::message(&extent().segments[0], 5), message);
     check_record("log-key", Slot::Key(&"k".into(), None), mark(4));
     check_record("log-key-in-epoch", Slot::Key(&"k".into(), Some(300)), mark(4));
@@ -74,6 +76,7 @@ fn stored_records() {
         owns_segment: true,
         total_bytes: 7,
         trimmed_bytes: 6,
+        branch: Trailer(None),
     };
     check_record("log-head", Slot::Head(Some(&epoch)), head(Some(epoch.clone())));
     check_record("log-empty-head", Slot::Head(None), head(None));

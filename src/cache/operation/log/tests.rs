@@ -1,5 +1,8 @@
 //! Log commands against one store.
 
+mod splits;
+
+use super::append::MAX_SEGMENTS;
 use super::*;
 use crate::types::{Incarnation, NodeId, Peer};
 
@@ -26,15 +29,9 @@ impl Primary {
     }
 
     fn plan(&self, action: Action) -> Result<Plan, CacheError> {
-        let command = LogCommand {
-            log: "g".into(),
-            writer: 7,
-            action,
-            serving: Some(self.epoch.clone()),
-            nodes: 1,
-            in_minority: None,
-        };
-        command.plan(&self.store, Duration::ZERO)
+        let command = LogCommand::new("g".into(), 7, action);
+        let command = LogCommand { serving: Some(self.epoch.clone()), nodes: 1, ..command };
+        command.plan(&self.store, MergeRules::all(), Duration::ZERO)
     }
 
     fn plan_append(&self, number: u64) -> Result<Plan, CacheError> {
@@ -141,14 +138,7 @@ fn golden_bytes_of_commands_records_and_results() {
     let append = Append { number: 1, messages: vec![(Some("k".into()), "p".into())], retention };
     let (mut primary, mut found) = (Primary::new(2), Vec::new());
     for action in [Action::Append(append), Action::Read(1)] {
-        let command = LogCommand {
-            log: "g".into(),
-            writer: 7,
-            action: action.clone(),
-            serving: None,
-            nodes: 0,
-            in_minority: None,
-        };
+        let command = LogCommand::new("g".into(), 7, action.clone());
         found.push(hex(&postcard::to_stdvec(&super::super::WriteCommand::Log(Box::new(command))).unwrap()));
         let plan = primary.plan(action).unwrap();
         primary.apply(&plan.writes);

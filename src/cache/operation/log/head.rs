@@ -1,0 +1,98 @@
+//! The head of a log, and the choice among the heads that the sides of a network split have written.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Extent, Mark, Trailer};
+use crate::cache::version::Epoch;
+
+/// The most epochs that a head remembers outside its extent.
+const MAX_ABSORBED: usize = 32;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Head {
+    pub(super) extent: Extent,
+    /// The partition's epoch and the number of nodes when the head was written. Unset in an empty log.
+    pub(super) written_in: Option<Epoch>,
+    pub(super) nodes: usize,
+    /// True if the last segment was opened in `written_in`.
+    pub(super) owns_segment: bool,
+    /// The payload bytes ever appended, and a lower bound of those before `extent.first`.
+    pub(super) total_bytes: u64,
+    pub(super) trimmed_bytes: u64,
+    /// Absent while a node of release 0.1.1 takes part.
+    pub(super) branch: Trailer<Branch>,
+}
+
+/// The part of a head that only a merge needs.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Branch {
+    /// True if the head was written outside the majority.
+    pub(super) in_minority: bool,
+    /// The last mark of each epoch that this log has trimmed, or merged from another log. Oldest first.
+    pub(super) absorbed: Vec<Mark>,
+}
+
+impl Head {
+    pub(super) fn empty(epoch: u64) -> Self {
+        Self {
+            extent: Extent::empty(epoch),
+            written_in: None,
+            nodes: 0,
+            owns_segment: false,
+            total_bytes: 0,
+            trimmed_bytes: 0,
+            branch: Trailer(None),
+        }
+    }
+
+    pub(super) fn absorbed(&self) -> &[Mark] {
+        self.branch.0.as_ref().map_or(&[], |branch| &branch.absorbed)
+    }
+
+    /// Returns the offset up to which this log has, or has had, the messages of `epoch`.
+    pub(super) fn reach(&self, epoch: u64) -> Option<u64> {
+        let marks = self.extent.ends().chain(self.absorbed().iter().copied());
+        marks.filter(|mark| mark.epoch == epoch).map(|mark| mark.offset).max()
+    }
+
+    /// Returns `true` if no message up to `mark` remains to be merged into this log.
+    pub(super) fn covers(&self, mark: Mark) -> bool {
+        self.reach(mark.epoch) >= Some(mark.offset)
+    }
+
+    /// Records that this log covers `mark`, whatever becomes of its extent.
+    pub(super) fn absorb(&mut self, mark: Mark) {
+        let offset = self.reach(mark.epoch).unwrap_or(0).max(mark.offset);
+        let Some(Branch { absorbed, .. }) = &mut self.branch.0 else { return };
+        absorbed.retain(|known| known.epoch != mark.epoch);
+        absorbed.push(Mark { offset, ..mark });
+        absorbed.drain(..absorbed.len().saturating_sub(MAX_ABSORBED));
+    }
+
+    /// Gives the head the lowest rank, so that it wins only against a log that it continues.
+    pub(super) fn demote(&mut self) {
+        (self.written_in, self.nodes, self.owns_segment) = (None, 0, false);
+        self.branch.0.get_or_insert_default().in_minority = true;
+    }
+
+    /// Removes the head that counts from `heads`, and leaves those with messages that it does not cover.
+    ///
+    /// The majority's head wins. Release 0.1.1 knows only the number of nodes and the epoch, which otherwise
+    /// decide among several minorities.
+    pub(super) fn take_winner(heads: &mut Vec<Head>, keeps_both: bool) -> Option<Head> {
+        let in_majority =
+            |head: &Head| !(keeps_both && head.branch.0.as_ref().is_some_and(|branch| branch.in_minority));
+        heads.sort_by(|a, b| {
+            (in_majority(a), a.nodes, &a.written_in).cmp(&(in_majority(b), b.nodes, &b.written_in))
+        });
+        let mut winner = heads.pop()?;
+        // A side that has appended nothing of its own loses nothing by following the other.
+        let continues =
+            |head: &Head, other: &Head| head.covers(other.extent.end()) && !other.covers(head.extent.end());
+        while keeps_both && let Some(index) = heads.iter().rposition(|head| continues(head, &winner)) {
+            winner = heads.remove(index);
+        }
+        heads.retain(|head| head.extent.last > 0 && !winner.covers(head.extent.end()));
+        Some(winner)
+    }
+}

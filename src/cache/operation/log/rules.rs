@@ -1,0 +1,29 @@
+//! The mutations of the merge of two logs.
+
+use crate::mutation::rules;
+
+/// A rule of the merge after a network split to disable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(
+    not(all(feature = "testing", feature = "history")),
+    allow(unreachable_pub, reason = "exported by `testing`")
+)]
+#[non_exhaustive]
+pub enum MergeMutation {
+    /// The losing side's messages are discarded.
+    DiscardLoser,
+    /// An append that both sides have executed is not recognized.
+    IgnoreOrigins,
+    /// An idempotency key that both sides have used is not recognized.
+    IgnoreKeys,
+    /// An append that is repeated after the merge is not recognized.
+    ForgetMoved,
+    /// A log forgets the epochs that it has trimmed.
+    ForgetTrimmed,
+    /// A message that is appended again does not name its former position.
+    Unmarked,
+    /// Only a read or a publish starts a merge.
+    NoSweep,
+}
+
+rules!(pub(crate) struct MergeRules for MergeMutation);

@@ -1,0 +1,270 @@
+//! Merges of the logs that several stores have continued.
+
+use super::*;
+use crate::cache::store::MergePlan;
+
+#[derive(Clone)]
+struct Side {
+    primary: Primary,
+    in_minority: bool,
+    keeps_both: bool,
+    now: Duration,
+    tally: Tally,
+}
+
+impl Side {
+    /// Creates a log with the message `shared`.
+    fn new(max_messages: u64) -> Self {
+        let (primary, tally) = (Primary::new(max_messages), Tally::default());
+        let mut side = Self { primary, in_minority: false, keeps_both: true, now: Duration::ZERO, tally };
+        side.append(0, 1, "shared");
+        side
+    }
+
+    /// Returns a side that has taken over from this one, in the epoch `counter`.
+    fn split(&self, counter: u64, in_minority: bool) -> Self {
+        let mut side = Self { in_minority, ..self.clone() };
+        side.primary.epoch.counter = counter - 1;
+        side.primary.next_epoch();
+        side
+    }
+
+    fn retention(&self) -> Retention {
+        Retention {
+            max_messages: self.primary.max_messages,
+            max_bytes: 1 << 20,
+            max_age: HOUR,
+            key_ttl: HOUR / 30,
+        }
+    }
+
+    fn plan(&self, writer: u64, action: Action) -> Plan {
+        let command = LogCommand {
+            serving: Some(self.primary.epoch.clone()),
+            nodes: 1,
+            in_minority: self.in_minority.then_some(PartitionId::new(0)),
+            keeps_both: self.keeps_both,
+            ..LogCommand::new("g".into(), writer, action)
+        };
+        command.plan(&self.primary.store, MergeRules::all(), self.now).unwrap()
+    }
+
+    fn run<T: DeserializeOwned>(&mut self, writer: u64, action: Action) -> Option<T> {
+        let Plan { writes, outcome } = self.plan(writer, action);
+        self.primary.apply(&writes);
+        let tally = LogCommand::tally(outcome.as_ref()?).unwrap_or_default();
+        self.tally = Tally {
+            reappended: self.tally.reappended + tally.reappended,
+            lost: self.tally.lost + tally.lost,
+        };
+        LogCommand::result(&outcome?)
+    }
+
+    /// Appends the words of `texts`. The part of a word before a colon is its idempotency key.
+    fn append(&mut self, writer: u64, number: u64, texts: &str) -> Appended {
+        let bytes = |text: &str| Bytes::from(text.to_owned());
+        let message = |text: &str| (text.split_once(':').map(|(key, _)| bytes(key)), bytes(text));
+        let (messages, retention) = (texts.split(' ').map(message).collect(), self.retention());
+        self.run(writer, Action::Append(Append { number, messages, retention })).unwrap()
+    }
+
+    fn wait(&mut self, time: Duration) {
+        self.now += time;
+        self.primary.store.expire(self.now);
+    }
+
+    /// Merges the other side's store into this one, as the cache does, in a later epoch.
+    fn heal(&self, other: &Self) -> Self {
+        let mut side = self.split(self.primary.epoch.counter.max(other.primary.epoch.counter) + 1, false);
+        let entries = other.primary.store.chunk(None, usize::MAX).entries;
+        let store = &side.primary.store;
+        let common = store.lineage().common(
+            store.applied(),
+            other.primary.store.lineage(),
+            other.primary.store.applied(),
+        );
+        let (write, losers) = store.plan_merge(&MergePlan::Merge { common }, &entries).unwrap();
+        side.primary.apply(&rescue(&CacheConfig::new(CACHE_PREFIX), &losers));
+        side.primary.apply(&[write]);
+        side
+    }
+
+    fn step(&mut self) -> bool {
+        self.run(9, Action::Merge(self.retention())).unwrap()
+    }
+
+    /// Finishes the merge, and returns the messages. Those that have moved end with their former offset.
+    fn merged(&mut self) -> String {
+        assert!((0..20).any(|_| self.step()));
+        assert_eq!(forked_logs(&self.primary.store), [""; 0]);
+        let (mut texts, mut from) = (Vec::new(), 1);
+        while let Some(page) =
+            self.run::<LogPage>(9, Action::Read(from)).filter(|page| !page.payloads.is_empty())
+        {
+            for (offset, payload) in (page.start..).zip(&page.payloads) {
+                let former =
+                    page.former(page.extent.mark_near(offset)).map(|mark| format!("@{}", mark.offset));
+                texts.push(format!("{}{}", str::from_utf8(payload).unwrap(), former.unwrap_or_default()));
+                from = offset + 1;
+            }
+        }
+        texts.join(" ")
+    }
+}
+
+/// Returns the majority and the minority, which has the later epoch.
+fn sides(max_messages: u64) -> (Side, Side) {
+    let whole = Side::new(max_messages);
+    (whole.split(2, false), whole.split(3, true))
+}
+
+// Catches: a minority that wins by its epoch; serving the log before the merge.
+#[test]
+fn the_minority_follows_the_majority() {
+    let (mut many, mut few) = sides(10);
+    many.append(1, 1, "a");
+    few.append(2, 1, "x y");
+    for mut healed in [many.heal(&few), few.heal(&many)] {
+        assert_eq!(forked_logs(&healed.primary.store), ["g"]);
+        assert_eq!(healed.run::<LogPage>(9, Action::Read(1)), None);
+        assert_eq!(healed.merged(), "shared a x@2 y@3");
+        assert_eq!(healed.tally, Tally { reappended: 2, lost: 0 });
+    }
+}
+
+// Catches: progress that is recorded apart from the head; deleting a loser before it has been merged.
+#[test]
+fn a_takeover_from_any_prefix_of_a_step_merges_once() {
+    let (mut many, mut few) = sides(10);
+    let mut third = few.split(4, true);
+    many.append(1, 1, "a");
+    few.append(2, 1, "k:x y");
+    third.append(3, 1, "z");
+    let healed = many.heal(&few).heal(&third);
+    let writes = healed.plan(9, Action::Merge(healed.retention())).writes;
+    for count in 0..=writes.len() {
+        let mut backup = healed.clone();
+        backup.primary.apply(&writes[..count]);
+        assert_eq!(backup.split(9, false).merged(), "shared a z@2 k:x@2 y@3", "{count}");
+    }
+}
+
+// Catches: doubling what both sides of a second split have moved; a former position that changes.
+#[test]
+fn a_second_split_during_a_long_merge_doubles_nothing() {
+    let (mut many, mut few) = sides(5000);
+    many.append(1, 1, "a");
+    let texts: Vec<String> = (2..1300).map(|offset| offset.to_string()).collect();
+    few.append(2, 1, &texts.join(" "));
+    let healed = many.heal(&few);
+    let (mut many, mut few) = (healed.split(10, false), healed.split(11, true));
+    assert!(!many.step());
+    few.merged();
+    few.append(2, 2, "x");
+    let moved: Vec<String> = texts.iter().map(|text| format!("{text}@{text}")).collect();
+    assert_eq!(many.heal(&few).merged(), format!("shared a {} x@1301", moved.join(" ")));
+}
+
+// Catches: doubling an append that was in flight at the cut or at the heal, also once it is trimmed; bringing
+// back trimmed messages from before the split.
+#[test]
+fn an_append_on_both_sides_or_across_the_heal_counts_once() {
+    let (mut many, mut few) = sides(3);
+    many.append(1, 1, "both");
+    few.append(1, 1, "both");
+    few.append(2, 1, "x");
+    many.append(1, 2, "a b c");
+    let mut healed = few.heal(&many);
+    assert_eq!(healed.merged(), "b c x@3");
+    assert_eq!(healed.append(2, 1, "x").duplicates[&0].offset, 6);
+    assert_eq!(healed.merged(), "b c x@3");
+}
+
+// Catches: a key that counts twice, or that suppresses a message outside its window; a key that names a lost
+// position.
+#[test]
+fn idempotency_keys_count_across_the_sides() {
+    let (mut many, mut few) = sides(10);
+    many.append(1, 1, "early:a reused:b");
+    few.append(2, 1, "early:x");
+    [&mut many, &mut few].into_iter().for_each(|side| side.wait(HOUR / 10));
+    few.append(2, 2, "reused:y new:z");
+    let mut healed = many.heal(&few);
+    assert_eq!(healed.merged(), "shared early:a reused:b reused:y@3 new:z@4");
+    assert_eq!(healed.append(3, 1, "new:again").duplicates[&0].offset, 5);
+}
+
+// Catches: reviving expired or trimmed messages; a new lifetime for a moved one; a silent loss.
+#[test]
+fn retention_applies_and_its_losses_are_counted() {
+    let (mut many, mut few) = sides(3);
+    many.append(1, 1, "a");
+    few.append(2, 1, "trimmed expired");
+    few.wait(HOUR / 2);
+    few.append(2, 2, "x y");
+    few.wait(HOUR / 2);
+    many.wait(HOUR);
+    let mut healed = many.heal(&few);
+    assert_eq!((healed.merged(), healed.tally), ("x@4 y@5".into(), Tally { reappended: 2, lost: 2 }));
+    healed.wait(HOUR / 2);
+    assert_eq!(healed.merged(), "");
+}
+
+// Catches: losing a head or a message whose key the other side has deleted.
+#[test]
+fn a_side_that_continues_the_old_epoch_is_merged() {
+    let mut few = Side::new(2);
+    let mut many = few.split(2, false);
+    few.append(2, 1, "x y");
+    many.append(1, 1, "a b");
+    let mut healed = many.heal(&few);
+    healed.primary.max_messages = 10;
+    assert_eq!(healed.merged(), "a b x@2 y@3");
+}
+
+// Catches: a new rule or new bytes while an old node takes part; a silent loss then.
+#[test]
+fn with_an_old_node_the_loser_is_discarded_and_counted() {
+    let (mut many, mut few) = sides(10);
+    many.append(1, 1, "a b");
+    few.append(2, 1, "x");
+    let healed = Side { keeps_both: false, ..many.heal(&few) };
+    let (mut idle, mut busy) = (healed.clone(), healed);
+    busy.append(1, 2, "c");
+    assert_eq!([idle.merged(), busy.merged()], ["shared x", "shared x c"]);
+    assert_eq!([idle.tally, busy.tally], [Tally { reappended: 0, lost: 2 }; 2]);
+}
+
+/// A change here breaks rolling upgrades. Each encoding starts with that of release 0.1.1.
+#[test]
+fn golden_bytes_of_the_extensions() {
+    fn check<T: Serialize + DeserializeOwned>(value: T, released: &[u8], added: &[u8]) {
+        let bytes = [released, added].concat();
+        assert_eq!(postcard::to_stdvec(&value).unwrap(), bytes);
+        // A damaged trailer counts as absent.
+        for len in (released.len()..=bytes.len()).filter(|_| !released.is_empty()) {
+            let again = postcard::to_stdvec(&postcard::from_bytes::<T>(&bytes[..len]).unwrap()).unwrap();
+            assert_eq!(again, if len == bytes.len() { &bytes } else { released });
+        }
+    }
+    let (mark, extension) = (Mark { epoch: 8, offset: 9 }, Duration::new(6, 7));
+    let origin =
+        Origin { writer: 3, number: 4, index: 5, key: Some("k".into()), former: Some(mark), extension };
+    let stored = Stored { offset: 1, bytes_before: 2, payload: "p".into(), origin: Trailer(Some(origin)) };
+    check(stored, &[1, 2, 1, b'p'], &[3, 4, 5, 1, 1, b'k', 1, 8, 9, 6, 7]);
+    let mut head = Head::empty(7);
+    head.demote();
+    head.absorb(mark);
+    check(head, &[1, 7, 0, 1, 1, 0, 0, 0, 0, 0, 0], &[1, 1, 8, 9]);
+    let formers = Trailer(Some([(4, mark)].into()));
+    let page = LogPage { extent: Extent::empty(7), from: 2, start: 3, payloads: Vec::new(), formers };
+    check(page, &[1, 7, 0, 1, 1, 0, 2, 3, 0], &[1, 4, 8, 9]);
+    let retention = Retention { max_messages: 1, max_bytes: 3, max_age: extension, key_ttl: Duration::ZERO };
+    check(Action::Merge(retention), &[], &[2, 1, 3, 6, 7, 0, 0]);
+    check(Tally { reappended: 1, lost: 2 }, &[], &[1, 2]);
+    check(Moved { number: 2, marks: [(3, mark)].into() }, &[], &[2, 1, 3, 8, 9]);
+    assert_eq!(
+        pinned(&Slot::Moved(5).key(&"g".into()), mark),
+        Term::Bytes(vec![0, 1, b'g', 4, 5, 8, 9].into())
+    );
+}

@@ -1,0 +1,64 @@
+//! The task that merges the groups which both sides of a network split have written, so that no reader or
+//! publisher is needed for it.
+//!
+//! It searches the partitions that this node serves after each change of the cache's status, and then at
+//! growing intervals. The work is recorded in the cache alone, so the next primary finds what a crash leaves.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{Instant, timeout_at};
+
+use super::shared::Shared;
+use crate::cache::{PartitionId, Version};
+
+/// The shortest and the longest interval between two searches.
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) async fn run(shared: Arc<Shared>) {
+    // The last write of each partition when it had nothing to merge.
+    let mut clean = BTreeMap::<PartitionId, Version>::new();
+    let (mut due, mut interval) = (Instant::now(), MIN_INTERVAL);
+    let status = shared.cache.status_notifier();
+    let mut changed = pin!(status.notified());
+    while !shared.driver.is_stopped() {
+        if timeout_at(due, changed.as_mut()).await.is_ok() {
+            changed.set(status.notified());
+            (due, interval) = (due.min(Instant::now() + MIN_INTERVAL), MIN_INTERVAL);
+            continue;
+        }
+        if !sweep(&shared, &mut clean).await {
+            interval = MIN_INTERVAL;
+        }
+        (due, interval) = (Instant::now() + interval, (interval * 4).min(MAX_INTERVAL));
+    }
+}
+
+/// Merges the groups of each partition in turn, and the partitions concurrently. Returns `false` if it found any.
+async fn sweep(shared: &Arc<Shared>, clean: &mut BTreeMap<PartitionId, Version>) -> bool {
+    let mut merges = JoinSet::new();
+    for partition in PartitionId::all(shared.cache.config().partitions) {
+        let Some((version, logs)) = shared.cache.forked_logs(partition, clean.get(&partition)) else {
+            continue;
+        };
+        if logs.is_empty() {
+            clean.insert(partition, version);
+        } else {
+            let shared = shared.clone();
+            merges.spawn(async move {
+                for log in logs {
+                    let deadline = shared.driver.now() + shared.config.timeout;
+                    if let Err(error) = shared.merge(&log.into(), deadline).await {
+                        return tracing::debug!(%partition, %error, "merging a history failed; retrying");
+                    }
+                }
+            });
+        }
+        yield_now().await;
+    }
+    merges.join_all().await.is_empty()
+}
