@@ -6,28 +6,31 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod oracle;
+mod released;
 mod world;
 
-use muster_router::testing::history::Mutation;
+use muster_router::history::HistoryConfig;
+use muster_router::testing::history::{MergeMutation, Mutation};
 
 use crate::runner::{number, sized};
 use world::{Scenario, run};
 
 fn sweep(scenario: Scenario, test: &str) {
     let first = number("SIM_SEED").unwrap_or(1);
-    let (mut published, mut received, mut resets) = (0, 0, 0);
+    let (mut published, mut received, mut resets, mut moved) = (0, 0, 0, 0);
     for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
-        let report = run(scenario, seed, None).unwrap_or_else(|failure| {
+        let report = run(scenario, seed, &|config| config).unwrap_or_else(|failure| {
             panic!(
                 "{failure}\nreplay: SIM_SEED={seed} SIM_RUNS=1 cargo test --all-features --test simulator \
-                 history::{test}"
+                 history::{test} -- --include-ignored"
             )
         });
         published += report.published;
         received += report.received;
         resets += report.resets;
+        moved += report.moved;
     }
-    println!("{scenario:?}: {published} published, {received} received, {resets} resets");
+    println!("{scenario:?}: {published} published, {received} received, {resets} resets, {moved} moved");
     assert!(published > 0 && received > published);
 }
 
@@ -67,8 +70,38 @@ fn under_any_faults_each_hole_has_a_reset() {
     sweep(Scenario::Chaos, "under_any_faults");
 }
 
+// Catches: a message of a losing side that is missing, doubled, unmarked or out of order.
+#[test]
+fn splits_lose_no_message() {
+    sweep(Scenario::Splits, "splits_lose");
+}
+
+// Catches: a merge that the next primary does not finish, or repeats.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_crash_during_the_merge_loses_no_message() {
+    sweep(Scenario::CrashInMerge, "a_crash_during");
+}
+
+// Catches: a merge or a stall while an old node takes part; a loss that no node counts.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn with_an_old_node_losses_are_counted() {
+    sweep(Scenario::MixedReleases, "with_an_old_node");
+}
+
 fn is_caught(mutation: Mutation, scenario: Scenario, by: &[&str]) {
-    let failure = (1..=200).find_map(|seed| run(scenario, seed, Some(mutation)).err());
+    search(mutation, &|config| mutation.apply(config), scenario, by);
+}
+
+fn search(
+    mutation: impl std::fmt::Debug,
+    apply: &dyn Fn(HistoryConfig) -> HistoryConfig,
+    scenario: Scenario,
+    by: &[&str],
+) {
+    let failure =
+        (number("SIM_SEED").unwrap_or(1)..).take(200).find_map(|seed| run(scenario, seed, apply).err());
     let failure = failure.unwrap_or_else(|| panic!("{mutation:?} was not caught"));
     println!("{mutation:?}: seed {}: {}", failure.seed, failure.violation);
     assert!(by.iter().any(|name| failure.violation.starts_with(name)), "{failure}");
@@ -112,5 +145,26 @@ mod mutations {
     #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
     fn silent_loss() {
         is_caught(Mutation::SilentLoss, Scenario::Chaos, &["hole", "order"]);
+    }
+
+    macro_rules! merge_mutations {
+        ($($test:ident: $mutation:ident by $by:expr,)*) => {$(
+            #[test]
+            #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+            fn $test() {
+                let mutation = MergeMutation::$mutation;
+                search(mutation, &|config| mutation.apply(config), Scenario::Splits, &$by);
+            }
+        )*};
+    }
+
+    merge_mutations! {
+        discard_loser: DiscardLoser by ["lost", "missed"],
+        ignore_origins: IgnoreOrigins by ["duplicate"],
+        ignore_keys: IgnoreKeys by ["duplicate"],
+        forget_moved: ForgetMoved by ["duplicate"],
+        forget_trimmed: ForgetTrimmed by ["duplicate"],
+        unmarked: Unmarked by ["unmarked"],
+        no_sweep: NoSweep by ["unmerged"],
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
-use muster_router::history::{HistoryEvent, HistoryPage, Position, ResetCause};
+use muster_router::history::{HistoryEvent, HistoryMessage, Position, Reset, ResetCause};
 
 /// The items of one client, across its reconnections.
 #[derive(Debug)]
@@ -17,8 +17,10 @@ impl Client {
         self.events.last().map_or(self.start, HistoryEvent::position)
     }
 
-    pub(super) fn resets(&self) -> usize {
-        self.events.iter().filter(|event| matches!(event, HistoryEvent::Reset(_))).count()
+    pub(super) fn resets(&self) -> impl Iterator<Item = &Reset> {
+        self.events
+            .iter()
+            .filter_map(|event| if let HistoryEvent::Reset(reset) = event { Some(reset) } else { None })
     }
 }
 
@@ -26,9 +28,21 @@ impl Client {
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) acknowledged: Vec<(Position, Bytes)>,
+    /// The payloads that only one primary can have appended: they have no key, and met no change of the network.
+    pub(super) appended_once: HashSet<Bytes>,
     /// The payloads whose publish reported that nothing was appended.
     pub(super) refused: HashSet<Bytes>,
     pub(super) clients: Vec<Client>,
+}
+
+/// What a run may do to its clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Allowed {
+    Nothing,
+    /// Messages may move, with a reset on the losing side.
+    Moves,
+    /// Every replica of a message may have crashed, or a node has counted a loss.
+    Losses,
 }
 
 /// The relations that all observers must agree on.
@@ -48,6 +62,11 @@ impl Facts {
         }
     }
 
+    fn see(&mut self, message: &HistoryMessage) -> Result<(), String> {
+        let mut positions = message.former_position().into_iter().chain([message.position()]);
+        positions.try_for_each(|position| self.name(position, message.payload()))
+    }
+
     /// Checks one client's stream, and returns the messages that it holds in the end.
     fn follow(&mut self, client: &Client) -> Result<HashMap<Bytes, Position>, String> {
         let (mut at, mut held) = (client.start, HashMap::<Bytes, Position>::new());
@@ -58,7 +77,7 @@ impl Facts {
                     if position.offset() != at.offset() + 1 {
                         return Err(format!("hole: {position:?} follows {at:?}"));
                     }
-                    self.name(position, message.payload())?;
+                    self.see(message)?;
                     if let Some(other) = self.predecessors.insert(position, at).filter(|other| *other != at) {
                         return Err(format!("order: {position:?} follows both {at:?} and {other:?}"));
                     }
@@ -86,34 +105,72 @@ impl Facts {
 }
 
 impl Ledger {
-    /// Checks the record against `stored`, the whole history after the faults have ended. If `lossless`, no
-    /// reset is allowed. Otherwise a client may miss a message with a reset, or one whose epoch has lost.
-    pub(super) fn check(&self, stored: &HistoryPage, lossless: bool) -> Result<(), String> {
+    /// Checks the record against `stored`, the whole history after the faults have ended, which ends at `end`.
+    pub(super) fn check(
+        &self,
+        stored: &[HistoryMessage],
+        end: Position,
+        allowed: Allowed,
+    ) -> Result<(), String> {
         let mut facts = Facts::default();
         self.acknowledged.iter().try_for_each(|(position, payload)| facts.name(*position, payload))?;
-        stored.messages.iter().try_for_each(|message| facts.name(message.position(), message.payload()))?;
+        stored.iter().try_for_each(|message| facts.see(message))?;
         let held: Vec<_> =
             self.clients.iter().map(|client| facts.follow(client)).collect::<Result<_, _>>()?;
         if let Some(payload) = facts.payloads.values().find(|payload| self.refused.contains(*payload)) {
             return Err(format!("refused: {payload:?} was appended"));
         }
-        let survivors: HashSet<Position> = stored.messages.iter().map(|message| message.position()).collect();
         for (client, held) in self.clients.iter().zip(held) {
-            if client.position() != stored.next {
-                return Err(format!("stuck: at {:?}, but the end is {:?}", client.position(), stored.next));
+            if client.position() != end {
+                return Err(format!("stuck: at {:?}, but the end is {end:?}", client.position()));
             }
-            if let Some(reset) = client.events.iter().find(|event| matches!(event, HistoryEvent::Reset(_))) {
-                if lossless {
-                    return Err(format!("reset: {reset:?}"));
-                }
+            if let Some(reset) = client.resets().next().filter(|_| allowed == Allowed::Nothing) {
+                return Err(format!("reset: {reset:?}"));
+            }
+            if client.resets().any(|reset| reset.cause() == ResetCause::Trimmed) {
                 continue;
             }
-            let mut due =
-                self.acknowledged.iter().filter(|(position, _)| lossless || survivors.contains(position));
-            if let Some((position, payload)) =
-                due.find(|(position, payload)| held.get(payload) != Some(position))
+            if let Some(message) = stored.iter().find(|it| held.get(it.payload()) != Some(&it.position())) {
+                return Err(format!("missed: {message:?}"));
+            }
+            // Retention excuses nothing for a client that has followed the log from its start.
+            let has_followed = allowed != Allowed::Losses && client.resets().next().is_none();
+            if let Some(missed) =
+                self.acknowledged.iter().find(|it| has_followed && !held.contains_key(&it.1))
             {
-                return Err(format!("missed: {payload:?} at {position:?}"));
+                return Err(format!("missed: {missed:?}"));
+            }
+        }
+        self.check_stored(stored, allowed)
+    }
+
+    /// Checks that each acknowledged message is stored once, and each moved one marked and in its order.
+    fn check_stored(&self, stored: &[HistoryMessage], allowed: Allowed) -> Result<(), String> {
+        let (mut by_payload, mut last_moved) = (HashMap::new(), HashMap::new());
+        for message in stored {
+            if let Some(first) = by_payload.insert(message.payload(), message) {
+                return Err(format!("duplicate: {first:?} and {message:?}"));
+            }
+            if let Some(former) = message.former_position()
+                && last_moved.insert(former.epoch(), former.offset()) > Some(former.offset())
+            {
+                return Err(format!("order: {message:?} has moved behind a later message"));
+            }
+        }
+        let is_trimmed = stored.first().is_some_and(|first| first.position().offset() > 1);
+        for (position, payload) in &self.acknowledged {
+            let Some(message) = by_payload.get(payload) else {
+                match allowed == Allowed::Losses || (allowed == Allowed::Moves && is_trimmed) {
+                    true => continue,
+                    false => return Err(format!("lost: {payload:?} at {position:?}")),
+                }
+            };
+            if allowed == Allowed::Nothing && message.position() != *position {
+                return Err(format!("missed: {position:?} is now {message:?}"));
+            }
+            let first = message.former_position().unwrap_or(message.position());
+            if self.appended_once.contains(payload) && first != *position {
+                return Err(format!("unmarked: {message:?} was acknowledged at {position:?}"));
             }
         }
         Ok(())

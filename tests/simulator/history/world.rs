@@ -1,5 +1,7 @@
 //! A cluster with publishers and reconnecting subscribers, and the faults of each scenario.
 
+mod splits;
+
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::rc::Rc;
@@ -7,9 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_router::Muster;
-use muster_router::cache::Applied;
+use muster_router::cache::{Applied, CacheStats};
 use muster_router::history::{History, HistoryConfig, Start};
-use muster_router::testing::history::Mutation;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -17,7 +18,8 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::oracle::{Client, Ledger};
+use super::oracle::{Allowed, Client, Ledger};
+use super::released::Mixed;
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 const GROUPS: [&str; 3] = ["red", "green", "blue"];
@@ -37,12 +39,26 @@ pub(super) enum Scenario {
     IdleIsolation,
     /// Overlapping faults of all kinds. Even seeds retain few messages.
     Chaos,
+    /// Two to five nodes split two or three ways, and may split again during the merge. Every third seed has slow
+    /// links, and every fourth retains few messages.
+    Splits,
+    /// The same with two sides of two nodes or more, and a crash during the merge.
+    CrashInMerge,
+    /// Like `Splits`, but one node applies the rule of release 0.1.1.
+    MixedReleases,
+}
+
+impl Scenario {
+    fn is_about_splits(self) -> bool {
+        matches!(self, Self::Splits | Self::CrashInMerge | Self::MixedReleases)
+    }
 }
 
 pub(super) struct Report {
     pub(super) published: usize,
     pub(super) received: usize,
     pub(super) resets: usize,
+    pub(super) moved: usize,
 }
 
 pub(super) struct Failure {
@@ -81,30 +97,56 @@ struct World {
     ledgers: [RefCell<Ledger>; GROUPS.len()],
     /// True once clients neither publish nor reconnect by choice, so that only the library can fill holes.
     quiet: Cell<bool>,
+    /// The longest delay of a link.
+    latency: Duration,
+    /// Until this time the publishers hardly pause.
+    busy_until: Cell<Duration>,
+    /// The time of the last fault or repair.
+    disturbed: Cell<Duration>,
+    /// True if every replica of a message may have stopped.
+    may_lose: Cell<bool>,
+    /// Every history that was opened, for its counters.
+    opened: RefCell<Vec<History>>,
     errors: RefCell<Vec<String>>,
     /// The faults and the results of the publishes, for the report of a failure.
     log: RefCell<Vec<String>>,
     began: Instant,
 }
 
-pub(super) fn run(scenario: Scenario, seed: u64, mutation: Option<Mutation>) -> Result<Report, Failure> {
+pub(super) fn run(
+    scenario: Scenario,
+    seed: u64,
+    mutate: &dyn Fn(HistoryConfig) -> HistoryConfig,
+) -> Result<Report, Failure> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let mut dice = Dice(Xoshiro256PlusPlus::seed_from_u64(seed));
-        let size = 3 + dice.below(3);
+        let size = match scenario {
+            Scenario::Splits | Scenario::MixedReleases => 2 + dice.below(4),
+            Scenario::CrashInMerge => 4 + dice.below(2),
+            _ => 3 + dice.below(3),
+        };
+        let retains_few = (scenario == Scenario::Chaos && seed.is_multiple_of(2))
+            || (scenario.is_about_splits() && seed.is_multiple_of(4));
+        let is_slow = scenario.is_about_splits() && seed.is_multiple_of(3);
         let config = HistoryConfig::new("sim")
             .replicas(2 + dice.below(2))
-            .max_messages(if scenario == Scenario::Chaos && seed.is_multiple_of(2) { 12 } else { 10_000 })
+            .max_messages(if retains_few { 12 } else { 10_000 })
             .expected_nodes((scenario == Scenario::Isolation).then_some(size));
         let world = Rc::new(World {
             scenario,
             network: Network::builder().link(LinkConfig::default()).seed(seed).build(),
             log: RefCell::new(vec![format!("{size} nodes, {} replicas", config.replicas)]),
-            config: mutation.map_or(config.clone(), |mutation| mutation.apply(config)),
+            config: mutate(config),
             nodes: RefCell::new(vec![None; size]),
             ledgers: Default::default(),
             quiet: Cell::new(false),
+            latency: Duration::from_millis(if is_slow { 150 } else { 25 }),
+            busy_until: Cell::default(),
+            disturbed: Cell::default(),
+            may_lose: Cell::new(false),
+            opened: RefCell::default(),
             errors: RefCell::default(),
             began: Instant::now(),
         });
@@ -116,17 +158,20 @@ pub(super) fn run(scenario: Scenario, seed: u64, mutation: Option<Mutation>) -> 
 // The run.
 impl World {
     async fn play(self: &Rc<Self>, dice: &mut Dice, rounds: u64) -> Result<Report, String> {
-        self.network.rule("*", "*", Fault::Reorder(Duration::from_millis(1)..Duration::from_millis(25)));
+        self.network.rule("*", "*", Fault::Reorder(Duration::from_millis(1)..self.latency));
         self.recover().await?;
-        for (group, name) in GROUPS.into_iter().enumerate() {
+        // A subscriber's reads would start the merge of the last group.
+        let followed = GROUPS.len() - usize::from(self.scenario.is_about_splits());
+        for (group, name) in GROUPS.into_iter().enumerate().take(followed) {
             for number in 0..self.size() {
                 let start = self.history(number).unwrap().read(name, Start::Now, 0).await.unwrap().next;
                 self.ledgers[group].borrow_mut().clients.push(Client { start, events: Vec::new() });
                 spawn_local(self.clone().subscriber(group, number, dice.fork()));
             }
         }
+        let count = if self.scenario.is_about_splits() { self.size() * GROUPS.len() } else { 6 };
         let publishers: Vec<_> =
-            (0..6).map(|id| spawn_local(self.clone().publisher(id, dice.fork()))).collect();
+            (0..count).map(|id| spawn_local(self.clone().publisher(id, dice.fork()))).collect();
         for round in 1..=rounds {
             sleep(dice.millis(1500)).await;
             self.inject(dice, round == rounds).await?;
@@ -142,31 +187,48 @@ impl World {
     }
 
     async fn verdict(&self) -> Result<Report, String> {
-        let mut report = Report { published: 0, received: 0, resets: 0 };
+        let mut report = Report { published: 0, received: 0, resets: 0, moved: 0 };
+        let merged = self.count(|stats| stats.messages_reappended);
+        let history = self.history(0).unwrap();
         for (group, ledger) in GROUPS.iter().zip(&self.ledgers) {
-            let stored = self.history(0).unwrap().read(*group, Start::Last(usize::MAX), usize::MAX).await;
-            let mut stored = stored.map_err(|error| format!("unavailable: {error}"))?;
+            let page = history.read(*group, Start::Last(usize::MAX), usize::MAX).await;
+            let mut page = page.map_err(|error| format!("unavailable: {error}"))?;
             // A merge can leave holes among the oldest messages.
-            while stored.has_more {
-                stored = self
-                    .history(0)
-                    .unwrap()
-                    .read(*group, Start::After(stored.next), usize::MAX)
-                    .await
-                    .unwrap();
+            while page.has_more {
+                page = history.read(*group, Start::After(page.next), usize::MAX).await.unwrap();
             }
             let ledger = ledger.borrow();
             ledger
-                .check(&stored, self.scenario != Scenario::Chaos)
+                .check(&page.messages, page.next, self.allowed())
                 .map_err(|error| format!("{error} in {group}"))?;
             report.published += ledger.acknowledged.len();
             report.received += ledger.clients.iter().map(|client| client.events.len()).sum::<usize>();
-            report.resets += ledger.clients.iter().map(Client::resets).sum::<usize>();
+            report.resets += ledger.clients.iter().flat_map(Client::resets).count();
+            report.moved += page.messages.iter().filter(|it| it.former_position().is_some()).count();
+        }
+        if self.count(|stats| stats.messages_reappended) != merged {
+            return Err("unmerged: a group waited for a read".into());
         }
         let must_succeed = matches!(self.scenario, Scenario::Calm | Scenario::Rolling | Scenario::Crashes);
         match self.errors.borrow().first().filter(|_| must_succeed) {
             Some(error) => Err(format!("failed: {error}")),
             None => Ok(report),
+        }
+    }
+
+    fn count(&self, counter: fn(CacheStats) -> u64) -> u64 {
+        self.opened.borrow().iter().map(|history| counter(history.stats())).sum()
+    }
+
+    /// A counted loss is allowed only with a cause: an old node, or a limit that the publishers reach.
+    fn allowed(&self) -> Allowed {
+        let has_cause = self.scenario == Scenario::MixedReleases || self.config.max_messages < 10_000;
+        if self.may_lose.get() || (has_cause && self.count(|stats| stats.messages_lost) > 0) {
+            Allowed::Losses
+        } else if self.scenario == Scenario::Chaos || self.scenario.is_about_splits() {
+            Allowed::Moves
+        } else {
+            Allowed::Nothing
         }
     }
 
@@ -190,14 +252,19 @@ impl World {
     async fn publisher(self: Rc<Self>, id: usize, mut dice: Dice) {
         let nodes = self.size() - usize::from(self.scenario == Scenario::IdleIsolation);
         for number in 0.. {
-            sleep(if number % 4 == 0 { dice.millis(1200) } else { Duration::ZERO }).await;
+            let pause = if self.began.elapsed() < self.busy_until.get() { 20 } else { 1200 };
+            sleep(if number % 4 == 0 { dice.millis(pause) } else { Duration::ZERO }).await;
             if self.quiet.get() {
                 return;
             }
-            let (group, payload) = (dice.below(GROUPS.len()), Bytes::from(format!("{id}.{number}")));
+            // Each node has a publisher for each group, so that one unavailable group stalls no other.
+            let home = self.scenario.is_about_splits().then_some((id / GROUPS.len(), id % GROUPS.len()));
+            let group = home.map_or_else(|| dice.below(GROUPS.len()), |(_, group)| group);
+            let payload = Bytes::from(format!("{id}.{number}"));
             let style = dice.below(4);
-            for _ in 0..if style == 0 { 3 } else { 1 } {
-                let Some((node, history)) = self.running_from(dice.below(nodes)) else { break };
+            for attempt in 0..if style == 0 { 3 } else { 1 } {
+                let node = home.filter(|_| attempt == 0).map_or_else(|| dice.below(nodes), |(node, _)| node);
+                let Some((node, history)) = self.running_from(node) else { break };
                 let began = self.began.elapsed();
                 let result = match style {
                     0 => history.publish_once(GROUPS[group], &payload, payload.clone()).await,
@@ -215,6 +282,8 @@ impl World {
                     GROUPS[group], NAMES[node]
                 ));
                 let mut ledger = self.ledgers[group].borrow_mut();
+                let is_undisturbed = self.disturbed.get() + Duration::from_secs(4) < began;
+                ledger.appended_once.extend((style != 0 && is_undisturbed).then(|| payload.clone()));
                 match result {
                     Ok(position) => ledger.acknowledged.push((position, payload.clone())),
                     Err(error) => {
@@ -259,6 +328,18 @@ impl World {
         self.log.borrow_mut().push(format!("{:?}: {line}", self.began.elapsed()));
     }
 
+    fn disturb(&self, line: String) {
+        self.disturbed.set(self.began.elapsed());
+        self.log(line);
+    }
+
+    fn separate(&self, side: &[&str]) {
+        self.disturb(format!("split off {side:?}"));
+        for rest in NAMES.iter().filter(|rest| !side.contains(rest)) {
+            side.iter().for_each(|name| self.network.cut(name, rest));
+        }
+    }
+
     /// Injects the faults of one round. In the last one, the publishers stop before the faults do.
     async fn inject(&self, dice: &mut Dice, is_last: bool) -> Result<(), String> {
         let count = if self.scenario == Scenario::Chaos { 1 + dice.below(3) } else { 1 };
@@ -274,7 +355,11 @@ impl World {
                 Scenario::Crashes => 1,
                 Scenario::Isolation | Scenario::IdleIsolation => 2 + dice.below(2),
                 Scenario::Chaos => dice.below(8),
+                Scenario::Splits | Scenario::CrashInMerge | Scenario::MixedReleases => {
+                    return self.split_and_heal(dice, is_last).await;
+                }
             };
+            self.may_lose.set(self.may_lose.get() || kind == 5 || (kind <= 1 && count > 1));
             self.fault(kind, node, dice).await?;
             if count > 1 {
                 sleep(dice.millis(3000)).await;
@@ -296,15 +381,9 @@ impl World {
 
     async fn fault(&self, kind: usize, node: usize, dice: &mut Dice) -> Result<(), String> {
         let (name, other) = (NAMES[node], NAMES[(node + 1 + dice.below(self.size() - 1)) % self.size()]);
-        let separate = |side: &[&str]| {
-            self.log(format!("split off {side:?}"));
-            for rest in NAMES.iter().filter(|rest| !side.contains(rest)) {
-                side.iter().for_each(|name| self.network.cut(name, rest));
-            }
-        };
         match kind {
             0 => {
-                self.log(format!("drain {name}"));
+                self.disturb(format!("drain {name}"));
                 let Some((muster, _)) = self.nodes.borrow()[node].clone() else { return Ok(()) };
                 let drained = muster.drain(Duration::from_secs(20)).await;
                 self.nodes.borrow_mut()[node] = None;
@@ -314,19 +393,19 @@ impl World {
                 }
             }
             1 => self.crash(name),
-            2 => separate(&[name]),
+            2 => self.separate(&[name]),
             3 => {
-                self.log(format!("freeze {name}"));
+                self.disturb(format!("freeze {name}"));
                 self.network.freeze(name);
             }
-            4 => separate(&[name, other]),
+            4 => self.separate(&[name, other]),
             5 => [name, other].into_iter().for_each(|name| self.crash(name)),
             6 => {
-                self.log(format!("cut {name} from {other}"));
+                self.disturb(format!("cut {name} from {other}"));
                 self.network.cut(name, other);
             }
             _ => {
-                self.log(format!("cut {name} to {other}, one way"));
+                self.disturb(format!("cut {name} to {other}, one way"));
                 self.network.cut_one_way(name, other);
             }
         }
@@ -334,20 +413,23 @@ impl World {
     }
 
     fn crash(&self, name: &str) {
-        self.log(format!("crash {name}"));
+        self.disturb(format!("crash {name}"));
         self.network.crash(name);
         self.nodes.borrow_mut()[NAMES.iter().position(|it| *it == name).unwrap()] = None;
     }
 
     /// Ends all faults, restarts the stopped nodes, and waits until every message has its replicas.
     async fn recover(&self) -> Result<(), String> {
-        self.log("recover".into());
+        self.disturb("recover".into());
         self.network.heal_all();
         for (node, name) in NAMES.iter().enumerate().take(self.size()) {
             self.network.thaw(name);
             if self.history(node).is_none() {
-                let muster = Muster::builder("sim").transport(self.network.node(name)).start().await.unwrap();
+                let old = (self.scenario == Scenario::MixedReleases).then_some(NAMES[0]);
+                let transport = Mixed { inner: self.network.node(name), old };
+                let muster = Muster::builder("sim").transport(transport).start().await.unwrap();
                 let history = muster.history(self.config.clone()).await.unwrap();
+                self.opened.borrow_mut().push(history.clone());
                 self.nodes.borrow_mut()[node] = Some((muster, history));
             }
         }
