@@ -26,7 +26,10 @@ async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
 async fn presence_and_history_survive_a_cut_and_a_crash() {
     let findings = rooms::run(Placement::Memory, 3, Duration::from_secs(3)).await.unwrap();
     assert_eq!(findings.violations, Vec::<String>::new());
-    assert_eq!(findings.lines[1..], ["presence: 0 ghosts", "history: 0 missed, 0 out of order"]);
+    assert_eq!(
+        findings.lines[1..],
+        ["presence: 0 ghosts", "history: 0 missed, 0 out of order", "history: 0 acknowledged lost"]
+    );
 }
 
 /// Over NATS, the scenario also kills and restarts the server while messages are in flight.

@@ -1,7 +1,10 @@
 //! The second part of `--check`: presence and history, as users on every node see them.
 //!
 //! Two senders write throughout. The last node is cut off (on the memory network), returns, and crashes. Of its
-//! two users, one resumes on another node and the other never comes back.
+//! two users, one resumes on another node and the other never comes back. During the cut, [`sides`]
+//! writes to further rooms from both sides.
+
+mod sides;
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::SocketAddr;
@@ -17,7 +20,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
-use super::client::{self, Stream};
+use self::sides::Sides;
+use super::client::{self, Sink, Stream};
 use super::deployment::{Deployment, Placement};
 use crate::server::cluster::Stop;
 use crate::server::wire::{Command, HistoryEntry, Person};
@@ -80,13 +84,13 @@ impl Drop for User {
 }
 
 impl User {
-    /// Follows the room on each of `nodes` in turn, until that connection ends.
-    fn start(name: String, nodes: Vec<SocketAddr>) -> Self {
+    /// Follows `room` on each of `nodes` in turn, until that connection ends.
+    fn start(name: String, room: &str, nodes: Vec<SocketAddr>) -> Self {
         let (name, screen) = (Arc::<str>::from(name), Arc::<Mutex<Screen>>::default());
-        let (user, shared) = (name.clone(), screen.clone());
+        let (user, room, shared) = (name.clone(), room.to_owned(), screen.clone());
         let task = spawn(async move {
             for node in nodes {
-                if let Err(error) = follow(node, &user, &shared).await {
+                if let Err(error) = follow(node, &user, &room, &shared).await {
                     shared.lock().errors.push(error.to_string());
                 }
             }
@@ -105,10 +109,15 @@ async fn next_events(stream: &mut Stream) -> Result<Option<Vec<ServerEvent>>, Fa
     Ok(None)
 }
 
-async fn follow(node: SocketAddr, user: &Arc<str>, screen: &Mutex<Screen>) -> Result<(), Failure> {
+async fn follow(
+    node: SocketAddr,
+    user: &Arc<str>,
+    room: &str,
+    screen: &Mutex<Screen>,
+) -> Result<(), Failure> {
     let (mut sink, mut stream) = client::connect(node).await?;
     let (name, after) = (user.clone(), screen.lock().position);
-    let join = Command::Join { re: 1, user: user.clone(), name, room: ROOM.into(), quiet: false, after };
+    let join = Command::Join { re: 1, user: user.clone(), name, room: room.into(), quiet: false, after };
     client::send(&mut sink, serde_json::to_string(&join)?).await?;
     while let Some(events) = next_events(&mut stream).await? {
         let mut screen = screen.lock();
@@ -128,25 +137,33 @@ async fn follow(node: SocketAddr, user: &Arc<str>, screen: &Mutex<Screen>) -> Re
     Ok(())
 }
 
-/// Sends one message after another until `stop` is set. Returns their ids, all acknowledged.
-async fn send(node: SocketAddr, user: &str, stop: &AtomicBool) -> Result<Vec<Arc<str>>, Failure> {
-    let ((mut sink, mut stream), mut ids) = (client::connect(node).await?, Vec::new());
-    while !stop.load(Ordering::Relaxed) {
-        let id: Arc<str> = format!("{user}-{}", ids.len()).into();
-        let (user, name, room, text) = (user.into(), user.into(), ROOM.into(), id.to_string());
-        let say = Command::Say { re: 1, user, name, room, id: id.clone(), text };
-        client::send(&mut sink, serde_json::to_string(&say)?).await?;
-        'receipt: loop {
-            for event in
-                timeout(TIMEOUT, next_events(&mut stream)).await??.ok_or("a sender was disconnected")?
-            {
-                match event {
-                    ServerEvent::Sent => break 'receipt,
-                    ServerEvent::Failed { why } => return Err(format!("{id} was rejected: {why}").into()),
-                    _ => {}
-                }
+/// Sends the message `id`. The inner result is the server's answer.
+async fn say(
+    (sink, stream): &mut (Sink, Stream),
+    user: &str,
+    room: &str,
+    id: &Arc<str>,
+) -> Result<Result<(), String>, Failure> {
+    let (user, name, room, text) = (user.into(), user.into(), room.into(), id.to_string());
+    let say = Command::Say { re: 1, user, name, room, id: id.clone(), text };
+    client::send(sink, serde_json::to_string(&say)?).await?;
+    loop {
+        for event in timeout(TIMEOUT, next_events(stream)).await??.ok_or("a sender was disconnected")? {
+            match event {
+                ServerEvent::Sent => return Ok(Ok(())),
+                ServerEvent::Failed { why } => return Ok(Err(why)),
+                _ => {}
             }
         }
+    }
+}
+
+/// Sends one message after another until `stop` is set. Returns their ids, all acknowledged.
+async fn send(node: SocketAddr, user: &str, stop: &AtomicBool) -> Result<Vec<Arc<str>>, Failure> {
+    let (mut connection, mut ids) = (client::connect(node).await?, Vec::new());
+    while !stop.load(Ordering::Relaxed) {
+        let id: Arc<str> = format!("{user}-{}", ids.len()).into();
+        say(&mut connection, user, ROOM, &id).await?.map_err(|why| format!("{id} was rejected: {why}"))?;
         ids.push(id);
         sleep(INTERVAL).await;
     }
@@ -181,6 +198,7 @@ async fn apply_faults(
     deployment: &Deployment,
     users: &mut Vec<User>,
     cut: Duration,
+    sides: &Sides,
     violations: &mut Vec<String>,
 ) -> Result<usize, Failure> {
     let nodes = deployment.addresses().len();
@@ -190,10 +208,18 @@ async fn apply_faults(
         (1..nodes).for_each(|other| network.cut(&victim, &format!("n{other}")));
         let end = Instant::now() + cut;
         let (majority, minority) = users.split_at(nodes - 1);
-        ghosts += count_ghosts(majority, "during the cut", violations).await;
-        ghosts += count_ghosts(minority, "during the cut", violations).await;
-        sleep_until(end).await;
-        network.heal_all();
+        let wait_and_heal = async {
+            ghosts += count_ghosts(majority, "during the cut", violations).await;
+            ghosts += count_ghosts(minority, "during the cut", violations).await;
+            sleep_until(end).await;
+            wait_for(|| sides.both_have_written()).await;
+            if !sides.both_have_written() {
+                violations.push("one side of the cut has acknowledged no message".into());
+            }
+            network.heal_all();
+        };
+        let addresses = deployment.addresses();
+        tokio::join!(sides.write([addresses[0], addresses[nodes - 1]], cut), wait_and_heal).0?;
         ghosts += count_ghosts(users, "after the cut", violations).await;
         deployment.until_all_ready().await?;
     }
@@ -227,6 +253,13 @@ fn compare(users: &[User], senders: &[Vec<Arc<str>>]) -> (usize, usize) {
     (missed, out_of_order)
 }
 
+/// Returns the number of `acknowledged` messages that `user` lacks.
+fn count_lost<'a>(user: &User, acknowledged: impl Iterator<Item = &'a Arc<str>>) -> usize {
+    let screen = user.screen.lock();
+    let shown: HashSet<&Arc<str>> = screen.messages.iter().collect();
+    acknowledged.filter(|id| !shown.contains(id)).count()
+}
+
 /// Runs the check on a new cluster of at least two nodes.
 pub(crate) async fn run(placement: Placement, nodes: usize, cut: Duration) -> Result<Findings, Failure> {
     let deployment = Deployment::start(placement, nodes).await?;
@@ -238,15 +271,15 @@ pub(crate) async fn run(placement: Placement, nodes: usize, cut: Duration) -> Re
 async fn run_on(deployment: &Deployment, cut: Duration) -> Result<Findings, Failure> {
     let (addresses, mut violations) = (deployment.addresses(), Vec::new());
     let user = |(number, node): (usize, &SocketAddr)| {
-        User::start(format!("user-{number}"), vec![*node, addresses[0]])
+        User::start(format!("user-{number}"), ROOM, vec![*node, addresses[0]])
     };
     let mut users: Vec<User> = addresses.iter().enumerate().map(user).collect();
-    users.push(User::start("visitor".into(), vec![addresses[addresses.len() - 1]]));
+    users.push(User::start("visitor".into(), ROOM, vec![addresses[addresses.len() - 1]]));
     let mut ghosts = count_ghosts(&users, "at the start", &mut violations).await;
 
-    let stop = AtomicBool::new(false);
+    let (stop, sides) = (AtomicBool::new(false), Sides::new(addresses.len()));
     let faults = async {
-        let ghosts = apply_faults(deployment, &mut users, cut, &mut violations).await;
+        let ghosts = apply_faults(deployment, &mut users, cut, &sides, &mut violations).await;
         stop.store(true, Ordering::Relaxed);
         ghosts
     };
@@ -267,11 +300,13 @@ async fn run_on(deployment: &Deployment, cut: Duration) -> Result<Findings, Fail
     for user in &users {
         violations.extend(user.screen.lock().errors.iter().map(|error| format!("{}: {error}", user.name)));
     }
+    let lost = sides.count_lost(addresses[0], &mut violations).await;
     let cut = deployment.memory_network().map(|_| format!("a cut of {} s and ", cut.as_secs()));
     let lines = vec![
         format!("{} users followed {sent} messages through {}a crash", users.len(), cut.unwrap_or_default()),
         format!("presence: {ghosts} ghosts"),
         format!("history: {missed} missed, {out_of_order} out of order"),
+        format!("history: {} acknowledged lost", lost + count_lost(&users[0], senders.iter().flatten())),
     ];
     Ok(Findings { lines, violations })
 }
@@ -285,7 +320,7 @@ mod tests {
         let ids = |ids: &str| ids.split(' ').map(Arc::from).collect::<Vec<Arc<str>>>();
         let verdict = |second: &str| {
             let users = ["a0 b0 a1", second].map(|shown| {
-                let user = User::start("user".into(), Vec::new());
+                let user = User::start("user".into(), ROOM, Vec::new());
                 user.screen.lock().messages = ids(shown);
                 user
             });
