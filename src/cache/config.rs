@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::error::CacheError;
+use super::operation::log::MergeRules;
 use super::partition::PartitionId;
 use super::pattern::{PatternError, RecordPattern};
 use super::term::{Record, Term};
@@ -335,6 +336,8 @@ pub struct CacheConfig {
     ///
     /// Default: `false`.
     pub require_majority: bool,
+    #[serde(skip)]
+    pub(crate) merge_rules: MergeRules,
 }
 
 impl Default for CacheConfig {
@@ -365,6 +368,7 @@ impl Default for CacheConfig {
             ttl: None,
             max_memory: None,
             require_majority: false,
+            merge_rules: MergeRules::all(),
         }
     }
 }
@@ -685,6 +689,7 @@ impl CacheConfig {
             ttl,
             max_memory,
             require_majority,
+            merge_rules: _,
         } = self;
         let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 25] = [
             ("name", name, &other.name),

@@ -30,7 +30,7 @@ use super::history::is_prefix;
 use super::message::ReplicaMessage;
 use super::stream::Phase;
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role};
-use crate::cache::operation::log::CACHE_PREFIX;
+use crate::cache::operation::log::{self, CACHE_PREFIX};
 use crate::cache::store::{Cursor, Entry, Loser, MergePlan, SnapshotHeader, Write};
 use crate::cache::term::{Record, Term};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -186,6 +186,7 @@ impl Replica {
             false => self.store.plan_merge(plan, &offered.entries),
         };
         let Ok((write, losers)) = planned else { return };
+        let rescued = log::rescue(ctx.config, &losers);
         // If both writes are in the offering replica's history, one simply overwrote the other. That is not a
         // conflict, even if they arrive in different chunks.
         let in_their_history = |write: &Version| {
@@ -199,6 +200,10 @@ impl Replica {
         let unreported = conflicts.filter(|loser| mark_reported(reported, loser)).collect::<Vec<_>>();
         for loser in unreported {
             self.emit(CacheEvent::Conflict { partition: self.id, loser });
+        }
+        // Before the merge, which may replace the only other copy.
+        if rescued.into_iter().any(|write| self.append(write, ctx).is_err()) {
+            return;
         }
         let changes_store = !matches!(&write, Write::Merge(entries) if entries.is_empty());
         if changes_store && self.append(write, ctx).is_err() {
