@@ -318,6 +318,21 @@ pub enum CacheError {
         /// The nodes that lack it.
         nodes: Vec<NodeId>,
     },
+    /// The consensus group of a `Strong` cache cannot decide, and the call needs it to. The cache continues by
+    /// itself once the cause is gone; see the [guide](crate::guide::cache#strong-mode).
+    #[error(
+        "the consensus group cannot decide: {reason}{}{}; nothing was changed",
+        if nodes.is_empty() { "" } else { ": " },
+        nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
+    )]
+    #[serde(skip)]
+    #[non_exhaustive]
+    NoConsensus {
+        /// A description of the cause.
+        reason: String,
+        /// The nodes that the group waits for, if this node knows them.
+        nodes: Vec<NodeId>,
+    },
 }
 
 /// Formats the failed partitions of a [`CacheError::Partial`] and the first of their errors.
@@ -382,6 +397,7 @@ impl CacheError {
             | CacheError::Timeout { .. }
             | CacheError::NotEnoughAcks { .. }
             | CacheError::NoQuorum { .. }
+            | CacheError::NoConsensus { .. }
             | CacheError::Busy => true,
             CacheError::Partial { missing, .. } => missing.iter().all(|(_, error)| error.is_retryable()),
             CacheError::Batch { refused, failed, .. } => {
@@ -437,6 +453,7 @@ impl CacheError {
             | CacheError::StaleEpoch { .. }
             | CacheError::NotActive { .. }
             | CacheError::NoQuorum { .. }
+            | CacheError::NoConsensus { .. }
             | CacheError::WriteLost { .. }
             | CacheError::Partial { .. }
             | CacheError::Busy

@@ -47,6 +47,8 @@ fn check_messages(samples: &[Message]) {
         Message::Departures(_) => "departures",
         #[cfg(feature = "consensus")]
         Message::Inheritance(_) => "inheritance",
+        #[cfg(feature = "consensus")]
+        Message::Defunct(_) => unreachable!("`cache::node::strong` has this one"),
         Message::Command(_) => "command",
         Message::Clock(_) => "clock",
         Message::Evict(_) => "evict",

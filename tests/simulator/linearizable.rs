@@ -1,9 +1,10 @@
 //! Checks single-key histories of the cache in virtual time, under crashes, restarts, splits, process pauses,
-//! clock drift, drains and restarts of all voters. The nodes run in the cluster of the cache simulator.
+//! clock drift, drains and the loss of a majority of the voters. The nodes run in the cluster of the cache simulator.
 //!
 //! * `Strong`: under all these faults, each key's history is linearizable according to stateright's checker,
-//!   atomic operations included. If a restart of all voters takes every owner of a partition, the histories of
+//!   atomic operations included. If the voters' crashes take every owner of a partition, the histories of
 //!   its keys end there, and a node must report the loss.
+//!   After crashes during a drain or a join, the cache continues without an operator (`windows.rs`).
 //! * `Sync` with quorum reads, under crashes and restarts: a read that begins after a write was acknowledged
 //!   returns that write or a later one. This is weaker than linearizability. Reads that overlap a write may
 //!   see the new value and then the old one, and both sides of a split may continue unless `expected_nodes`
@@ -21,12 +22,14 @@ mod faults;
 pub(crate) mod history;
 pub(crate) mod run;
 pub(crate) mod survive;
+pub(crate) mod windows;
 
 use std::time::Instant;
 
 use self::history::{Call, has_no_stale_read, is_linearizable};
-use self::run::{Counts, Run, execute, strong};
+use self::run::{Counts, Run, Schedule, execute, strong};
 use self::survive::survive;
+use self::windows::window;
 use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, ReadMode, WriteMode};
 
@@ -34,6 +37,7 @@ use crate::runner::{number, profile, sized};
 
 /// The number of seeds, and the operations (or crash rounds) per seed.
 const STRONG: (u64, usize) = sized((4, 1200), (100, 2200));
+const WINDOWS: (u64, usize) = sized((16, 30), (800, 100));
 const SYNC: (u64, usize) = sized((2, 600), (20, 2000));
 const SURVIVE: (u64, usize) = sized((1, 6), (6, 20));
 
@@ -115,6 +119,17 @@ fn strong_histories_are_linearizable_per_key() {
 }
 
 #[test]
+fn strong_recovers_from_crashes_during_a_change_of_the_voters() {
+    let prepare = |seed, operations| window(seed, operations, Rules::all());
+    let name = "strong_recovers_from_crashes_during_a_change_of_the_voters";
+    let (total, count) = check_histories(name, "windows", WINDOWS, prepare, is_linearizable);
+    if is_full_sweep() {
+        assert!(total.acknowledged > count / 6 && total.read > count / 4, "too few operations succeeded");
+        assert!(total.new_groups as u64 > WINDOWS.0 / 8, "too few crashes stopped the group");
+    }
+}
+
+#[test]
 fn a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began() {
     let prepare = |seed: u64, operations| {
         let config = CacheConfig::new("recent")
@@ -123,7 +138,14 @@ fn a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began() {
             .write_mode(WriteMode::Sync)
             .read_mode(ReadMode::Quorum);
         let nodes = 3 + (seed % 3) as usize;
-        Run { nodes, config, replaces_groups: false, seed, operations, rules: Rules::all() }
+        Run {
+            nodes,
+            config,
+            schedule: Schedule::Random { replaces_groups: false },
+            seed,
+            operations,
+            rules: Rules::all(),
+        }
     };
     println!(
         "sync writes, quorum reads: without a split, a read that begins after a write was acknowledged \

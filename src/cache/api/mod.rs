@@ -390,8 +390,8 @@ impl Cache {
     ///
     /// # Errors
     /// * [`CacheError::TooLarge`] if `partition` is out of range.
-    /// * [`CacheError::NoQuorum`] in write mode `Strong`, if this node's consensus group cannot decide now.
-    ///   The call has no effect.
+    /// * [`CacheError::NoQuorum`] or [`CacheError::NoConsensus`] in write mode `Strong`, if this node's
+    ///   consensus group cannot decide now. The call has no effect.
     /// * [`CacheError::Stopped`] if the cache is closed.
     ///
     /// # Examples
@@ -420,8 +420,8 @@ impl Cache {
     /// partitions have resumed; wait for them with [`Cache::until_ready`].
     ///
     /// # Errors
-    /// * [`CacheError::NoQuorum`] in write mode `Strong`, if the consensus group of some partitions cannot
-    ///   decide now. The other partitions are resumed.
+    /// * [`CacheError::NoQuorum`] or [`CacheError::NoConsensus`] in write mode `Strong`, if the consensus
+    ///   group of some partitions cannot decide now. The other partitions are resumed.
     /// * [`CacheError::Stopped`] if the cache is closed.
     pub fn accept_all_losses(&self) -> Result<(), CacheError> {
         self.check_open()?;

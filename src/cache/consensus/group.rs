@@ -41,6 +41,8 @@ pub(super) struct Group {
     probe: Option<Probe>,
     /// The remaining ticks during which this node, having resigned as leader, does not campaign.
     abstain_ticks: usize,
+    /// The ticks since the last message from a leader.
+    silent_ticks: usize,
 }
 
 impl std::fmt::Debug for Group {
@@ -105,7 +107,8 @@ impl Group {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, log, &logger).ok()?;
         let (me, senders) = (me.clone(), BTreeMap::new());
-        let mut group = Self { id, founders, me, seed, raw, senders, probe: None, abstain_ticks: 0 };
+        let mut group =
+            Self { id, founders, me, seed, raw, senders, probe: None, abstain_ticks: 0, silent_ticks: 0 };
         group.seed_election_timeout();
         Some(group)
     }
@@ -129,6 +132,26 @@ impl Group {
         self.raw.raft.leader_id != raft::INVALID_ID
     }
 
+    /// Returns true if this node leads, or has heard from a leader within an election timeout. A learner holds no
+    /// elections, so it knows of a leader long after that one has gone.
+    pub(super) fn hears_leader(&self) -> bool {
+        self.is_leader() || (self.has_leader() && self.silent_ticks < ELECTION_TICKS.0)
+    }
+
+    pub(super) fn last_index(&self) -> u64 {
+        self.raw.raft.raft_log.last_index()
+    }
+
+    /// Returns the voters and learners, and the nodes that an unapplied entry adds.
+    pub(super) fn logged_members(&self) -> Vec<Peer> {
+        let added = self.raw.store().unapplied().filter_map(|entry| match message::from_entry(entry)? {
+            EntryPayload::Member(member, Role::Voter | Role::Learner) => Some(member.peer),
+            _ => None,
+        });
+        let applied = self.state().members.values().map(|member| member.peer.clone());
+        applied.chain(added).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
     pub(super) fn leader(&self) -> Option<&Member> {
         self.state().members.get(&self.raw.raft.leader_id)
     }
@@ -150,6 +173,7 @@ impl Group {
 
     pub(super) fn tick(&mut self) {
         self.probe.take_if(Probe::tick);
+        self.silent_ticks = self.silent_ticks.saturating_add(1);
         self.abstain_ticks = if self.has_leader() { 0 } else { self.abstain_ticks.saturating_sub(1) };
         if self.abstain_ticks == 0 {
             self.raw.tick();
@@ -166,6 +190,9 @@ impl Group {
         if let Some(message) = message.into_library(id, mine, &self.raw.raft) {
             // A message that the library refuses counts as lost. Its sender retries.
             let _ = self.raw.step(message);
+        }
+        if self.raw.raft.leader_id == id {
+            self.silent_ticks = 0;
         }
         self.seed_election_timeout();
     }
@@ -242,7 +269,8 @@ impl Group {
         self.raw.mut_store().compact();
     }
 
-    fn step_down(&mut self) {
+    /// Becomes a follower that knows no leader.
+    pub(super) fn step_down(&mut self) {
         self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
         self.seed_election_timeout();
     }

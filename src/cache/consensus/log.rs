@@ -87,6 +87,11 @@ impl Log {
         }
     }
 
+    /// Returns the entries that are not applied yet. Any of them may be committed without this node's knowledge.
+    pub(super) fn unapplied(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.index > self.applied.0)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.entries.len()
     }

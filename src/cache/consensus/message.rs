@@ -17,7 +17,7 @@ use super::state::{Change, EntryPayload, Member, Role, State};
 /// The maximum number of entries in a received message.
 const MAX_ENTRIES: usize = 4096;
 /// The maximum number of members in a received snapshot.
-const MAX_NODES: usize = 4096;
+pub(super) const MAX_NODES: usize = 4096;
 /// The highest term, index, attempt or epoch counter that is accepted. No real counter reaches it, and it
 /// leaves enough headroom that incrementing cannot overflow, here or in the library.
 pub(super) const MAX_NUMBER: u64 = u64::MAX / 2;
@@ -34,7 +34,7 @@ pub struct GroupId {
 }
 
 impl GroupId {
-    fn is_sound(&self) -> bool {
+    pub(super) fn is_sound(&self) -> bool {
         self.attempt <= MAX_NUMBER
     }
 }

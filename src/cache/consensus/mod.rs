@@ -57,13 +57,14 @@
 //! There are `2 * replicas - 1` voters, so that the group tolerates as many crashes as the data. The other
 //! members are learners. A voter that has left is replaced as soon as a learner is ready, in two single-node
 //! changes, and a draining voter gives up its vote before it leaves. Two remaining nodes have one voter
-//! (see `group::membership`). The group does not survive the simultaneous loss of a majority of its voters: it
-//! then decides nothing (`NoQuorum`) until the other voters have restarted too and a new group replaces it (see
-//! `recovery`). Partitions that still have all their owners keep serving.
+//! (see `group::membership`). The group does not survive the loss of half of its voters. It then decides nothing
+//! (`NoConsensus`) until each of its members is present or has restarted (see `defunct`). They then found a new
+//! group, which continues with the surviving owners (see `recovery`). Partitions that still have all their owners
+//! keep serving meanwhile.
 //!
 //! # Founding a group
 //! Without a disk, a node cannot know by itself whether a group exists. A group is therefore founded only
-//! when the settled view has **at least `expected_nodes`** members, none of them knows of an established
+//! when the settled view has **at least `expected_nodes`** members, none of them knows of a viable
 //! group, and every one of them has joined the new one:
 //!
 //! ```text
@@ -75,11 +76,11 @@
 //!  with all its voters it is established, and only then decides configs
 //! ```
 //!
-//! Two groups can arise only if there are twice as many nodes as `expected_nodes`, or if that many nodes
-//! restart while cut off from every node that knows the group.
+//! Two groups can arise only if `expected_nodes` nodes are cut off from the group, and none of them knows one of
+//! the members on the other side, or has outlived all the voters that it knows.
 //!
 //! A failed attempt, for example one whose founder dies, is followed by a higher one, which must include
-//! every founder of the earlier attempt or a later incarnation of it. A node that promises the higher group
+//! every founder of the earlier attempt that has not ended. A node that promises the higher group
 //! freezes its part in the lower one but keeps that state, and resumes it if the lower group turns out to be
 //! established.
 
@@ -92,6 +93,7 @@ use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Mutation, Rules};
 use crate::types::{NodeId, Peer};
 
+mod defunct;
 mod group;
 mod lease;
 mod log;
@@ -102,6 +104,8 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use defunct::Defunct;
+use defunct::Evidence;
 use group::{Group, Progress};
 pub(crate) use lease::Leases;
 pub use message::{ConsensusMessage, GroupId, RaftMessage};
@@ -175,7 +179,10 @@ pub struct Consensus {
     founding: Option<Founding>,
     /// The earliest time for an attempt that no change of the members has caused.
     next_founding: Duration,
+    /// The highest attempt of this node or of a defunct group. A late `Joined` must not count for a later attempt.
+    last_attempt: u64,
     group: Option<Group>,
+    evidence: Evidence,
     recovery: Recovery,
     proposals: BTreeMap<PartitionId, Proposal>,
     next_tick: Duration,
@@ -200,7 +207,9 @@ impl Consensus {
             promised: None,
             founding: None,
             next_founding: now,
+            last_attempt: 0,
             group: None,
+            evidence: Evidence::default(),
             recovery: Recovery::default(),
             proposals: BTreeMap::new(),
             next_tick: now + TICK,
@@ -325,7 +334,9 @@ impl Consensus {
     }
 
     fn is_frozen(&self, group: &Group) -> bool {
+        // A notice proves that its group was established.
         !group.state().established
+            && self.evidence.notice_for(&group.id).is_none()
             && self.promised.as_ref().is_some_and(|(promised, _)| *promised != group.id)
     }
 }
@@ -338,6 +349,7 @@ impl Consensus {
         self.members.clone_from(members);
         self.members.insert(self.me.clone());
         self.complete = complete;
+        self.judge_group(now);
         self.consider_founding(now);
         self.drive(now);
     }
@@ -349,7 +361,7 @@ impl Consensus {
 
     /// Handles a link that came up, by resending `Found` messages and undecided proposals.
     pub fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
-        let _ = peer;
+        self.evidence.handle_link_change(peer);
         if let Some(founding) = &mut self.founding {
             founding.retry_at = now;
         }
@@ -359,6 +371,7 @@ impl Consensus {
 
     /// Handles a link that went down. A leader treats its messages in flight to `peer` as lost.
     pub fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
+        self.evidence.handle_link_change(peer);
         if let Some(group) = &mut self.group {
             group.report_link_down(peer);
         }
@@ -398,11 +411,13 @@ impl Consensus {
             self.next_tick = now + TICK;
             let frozen = self.active().is_none();
             if let Some(group) = self.group.as_mut().filter(|_| !frozen) {
-                group.tick();
+                // The library refuses its vote to others while it knows a leader, which only a tick can time out.
+                if self.evidence.covers(group) { group.step_down() } else { group.tick() }
             }
+            self.tick_evidence(now);
         }
         if self.founding.is_none() && now >= self.next_founding && !self.is_viable() {
-            let is_starting = !self.is_established() && self.active().is_some_and(Group::has_leader);
+            let is_starting = !self.is_established() && self.active().is_some_and(Group::hears_leader);
             if !is_starting {
                 self.consider_founding(now);
             }
@@ -440,18 +455,19 @@ impl Consensus {
         let names: BTreeSet<&NodeId> = self.members.iter().map(|member| &member.peer.node).collect();
         let enough_nodes = self.complete && names.len() == self.members.len() && names.len() >= self.expected;
         let first = self.members.first() == Some(&self.me);
-        if self.is_viable() || !enough_nodes || !first {
+        let founders: Vec<_> = self.members.iter().cloned().collect();
+        if self.is_viable() || !enough_nodes || !first || !self.may_found_with(&founders) {
             self.founding = None;
             return;
         }
-        let founders: Vec<_> = self.members.iter().cloned().collect();
         let under_way = self.founding.as_ref().is_some_and(|founding| founding.founders == founders);
         let begun = self.active().is_some_and(|group| group.founders == founders && group.has_leader());
         if under_way || (begun && !self.is_established()) {
             return;
         }
-        let attempt = self.promised.as_ref().map_or(0, |(group, _)| group.attempt).saturating_add(1);
-        let group = GroupId { attempt, founder: self.me.clone() };
+        let promised = self.promised.as_ref().map_or(0, |(group, _)| group.attempt);
+        self.last_attempt = self.last_attempt.max(promised).saturating_add(1);
+        let group = GroupId { attempt: self.last_attempt, founder: self.me.clone() };
         self.promised = Some((group.clone(), founders.clone()));
         self.next_founding = now + FOUNDING_INTERVAL;
         let joined = BTreeSet::from([self.me.clone()]);
@@ -479,11 +495,13 @@ impl Consensus {
         }
         // The new attempt must include all founders of the earlier ones, because any of them may know that an
         // earlier group was established. For a defunct group, this node knows that already.
-        let asked = |old: &Member| founders.iter().any(|new| new.peer.node == old.peer.node);
+        let asked = |old: &Member| self.is_accounted_for(&old.peer, &founders);
         let defunct = self.group.as_ref().filter(|group| group.state().established).map(|group| &group.id);
         let current = current.filter(|(promised, _)| Some(promised) != defunct);
         let before = self.group.as_ref().filter(|_| defunct.is_none()).map(|group| &group.founders);
-        if !current.map(|(_, old)| old).into_iter().chain(before).flatten().all(asked) {
+        if !current.map(|(_, old)| old).into_iter().chain(before).flatten().all(asked)
+            || !self.may_found_with(&founders)
+        {
             return;
         }
         self.promised = Some((group.clone(), founders));
@@ -512,23 +530,32 @@ impl Consensus {
 
     /// Switches to a group that a peer knows to be established. Any promise to another group is void, because
     /// that group cannot have started.
+    ///
+    /// If a notice names the group, the peer may only be late to learn that it is defunct. Attempts to replace it
+    /// then go on, and a node that has left it for a successor does not return, as it has forgotten its log.
     fn handle_established(&mut self, group: GroupId) {
-        if self.is_viable() {
+        let is_doubted = self.evidence.notice_for(&group).is_some();
+        if self.is_viable() || (is_doubted && self.group.as_ref().is_some_and(|own| own.id > group)) {
             return;
         }
-        self.founding = None;
         self.recovery.note_established(&group);
         if self.group.as_ref().is_none_or(|own| own.id != group) {
             self.group = Group::join(&self.me, group.clone(), Vec::new(), self.seed);
         }
-        let founders = self.group.as_ref().map(|group| group.founders.clone()).unwrap_or_default();
-        self.promised = Some((group, founders));
+        if !is_doubted {
+            let founders = self.group.as_ref().map(|group| group.founders.clone()).unwrap_or_default();
+            (self.promised, self.founding) = (Some((group, founders)), None);
+        }
     }
 
     fn handle_raft(&mut self, from: Member, id: GroupId, established: bool, message: RaftMessage) {
         let own = self.group.as_ref().is_some_and(|group| group.id == id);
         if !own && self.is_viable() {
             // The sender is in another group and does not know of this established one yet.
+            return;
+        }
+        if !self.is_viable() && self.has_ended(&from.peer) {
+            // A late message could revive a group whose successor this node has already joined.
             return;
         }
         if established && !self.is_viable() {
@@ -541,12 +568,9 @@ impl Consensus {
             };
             self.group = Group::join(&self.me, id.clone(), founders.clone(), self.seed);
         }
-        if let Some(group) = self.group.as_mut() {
-            let frozen = !group.state().established
-                && self.promised.as_ref().is_some_and(|(promised, _)| *promised != group.id);
-            if !frozen && group.id == id {
-                group.step(&from, message);
-            }
+        let is_active = self.active().is_some_and(|group| group.id == id);
+        if let Some(group) = self.group.as_mut().filter(|_| is_active) {
+            group.step(&from, message);
         }
     }
 
@@ -635,6 +659,7 @@ impl Consensus {
             progress.decided.extend(state.configs.keys());
         }
         self.effects.extend(progress.decided.into_iter().map(ConsensusEffect::Decided));
+        self.judge_group(now);
         if self.is_viable() {
             self.founding = None;
             self.recovery.note_established(&id);

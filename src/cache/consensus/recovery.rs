@@ -1,23 +1,20 @@
-//! Replacing a group whose voters have all ended.
+//! Replacing a group that is [`defunct`](super::defunct).
 //!
-//! Such a group is *defunct*: it can never decide again. Its remaining members found a successor by the usual
-//! protocol. They keep the old group's state until the successor has started, because a member that was cut
-//! off may know only voters that have since been replaced.
+//! Its remaining members found a successor by the usual protocol. They keep the old group's state until the
+//! successor has started, because a member that was cut off may know only voters that have since been replaced.
 //!
 //! # Invariants
-//! * The successor *inherits* the newest config of each partition that any founder knows, so a partition
-//!   with a surviving owner keeps its data.
+//! * The successor *inherits* the newest config of each partition that any founder knows. An owner learns a config
+//!   before it logs a write of that epoch, so the inherited owners have every committed write that has survived.
 //! * Inherited epoch counters and the successor's log start at the next multiple of [`GENERATION`]. They are
 //!   therefore above everything that the old group decided, including decisions that no founder learned.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use super::group::Group;
 use super::message::{GroupId, MAX_NUMBER};
 use super::{Consensus, Decided};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::Mutation;
-use crate::types::Peer;
 
 /// The range of epoch counters and log indices that one group may use.
 const GENERATION: u64 = 1 << 32;
@@ -37,8 +34,6 @@ impl Decided {
 /// One member's state for replacing a group.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// The peers known to have ended, or `None` while some member may be unable to replace a group.
-    ended: Option<BTreeSet<Peer>>,
     /// The newest configs that the founders have reported to this node.
     inheritance: BTreeMap<PartitionId, Decided>,
     /// The last group that this node knew to be established, possibly only from a peer.
@@ -70,19 +65,6 @@ impl Recovery {
 }
 
 impl Consensus {
-    /// Returns true if this node's group is established and not defunct.
-    pub(crate) fn is_viable(&self) -> bool {
-        self.group.as_ref().is_some_and(|group| group.state().established && !self.is_defunct(group))
-    }
-
-    fn is_defunct(&self, group: &Group) -> bool {
-        let Some(ended) = &self.recovery.ended else { return false };
-        let has_restarted = |voter: &Peer| {
-            self.members.iter().any(|m| m.peer.node == voter.node && m.peer.incarnation > voter.incarnation)
-        };
-        group.voters().all(|voter| ended.contains(&voter.peer) || has_restarted(&voter.peer))
-    }
-
     /// Returns true between leaving one group and learning the state of its successor. The applied index
     /// then says nothing about this node's earlier takeovers.
     pub(crate) fn is_between_groups(&self) -> bool {
@@ -92,11 +74,6 @@ impl Consensus {
 
     pub(super) fn is_founder(&self) -> bool {
         self.group.as_ref().is_some_and(|group| group.founders.contains(&self.me))
-    }
-
-    /// Sets the peers that are known to have ended. `None` keeps a defunct group from being replaced.
-    pub(crate) fn set_ended(&mut self, ended: Option<BTreeSet<Peer>>) {
-        self.recovery.ended = ended;
     }
 
     /// Records a founder's configs, for a group that this node may found.

@@ -176,6 +176,8 @@ impl CacheNode {
             return;
         }
         let error = pending.deadline_error();
+        #[cfg(feature = "consensus")]
+        let error = self.blame_consensus(error);
         let at_replica = matches!(pending.state, State::AtReplica);
         if let Some(index) = self.index_of(pending.partition).filter(|_| at_replica) {
             self.forget_write(index, id);

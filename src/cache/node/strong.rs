@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 use super::any_replica::Replica;
 use super::{CacheMessage, CacheNode, Message, Shard};
 use crate::cache::consensus::{
-    Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Leases, Member,
+    Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Defunct, Leases, Member,
 };
+use crate::cache::error::{Applied, CacheError};
 use crate::cache::partition::PartitionId;
 #[cfg(feature = "testing")]
 use crate::cache::replica::Rules;
@@ -126,7 +127,13 @@ impl CacheNode {
         let member = |peer: &Peer| Some(Member { peer: peer.clone(), opening: opening(peer)? });
         let members: BTreeSet<Member> = self.peers.participants().filter_map(member).collect();
         let all_upgraded = self.peers.support(Capability::CacheHeals).is_unanimous();
-        strong.consensus.set_ended(all_upgraded.then(|| self.members.ended.clone()));
+        let support = self.peers.support(Capability::CacheSplits);
+        let outdated = support.lacking.into_iter().map(|peer| peer.node).collect();
+        let (ended, outdated) = (
+            all_upgraded.then(|| self.members.ended.clone()),
+            support.unknown.is_empty().then_some(outdated),
+        );
+        strong.consensus.set_evidence(ended, outdated);
         strong.consensus.set_draining(self.members.draining.iter().cloned().collect());
         strong.drain_confirmed.retain(|peer, _| self.members.live.contains(peer));
         if self.draining && strong.draining_since.is_none() {
@@ -161,6 +168,37 @@ impl CacheNode {
         if let Some(strong) = &mut self.strong {
             strong.consensus.inherit(configs);
         }
+    }
+
+    pub(super) fn handle_defunct(&mut self, from: &Peer, notice: Defunct, now: Duration) {
+        let is_open = !self.closed && self.peers.opening_of(from).is_some();
+        if let Some(strong) = self.strong.as_mut().filter(|_| is_open) {
+            strong.touched = true;
+            strong.consensus.handle_defunct(notice, now);
+            self.settle(now);
+        }
+    }
+
+    /// Sends the notice of a defunct group, if `to` is owed one and can read it.
+    fn send_notice(&mut self, to: &Peer) {
+        let is_known = self.peers.has(to, Capability::CacheSplits) == Some(true) && self.peers.is_up(to);
+        let strong = self.strong.as_mut().filter(|_| is_known);
+        if let Some(notice) = strong.and_then(|strong| strong.consensus.take_notice(to)) {
+            self.send(to.clone(), Lane::Control, Message::Defunct(Box::new(notice)));
+        }
+    }
+
+    /// Replaces the error of an operation that found no primary with the state of the consensus group, if that is
+    /// the cause.
+    pub(super) fn blame_consensus(&self, error: CacheError) -> CacheError {
+        let found_no_primary = matches!(
+            error,
+            CacheError::NotActive { .. }
+                | CacheError::WrongOwner { .. }
+                | CacheError::Unreachable { applied: Applied::No, .. }
+        );
+        let strong = self.strong.as_ref().filter(|_| found_no_primary);
+        strong.and_then(|strong| strong.consensus.obstacle()).unwrap_or(error)
     }
 
     /// Sends this node's configs to a founder, ahead of `Joined` and on the same lane.
@@ -307,11 +345,20 @@ impl CacheNode {
             if std::mem::take(&mut strong.touched) {
                 let health = (strong.consensus.is_whole(), strong.needs_me());
                 self.changed |= std::mem::replace(&mut strong.health, health) != health;
+                let owed: Vec<Peer> =
+                    self.peers.up().filter(|peer| strong.consensus.owes_notice(peer)).cloned().collect();
+                owed.iter().for_each(|peer| self.send_notice(peer));
             }
             return false;
         };
         match effect {
             ConsensusEffect::Send { to, message } => {
+                // The notice must come first, and has to wait for the peer's capabilities. All senders retry.
+                let is_owed = strong.consensus.owes_notice(&to) && !strong.consensus.is_viable();
+                if is_owed && self.peers.has(&to, Capability::CacheSplits).is_none() {
+                    return true;
+                }
+                self.send_notice(&to);
                 if let ConsensusMessage::Joined { .. } = message {
                     // Until the founder's capabilities are known, this node cannot send the configs that the
                     // founder needs. The founder repeats its request.
@@ -355,6 +402,18 @@ mod tests {
         let (message, mut bytes) = (Message::Inheritance(vec![(PartitionId::new(3), config)]), Vec::new());
         message.encode(&mut bytes).unwrap();
         assert_eq!(bytes, [69, 1, 3, 5, 1, b'a', 2, 1, 1, b'a', 2, 4]);
+        assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
+    }
+
+    /// A change here breaks rolling upgrades.
+    #[test]
+    fn golden_bytes_of_a_notice() {
+        let peer = |name| Peer::new(NodeId::new(name).unwrap(), Incarnation::new(2).unwrap());
+        let group = serde_json::json!({ "attempt": 3, "founder": Member { peer: peer("a"), opening: 4 } });
+        let notice = serde_json::json!({ "group": group, "index": 5, "members": [peer("b")] });
+        let (message, mut bytes) = (Message::Defunct(serde_json::from_value(notice).unwrap()), Vec::new());
+        message.encode(&mut bytes).unwrap();
+        assert_eq!(bytes, [75, 3, 1, b'a', 2, 4, 5, 1, 1, b'b', 2]);
         assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
     }
 }

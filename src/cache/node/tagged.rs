@@ -24,6 +24,8 @@ use crate::types::Peer;
 const DEPARTURES: u8 = 68;
 #[cfg(feature = "consensus")]
 const INHERITANCE: u8 = 69;
+#[cfg(feature = "consensus")]
+const DEFUNCT: u8 = 75;
 
 /// Any message between the corresponding shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,6 +38,9 @@ pub(crate) enum Message {
     /// The sender's configs, for the founder of a consensus group. Needs the capability `CacheHeals`.
     #[cfg(feature = "consensus")]
     Inheritance(super::strong::Inheritance),
+    /// The notice that a consensus group is defunct. Needs the capability `CacheSplits`.
+    #[cfg(feature = "consensus")]
+    Defunct(Box<crate::cache::consensus::Defunct>),
     /// A forwarded command. A lookup is encoded as the `Forward` of release 0.1.0; any other needs the
     /// capability `CacheCommands`.
     Command(ForwardCommand),
@@ -57,6 +62,8 @@ impl Message {
             Message::Departures(departures) => codec::write_tagged(DEPARTURES, departures, out),
             #[cfg(feature = "consensus")]
             Message::Inheritance(configs) => codec::write_tagged(INHERITANCE, configs, out),
+            #[cfg(feature = "consensus")]
+            Message::Defunct(notice) => codec::write_tagged(DEFUNCT, notice, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
             Message::Command(forward) if compact::write_lookup(forward, out) => Ok(()),
@@ -82,6 +89,8 @@ impl Message {
             Some((&INHERITANCE, rest)) => {
                 codec::read(rest).map(|(body, rest)| (Message::Inheritance(body), rest))
             }
+            #[cfg(feature = "consensus")]
+            Some((&DEFUNCT, rest)) => codec::read(rest).map(|(it, rest)| (Message::Defunct(it), rest)),
             Some((&DEPARTURES, rest)) => {
                 codec::read(rest).map(|(body, rest)| (Message::Departures(body), rest))
             }
@@ -104,7 +113,7 @@ impl Message {
             Message::Base(message) => message.payload_len(),
             Message::Departures(_) => 0,
             #[cfg(feature = "consensus")]
-            Message::Inheritance(_) => 0,
+            Message::Inheritance(_) | Message::Defunct(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
             Message::Clock(_) | Message::Evict(_) => 0,
         }
@@ -168,6 +177,8 @@ impl CacheNode {
             Message::Departures(departures) => self.handle_departures(from, *departures, now),
             #[cfg(feature = "consensus")]
             Message::Inheritance(configs) => self.handle_inheritance(configs),
+            #[cfg(feature = "consensus")]
+            Message::Defunct(notice) => self.handle_defunct(from, *notice, now),
             Message::Clock(clock) => self.handle_clock(from, clock, now),
             Message::Evict(request) => self.handle_evict(from, &request, now),
             Message::Command(forward) => self.handle_command(from, forward, now),

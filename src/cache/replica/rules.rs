@@ -54,6 +54,16 @@ mutations! {
         ExpectedIgnored,
         /// A Raft group that replaces a defunct one starts without the configs that its founders know.
         InheritanceDropped in STRONG,
+        /// A Raft group counts as viable as long as any of its voters runs.
+        LostMajorityIgnored in STRONG,
+        /// A defunct Raft group is replaced although one of its members is absent and may be running.
+        AbsentMemberIgnored in STRONG,
+        /// A member of a Raft group ignores its peers' notice that the group is defunct.
+        NoticeIgnored in STRONG,
+        /// A member that has applied more than a notice covers waits for a Raft leader without limit.
+        LeaderAwaitedForever in STRONG,
+        /// A `Strong` primary sends the writes of a new epoch without that epoch's config.
+        ConfigNotStreamed in STRONG,
     }
 
     /// The mutations of `Async` and `Sync` that the cluster simulator detects.

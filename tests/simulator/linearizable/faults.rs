@@ -14,15 +14,15 @@ use muster_router::testing::cache::Harness;
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
-use super::run::{Counts, Run, millis};
+use super::run::{Counts, Faults, Run, Schedule, millis};
 
 enum Replacement {
     Idle,
     /// Waits for a stable cluster, and drains nodes until one of the others is no voter. No fault is injected.
     Preparing,
-    /// A majority of the voters has crashed. These are the others, which the operator restarts next.
+    /// A majority of the voters has crashed. These are the others, which crash next or survive.
     Stranded(Vec<usize>),
-    /// All voters have crashed, and the stopped nodes start at random times.
+    /// The stopped nodes start at random times.
     Restarting,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct Injector<'a> {
     next: Duration,
     is_cut: bool,
     replacement: Replacement,
-    /// The partitions whose owners are all voters of the group that is being replaced.
+    /// The partitions whose owners all crash with the group that is being replaced.
     doomed: BTreeSet<PartitionId>,
     /// False while `expected_nodes` nodes restart together. Cut off, they would found a second group.
     may_isolate: bool,
@@ -55,9 +55,10 @@ impl<'a> Injector<'a> {
             draining: None,
         }
     }
+}
 
-    /// Injects a fault if one is due. Returns the partitions that have just lost all their owners.
-    pub(super) fn step(
+impl Faults for Injector<'_> {
+    fn step(
         &mut self,
         cluster: &mut Harness,
         counts: &mut Counts,
@@ -83,8 +84,7 @@ impl<'a> Injector<'a> {
         Ok(BTreeSet::new())
     }
 
-    /// Ends all faults. Returns the partitions that have just lost all their owners.
-    pub(super) fn heal(
+    fn heal(
         &mut self,
         cluster: &mut Harness,
         counts: &mut Counts,
@@ -95,7 +95,9 @@ impl<'a> Injector<'a> {
         self.stopped(cluster).into_iter().try_for_each(|at| cluster.start(at))?;
         Ok(lost)
     }
+}
 
+impl Injector<'_> {
     /// Counts the drains, voter changes and replacements that have finished.
     fn observe(&mut self, cluster: &mut Harness, counts: &mut Counts) -> Result<(), Violation> {
         counts.drains += usize::from(self.draining.take_if(|at| !cluster.running().contains(at)).is_some());
@@ -172,7 +174,7 @@ impl<'a> Injector<'a> {
                 cluster.pause(pick, millis(&mut self.random, 4000));
                 counts.pauses += 1;
             }
-            7 if is_idle && self.run.replaces_groups => {
+            7 if is_idle && self.run.schedule == (Schedule::Random { replaces_groups: true }) => {
                 self.set_cut(cluster, |_, _| false);
                 stopped.into_iter().try_for_each(|at| cluster.start(at))?;
                 self.replacement = Replacement::Preparing;
@@ -193,14 +195,17 @@ impl<'a> Injector<'a> {
             self.next = cluster.now() + Duration::from_millis(200);
             return Ok(BTreeSet::new());
         }
-        let is_doomed =
-            |partition: &PartitionId| cluster.owners(*partition).iter().all(|at| voters.contains(at));
-        self.doomed = PartitionId::all(self.run.config.partitions).filter(is_doomed).collect();
-        let restarting = self.run.nodes - running.len() + voters.len();
-        self.may_isolate = Some(restarting) < self.run.config.expected_nodes;
-        for _ in 0..=voters.len() / 2 {
-            cluster.crash(voters.swap_remove(self.random.below(voters.len())))?;
+        let first: Vec<_> =
+            (0..=voters.len() / 2).map(|_| voters.swap_remove(self.random.below(voters.len()))).collect();
+        if self.random.one_in(2) {
+            voters.clear();
         }
+        let crashes = |at: &usize| first.contains(at) || voters.contains(at);
+        let is_doomed = |partition: &PartitionId| cluster.owners(*partition).iter().all(crashes);
+        self.doomed = PartitionId::all(self.run.config.partitions).filter(is_doomed).collect();
+        let restarting = self.run.nodes - running.len() + first.len() + voters.len();
+        self.may_isolate = Some(restarting) < self.run.config.expected_nodes;
+        first.into_iter().try_for_each(|at| cluster.crash(at))?;
         let at_once = voters.is_empty() || self.random.one_in(2);
         self.replacement = Replacement::Stranded(voters);
         if at_once { self.crash_stranded(cluster) } else { Ok(BTreeSet::new()) }

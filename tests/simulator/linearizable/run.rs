@@ -11,6 +11,7 @@ use muster_router::testing::sim::Random;
 
 use super::faults::Injector;
 use super::history::{Call, Ret};
+use super::windows::{Change, Window};
 
 const CLIENTS: usize = 6;
 /// The number of keys in use at a time.
@@ -20,12 +21,46 @@ const MAX_HISTORY_LEN: usize = 18;
 /// A key is retired early when this many of its writes are pending or have an unknown outcome.
 const MAX_IN_DOUBT: usize = 6;
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Schedule {
+    /// Random faults. `replaces_groups` adds crashes of a majority of the voters.
+    Random { replaces_groups: bool },
+    /// Crashes during one change of the group. Unless `may_lose` is set, every partition keeps an owner.
+    Window { change: Change, crashes: usize, may_lose: bool },
+}
+
+/// The source of a run's faults. `step` and `heal` return the partitions that have just lost all their owners.
+pub(super) trait Faults {
+    /// Returns the longest time until the next step.
+    fn interval(&self) -> Duration {
+        Duration::from_millis(5)
+    }
+
+    /// Returns true while the clients' operations do not count towards the run's total.
+    fn needs_traffic(&self) -> bool {
+        false
+    }
+
+    /// Injects a fault if one is due.
+    fn step(
+        &mut self,
+        cluster: &mut Harness,
+        counts: &mut Counts,
+    ) -> Result<BTreeSet<PartitionId>, Violation>;
+
+    /// Ends all faults.
+    fn heal(
+        &mut self,
+        cluster: &mut Harness,
+        counts: &mut Counts,
+    ) -> Result<BTreeSet<PartitionId>, Violation>;
+}
+
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) nodes: usize,
     pub(crate) config: CacheConfig,
-    /// Whether the faults include the restart of all voters.
-    pub(crate) replaces_groups: bool,
+    pub(crate) schedule: Schedule,
     pub(crate) seed: u64,
     pub(crate) operations: usize,
     pub(crate) rules: Rules,
@@ -54,7 +89,9 @@ pub(crate) struct Counts {
     /// Nodes that became voters of a working group, and nodes that ceased to be.
     pub(crate) promotions: usize,
     pub(crate) demotions: usize,
-    /// Clusters that became stable after all their voters had restarted, and the partitions that kept an owner.
+    /// Runs that ended with another Raft group than their first.
+    pub(crate) new_groups: usize,
+    /// Clusters that became stable after a majority of their voters had restarted, and the partitions that kept an owner.
     pub(crate) replacements: usize,
     pub(crate) inherited: usize,
     /// Replicas that were compared with their primary's at the end.
@@ -212,7 +249,14 @@ impl Workload<'_> {
     /// Runs the clients under faults, then heals the cluster and compares the replicas.
     fn drive(&mut self, cluster: &mut Harness, counts: &mut Counts) -> Result<(), Violation> {
         stabilize(cluster, |_| Ok(()))?;
-        let mut injector = Injector::new(self.run, cluster.now() + Duration::from_secs(1));
+        let mut injector: Box<dyn Faults> = match self.run.schedule {
+            Schedule::Random { .. } => {
+                Box::new(Injector::new(self.run, cluster.now() + Duration::from_secs(1)))
+            }
+            Schedule::Window { change, crashes, may_lose } => {
+                Box::new(Window::new(self.run, (change, crashes, may_lose), cluster)?)
+            }
+        };
         let (mut next, mut left) = ([cluster.now(); CLIENTS], self.run.operations);
         while left > 0 || !self.pending.is_empty() {
             if left > 0 {
@@ -226,14 +270,16 @@ impl Workload<'_> {
                 let key = self.pick_key();
                 let (op, timeout) =
                     (self.pick_op(key), Duration::from_millis(200) + millis(&mut self.random, 3000));
-                left -= usize::from(self.begin(cluster, client, key, op, timeout)?);
+                left -=
+                    usize::from(self.begin(cluster, client, key, op, timeout)? && !injector.needs_traffic());
             }
-            for ended in cluster.run_until(cluster.now() + Duration::from_millis(5))? {
+            for ended in cluster.run_until(cluster.now() + injector.interval())? {
                 self.complete(ended, counts);
             }
         }
         stabilize(cluster, |cluster| injector.heal(cluster, counts).map(|lost| self.lose(&lost)))?;
         counts.replicas_compared += cluster.compare_replicas()?;
+        counts.new_groups += usize::from(cluster.is_group_replaced());
         self.read_all(cluster)
     }
 
@@ -287,5 +333,12 @@ pub(crate) fn strong(seed: u64, operations: usize, rules: Rules) -> Run {
         .expected_nodes(Some(expected))
         .write_mode(WriteMode::Strong)
         .read_mode(if seed.is_multiple_of(2) { ReadMode::Primary } else { ReadMode::Quorum });
-    Run { nodes, config, replaces_groups: !seed.is_multiple_of(3), seed, operations, rules }
+    Run {
+        nodes,
+        config,
+        schedule: Schedule::Random { replaces_groups: !seed.is_multiple_of(3) },
+        seed,
+        operations,
+        rules,
+    }
 }

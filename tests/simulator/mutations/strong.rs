@@ -1,4 +1,5 @@
-//! Mutation testing of write mode `Strong`: each disabled rule must yield a history that is not linearizable.
+//! Mutation testing of write mode `Strong`: each disabled rule must yield a history that is not linearizable, or
+//! a cluster that does not recover.
 //!
 //! Random runs rarely show whether a lease is counted from its request, so a unit test in
 //! `src/cache/consensus/lease.rs` covers that rule. `MUTATION`, `MUTATION_RUNS` and `SIM_SEED` work as in the
@@ -7,7 +8,10 @@
 use muster_router::cache::replica::{Mutation, Rules};
 
 use super::{catch_all, runs_control, seeds};
-use crate::linearizable::failover::{read_at_a_deposed_primary, read_during_a_takeover};
+use crate::linearizable::failover::{
+    read_at_a_deposed_primary, read_at_an_owner_that_missed_its_config, read_beside_restarted_voters,
+    read_during_a_takeover, recovers_with_a_lagging_learner, recovers_with_a_learner_that_is_ahead,
+};
 use crate::linearizable::history::is_linearizable;
 use crate::linearizable::run::{Counts, Report, execute, strong};
 use crate::linearizable::survive::survive;
@@ -28,7 +32,9 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
 
 #[test]
 fn every_strong_mutation_is_caught() {
-    catch_all("strong", Mutation::STRONG, |mutation| by_script(mutation).or_else(|| by_seed(mutation)));
+    catch_all("strong", Mutation::STRONG, |mutation| {
+        by_script(mutation).or_else(|| by_stall(mutation)).or_else(|| by_seed(mutation))
+    });
 }
 
 /// Runs the mutation's scripted failover, if it has one, until a seed yields a history that is not linearizable.
@@ -37,12 +43,26 @@ fn by_script(mutation: Mutation) -> Option<String> {
     let script = match mutation {
         Mutation::LeaseUnheard => read_at_a_deposed_primary,
         Mutation::ServeBeforeAll => read_during_a_takeover,
+        Mutation::AbsentMemberIgnored => read_beside_restarted_voters,
+        Mutation::ConfigNotStreamed => read_at_an_owner_that_missed_its_config,
         _ => return None,
     };
     let seed = (0..20).find(|seed| !is_linearizable(&script(*seed, Rules::broken(mutation))))?;
     let intact = script(seed, Rules::all());
     assert!(is_linearizable(&intact), "seed {seed} fails without a mutation: {intact:?}");
     Some(format!("scripted failover, seed {seed}: the history is not linearizable"))
+}
+
+/// Like [`by_script`], for the rules without which the cluster does not recover.
+fn by_stall(mutation: Mutation) -> Option<String> {
+    let recovers = match mutation {
+        Mutation::LostMajorityIgnored | Mutation::NoticeIgnored => recovers_with_a_lagging_learner,
+        Mutation::LeaderAwaitedForever => recovers_with_a_learner_that_is_ahead,
+        _ => return None,
+    };
+    let seed = (0..20).find(|seed| !recovers(*seed, Rules::broken(mutation)))?;
+    assert!(recovers(seed, Rules::all()), "seed {seed} does not recover without a mutation");
+    Some(format!("scripted failover, seed {seed}: the cluster does not recover"))
 }
 
 /// Finds the first seed that catches the mutation, and describes the failure.

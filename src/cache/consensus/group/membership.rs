@@ -8,8 +8,8 @@
 //! * **The new voters are alive.** The view may still list a node that has crashed. Before it changes the
 //!   voters, the leader therefore appends an empty entry, the [`Probe`], and waits until a majority of the new
 //!   voters has logged it.
-//! * **The group only passes through two voters.** The crash of either would strand the other, which would have
-//!   to restart and lose its data. With one voter and one learner, the learner may crash, and the group is
+//! * **The group only passes through two voters.** The crash of either would stop the group until that node
+//!   has restarted. With one voter and one learner, the learner may crash, and the group is
 //!   replaced without an operator once a crashed voter has restarted. No election falls into the passage from
 //!   three voters to one: a draining leader resigns before it.
 

@@ -14,12 +14,11 @@ impl StrongReplica {
     /// nothing.
     ///
     /// # Errors
-    /// [`CacheError::NoQuorum`] if the group cannot decide now. A later decision could discard the data of
-    /// owners that have returned by then.
+    /// [`CacheError::NoQuorum`] or [`CacheError::NoConsensus`] if the group cannot decide now. A later decision
+    /// could discard the data of owners that have returned by then.
     pub(crate) fn accept_loss(&mut self, ctx: StrongContext<'_>) -> Result<(), CacheError> {
         if !ctx.consensus.can_decide() {
-            let (got, need) = ctx.consensus.quorum();
-            return Err(CacheError::NoQuorum { got, need });
+            return Err(ctx.consensus.refusal());
         }
         if !self.has_available_owner(ctx) {
             self.propose_restart(ctx);

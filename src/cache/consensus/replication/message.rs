@@ -18,7 +18,8 @@ const MAX_ENTRIES: usize = 1 << 20;
 /// messages of a replaced stream are ignored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum CopyMessage {
-    /// Primary to follower: opens a stream and asks for the follower's position.
+    /// Primary to follower: opens a stream and asks for the follower's position. On an open stream, it announces
+    /// the primary's next config, and the answer is ignored.
     Open {
         /// The ID of the new stream.
         stream: u64,

@@ -14,7 +14,8 @@
 //!
 //! # Rules
 //! * **Configs.** The group decides one [`Decided`] config after another, each by compare-and-swap on its
-//!   predecessor. A node takes a role only from a decided config.
+//!   predecessor. A node takes a role only from a decided config. The primary sends each config on its streams
+//!   before the writes of that epoch, so the owners know it even if the group's log is lost.
 //! * **Adding an owner.** Only the primary adds one. It fills the node by snapshot and stream, and requires
 //!   its acknowledgement for every commit from *before* it proposes the new config. So whenever that config
 //!   is decided, the new owner has every committed write. The primary also removes owners that have left the
@@ -316,7 +317,10 @@ impl StrongReplica {
             self.stop_leading();
             (self.data, self.follow) = (None, None);
         }
-        if self.creation.take().is_some_and(|creation| creation == config) {
+        // A group that inherits the proposed config changes its epoch counter.
+        let is_inherited =
+            |own: &Decided| config.is_inherited() && (&own.owners, own.born) == (&config.owners, config.born);
+        if self.creation.take().is_some_and(|creation| creation == config || is_inherited(&creation)) {
             self.data = Some(Box::new(ReplicaData::empty(ctx.base.config)));
             self.data_born = config.born;
         }

@@ -106,6 +106,8 @@ pub(super) struct Stream {
     logged: u64,
     /// The commit point last sent.
     sent_commit: Option<u64>,
+    /// The epoch counter of the config last sent.
+    sent_epoch: u64,
 }
 
 /// The state of a primary, apart from the data.
@@ -312,8 +314,14 @@ impl StrongReplica {
         for peer in missing {
             self.last_stream += 1;
             let number = self.last_stream;
-            let stream =
-                Stream { number, phase: Phase::AwaitingPosition, sent: 0, logged: 0, sent_commit: None };
+            let stream = Stream {
+                number,
+                phase: Phase::AwaitingPosition,
+                sent: 0,
+                logged: 0,
+                sent_commit: None,
+                sent_epoch: config.epoch.counter,
+            };
             lead.streams.insert(peer.clone(), stream);
             let message = CopyMessage::Open { stream: number, config: config.clone() };
             self.effects.push_back(StrongEffect::Send { to: peer.clone(), lane: Lane::Bulk, message });
@@ -469,9 +477,12 @@ impl StrongReplica {
         data.applied() > before
     }
 
-    /// Sends each follower its next snapshot chunk, the entries it has not been sent, and the commit point.
+    /// Sends each follower its next snapshot chunk or the config, the entries it has not been sent, and the
+    /// commit point.
     pub(super) fn send_pending(&mut self, ctx: StrongContext<'_>) {
-        let (Some(lead), Some(data)) = (&mut self.lead, &self.data) else { return };
+        let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &self.data) else {
+            return;
+        };
         let (end, commit, now) = (data.end(), data.applied(), ctx.base.now);
         for (peer, stream) in &mut lead.streams {
             let mut send = |message| {
@@ -479,7 +490,13 @@ impl StrongReplica {
             };
             match &mut stream.phase {
                 Phase::AwaitingPosition => continue,
-                Phase::Whole => {}
+                Phase::Whole => {
+                    let is_new = std::mem::replace(&mut stream.sent_epoch, config.epoch.counter)
+                        != config.epoch.counter;
+                    if is_new && !ctx.base.rules.breaks(Mutation::ConfigNotStreamed) {
+                        send(CopyMessage::Open { stream: stream.number, config: config.clone() });
+                    }
+                }
                 Phase::SendingSnapshot { cursor, chunk_in_flight, done, slot } => {
                     if !*chunk_in_flight && !*done {
                         let (chunk, rate) = (ctx.base.config.chunk_bytes, ctx.base.config.transfer_rate);

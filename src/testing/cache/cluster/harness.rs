@@ -108,6 +108,18 @@ impl Harness {
         self.cluster.voters().flat_map(|(running, _)| running).collect()
     }
 
+    /// Returns the number of voters, running or not, that the node at `place` knows.
+    pub fn voter_count(&self, place: usize) -> usize {
+        self.cluster.slots[place].nodes.first().map_or(0, |node| node.voters().len())
+    }
+
+    /// True if a consensus group has replaced the first one, and has inherited a partition from it.
+    pub fn is_group_replaced(&self) -> bool {
+        let statuses = |id| (0..self.cluster.len()).filter_map(move |place| self.cluster.status(place, id));
+        let mut epochs = self.cluster.partitions().flat_map(statuses).filter_map(|status| status.epoch);
+        epochs.any(|epoch| epoch.counter > u32::MAX.into())
+    }
+
     /// Returns the running owners of a partition in its newest epoch, primary first.
     pub fn owners(&self, partition: PartitionId) -> Vec<usize> {
         let statuses = (0..self.cluster.len()).filter_map(|place| self.cluster.status(place, partition));

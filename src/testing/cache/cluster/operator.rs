@@ -52,9 +52,10 @@ impl Cluster {
         })
     }
 
-    /// Restarts the remaining voters of each consensus group that has lost its majority.
+    /// Restarts the remaining voters of each consensus group that has lost its majority, if a node of release
+    /// 0.1.0 keeps the group from being replaced.
     pub(in crate::testing::cache) fn restart_stranded_voters(&mut self) -> Checked {
-        let lost = self.voters().filter(|(running, all)| running.len() * 2 <= *all);
+        let lost = self.voters().filter(|(running, all)| self.setup.mixed && running.len() * 2 <= *all);
         let stranded: BTreeSet<usize> = lost.flat_map(|(running, _)| running).collect();
         stranded.into_iter().try_for_each(|place| {
             self.crash(place)?;
@@ -65,7 +66,7 @@ impl Cluster {
     /// Checks that the run's faults and the loss policy allow a reported loss.
     pub(super) fn check_loss(&self, place: usize, partition: PartitionId) -> Checked {
         let (kind, setup) = (self.setup.kind, &self.setup);
-        // A `Strong` cache also continues when all its voters have restarted.
+        // A `Strong` cache also continues when its consensus group is replaced.
         let by_itself = match setup.is_strong() {
             true => kind == Kind::Wild,
             false => {

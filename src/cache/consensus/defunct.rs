@@ -1,0 +1,290 @@
+//! Agreeing that a group is *defunct*, so that its members may found a successor (see `recovery`).
+//!
+//! A group is defunct once half of its voters have ended, because no majority is left. Each member judges by the
+//! voters that it has applied, and those may be outdated. The members therefore exchange a [`Defunct`] notice,
+//! which names a log index, and keep the highest one.
+//!
+//! ```text
+//!            half of its voters have ended, or it gets a notice with at least its applied index
+//!  viable ─────────────────────────────────────────────────────────────────────────────────────▶ defunct
+//!         ◀─────────────────────────────────────────────────────────────────────────────────────    │
+//!                       it applies a later entry, and a majority of the voters has not ended        │
+//!  member of the successor ◀────────────────────────────────────────────────────────────────────────┘
+//!                             every member of the group is a founder or has ended, and all have joined
+//! ```
+//!
+//! # Invariants
+//! Together they ensure that the old group decides nothing once its successor has started.
+//! * A defunct member neither leads nor campaigns, and ignores the messages of ended peers. It still votes and
+//!   follows, so that a member that knows later voters can revive the group.
+//! * A member joins a successor only if every member of the old group is a founder or has ended. That includes
+//!   the learners: the ended voters may have promoted them without this member's knowledge.
+//! * A notice precedes every other consensus message to a peer, and a founder starts a new attempt when it learns
+//!   of a higher one. All founders thus join under one index, beyond which none has applied an entry.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::group::Group;
+use super::message::{GroupId, MAX_NODES, MAX_NUMBER};
+use super::{Consensus, Member};
+use crate::cache::error::CacheError;
+use crate::cache::replica::Mutation;
+use crate::types::{NodeId, Peer};
+
+/// The ticks without a leader after which a viable member follows its peers' notice. It allows for two elections.
+const LEADERLESS_TICKS: usize = 50;
+/// The interval at which a defunct member repeats its notice. A peer forgets one while it hears from a leader.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The notice that a group is defunct for every member that has applied no more than `index`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Defunct {
+    pub(super) group: GroupId,
+    pub(super) index: u64,
+    /// The members that a successor must include unless they have ended.
+    pub(super) members: Vec<Peer>,
+}
+
+/// One member's knowledge of ended peers and of a defunct group.
+#[derive(Debug, Default)]
+pub(super) struct Evidence {
+    /// The peers known to have ended, or `None` while some member may be unable to replace a group.
+    ended: Option<BTreeSet<Peer>>,
+    /// The members whose release knows no notices, or `None` until all have told their capabilities.
+    outdated: Option<Vec<NodeId>>,
+    /// The highest notice. It outlasts its group, for the members that were cut off during the replacement.
+    notice: Option<Defunct>,
+    /// The peers that have been sent the notice on their current link.
+    notified: BTreeSet<Peer>,
+    repeat_at: Duration,
+    /// The consecutive ticks without a leader, during which a successor could have been founded.
+    leaderless_ticks: usize,
+}
+
+impl Evidence {
+    pub(super) fn notice_for(&self, group: &GroupId) -> Option<&Defunct> {
+        self.notice.as_ref().filter(|notice| notice.group == *group)
+    }
+
+    /// Returns true if a notice says that `group` is defunct for this member.
+    pub(super) fn covers(&self, group: &Group) -> bool {
+        self.notice_for(&group.id).is_some_and(|notice| group.applied() <= notice.index)
+    }
+
+    pub(super) fn handle_link_change(&mut self, peer: &Peer) {
+        self.notified.remove(peer);
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.outdated.as_ref().is_some_and(Vec::is_empty)
+    }
+}
+
+// Getters.
+impl Consensus {
+    /// Returns true if this node's group is established and not defunct.
+    pub(crate) fn is_viable(&self) -> bool {
+        self.established().is_some_and(|group| !self.evidence.covers(group) && !self.has_no_voter(group))
+    }
+
+    fn established(&self) -> Option<&Group> {
+        self.group.as_ref().filter(|group| group.state().established)
+    }
+
+    pub(super) fn has_ended(&self, peer: &Peer) -> bool {
+        let restarted = |m: &Member| m.peer.node == peer.node && m.peer.incarnation > peer.incarnation;
+        let ended = self.evidence.ended.as_ref();
+        ended.is_some_and(|ended| ended.contains(peer)) || self.members.iter().any(restarted)
+    }
+
+    /// Returns true if all voters have ended. Release 0.1.1 replaces such a group too, without a notice.
+    fn has_no_voter(&self, group: &Group) -> bool {
+        self.evidence.ended.is_some() && group.voters().all(|voter| self.has_ended(&voter.peer))
+    }
+
+    fn has_lost_majority(&self, group: &Group) -> bool {
+        group.voters().filter(|voter| self.has_ended(&voter.peer)).count() * 2 >= group.voters().count()
+    }
+
+    /// Returns the members that may still take part in `group`, as far as this node's log shows.
+    fn remaining_members(&self, group: &Group) -> Vec<Peer> {
+        let mut members = if self.has_no_voter(group) { Vec::new() } else { group.logged_members() };
+        members.retain(|peer| !self.has_ended(peer));
+        members
+    }
+
+    /// Returns the members of this node's established group that are not among `founders` and have not ended.
+    fn missing_members(&self, founders: &[Member]) -> BTreeSet<NodeId> {
+        let Some(group) = self.established() else { return BTreeSet::new() };
+        let notice = self.evidence.notice_for(&group.id).filter(|_| self.evidence.covers(group));
+        // A log that ends before the notice may list members that were removed long ago.
+        let is_current = notice.is_none_or(|notice| group.last_index() >= notice.index);
+        let own = if is_current { self.remaining_members(group) } else { Vec::new() };
+        let all = own.iter().chain(notice.into_iter().flat_map(|notice| &notice.members));
+        all.filter(|peer| !self.is_accounted_for(peer, founders)).map(|peer| peer.node.clone()).collect()
+    }
+
+    /// Returns true if `peer` is one of `founders`, or has ended.
+    pub(super) fn is_accounted_for(&self, peer: &Peer, founders: &[Member]) -> bool {
+        let stands_for = |m: &Member| m.peer.node == peer.node && m.peer.incarnation >= peer.incarnation;
+        founders.iter().any(stands_for) || self.has_ended(peer)
+    }
+
+    /// Returns true if this node, whose group is not viable, may take part in founding one with `founders`.
+    pub(super) fn may_found_with(&self, founders: &[Member]) -> bool {
+        let is_complete =
+            self.missing_members(founders).is_empty() || self.rules.breaks(Mutation::AbsentMemberIgnored);
+        let is_supported = |group: &Group| self.evidence.is_upgraded() || self.has_no_voter(group);
+        is_complete && self.established().is_none_or(is_supported)
+    }
+
+    /// Returns the error for a request that needs a decision, while the group cannot decide.
+    pub(crate) fn refusal(&self) -> CacheError {
+        match (self.obstacle(), self.quorum()) {
+            (Some(error), _) => error,
+            (None, (got, need)) if got < need => CacheError::NoQuorum { got, need },
+            (None, _) => CacheError::NoConsensus { reason: "it has no leader".into(), nodes: Vec::new() },
+        }
+    }
+
+    /// Returns the reason why the group cannot decide, if voters have ended or this node is not admitted. Returns
+    /// `None` during an election, a plain network split and the first start.
+    pub(crate) fn obstacle(&self) -> Option<CacheError> {
+        let (present, majority) = self.quorum();
+        let founders: Vec<Member> = self.members.iter().cloned().collect();
+        let mut missing = self.missing_members(&founders);
+        let (own, notice) = (self.established(), self.evidence.notice.as_ref());
+        let is_lost = match own {
+            Some(group) => {
+                let any_ended = group.voters().any(|voter| self.has_ended(&voter.peer));
+                !self.is_viable() || (present < majority && any_ended)
+            }
+            None => {
+                let members = notice.into_iter().flat_map(|notice| &notice.members);
+                let absent = members.filter(|peer| !self.is_accounted_for(peer, &founders));
+                missing.extend(absent.map(|peer| peer.node.clone()));
+                notice.is_some()
+            }
+        };
+        let outdated = self.evidence.outdated.clone().unwrap_or_default();
+        let lost = "it has lost the majority of its voters";
+        let (reason, nodes) = if !is_lost {
+            if own.is_some() || present < majority {
+                return None;
+            }
+            (
+                "it has not admitted this node; it is starting, or its other voters are unreachable".into(),
+                vec![],
+            )
+        } else if !missing.is_empty() {
+            (format!("{lost}, and waits for these nodes to return or restart"), missing.into_iter().collect())
+        } else if founders.len() < self.expected {
+            let (got, need) = (founders.len(), self.expected);
+            (
+                format!("{lost}, and only {got} of the {need} expected nodes are connected to replace it"),
+                vec![],
+            )
+        } else {
+            (format!("{lost}, and is being replaced"), vec![])
+        };
+        let needs_upgrade =
+            own.is_some_and(|group| self.has_lost_majority(group) && !self.has_no_voter(group));
+        Some(match needs_upgrade && !outdated.is_empty() {
+            true => CacheError::NoConsensus {
+                reason: format!("{lost}, and cannot be replaced until these nodes run a newer release"),
+                nodes: outdated,
+            },
+            false => CacheError::NoConsensus { reason, nodes },
+        })
+    }
+}
+
+// Inputs.
+impl Consensus {
+    /// Sets the peers that are known to have ended, and the members that lack the capability for notices. `None`
+    /// for `ended` keeps any group from being replaced. It takes effect with the next input.
+    pub(crate) fn set_evidence(&mut self, ended: Option<BTreeSet<Peer>>, outdated: Option<Vec<NodeId>>) {
+        (self.evidence.ended, self.evidence.outdated) = (ended, outdated);
+    }
+
+    /// Handles a peer's notice. An invalid one is ignored.
+    pub(crate) fn handle_defunct(&mut self, notice: Defunct, now: Duration) {
+        let is_sound =
+            notice.group.is_sound() && notice.index <= MAX_NUMBER && notice.members.len() <= MAX_NODES;
+        if is_sound && !self.rules.breaks(Mutation::NoticeIgnored) {
+            self.adopt_notice(notice, now);
+            self.drive(now);
+        }
+    }
+
+    fn adopt_notice(&mut self, notice: Defunct, now: Duration) {
+        let is_news = match (self.established(), &self.evidence.notice) {
+            (Some(own), _) if own.id != notice.group => false,
+            (Some(_), Some(known)) => known.group != notice.group || known.index < notice.index,
+            (None, Some(known)) => (&known.group, known.index) < (&notice.group, notice.index),
+            (_, None) => true,
+        };
+        if !is_news {
+            return;
+        }
+        self.last_attempt = self.last_attempt.max(notice.group.attempt);
+        self.evidence.notice = Some(notice);
+        self.evidence.notified.clear();
+        if let Some(group) = self.group.as_mut().filter(|group| self.evidence.covers(group)) {
+            group.step_down();
+        }
+        self.founding = None;
+        self.consider_founding(now);
+    }
+
+    /// Issues a notice if the group has lost its majority. Forgets the notice if the group works after all.
+    pub(super) fn judge_group(&mut self, now: Duration) {
+        let Some(group) = self.established().filter(|group| !self.evidence.covers(group)) else { return };
+        let is_lost = self.has_lost_majority(group) && !self.rules.breaks(Mutation::LostMajorityIgnored);
+        // Only this node may know of later voters, and none of them can be elected without that knowledge.
+        let is_stuck = self.evidence.leaderless_ticks >= LEADERLESS_TICKS
+            && !self.rules.breaks(Mutation::LeaderAwaitedForever);
+        if (is_lost || is_stuck) && self.evidence.is_upgraded() {
+            let (index, members) = (group.applied(), self.remaining_members(group));
+            self.adopt_notice(Defunct { group: group.id.clone(), index, members }, now);
+        } else if self.evidence.notice_for(&group.id).is_some() && group.hears_leader() && self.is_viable() {
+            // No successor that this node has promised can start any more.
+            self.promised = Some((group.id.clone(), group.founders.clone()));
+            self.evidence.notice = None;
+        }
+    }
+
+    /// Advances the timers of this module by one tick.
+    pub(super) fn tick_evidence(&mut self, now: Duration) {
+        let is_leaderless = self.established().is_some_and(|group| {
+            let founders = || Vec::from_iter(self.members.iter().cloned());
+            self.evidence.notice_for(&group.id).is_some()
+                && self.is_viable()
+                && !group.hears_leader()
+                && self.members.len() >= self.expected
+                && self.missing_members(&founders()).is_empty()
+        });
+        self.evidence.leaderless_ticks = if is_leaderless { self.evidence.leaderless_ticks + 1 } else { 0 };
+        if now >= self.evidence.repeat_at && self.established().is_some_and(|own| self.evidence.covers(own)) {
+            self.evidence.repeat_at = now + REPEAT_INTERVAL;
+            self.evidence.notified.clear();
+        }
+    }
+}
+
+// Outputs.
+impl Consensus {
+    /// Returns true if `peer` must be sent a notice before any other consensus message.
+    pub(crate) fn owes_notice(&self, peer: &Peer) -> bool {
+        self.evidence.notice.is_some() && !self.evidence.notified.contains(peer)
+    }
+
+    /// Returns the notice that `peer` is owed, and counts it as sent.
+    pub(crate) fn take_notice(&mut self, peer: &Peer) -> Option<Defunct> {
+        let notice = self.evidence.notice.as_ref()?;
+        self.evidence.notified.insert(peer.clone()).then(|| notice.clone())
+    }
+}
