@@ -321,19 +321,119 @@ async fn a_drain_beside_a_silent_voter_keeps_the_majority() {
     }
 }
 
-// Catches: keeping a config of the lost group, which makes the new group's configs look outdated.
+// Catches: keeping a config of the lost group, which makes the new group's configs look outdated; an error that
+// counts the connected nodes instead of naming the missing one.
 #[tokio::test(start_paused = true)]
-async fn a_cache_recovers_once_every_former_voter_has_restarted() {
-    let (network, mut nodes, mut all) = three_nodes(&strong()).await;
+async fn a_cache_that_has_lost_two_of_three_voters_names_the_missing_node_and_keeps_the_survivors_data() {
+    let config = strong().partitions(8);
+    let (network, mut nodes, mut all) = three_nodes(&config).await;
     placed(&all).await;
     fill(&all[0], 50, "v").await;
-    restart(&network, &["a", "b"], &strong(), (&mut nodes, &mut all)).await;
-    assert!(all[0].until_ready(Duration::from_secs(1)).await.is_err());
-    restart(&network, &["c"], &strong(), (&mut nodes, &mut all)).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let (kept, key) = (local_len(&all[2]), key_with_primary(&all[2], "a", 0));
+    assert!(kept > 0 && kept < 50);
+    network.crash("b");
+    remove_node("b", &mut nodes, &mut all);
+    // A node with another name makes up `expected_nodes`, but does not show that b has stopped.
+    restart(&network, &["a"], &config, (&mut nodes, &mut all)).await;
+    nodes.push(start(&network, "d").await);
+    all.push(open(&nodes[2], &config).await);
+    settle(&nodes).await;
+    let lacks_b = "the consensus group cannot decide: it has lost the majority of its voters, and waits for these \
+                   nodes to return or restart: b; nothing was changed";
+    for (cache, cause) in
+        all.iter().zip([lacks_b, "has not admitted this node", "has not admitted this node"])
+    {
+        let put = cache.put(record![key.as_str(), 1]).await.unwrap_err();
+        for error in [put, cache.accept_all_losses().unwrap_err()] {
+            assert!(error.to_string().contains(cause), "{}: {error}", cache.peer());
+            assert!(error.is_retryable() && error.applied() == Applied::No);
+        }
+    }
+    nodes.push(start(&network, "b").await);
+    all.push(open(&nodes[3], &config).await);
+    settle(&nodes).await;
     placed(&all).await;
     assert!(losses(&all) > 0);
-    assert_eq!(count_readable(&all[0], 50, "v").await, 0);
-    fill(&all[0], 50, "w").await;
+    assert_eq!(count_readable(&all[1], 50, "v").await, kept);
+    fill(&all[1], 50, "w").await;
+}
+
+/// The delay of every packet. It widens the windows, which last a few round trips.
+const LATENCY: Duration = Duration::from_millis(20);
+
+/// Crashes `victim` this long after c has begun to drain, or to rejoin. Both return, while the third node
+/// keeps writing. Returns true if that took a new consensus group.
+async fn crash_during_a_change(is_rejoin: bool, victim: &str, after: Duration) -> bool {
+    let config = strong().partitions(1);
+    let (network, mut nodes, mut all) = three_nodes(&config).await;
+    for (from, to) in [("a", "b"), ("b", "a"), ("a", "c"), ("c", "a"), ("b", "c"), ("c", "b")] {
+        network.delay(from, to, LATENCY..LATENCY + Duration::from_millis(1));
+    }
+    placed(&all).await;
+    fill(&all[0], 20, "v").await;
+    let survivor = all[usize::from(victim == "a")].clone();
+    if is_rejoin {
+        network.crash("c");
+        remove_node("c", &mut nodes, &mut all);
+        settle(&nodes).await;
+        placed(&all).await;
+    }
+    let (writer, (stop, mut stopped)) = (survivor.clone(), tokio::sync::oneshot::channel::<()>());
+    let writes = tokio::spawn(async move {
+        let mut acknowledged = Vec::new();
+        for i in 100.. {
+            acknowledged.extend(writer.put(user(i, "w")).await.is_ok().then_some(i));
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            if stopped.try_recv().is_ok() {
+                break;
+            }
+        }
+        acknowledged
+    });
+    let crash = async {
+        tokio::time::sleep(after).await;
+        network.crash(victim);
+    };
+    if is_rejoin {
+        nodes.push(start(&network, "c").await);
+        all.push(open(&nodes[2], &config).await);
+        crash.await;
+        restart(&network, &[victim], &config, (&mut nodes, &mut all)).await;
+    } else {
+        let (draining, leaving) = (all[2].clone(), nodes[2].clone());
+        let drain = tokio::spawn(async move { draining.drain(WATCHDOG).await });
+        crash.await;
+        restart(&network, &[victim], &config, (&mut nodes, &mut all)).await;
+        drain.await.unwrap().unwrap();
+        leaving.shutdown().await;
+        restart(&network, &["c"], &config, (&mut nodes, &mut all)).await;
+    }
+    placed(&all).await;
+    stop.send(()).unwrap();
+    for i in writes.await.unwrap() {
+        assert_eq!(all[2].get_key(format!("user:{i}")).await.unwrap(), [user(i, "w")], "after {after:?}");
+    }
+    assert_eq!(count_readable(&all[2], 20, "v").await, 20, "after {after:?}");
+    fill(&survivor, 20, "w").await;
+    partitions(&survivor).any(|status| status.epoch.unwrap().counter > u32::MAX.into())
+}
+
+// Catches: a group that stays without a majority, because a crash took one of two voters or a second one of four.
+#[tokio::test(start_paused = true)]
+async fn a_crash_at_any_time_of_a_drain_or_a_rejoin_loses_nothing() {
+    let (drain, rejoin) = match cfg!(debug_assertions) {
+        true => ((440..470).step_by(20), (100..101).step_by(1)),
+        false => ((0..700).step_by(10), (0..700).step_by(20)),
+    };
+    for (is_rejoin, times) in [(false, drain), (true, rejoin)] {
+        let mut new_groups = 0;
+        for (millis, victim) in times.zip(["a", "b"].into_iter().cycle()) {
+            let hit = crash_during_a_change(is_rejoin, victim, Duration::from_millis(millis)).await;
+            new_groups += usize::from(hit);
+        }
+        assert!(new_groups > 0, "no crash fell into the window; rejoin: {is_rejoin}");
+    }
 }
 
 // Catches: a learner that keeps the lost group from being replaced, or whose data the new group discards.

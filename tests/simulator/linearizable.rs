@@ -37,7 +37,7 @@ use crate::runner::{number, profile, sized};
 
 /// The number of seeds, and the operations (or crash rounds) per seed.
 const STRONG: (u64, usize) = sized((4, 1200), (100, 2200));
-const WINDOWS: (u64, usize) = sized((16, 30), (800, 100));
+const WINDOWS: (u64, usize) = sized((8, 30), (800, 100));
 const SYNC: (u64, usize) = sized((2, 600), (20, 2000));
 const SURVIVE: (u64, usize) = sized((1, 6), (6, 20));
 

@@ -44,7 +44,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Defunct {
     pub(super) group: GroupId,
     pub(super) index: u64,
-    /// The members that a successor must include unless they have ended.
+    /// The members that a successor must include unless they have ended. Empty once there is a successor.
     pub(super) members: Vec<Peer>,
 }
 
@@ -76,6 +76,13 @@ impl Evidence {
 
     pub(super) fn handle_link_change(&mut self, peer: &Peer) {
         self.notified.remove(peer);
+    }
+
+    /// Handles a viable group. If it has replaced the group of the notice, no member is awaited any more.
+    pub(super) fn handle_viable(&mut self, group: &GroupId) {
+        if let Some(notice) = self.notice.as_mut().filter(|notice| notice.group != *group) {
+            notice.members.clear();
+        }
     }
 
     fn is_upgraded(&self) -> bool {
@@ -120,9 +127,12 @@ impl Consensus {
     fn missing_members(&self, founders: &[Member]) -> BTreeSet<NodeId> {
         let Some(group) = self.established() else { return BTreeSet::new() };
         let notice = self.evidence.notice_for(&group.id).filter(|_| self.evidence.covers(group));
+        if self.has_no_voter(group) && notice.is_none_or(|notice| notice.index == group.applied()) {
+            return BTreeSet::new();
+        }
         // A log that ends before the notice may list members that were removed long ago.
-        let is_current = notice.is_none_or(|notice| group.last_index() >= notice.index);
-        let own = if is_current { self.remaining_members(group) } else { Vec::new() };
+        let is_stale = notice.is_some_and(|it| group.last_index() < it.index && !it.members.is_empty());
+        let own = if is_stale { Vec::new() } else { self.remaining_members(group) };
         let all = own.iter().chain(notice.into_iter().flat_map(|notice| &notice.members));
         all.filter(|peer| !self.is_accounted_for(peer, founders)).map(|peer| peer.node.clone()).collect()
     }
@@ -151,54 +161,48 @@ impl Consensus {
     }
 
     /// Returns the reason why the group cannot decide, if voters have ended or this node is not admitted. Returns
-    /// `None` during an election, a plain network split and the first start.
+    /// `None` during an election, a plain network split and the wait for `expected_nodes` at the first start.
     pub(crate) fn obstacle(&self) -> Option<CacheError> {
         let (present, majority) = self.quorum();
-        let founders: Vec<Member> = self.members.iter().cloned().collect();
-        let mut missing = self.missing_members(&founders);
-        let (own, notice) = (self.established(), self.evidence.notice.as_ref());
-        let is_lost = match own {
+        let is_lost = match self.established() {
             Some(group) => {
                 let any_ended = group.voters().any(|voter| self.has_ended(&voter.peer));
                 !self.is_viable() || (present < majority && any_ended)
             }
-            None => {
-                let members = notice.into_iter().flat_map(|notice| &notice.members);
-                let absent = members.filter(|peer| !self.is_accounted_for(peer, &founders));
-                missing.extend(absent.map(|peer| peer.node.clone()));
-                notice.is_some()
-            }
+            None => self.evidence.notice.as_ref().is_some_and(|notice| !notice.members.is_empty()),
         };
-        let outdated = self.evidence.outdated.clone().unwrap_or_default();
-        let lost = "it has lost the majority of its voters";
-        let (reason, nodes) = if !is_lost {
-            if own.is_some() || present < majority {
-                return None;
-            }
-            (
-                "it has not admitted this node; it is starting, or its other voters are unreachable".into(),
-                vec![],
-            )
-        } else if !missing.is_empty() {
-            (format!("{lost}, and waits for these nodes to return or restart"), missing.into_iter().collect())
-        } else if founders.len() < self.expected {
-            let (got, need) = (founders.len(), self.expected);
-            (
-                format!("{lost}, and only {got} of the {need} expected nodes are connected to replace it"),
-                vec![],
-            )
-        } else {
-            (format!("{lost}, and is being replaced"), vec![])
-        };
-        let needs_upgrade =
-            own.is_some_and(|group| self.has_lost_majority(group) && !self.has_no_voter(group));
-        Some(match needs_upgrade && !outdated.is_empty() {
-            true => CacheError::NoConsensus {
-                reason: format!("{lost}, and cannot be replaced until these nodes run a newer release"),
-                nodes: outdated,
-            },
-            false => CacheError::NoConsensus { reason, nodes },
+        if is_lost {
+            let (next, nodes) = self.describe_wait();
+            let reason = format!("it has lost the majority of its voters, and {next}");
+            return Some(CacheError::NoConsensus { reason, nodes });
+        }
+        (!self.is_established() && present >= majority).then(|| CacheError::NoConsensus {
+            reason: "it has not admitted this node, because it is starting or lacks a majority".into(),
+            nodes: Vec::new(),
         })
+    }
+
+    /// Describes what a group without a majority waits for, and returns the nodes concerned.
+    fn describe_wait(&self) -> (String, Vec<NodeId>) {
+        let (own, founders) = (self.established(), Vec::from_iter(self.members.iter().cloned()));
+        let noticed =
+            self.evidence.notice.iter().filter(|_| own.is_none()).flat_map(|notice| &notice.members);
+        let promised = self.promised.iter().filter(|(id, _)| own.is_none_or(|own| own.id != *id));
+        let others = noticed.chain(promised.flat_map(|(_, earlier)| earlier).map(|member| &member.peer));
+        let mut missing = self.missing_members(&founders);
+        missing.extend(others.filter(|it| !self.is_accounted_for(it, &founders)).map(|it| it.node.clone()));
+        let needs_notice = own.is_some_and(|group| !self.has_no_voter(group));
+        let outdated = self.evidence.outdated.clone().filter(|nodes| needs_notice && !nodes.is_empty());
+        let (got, need) = (founders.len(), self.expected);
+        if !missing.is_empty() {
+            ("waits for these nodes to return or restart".into(), missing.into_iter().collect())
+        } else if got < need {
+            (format!("only {got} of the {need} expected nodes are connected to replace it"), Vec::new())
+        } else if let Some(nodes) = outdated {
+            ("cannot be replaced until these nodes run a newer release".into(), nodes)
+        } else {
+            ("is being replaced".into(), Vec::new())
+        }
     }
 }
 

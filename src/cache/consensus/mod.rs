@@ -664,6 +664,7 @@ impl Consensus {
             self.founding = None;
             self.recovery.note_established(&id);
             self.recovery.forget_inheritance();
+            self.evidence.handle_viable(&id);
         }
     }
 }

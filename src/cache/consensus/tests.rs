@@ -8,6 +8,8 @@ use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Incarnation;
 
+mod defunct;
+
 fn peer(node: usize, incarnation: u64) -> Peer {
     let incarnation = Incarnation::new(incarnation).unwrap();
     Peer::new(NodeId::new(format!("n{node}")).unwrap(), incarnation)
@@ -285,8 +287,8 @@ fn without_a_majority_of_voters_nothing_is_decided() {
     cluster.start(1);
     cluster.views();
     cluster.run_for(10 * SECOND);
-    // The two restarted nodes have no state, but the survivor knows the old group, so no second group is
-    // founded.
+    // The two restarted nodes have no state, but the survivor knows the old group. Without evidence that its
+    // peers can replace that group, no second one is founded.
     assert!(cluster.nodes.values().all(|machine| !machine.can_decide()));
     assert!(cluster.decided.is_empty());
     // Once the last node that knows the old group restarts, a new one can be founded.

@@ -269,6 +269,10 @@ impl CacheNode {
             self.execute(id, now);
             return;
         }
+        if pending.last_error.is_some() && now >= pending.options.deadline {
+            // No response could arrive, and the timeout would hide the known cause.
+            return;
+        }
         let Some(target) = self.target(pending, replica) else {
             let why = self.no_target_error(partition, replica);
             self.back_off(id, why, now);

@@ -76,7 +76,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
 fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
     let (since, setup) = (cluster.now(), cluster.setup());
     let heals = setup.heals() && (all || setup.config.loss_policy == LossPolicy::AnySide);
-    // A `Strong` cache may need its voters restarted before it can accept a loss.
+    // A `Strong` cache refuses to accept a loss until its consensus group can decide.
     let rounds = match (setup.kind, setup.is_strong()) {
         (Kind::Wild, true) => 3,
         (Kind::Wild, false) if !heals => 1,
@@ -91,7 +91,6 @@ fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation
         }
         if round <= rounds && took > OPERATOR_DELAY * round {
             round += 1;
-            cluster.restart_stranded_voters()?;
             cluster.accept_losses()?;
         }
         cluster.apply(Step::Time(50))?;

@@ -25,7 +25,7 @@
 //! | A forwarded operation is not forwarded again, nothing loops, and queues are bounded. | all |
 //! | In the end exactly the ring's owners have replicas, and these are equal. | all |
 //! | In the end operations succeed from every node, and tombstones expire. | all |
-//! | That takes no operator, unless the loss policy waits or a majority of the voters was lost. | all |
+//! | That takes no operator, unless the loss policy waits. | all |
 //! | Where it takes `accept_loss`, one call per partition on any node is enough. | all |
 //!
 //! The seed also selects the loss policy, whether the cache is `Strong` (one seed in 8, with the `consensus`

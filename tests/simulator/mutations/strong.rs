@@ -23,11 +23,11 @@ const OPERATIONS: usize = 1500;
 
 /// A seed that is known to catch each mutation.
 const KNOWN_SEEDS: &[(Mutation, u64)] = &[
-    (Mutation::ReadWithoutLease, 0),
+    (Mutation::ReadWithoutLease, 4),
     (Mutation::CommitBeforeAll, 0),
     (Mutation::TakeoverUnderLease, 4),
     (Mutation::DecideAlone, 12),
-    (Mutation::InheritanceDropped, 1),
+    (Mutation::InheritanceDropped, 2),
 ];
 
 #[test]

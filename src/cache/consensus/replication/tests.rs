@@ -494,3 +494,16 @@ fn queued_writes_count_against_the_partition_size_limit() {
     let (_, error) = fill(&mut net, 50_000);
     assert!(matches!(error, CacheError::TooLarge { .. }), "{error}");
 }
+
+// Catches: a primary without data, because the config that it proposed reached it with a new group's counter
+#[test]
+fn a_creation_that_a_new_group_inherits_starts_the_partition() {
+    let mut net = Net::new(2, 1, CacheConfig::new("c"));
+    net.stuck = true;
+    net.set_view(1, &[1]);
+    net.with(1, StrongReplica::accept_loss).unwrap();
+    let mut inherited = net.group.wish(id()).unwrap().config.clone();
+    inherited.epoch.counter = 1 << 32;
+    net.with(1, |copy, ctx| copy.adopt(inherited, ctx));
+    assert!(net.copy(1).serving().is_some());
+}

@@ -31,7 +31,7 @@ impl Cluster {
         for partition in self.stuck() {
             self.loss_accepted.insert(partition.get());
             self.input_of(place, (partition.get() % self.setup.shards) as usize, |node, now| {
-                // A consensus group that cannot decide refuses. `restart_stranded_voters` handles that.
+                // A consensus group that cannot decide refuses, and has to recover by itself.
                 let _ = node.accept_loss(partition, now);
             })?;
         }
@@ -49,17 +49,6 @@ impl Cluster {
         self.slots.iter().flat_map(|slot| &slot.nodes).map(CacheNode::voters).map(|voters| {
             let is_voter = |place: &usize| self.is_open(*place) && voters.contains(&self.peer(*place));
             ((0..self.len()).filter(is_voter).collect(), voters.len())
-        })
-    }
-
-    /// Restarts the remaining voters of each consensus group that has lost its majority, if a node of release
-    /// 0.1.0 keeps the group from being replaced.
-    pub(in crate::testing::cache) fn restart_stranded_voters(&mut self) -> Checked {
-        let lost = self.voters().filter(|(running, all)| self.setup.mixed && running.len() * 2 <= *all);
-        let stranded: BTreeSet<usize> = lost.flat_map(|(running, _)| running).collect();
-        stranded.into_iter().try_for_each(|place| {
-            self.crash(place)?;
-            self.start(place)
         })
     }
 

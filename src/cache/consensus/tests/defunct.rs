@@ -1,0 +1,107 @@
+//! The rules that keep a defunct group from deciding. Each guards against a race that whole clusters rarely reach.
+
+use super::*;
+use crate::cache::error::CacheError;
+
+/// Returns the members of a working group of three, the leader first, and the time.
+fn working_group() -> (Vec<Consensus>, Duration) {
+    let mut cluster = Cluster::new(3, 3, 2, 1);
+    cluster.run_for(5 * SECOND);
+    let mut all: Vec<_> = std::mem::take(&mut cluster.nodes).into_values().collect();
+    all.sort_by_key(|machine| !machine.is_leader());
+    (all, cluster.now)
+}
+
+/// Tells a member that the other two nodes have restarted, and which of them run an older release.
+fn restart_others(machine: &mut Consensus, outdated: Vec<NodeId>, now: Duration) {
+    let next = |node| if member(node, 1) == machine.me { member(node, 1) } else { member(node, 2) };
+    let members = (0..3).map(next).collect();
+    machine.set_evidence(Some(BTreeSet::new()), Some(outdated));
+    machine.handle_members(&members, true, now);
+}
+
+/// Runs a member's timers for five seconds, and returns the messages that it has sent.
+fn sent(machine: &mut Consensus, now: Duration) -> Vec<(Peer, ConsensusMessage)> {
+    (0..50).for_each(|tick| machine.handle_timeout(now + tick * TICK));
+    let message = |effect| match effect {
+        ConsensusEffect::Send { to, message } => Some((to, message)),
+        ConsensusEffect::Decided(_) => None,
+    };
+    std::iter::from_fn(|| machine.poll_effect()).filter_map(message).collect()
+}
+
+fn is_raft((_, message): &(Peer, ConsensusMessage)) -> bool {
+    matches!(message, ConsensusMessage::Raft { .. })
+}
+
+// Catches: a leader that commits with late acknowledgements, or an election, after the member has joined a successor
+#[test]
+fn a_defunct_member_neither_leads_nor_campaigns() {
+    let (all, now) = working_group();
+    for mut machine in all {
+        restart_others(&mut machine, Vec::new(), now);
+        assert!(!machine.is_viable() && !machine.is_leader());
+        while machine.poll_effect().is_some() {}
+        assert!(!sent(&mut machine, now).iter().any(is_raft));
+    }
+}
+
+// Catches: a late message of a crashed leader that advances the log beyond the notice
+#[test]
+fn a_defunct_member_ignores_ended_peers() {
+    let (mut all, now) = working_group();
+    let (leader, mut follower) = (all[0].me.peer.clone(), all.remove(1));
+    let (_, heartbeat) = sent(&mut all[0], now).into_iter().find(|(to, _)| *to == follower.me.peer).unwrap();
+    follower.handle_message(&leader, heartbeat.clone(), now);
+    assert!(follower.poll_effect().is_some());
+    restart_others(&mut follower, Vec::new(), now);
+    while follower.poll_effect().is_some() {}
+    follower.handle_message(&leader, heartbeat, now);
+    assert_eq!(follower.poll_effect(), None);
+}
+
+// Catches: counting a `Joined` that was sent under a lower notice
+#[test]
+fn a_higher_notice_starts_a_new_attempt() {
+    let (mut founder, now) = (Consensus::new(member(0, 2), 3, 2, 1, SECOND), SECOND);
+    let old = GroupId { attempt: 1, founder: member(0, 1) };
+    let notice = |index| Defunct { group: old.clone(), index, members: Vec::new() };
+    let attempt = |founder: &Consensus| founder.founding.as_ref().unwrap().group.clone();
+    let join = |founder: &mut Consensus, group: GroupId| {
+        for Member { peer, opening } in [member(1, 1), member(2, 1)] {
+            founder.handle_message(&peer, ConsensusMessage::Joined { group: group.clone(), opening }, now);
+        }
+    };
+    founder.handle_defunct(notice(7), now);
+    founder.handle_members(&BTreeSet::from([member(1, 1), member(2, 1)]), true, now);
+    let first = attempt(&founder);
+    founder.handle_defunct(notice(8), now);
+    join(&mut founder, first);
+    assert_eq!(founder.group(), None);
+    let second = attempt(&founder);
+    founder.handle_defunct(notice(7), now);
+    join(&mut founder, second.clone());
+    // A member that is late to learn of the notice does not call the founder back.
+    founder.handle_message(&peer(1, 1), ConsensusMessage::Established { group: old.clone() }, now);
+    assert_eq!(founder.group().unwrap().0, &second);
+}
+
+// Catches: awaiting only the applied members, although the ended voters may have committed the next entry
+#[test]
+fn a_member_that_is_logged_but_not_applied_is_awaited() {
+    let (mut all, now) = working_group();
+    all[0].handle_members(&(0..4).map(|node| member(node, 1)).collect(), true, now);
+    restart_others(&mut all[0], Vec::new(), now);
+    assert!(!all[0].may_found_with(&Vec::from_iter(all[0].members.clone())));
+    assert!(matches!(all[0].refusal(), CacheError::NoConsensus { nodes, .. } if nodes == [peer(3, 1).node]));
+}
+
+// Catches: a successor that includes a node which neither sends nor reads notices
+#[test]
+fn an_older_release_keeps_a_group_with_a_voter_from_being_replaced() {
+    let (mut all, now) = working_group();
+    let old = all[1].me.peer.node.clone();
+    restart_others(&mut all[0], vec![old.clone()], now);
+    assert!(sent(&mut all[0], now).iter().all(is_raft) && !all[0].owes_notice(&peer(1, 2)));
+    assert!(all[0].refusal().to_string().contains(&format!("run a newer release: {old};")));
+}
