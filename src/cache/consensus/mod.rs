@@ -76,8 +76,8 @@
 //!  with all its voters it is established, and only then decides configs
 //! ```
 //!
-//! Two groups can arise only if `expected_nodes` nodes are cut off from the group, and none of them knows one of
-//! the members on the other side, or has outlived all the voters that it knows.
+//! Two groups can arise only if `expected_nodes` nodes are cut off from the group, and each of them either knows
+//! no member on the other side or has outlived all the voters that it knows.
 //!
 //! A failed attempt, for example one whose founder dies, is followed by a higher one, which must include
 //! every founder of the earlier attempt that has not ended. A node that promises the higher group

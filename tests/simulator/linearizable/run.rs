@@ -91,7 +91,8 @@ pub(crate) struct Counts {
     pub(crate) demotions: usize,
     /// Runs that ended with another Raft group than their first.
     pub(crate) new_groups: usize,
-    /// Clusters that became stable after a majority of their voters had restarted, and the partitions that kept an owner.
+    /// Clusters that became stable after a majority of their voters had restarted, and the partitions that kept
+    /// an owner.
     pub(crate) replacements: usize,
     pub(crate) inherited: usize,
     /// Replicas that were compared with their primary's at the end.

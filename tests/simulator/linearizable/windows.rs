@@ -34,7 +34,7 @@ pub(crate) enum Change {
 }
 
 /// The change, the nodes, `replicas`, and the number of nodes that crash during the change.
-pub(crate) const SCENARIOS: [(Change, usize, usize, usize); 8] = [
+const SCENARIOS: [(Change, usize, usize, usize); 8] = [
     (Change::Drain, 3, 2, 1),
     (Change::Rejoin, 3, 2, 1),
     (Change::ScaleOut, 3, 2, 1),
