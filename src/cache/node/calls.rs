@@ -176,6 +176,8 @@ impl CacheNode {
             return;
         }
         let error = pending.deadline_error();
+        #[cfg(feature = "consensus")]
+        let error = self.blame_consensus(error);
         let at_replica = matches!(pending.state, State::AtReplica);
         if let Some(index) = self.index_of(pending.partition).filter(|_| at_replica) {
             self.forget_write(index, id);
@@ -270,6 +272,10 @@ impl CacheNode {
         let Some(replica) = self.replica(partition) else { return };
         if replica.serving().is_some() {
             self.execute(id, now);
+            return;
+        }
+        if pending.last_error.is_some() && now >= pending.options.deadline {
+            // No response could arrive, and the timeout would hide the known cause.
             return;
         }
         let Some(target) = self.target(pending, replica) else {

@@ -40,7 +40,7 @@ impl Cluster {
         for partition in self.stuck() {
             self.loss_accepted.insert(partition.get());
             self.input_of(place, (partition.get() % self.setup.shards) as usize, |node, now| {
-                // A consensus group that cannot decide refuses. `restart_stranded_voters` handles that.
+                // A consensus group that cannot decide refuses, and has to recover by itself.
                 let _ = node.accept_loss(partition, now);
             })?;
         }
@@ -61,20 +61,10 @@ impl Cluster {
         })
     }
 
-    /// Restarts the remaining voters of each consensus group that has lost its majority.
-    pub(in crate::testing::cache) fn restart_stranded_voters(&mut self) -> Checked {
-        let lost = self.voters().filter(|(running, all)| running.len() * 2 <= *all);
-        let stranded: BTreeSet<usize> = lost.flat_map(|(running, _)| running).collect();
-        stranded.into_iter().try_for_each(|place| {
-            self.crash(place)?;
-            self.start(place)
-        })
-    }
-
     /// Checks that the run's faults and the loss policy allow a reported loss.
     pub(super) fn check_loss(&self, place: usize, partition: PartitionId) -> Checked {
         let (kind, setup) = (self.setup.kind, &self.setup);
-        // A `Strong` cache also continues when all its voters have restarted.
+        // A `Strong` cache also continues when its consensus group is replaced.
         let by_itself = match setup.is_strong() {
             true => kind == Kind::Wild,
             false => {
