@@ -51,6 +51,10 @@ pub(crate) struct Departures {
 pub(crate) struct Voters(BTreeSet<NodeId>);
 
 impl Voters {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns the number of voters that `chosen` selects, and the number that would make them a majority. Half
     /// suffice if they include the lowest name.
     pub(crate) fn count(&self, chosen: impl Fn(&NodeId) -> bool) -> (usize, usize) {
@@ -142,7 +146,7 @@ impl StableView {
 
     /// Returns `true` if as many nodes have joined as voters are absent.
     pub(crate) fn is_replenished(&self) -> bool {
-        self.members.len() >= self.voters().0.len()
+        self.members.len() >= self.voters().len()
     }
 
     /// Returns the absent peers and the gone peers that still matter, or `None` if there are none.

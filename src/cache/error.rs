@@ -326,7 +326,6 @@ pub enum CacheError {
         if nodes.is_empty() { "" } else { ": " },
         nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
     )]
-    #[serde(skip)]
     #[non_exhaustive]
     NoConsensus {
         /// A description of the cause.

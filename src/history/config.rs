@@ -50,7 +50,7 @@ pub struct HistoryConfig {
     #[serde(deserialize_with = "input::number")]
     pub replicas: usize,
     /// The size of the cluster. If it is set, a side of a network split with at most half of the nodes
-    /// refuses to publish, so that no message changes its position. Range: `replicas` to 1024. Default:
+    /// refuses to publish. Prefer `require_majority`, which follows the cluster's size. Range: `replicas` to 1024. Default:
     /// none.
     #[serde(deserialize_with = "input::optional_number")]
     pub expected_nodes: Option<usize>,

@@ -41,7 +41,7 @@ pub(crate) enum Capability {
     /// The node executes the cache commands beyond those of release 0.1.0, and reads the cache's new data format.
     CacheCommands = 11,
     /// The node accepts a peer's departures. After a network split, it lets the majority's writes win and keeps both
-    /// sides' history messages. It recovers a `Strong` group whose voters have all returned.
+    /// sides' history messages. It replaces a Raft group that has lost half of its voters.
     CacheSplits = 12,
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,

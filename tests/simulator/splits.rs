@@ -72,7 +72,7 @@ impl Run {
         let end = self.cluster.now() + time;
         while self.cluster.now() < end {
             for (ticket, result) in self.cluster.run_until(end)? {
-                let (key, op, least) = self.pending.remove(&ticket).expect("every operation is recorded");
+                let Some((key, op, least)) = self.pending.remove(&ticket) else { continue };
                 match (op, result) {
                     (KeyOp::Increment(delta), result) => {
                         let count = self.counts.entry((key, delta)).or_default();

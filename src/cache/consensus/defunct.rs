@@ -156,12 +156,16 @@ impl Consensus {
         match (self.obstacle(), self.quorum()) {
             (Some(error), _) => error,
             (None, (got, need)) if got < need => CacheError::NoQuorum { got, need },
-            (None, _) => CacheError::NoConsensus { reason: "it has no leader".into(), nodes: Vec::new() },
+            (None, _) => {
+                let reason =
+                    if self.is_established() { "it has no leader" } else { "it has not admitted this node" };
+                CacheError::NoConsensus { reason: reason.into(), nodes: Vec::new() }
+            }
         }
     }
 
-    /// Returns the reason why the group cannot decide, if voters have ended or this node is not admitted. Returns
-    /// `None` during an election, a plain network split and the wait for `expected_nodes` at the first start.
+    /// Returns the reason why the group cannot decide, if voters have ended. Returns `None` during an
+    /// election, a plain network split and the first start.
     pub(crate) fn obstacle(&self) -> Option<CacheError> {
         let (present, majority) = self.quorum();
         let is_lost = match self.established() {
@@ -171,14 +175,12 @@ impl Consensus {
             }
             None => self.evidence.notice.as_ref().is_some_and(|notice| !notice.members.is_empty()),
         };
-        if is_lost {
+        is_lost.then(|| {
             let (next, nodes) = self.describe_wait();
-            let reason = format!("it has lost the majority of its voters, and {next}");
-            return Some(CacheError::NoConsensus { reason, nodes });
-        }
-        (!self.is_established() && present >= majority).then(|| CacheError::NoConsensus {
-            reason: "it has not admitted this node, because it is starting or lacks a majority".into(),
-            nodes: Vec::new(),
+            CacheError::NoConsensus {
+                reason: format!("it has lost the majority of its voters, and {next}"),
+                nodes,
+            }
         })
     }
 

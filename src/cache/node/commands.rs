@@ -111,6 +111,8 @@ impl CacheNode {
         }
         log.serving = replica.serving().cloned();
         log.in_minority = self.members.minority.map(|_| self.partition_at(index));
+        let is_half = |(present, _)| 2 * present == self.members.voters.len();
+        log.stands_alone = !self.is_any_absent() || self.members.minority.is_some_and(is_half);
         log.nodes = if self.config.expected_nodes.is_some() || self.config.require_majority {
             // Only one side commits, and it has the later epoch.
             0

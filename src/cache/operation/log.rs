@@ -99,6 +99,10 @@ pub(crate) struct LogCommand {
     /// The log's partition, if the primary may be on the smaller side of a split. It sets this too.
     #[serde(skip)]
     pub(crate) in_minority: Option<PartitionId>,
+    /// True if such a primary answers reads all the same: its side is half of the nodes, or the loss policy has
+    /// stopped waiting for the others.
+    #[serde(skip)]
+    pub(crate) stands_alone: bool,
     /// True if every participant keeps both sides' messages after a split. The primary sets this too.
     #[serde(skip)]
     pub(crate) keeps_both: bool,
@@ -268,7 +272,16 @@ pub(crate) fn forked_logs(store: &Store) -> Vec<Bytes> {
 
 impl LogCommand {
     pub(crate) fn new(log: Bytes, writer: u64, action: Action) -> Self {
-        Self { log, writer, action, serving: None, nodes: 0, in_minority: None, keeps_both: false }
+        Self {
+            log,
+            writer,
+            action,
+            serving: None,
+            nodes: 0,
+            in_minority: None,
+            stands_alone: false,
+            keeps_both: false,
+        }
     }
 
     /// Decodes the result of a command.
@@ -423,7 +436,7 @@ impl Planner<'_> {
         // The majority may have continued the log, or dropped its last append. Until this side has appended,
         // waiting spares its readers a reset.
         let is_ours = head.as_ref().is_some_and(|head| head.written_in == self.command.serving);
-        if let Some(partition) = self.command.in_minority.filter(|_| !is_ours) {
+        if let Some(partition) = self.command.in_minority.filter(|_| !is_ours && !self.command.stands_alone) {
             return Err(CacheError::NotActive { partition });
         }
         if !losers.is_empty() && self.merges() {

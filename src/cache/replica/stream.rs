@@ -191,7 +191,7 @@ impl Replica {
         {
             (stream.phase, stream.config_sent) = (Phase::AwaitingPosition, false);
         }
-        let peers = followers().chain(leading.witnesses(ctx).map(|peer| &*peer));
+        let peers = followers().chain(leading.witnesses(ctx));
         let mut peers: SmallVec<[&Peer; 8]> =
             peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).collect();
         peers.sort_unstable();
