@@ -83,7 +83,7 @@ impl Run {
                     (KeyOp::Delete, Ok(_)) => _ = self.written.insert(key, None),
                     (KeyOp::Get, Ok(Outcome::Records(records))) => {
                         let value = records.first().and_then(|record| record.get(1)).and_then(Term::as_int);
-                        if value.unwrap_or(0) % HIGH < least {
+                        if SHARED.contains(&key) && value.unwrap_or(0) % HIGH < least {
                             self.wrong.push((
                                 key,
                                 "stale",
@@ -103,8 +103,9 @@ impl Run {
         keys.start + self.random.below(keys.count()) as i64
     }
 
-    /// Runs traffic for `time`. The minority writes the majority's keys only while it `conflicts`.
-    fn traffic(&mut self, time: Duration, conflicts: bool) -> Result<(), Violation> {
+    /// Runs traffic for `time`. The minority writes the majority's keys only while it `conflicts`, and its own keys
+    /// only if it does that or `continues`.
+    fn traffic(&mut self, time: Duration, conflicts: bool, continues: bool) -> Result<(), Violation> {
         let end = self.cluster.now() + time;
         while self.cluster.now() < end {
             let here = self.majority[self.random.below(self.majority.len())];
@@ -122,8 +123,8 @@ impl Run {
             {
                 self.begin(here, key, if key % 2 == 0 { KeyOp::Delete } else { KeyOp::Put(key) }, ms(4000))?;
             }
-            if self.minority.len() == 1 {
-                self.begin(there, own, KeyOp::Increment(1), ms(4000))?;
+            if self.minority.len() == 1 && (conflicts || continues) {
+                self.begin(there, own, KeyOp::Increment(1), ms(1000))?;
             }
             let pause = self.random.between(5, 40);
             self.wait(ms(pause))?;
@@ -219,21 +220,23 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     }
     run.cut();
     let time = run.random.between(5000, 9000);
-    run.traffic(ms(time), true)?;
-    run.traffic(ms(1200), false)?;
+    // Between two splits, both sides would execute the minority's increments, which is a conflict.
+    let splits_again = run.random.one_in(3);
+    run.traffic(ms(time), true, true)?;
+    run.traffic(ms(1200), false, !splits_again)?;
     run.cluster.set_cut(|_, _| false);
     if run.random.one_in(3) {
         let (from, to, delay) = (run.minority[0], run.majority[0], run.random.between(20, 150));
         run.cluster.slow(from, to, delay as u16)?;
     }
-    if run.random.one_in(3) {
+    if splits_again {
         let time = run.random.between(1, 900);
-        run.traffic(ms(time), false)?;
+        run.traffic(ms(time), false, false)?;
         run.cut();
-        run.traffic(ms(4000), false)?;
+        run.traffic(ms(4000), false, false)?;
         run.cluster.set_cut(|_, _| false);
     }
-    run.traffic(ms(2500), false)?;
+    run.traffic(ms(2500), false, true)?;
     run.check_the_end()?;
     // With more nodes, the majority can lack a quorum of a partition's owners. The loss policy then reports a loss.
     let reported = run.cluster.take_reported_losses();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::peers::PeerUpdate;
 use super::{CacheEffect, CacheNode};
-use crate::cache::replica::{CacheEvent, Members};
+use crate::cache::replica::{Arrival, CacheEvent, Members};
 use crate::majority::Fate;
 use crate::ring::{Ring, RingConfig};
 use crate::transport::Lane;
@@ -42,8 +42,11 @@ impl CacheNode {
 
     /// Lets the primaries hold their operations until they know whether `peer` has writes of another side.
     fn await_replicas(&mut self, peer: &Peer, now: Duration) {
-        self.members.returning.retain(|_, until| now < *until);
-        self.members.returning.insert(peer.clone(), now.saturating_add(self.config.operation_timeout / 2));
+        let Members { returning, missing, .. } = &mut self.members;
+        returning.retain(|_, arrival| now < arrival.until);
+        let was_missing = missing.contains(peer) || returning.get(peer).is_some_and(|it| it.was_missing);
+        let until = now.saturating_add(self.config.operation_timeout / 2);
+        returning.insert(peer.clone(), Arrival { until, was_missing });
     }
 
     /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.

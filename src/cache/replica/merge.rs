@@ -182,7 +182,9 @@ impl Replica {
             plan;
         let ignore_purged = holds_logs(ctx) || ctx.rules.breaks(Mutation::PurgedDeletesForgotten);
         let planned = match merging.is_ranked && !ctx.rules.breaks(Mutation::HigherVersionWins) {
-            true => self.store.plan_adoption(common.as_ref(), &offered.entries, ignore_purged),
+            true => {
+                self.store.plan_adoption(&merging.header, common.as_ref(), &offered.entries, ignore_purged)
+            }
             false => self.store.plan_merge(plan, &offered.entries),
         };
         let Ok((write, losers)) = planned else { return };

@@ -132,7 +132,7 @@ use merge::OutgoingOffer;
 pub use message::{Config, ReplicaMessage, Report, Writes};
 use primary::Leading;
 pub use rules::{Mutation, Rules};
-pub(crate) use split::check_majority;
+pub(crate) use split::{Arrival, check_majority};
 use takeover::{Inquiry, Nomination};
 
 /// The modulus that reduces an incarnation to an initial epoch counter. A Unix time in nanoseconds stays
@@ -162,8 +162,8 @@ pub(crate) struct Members {
     pub(crate) missing: BTreeSet<Peer>,
     /// How often a participant has gone missing.
     pub(crate) absence_count: u64,
-    /// The peers that have just connected, each with the time until which operations may wait for its replicas.
-    pub(crate) returning: BTreeMap<Peer, Duration>,
+    /// The peers that have just connected.
+    pub(crate) returning: BTreeMap<Peer, Arrival>,
     pub(crate) voters: Voters,
     /// Outside the majority: the number of voters in the view, and the number that a majority needs.
     pub(crate) minority: Option<(usize, usize)>,

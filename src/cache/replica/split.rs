@@ -32,6 +32,15 @@ pub(super) const STRIDE: u64 = 1 << 20;
 /// The lead of an established partition over a node's initial counter: 570 years, if that counts microseconds.
 const ESTABLISHED: u64 = 1 << 54;
 
+/// The connection of a peer that may have writes of another side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Arrival {
+    /// The deadline of the holds for it.
+    pub(crate) until: Duration,
+    /// True if it had left the view. It may then have continued any partition.
+    pub(crate) was_missing: bool,
+}
+
 /// A primary's state with respect to splits.
 #[derive(Debug, Default)]
 pub(super) struct Contest {
@@ -56,13 +65,9 @@ pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
     !ctx.config.require_majority || (ctx.members.has_joined && ctx.members.minority.is_none())
 }
 
-/// Returns the peers that have just connected, each with the deadline of the hold for it.
-fn returning(ctx: Context<'_>) -> impl Iterator<Item = (&Peer, Duration)> {
-    ctx.members
-        .returning
-        .iter()
-        .map(|(peer, until)| (peer, *until))
-        .filter(move |(_, until)| ctx.now < *until)
+/// Returns the peers that have just connected.
+fn returning(ctx: Context<'_>) -> impl Iterator<Item = (&Peer, &Arrival)> {
+    ctx.members.returning.iter().filter(move |(_, arrival)| ctx.now < arrival.until)
 }
 
 impl Leading {
@@ -88,9 +93,8 @@ impl Leading {
         let contested = self.contest.open;
         let all =
             (contested && ctx.members.minority.is_none()) || (ctx.config.require_majority && !self.effective);
-        let is_asked =
-            move |peer: &&Peer| all || ctx.members.returning.get(*peer).is_some_and(|at| ctx.now < *at);
-        (all || contested).then_some(&ctx.members.live).into_iter().flatten().filter(is_asked)
+        let arrived = returning(ctx).filter(move |(_, arrival)| contested || arrival.was_missing);
+        all.then_some(&ctx.members.live).into_iter().flatten().chain(arrived.map(|(peer, _)| peer))
     }
 
     fn is_established(&self, ctx: Context<'_>) -> bool {
@@ -152,19 +156,18 @@ impl Replica {
     /// Decides whether the primary holds its operations.
     pub(super) fn update_hold(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
-        let is_awaited = |(peer, _): &(&Peer, Duration)| {
-            // Until a missing peer is in the view, the ring does not tell which partitions it has held.
+        let is_awaited = |(peer, arrival): (&Peer, &Arrival)| {
             let may_hold = leading.contest.open
-                || ctx.members.missing.contains(*peer)
+                || arrival.was_missing
                 || leading.config.owners.contains(peer)
                 || self.wanted.contains(peer);
-            let is_silent = leading.streams.get(*peer).is_none_or(|it| it.phase == Phase::AwaitingPosition);
-            (may_hold && is_silent) || leading.merges.contains_key(*peer)
+            let is_silent = leading.streams.get(peer).is_none_or(|it| it.phase == Phase::AwaitingPosition);
+            (may_hold && is_silent) || leading.merges.contains_key(peer)
         };
-        let until = returning(ctx).filter(is_awaited).map(|(_, until)| until).min();
-        let holds = until.is_some() && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
+        let holds = returning(ctx).any(is_awaited) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
         self.changed |= std::mem::replace(&mut leading.contest.holds, holds) != holds;
-        until.into_iter().for_each(|until| self.wake_at(until));
+        // Also without a hold, to close the witnesses' streams.
+        returning(ctx).for_each(|(_, arrival)| self.wake_at(arrival.until));
     }
 
     /// Makes the store remember the deletes that it purges, for as long as another side may have to be merged.

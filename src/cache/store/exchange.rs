@@ -238,24 +238,31 @@ impl Store {
         }
     }
 
-    /// Like [`Store::plan_merge`], but adopts only entries that override none of this replica's writes after `common`.
-    /// Those include its purged deletes, unless `ignore_purged` is set.
+    /// Like [`Store::plan_merge`], but a write of this replica's history wins against a concurrent one of `theirs`,
+    /// whatever their versions. That includes its purged deletes, unless `ignore_purged` is set.
     pub(crate) fn plan_adoption(
         &self,
+        theirs: &SnapshotHeader,
         common: Option<&Version>,
         entries: &[Entry],
         ignore_purged: bool,
     ) -> Result<(Write, Vec<Loser>), CacheError> {
-        let is_shared = |write: &Version| Some(write) <= common;
-        let is_here = |write: &Version| self.lineage.surely_contains(self.applied.as_ref(), write);
+        // A lineage that has dropped its oldest epochs may have contained any write up to its first base.
+        let shared = common.max(theirs.lineage.entries().first().and_then(|(_, base)| base.as_ref()));
+        let is_ours = |write: &Version| {
+            Some(write) > shared && self.lineage.surely_contains(self.applied.as_ref(), write)
+        };
         self.plan_with_veto(common, entries, |entry, overridden| {
-            let own = overridden.iter().map(|loser| &loser.version).find(|it| !is_shared(it) && is_here(it));
-            own.cloned().or_else(|| match entry {
-                Entry::Put { record, .. } if !ignore_purged => {
-                    self.purged_delete(record, common).filter(|delete| !is_shared(delete) || !is_here(delete))
-                }
+            // An entry that they have adopted from a third side may have overwritten ours in order.
+            let is_theirs = theirs.lineage.surely_contains(theirs.applied.as_ref(), entry.version());
+            let wins = |write: &Version| write >= entry.version() || (is_theirs && is_ours(write));
+            let purged = match entry {
+                Entry::Put { record, .. } if !ignore_purged => self.purged_delete(record, common),
                 _ => None,
-            })
+            };
+            let rivals =
+                overridden.iter().map(|loser| &loser.version).filter(|write| *write != entry.version());
+            rivals.cloned().chain(purged).find(wins)
         })
     }
 

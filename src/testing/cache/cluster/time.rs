@@ -310,15 +310,18 @@ impl Cluster {
                     partition,
                     message: ReplicaMessage::Offer { entries, .. },
                     ..
-                }) => Some((*partition, entries.clone())),
+                }) => {
+                    let before = self.store(to, *partition).and_then(|(store, _)| store.applied().cloned());
+                    Some((*partition, entries.clone(), before))
+                }
                 _ => None,
             };
             self.message(to, shard, forwarded, |node, now| node.receive(&peer, message, now))?;
             let node = self.slots[to].nodes.get(shard);
-            if let (Some((partition, entries)), Some(node)) = (offered, node)
+            if let (Some((partition, entries, before)), Some(node)) = (offered, node)
                 && let Some((store, _)) = node.store(partition)
             {
-                self.oracle.merges(partition.get(), &entries, store);
+                self.oracle.merges(partition.get(), &entries, store, before.as_ref());
             }
             return Ok(());
         }

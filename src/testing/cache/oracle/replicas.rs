@@ -32,8 +32,14 @@ impl Oracle {
     }
 
     /// Records that a replica was offered the entries of another side of a split. Each entry that the replica
-    /// now reflects has entered its history.
-    pub(in super::super) fn merges(&mut self, partition: u32, offered: &[Entry], store: &Store) {
+    /// now reflects has entered its history. `before` is its last write before the offer.
+    pub(in super::super) fn merges(
+        &mut self,
+        partition: u32,
+        offered: &[Entry],
+        store: &Store,
+        before: Option<&Version>,
+    ) {
         let Some(at) = store.applied() else { return };
         for entry in offered {
             let key = match entry {
@@ -61,7 +67,12 @@ impl Oracle {
                 .iter()
                 .any(|loser| loser.version == *entry.version() && loser.key.as_ref() == key);
             let discarded = reported && self.was_discarded(partition, entry.version());
-            if there && !discarded {
+            // The writes that were held for the merge follow it at once, and may have replaced the entry.
+            let is_held =
+                |write: &Version| Some(write) > before && within(store.lineage().entries(), Some(at), write);
+            let replaced_by =
+                key.and_then(|key| store.read(key).version).filter(|it| !reported && is_held(it));
+            if (there || replaced_by.is_some()) && !discarded {
                 let number = match entry {
                     Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } if !self.is_set => {
                         Some(number_of(record))
@@ -69,8 +80,11 @@ impl Oracle {
                     _ => None,
                 };
                 let key = key.cloned().unwrap_or_default();
-                let writes: Vec<Version> =
-                    subsuming_delete(store, entry).into_iter().chain([at.clone()]).collect();
+                let writes: Vec<Version> = subsuming_delete(store, entry)
+                    .into_iter()
+                    .chain(replaced_by)
+                    .chain([at.clone()])
+                    .collect();
                 self.record_merge(partition, entry, (key, number), &writes);
             }
         }

@@ -206,9 +206,9 @@ fn a_delete_merged_into_a_later_one_is_tracked_through_it() {
         let writes = [(delete(key), b.clone()), (Write::Nothing, version(3, "b", 2))];
         let mut copy = store(&epochs, &writes);
         copy.apply(&Write::Merge(said(&a)), &version(3, "b", 3), Duration::ZERO).unwrap();
-        fixture.0.merges(0, &said(&a), &copy);
+        fixture.0.merges(0, &said(&a), &copy, copy.applied());
         if again {
-            fixture.0.merges(0, &said(&b), last);
+            fixture.0.merges(0, &said(&b), last, last.applied());
         }
         promise(fixture.0.account(0, last))
     };
@@ -509,7 +509,13 @@ fn a_merged_delete_may_leave_no_tombstone_in_a_purged_replica() {
         let old = fixture.kept(1, WriteMode::Sync, version(1, "0", 1));
         deleted(&mut fixture, 1, version(1, "a", 1));
         // b has purged its tombstones, so its replica does not show whether it has had this delete.
-        fixture.0.merges(0, &[Entry::DeletedKey { key: 1.into(), version: version(1, "a", 1) }], &of_b(true));
+        let merged = of_b(true);
+        fixture.0.merges(
+            0,
+            &[Entry::DeletedKey { key: 1.into(), version: version(1, "a", 1) }],
+            &merged,
+            merged.applied(),
+        );
         let mut copy = of_b(false);
         if back {
             copy = store(
