@@ -9,11 +9,14 @@
 //! ```
 //!
 //! # Invariants
-//! * A member is never absent, given up or ended. A peer that returns starts afresh.
+//! * A member is never absent or ended. A peer that was given up starts afresh once it is in the stable view, and is
+//!   told so when it returns: its own stable view is outdated.
 //! * The *stable view* follows the members only while none is absent and they agree on the view. Nodes that join one
 //!   side of a split therefore cannot turn it into a majority.
 //! * The *voters* are the nodes of the stable view that are present or absent. One that has ended counts for neither
 //!   side. Two disjoint sets of voters are never both a majority.
+//! * While a new view awaits agreement, a majority is needed of that view too, because other nodes may have made it
+//!   their stable one. This is the joint consensus of Raft.
 //!
 //! A node that joins has not seen the departures, so its peers send it their [`Departures`].
 
@@ -39,33 +42,31 @@ pub(crate) enum Fate {
 /// One node's knowledge of former members, as sent to a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Departures {
-    /// The stable view. Empty unless a peer is absent.
+    /// The stable view. Empty unless a peer is absent or given up.
     pub(crate) stable: Vec<NodeId>,
     pub(crate) absent: Vec<Peer>,
     pub(crate) ended: Vec<Peer>,
     pub(crate) given_up: Vec<Peer>,
 }
 
-/// The nodes among which a majority is counted.
+/// The nodes among which a majority is counted: those of the stable view, and those of the view that would follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Voters(BTreeSet<NodeId>);
+pub(crate) struct Voters([BTreeSet<NodeId>; 2]);
 
 impl Voters {
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.0[0].len()
     }
 
-    /// Returns the number of voters that `chosen` selects, and the number that would make them a majority. Half
-    /// suffice if they include the lowest name.
-    pub(crate) fn count(&self, chosen: impl Fn(&NodeId) -> bool) -> (usize, usize) {
-        let wins_ties = self.0.first().is_none_or(&chosen);
-        let needed = if wins_ties { self.0.len().div_ceil(2) } else { self.0.len() / 2 + 1 };
-        (self.0.iter().filter(|name| chosen(name)).count(), needed)
-    }
-
-    pub(crate) fn is_majority(&self, chosen: impl Fn(&NodeId) -> bool) -> bool {
-        let (got, needed) = self.count(chosen);
-        got >= needed
+    /// Unless the nodes that `chosen` selects are a majority, returns their number and the number that would be one.
+    /// Half suffice if they include the lowest name.
+    pub(crate) fn shortfall(&self, chosen: impl Fn(&NodeId) -> bool) -> Option<(usize, usize)> {
+        let count = |voters: &BTreeSet<NodeId>| {
+            let wins_ties = voters.first().is_none_or(&chosen);
+            let needed = if wins_ties { voters.len().div_ceil(2) } else { voters.len() / 2 + 1 };
+            (voters.iter().filter(|name| chosen(name)).count(), needed)
+        };
+        self.0.iter().map(count).find(|(got, needed)| got < needed)
     }
 }
 
@@ -84,6 +85,8 @@ pub(crate) struct StableView {
     /// All nodes in the view by name, members or not.
     view: BTreeMap<NodeId, Peer>,
     stable: BTreeSet<NodeId>,
+    /// The members before the first absence, agreed or not.
+    proposed: BTreeSet<NodeId>,
     absent: BTreeMap<Peer, Absence>,
     /// Oldest first.
     gone: VecDeque<(Peer, Fate)>,
@@ -100,7 +103,10 @@ impl StableView {
     }
 
     pub(crate) fn with_fate(&self, fate: Fate) -> impl Iterator<Item = &Peer> {
-        self.gone.iter().filter(move |(_, of)| *of == fate).map(|(peer, _)| peer)
+        self.gone
+            .iter()
+            .filter(move |(peer, of)| *of == fate && !self.members.contains(peer))
+            .map(|(peer, _)| peer)
     }
 
     /// Returns the former members that may still be running, each with the time at which it left.
@@ -109,7 +115,6 @@ impl StableView {
     }
 
     /// Returns how often a peer has become absent.
-    #[cfg(feature = "cache")]
     pub(crate) fn absence_count(&self) -> u64 {
         self.absence_count
     }
@@ -120,18 +125,28 @@ impl StableView {
     }
 
     pub(crate) fn voters(&self) -> Voters {
-        let away: BTreeSet<&NodeId> = self.absent.keys().map(|peer| &peer.node).collect();
-        let counts = |name: &&NodeId| self.view.contains_key(*name) || away.contains(name);
-        Voters(self.stable.iter().filter(counts).cloned().collect())
+        self.voters_without(|_| false)
     }
 
-    /// Returns the number of voters in the view, and the number that a majority needs.
-    pub(crate) fn count(&self) -> (usize, usize) {
-        self.voters().count(|name| self.view.contains_key(name))
+    fn voters_without(&self, ended: impl Fn(&NodeId) -> bool) -> Voters {
+        let away: BTreeSet<&NodeId> = self.absent.keys().map(|peer| &peer.node).collect();
+        let counts = |name: &&NodeId| (self.view.contains_key(*name) || away.contains(name)) && !ended(name);
+        Voters([&self.stable, &self.proposed].map(|names| names.iter().filter(counts).cloned().collect()))
+    }
+
+    /// Outside the majority, returns the number of voters in the view and the number that a majority needs.
+    pub(crate) fn minority(&self) -> Option<(usize, usize)> {
+        self.minority_without(|_| false)
+    }
+
+    /// Like [`StableView::minority`], as it would be if the nodes that `ended` selects had said goodbye.
+    pub(crate) fn minority_without(&self, ended: impl Fn(&NodeId) -> bool) -> Option<(usize, usize)> {
+        self.absent.first_key_value()?;
+        self.voters_without(ended).shortfall(|name| self.view.contains_key(name))
     }
 
     pub(crate) fn has_majority(&self) -> bool {
-        self.absent.is_empty() || self.voters().is_majority(|name| self.view.contains_key(name))
+        self.minority().is_none()
     }
 
     /// Returns `true` if the nodes in the view agree on it. They do not if one of them still reaches an absent peer.
@@ -149,16 +164,27 @@ impl StableView {
         self.members.len() >= self.voters().len()
     }
 
-    /// Returns the absent peers and the gone peers that still matter, or `None` if there are none.
-    pub(crate) fn departures(&self, matters: impl Fn(&Peer) -> bool) -> Option<Departures> {
-        let gone = |fate| self.with_fate(fate).filter(|peer| matters(peer)).cloned().collect();
+    /// Returns what to tell the peer `to`: the absent peers, the gone peers that still matter, and whether it has been
+    /// given up itself. Returns `None` if there is nothing.
+    pub(crate) fn departures(&self, to: &Peer, matters: impl Fn(&Peer) -> bool) -> Option<Departures> {
+        let gone = |fate| self.with_fate(fate).filter(|peer| *peer != to && matters(peer)).cloned();
+        let is_outdated = self.was_given_up(to);
         let departures = Departures {
-            stable: self.stable.iter().filter(|_| !self.absent.is_empty()).cloned().collect(),
+            stable: self.stable.iter().filter(|_| is_outdated || !self.absent.is_empty()).cloned().collect(),
             absent: self.absent.keys().cloned().collect(),
-            ended: gone(Fate::Ended),
-            given_up: gone(Fate::GivenUp),
+            ended: gone(Fate::Ended).collect(),
+            given_up: gone(Fate::GivenUp).chain(is_outdated.then(|| to.clone())).collect(),
         };
         (departures != Departures::default()).then_some(departures)
+    }
+
+    /// Returns `true` for a node that may not have seen the absences begin.
+    pub(crate) fn is_newcomer(&self, peer: &Peer) -> bool {
+        !self.stable.contains(&peer.node)
+    }
+
+    fn was_given_up(&self, peer: &Peer) -> bool {
+        self.gone.iter().any(|(gone, fate)| gone == peer && *fate == Fate::GivenUp)
     }
 }
 
@@ -172,11 +198,14 @@ impl StableView {
 
     /// Handles the current view, and the `members` among its nodes.
     pub(crate) fn handle_members(&mut self, view: &BTreeSet<Peer>, members: &BTreeSet<Peer>, now: Duration) {
+        let was_minority = !self.has_majority();
         self.view = view.iter().map(|peer| (peer.node.clone(), peer.clone())).collect();
         let before = std::mem::replace(&mut self.members, members.clone());
         self.absent.retain(|peer, _| !members.contains(peer));
-        self.gone.retain(|(peer, _)| !members.contains(peer));
+        self.gone.retain(|(peer, fate)| *fate == Fate::GivenUp || !members.contains(peer));
         for peer in before.difference(members).filter(|peer| !view.contains(*peer)) {
+            // Others may have agreed on a view with it since it was given up.
+            self.gone.retain(|(gone, fate)| gone != peer || *fate == Fate::Ended);
             self.add_absent(peer, now);
         }
         let has_restarted =
@@ -184,23 +213,34 @@ impl StableView {
         let waited_for = self.absent.keys().chain(self.with_fate(Fate::GivenUp));
         let restarted: Vec<Peer> = waited_for.filter(has_restarted).cloned().collect();
         restarted.iter().for_each(|peer| self.record(peer, Fate::Ended));
+        if was_minority && self.has_majority() {
+            // The split is healing, and the other absent peers are about to return too.
+            self.absent.values_mut().for_each(|absence| absence.due = now.saturating_add(self.grace));
+        }
+        if self.absent.is_empty() {
+            self.proposed = members.iter().map(|peer| peer.node.clone()).collect();
+        }
         if self.absent.is_empty() && !(self.disputed && self.was_agreed) {
-            self.stable = members.iter().map(|peer| peer.node.clone()).collect();
+            self.stable.clone_from(&self.proposed);
+            self.gone.retain(|(peer, _)| !members.contains(peer));
         }
         self.was_agreed |= !self.disputed && !members.is_empty();
     }
 
-    /// Adds a peer's knowledge, except about this node's members.
-    pub(crate) fn handle_departures(&mut self, theirs: Departures, now: Duration) {
+    /// Adds the knowledge of the peer `from`, except about the members. This node is `me`.
+    pub(crate) fn handle_departures(&mut self, me: &Peer, from: &Peer, theirs: Departures, now: Duration) {
+        let is_outdated =
+            theirs.given_up.contains(me) && !self.was_given_up(from) && !theirs.stable.is_empty();
         let away = |peers: Vec<Peer>| -> Vec<Peer> {
             peers.into_iter().filter(|peer| !self.members.contains(peer)).take(MAX_REMEMBERED).collect()
         };
         let (ended, given_up, absent) = (away(theirs.ended), away(theirs.given_up), away(theirs.absent));
         ended.iter().for_each(|peer| self.record(peer, Fate::Ended));
         given_up.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
-        if absent.iter().filter(|peer| self.add_absent(peer, now)).count() > 0 {
-            // The sender saw a departure that this node missed, so its stable view is the older one.
+        if absent.iter().filter(|peer| self.add_absent(peer, now)).count() > 0 || is_outdated {
+            // The sender has seen a departure that this node missed, or has continued without it.
             self.stable = theirs.stable.into_iter().take(MAX_REMEMBERED).collect();
+            self.proposed.clone_from(&self.stable);
         }
     }
 
@@ -252,12 +292,13 @@ mod tests {
     use super::*;
     use crate::types::Incarnation;
 
-    /// Parses names such as `a`, or `a2` for a later incarnation.
+    /// Parses a name such as `a`, or `a2` for a later incarnation.
+    fn peer(name: &str) -> Peer {
+        let incarnation = Incarnation::new(name[1..].parse().unwrap_or(1)).unwrap();
+        Peer::new(NodeId::new(&name[..1]).unwrap(), incarnation)
+    }
+
     fn peers(names: &str) -> BTreeSet<Peer> {
-        let peer = |name: &str| {
-            let incarnation = Incarnation::new(name[1..].parse().unwrap_or(1)).unwrap();
-            Peer::new(NodeId::new(&name[..1]).unwrap(), incarnation)
-        };
         names.split_whitespace().map(peer).collect()
     }
 
@@ -280,6 +321,7 @@ mod tests {
         assert!(!after(&["a b c d e", "a b c d", "a b c", "a b"]).has_majority());
         assert!(!after(&["a b c", "a", "a x y z"]).has_majority());
         assert!(!after(&["a b c", "a b c x y?", "c x y"]).has_majority(), "a and b never saw x and y");
+        assert!(!after(&["b c", "a b c?", "b"]).has_majority(), "a and c may have agreed on the view");
     }
 
     #[test]
@@ -298,8 +340,8 @@ mod tests {
     fn a_newcomer_judges_by_the_stable_view_of_its_peers() {
         for (side, expected) in [("a b", false), ("a b c", true)] {
             let mut newcomer = after(&[&format!("{side} x y")]);
-            let departures = after(&["a b c d e", side]).departures(|_| true).unwrap();
-            newcomer.handle_departures(departures, Duration::ZERO);
+            let departures = after(&["a b c d e", side]).departures(&peer("x"), |_| true).unwrap();
+            newcomer.handle_departures(&peer("x"), &peer("a"), departures, Duration::ZERO);
             assert_eq!(newcomer.has_majority(), expected);
         }
     }

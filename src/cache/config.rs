@@ -331,7 +331,8 @@ pub struct CacheConfig {
     /// [`CacheError::NoQuorum`]. Once all nodes have it set, a network split loses no acknowledged `Sync` write or
     /// atomic operation. A rolling restart can change it.
     ///
-    /// The survivors of crashes can be a minority too. They then wait for
+    /// Also set [`min_nodes`](crate::MusterBuilder::min_nodes): a node that starts while it is cut off would otherwise
+    /// take itself for the whole cluster. The survivors of crashes can be a minority too. They then wait for
     /// [`Muster::accept_loss`](crate::Muster::accept_loss).
     ///
     /// Default: `false`.

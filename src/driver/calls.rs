@@ -194,7 +194,7 @@ impl Driver {
                 self.serve_gap_report(from, request);
                 Ok(Bytes::new())
             }
-            Some(Service::Departures) => self.serve_departures(request),
+            Some(Service::Departures) => self.serve_departures(from, request),
             Some(Service::Flood) => {
                 self.serve_flood_request(from);
                 Ok(Bytes::new())

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,11 +28,14 @@ const REPLACED_AFTER: Duration = Duration::from_secs(3600);
 pub(super) struct Majority {
     stable: Mutex<StableView>,
     lost: AtomicBool,
+    /// The number of absences of which the newcomers have been told.
+    shared: AtomicU64,
 }
 
 impl Majority {
     pub(super) fn new(settings: &Settings) -> Self {
-        Self { stable: Mutex::new(StableView::new(settings.tombstone_ttl)), lost: AtomicBool::new(false) }
+        let stable = Mutex::new(StableView::new(settings.tombstone_ttl));
+        Self { stable, lost: AtomicBool::new(false), shared: AtomicU64::new(0) }
     }
 
     pub(super) fn is_lost(&self) -> bool {
@@ -42,9 +45,11 @@ impl Majority {
 
 /// Returns the reason why a node with this view is outside the majority, if it is.
 fn minority(stable: &StableView) -> Option<Reason> {
-    (stable.was_agreed() && !stable.has_majority()).then(|| {
-        let (present, needed) = stable.count();
-        Reason::Minority { present, needed, absent: stable.absent().map(|(peer, _)| peer.clone()).collect() }
+    let (present, needed) = stable.minority().filter(|_| stable.was_agreed())?;
+    Some(Reason::Minority {
+        present,
+        needed,
+        absent: stable.absent().map(|(peer, _)| peer.clone()).collect(),
     })
 }
 
@@ -84,9 +89,18 @@ impl Driver {
         }
     }
 
-    /// Gives up the peers that the majority has missed for long enough, and those that a minority has replaced.
+    /// Tells the newcomers of new absences. Gives up the peers that the majority has missed for long enough, and those
+    /// that a minority has replaced.
     pub(super) fn majority_timers(self: &Arc<Self>) {
-        let now = self.now();
+        let (now, absences) = (self.now(), self.majority.stable.lock().absence_count());
+        if self.majority.shared.swap(absences, Ordering::Relaxed) != absences {
+            let is_newcomer =
+                |session: &&Arc<Session>| self.majority.stable.lock().is_newcomer(&session.peer);
+            self.sessions()
+                .iter()
+                .filter(is_newcomer)
+                .for_each(|session| self.share_departures(session, &[]));
+        }
         if self.majority.stable.lock().next_wake().is_some_and(|due| due <= now) {
             self.give_up(|stable| {
                 let is_gone = |(peer, since)| self.gaps.is_dead(peer) || now >= since + REPLACED_AFTER;
@@ -113,7 +127,8 @@ impl Driver {
     /// Tells a peer of the absent nodes, and of those that have just been `given_up`.
     pub(super) fn share_departures(self: &Arc<Self>, session: &Arc<Session>, given_up: &[Peer]) {
         let understood = session.capabilities().is_some_and(|theirs| theirs.has(Capability::CacheSplits));
-        let departures = self.majority.stable.lock().departures(|peer| given_up.contains(peer));
+        let departures =
+            self.majority.stable.lock().departures(&session.peer, |peer| given_up.contains(peer));
         let Some(Ok(request)) = departures.filter(|_| understood).as_ref().map(postcard::to_allocvec) else {
             return;
         };
@@ -127,9 +142,9 @@ impl Driver {
         });
     }
 
-    pub(super) fn serve_departures(&self, request: &Bytes) -> Result<Bytes, Declined> {
+    pub(super) fn serve_departures(&self, from: &Peer, request: &Bytes) -> Result<Bytes, Declined> {
         let departures: Departures = postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        self.update_majority(|stable| stable.handle_departures(departures, self.now()));
+        self.update_majority(|stable| stable.handle_departures(self.node.me(), from, departures, self.now()));
         Ok(Bytes::new())
     }
 }

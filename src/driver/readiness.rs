@@ -77,7 +77,8 @@ pub enum Reason {
         /// The name of the cache.
         cache: String,
     },
-    /// The Raft group of a `Strong` cache would lose its majority if one more voter stopped.
+    /// The Raft group of a `Strong` cache would lose its majority if one more voter stopped, or a cache with
+    /// `require_majority` would if this node did.
     #[error("cache {cache:?} would lose the majority of its voters if one more stopped")]
     CacheNoSpareVoter {
         /// The name of the cache.

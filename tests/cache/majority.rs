@@ -266,3 +266,42 @@ async fn it_is_not_safe_to_restart_the_last_node_that_expected_nodes_needs() {
     let reason = Reason::CacheExpectedNodes { cache: "users".into(), nodes: 3, expected_nodes: 5 };
     assert_eq!(nodes[0].health().safe_to_restart.reasons, [reason]);
 }
+
+// Catches: a returning node that counts by the stable view from before it was given up; a node that counts by the view
+// without a node that has just joined
+#[tokio::test(start_paused = true)]
+async fn require_majority_loses_nothing_when_one_split_follows_another() {
+    for pause in [0, 40, 100] {
+        let split = Split::prepare(config().partitions(8).require_majority(true), 0).await;
+        split.cut().await;
+        sleep(Duration::from_secs(12)).await;
+        for (from, to) in [("a", "b"), ("b", "a"), ("a", "c"), ("c", "a"), ("b", "c"), ("c", "b")] {
+            split.network.delay(from, to, Duration::from_millis(19)..Duration::from_millis(20));
+        }
+        split.network.heal_all();
+        sleep(Duration::from_millis(pause)).await;
+        split.network.cut("b", "a");
+        split.network.cut("b", "c");
+        sleep(Duration::from_secs(20)).await;
+        let mut writers = Vec::new();
+        for cache in &split.all {
+            writers.extend(cache.put(user(0, "new")).await.ok().map(|()| name(cache)));
+        }
+        assert!(writers == ["b"] || !writers.contains(&"b".to_owned()), "after {pause} ms: {writers:?}");
+    }
+}
+
+// Catches: a drain after a crash that leaves the last node without a majority
+#[tokio::test(start_paused = true)]
+async fn a_drain_waits_while_the_others_need_the_node_for_their_majority() {
+    let (network, nodes, all) = three_nodes(&config().require_majority(true)).await;
+    network.crash("a");
+    settled(&nodes[1..], &all[1..]).await;
+    assert_eq!(
+        nodes[2].health().safe_to_restart.reasons,
+        [Reason::CacheNoSpareVoter { cache: "users".into() }]
+    );
+    nodes[2].graceful_shutdown(WATCHDOG).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    fill(&all[1], KEYS, "v").await;
+}

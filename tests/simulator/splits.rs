@@ -176,8 +176,13 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     let mut random = Random::new(seed);
     let nodes = [2, 3, 3, 3, 4, 5][random.below(6)];
     let strict = seed.is_multiple_of(3);
-    let policy =
-        if nodes == 3 && !strict && random.one_in(3) { LossPolicy::AnySide } else { LossPolicy::Auto };
+    let splits_again = random.one_in(3);
+    // In a second split, `AnySide` would restart the minority's counters from nothing.
+    let policy = if nodes == 3 && !strict && !splits_again && random.one_in(3) {
+        LossPolicy::AnySide
+    } else {
+        LossPolicy::Auto
+    };
     let config = CacheConfig::new("splits")
         .partitions(4)
         .replicas(if nodes > 2 && random.one_in(4) { 3 } else { 2 })
@@ -220,9 +225,8 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     }
     run.cut();
     let time = run.random.between(5000, 9000);
-    // Between two splits, both sides would execute the minority's increments, which is a conflict.
-    let splits_again = run.random.one_in(3);
     run.traffic(ms(time), true, true)?;
+    // Between two splits, both sides would execute the minority's increments, which is a conflict.
     run.traffic(ms(1200), false, !splits_again)?;
     run.cluster.set_cut(|_, _| false);
     if run.random.one_in(3) {

@@ -50,6 +50,9 @@ impl HostedCache {
         if let Some(expected_nodes) = expected.filter(|expected| nodes.saturating_sub(1) * 2 <= *expected) {
             return Some(Reason::CacheExpectedNodes { cache, nodes, expected_nodes });
         }
+        if self.inspect_all(|node| node.is_needed_for_majority()).contains(&true) {
+            return Some(Reason::CacheNoSpareVoter { cache });
+        }
         let draining = driver.node.with_published(|published| published.draining);
         let moving = all.iter().filter(|status| match draining {
             true => status.state != OwnerState::Absent,

@@ -10,13 +10,24 @@ use super::{CacheNode, Message};
 use crate::cache::config::LossPolicy;
 use crate::majority::{Departures, Fate};
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::Capability;
 
 impl CacheNode {
     /// Returns `true` if a former participant may still be running, and the loss policy has not given it up.
     pub(super) fn is_any_absent(&self) -> bool {
         self.stable.absent().any(|(peer, _)| !self.members.given_up.contains(peer))
+    }
+
+    /// Returns `true` if the cache requires a majority, and the nodes that stay would lose it without this one. That
+    /// ends when the absent nodes return or are given up.
+    pub(crate) fn is_needed_for_majority(&self) -> bool {
+        let leaves =
+            |name: &NodeId| *name == self.me.node || self.members.draining.iter().any(|it| it.node == *name);
+        self.config.require_majority
+            && self.members.minority.is_none()
+            && self.members.live.iter().any(|peer| !leaves(&peer.node))
+            && self.stable.minority_without(leaves).is_some()
     }
 
     /// Returns the peers that may still be running, but without which the loss policy lets a partition continue.
@@ -80,7 +91,7 @@ impl CacheNode {
 
     pub(super) fn handle_departures(&mut self, from: &Peer, departures: Departures, now: Duration) {
         if !self.closed && self.peers.opening_of(from).is_some() {
-            self.stable.handle_departures(departures, now);
+            self.stable.handle_departures(&self.me, from, departures, now);
             self.members_changed(now);
             self.settle(now);
         }
@@ -93,15 +104,18 @@ impl CacheNode {
         let is_owner = |peer: &Peer| {
             configs().any(|known| known.owners.iter().chain(known.before.iter().flatten()).any(|o| o == peer))
         };
-        let matters = |peer: &Peer| given_up.contains(peer) || is_owner(peer) || self.voters().contains(peer);
-        let Some(departures) = self.stable.departures(matters) else { return };
+        let gone = self.stable.with_fate(Fate::Ended).chain(self.stable.with_fate(Fate::GivenUp));
+        let named: BTreeSet<&Peer> = gone
+            .filter(|peer| given_up.contains(peer) || is_owner(peer) || self.voters().contains(peer))
+            .collect();
+        let matters = |peer: &Peer| named.contains(peer);
         let receives = |peer: &&Peer| {
             only.is_none_or(|only| only == *peer)
                 && self.peers.has(peer, Capability::CacheHeals) == Some(true)
         };
-        let receivers: Vec<Peer> = self.peers.up().filter(receives).cloned().collect();
-        for peer in receivers {
-            self.send(peer, Lane::Control, Message::Departures(Box::new(departures.clone())));
+        let tell = |peer: &Peer| Some((peer.clone(), self.stable.departures(peer, matters)?));
+        for (peer, departures) in self.peers.up().filter(receives).filter_map(tell).collect::<Vec<_>>() {
+            self.send(peer, Lane::Control, Message::Departures(Box::new(departures)));
         }
     }
 

@@ -100,7 +100,7 @@ impl CacheNode {
             absence_count: self.stable.absence_count(),
             returning,
             voters: self.stable.voters(),
-            minority: (!self.stable.has_majority()).then(|| self.stable.count()),
+            minority: self.stable.minority(),
             has_joined: self.stable.was_agreed(),
             all_rank_sides: self.support(Capability::CacheSplits).lacking.is_empty(),
         };
@@ -112,6 +112,11 @@ impl CacheNode {
         }
         // The replicas learn of links from `on_peer_up` and `on_peer_down`.
         self.members.up.clone_from(&members.up);
+        if members.absence_count != self.members.absence_count {
+            let newcomers: Vec<Peer> =
+                self.peers.up().filter(|it| self.stable.is_newcomer(it)).cloned().collect();
+            newcomers.iter().for_each(|peer| self.share_departures(Some(peer), &[]));
+        }
         let same = members == self.members;
         self.members = members;
         #[cfg(feature = "consensus")]

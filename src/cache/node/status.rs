@@ -97,7 +97,7 @@ impl CacheNode {
         let done = |replica: &Replica| {
             replica.state() == OwnerState::Absent || (!taker && replica.store().is_empty())
         };
-        self.closed || (self.draining && self.replicas.iter().all(done))
+        self.closed || (self.draining && self.replicas.iter().all(done) && !self.is_needed_for_majority())
     }
 
     /// Returns `true` if this node is draining and holds records that no peer can take: every member of the

@@ -64,7 +64,7 @@ mutations! {
         LeaderAwaitedForever in STRONG,
         /// A `Strong` primary sends the writes of a new epoch without that epoch's config.
         ConfigNotStreamed in STRONG,
-        /// The majority of a split does not skip epochs, so the minority's can be the later ones.
+        /// No primary skips epochs, so the side with the youngest nodes has the later ones.
         MinorityOutranks in SPLITS,
         /// A primary serves while a returning peer may have writes to merge.
         ServesBeforeMerge in SPLITS,

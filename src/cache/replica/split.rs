@@ -78,7 +78,7 @@ impl Leading {
     /// Returns `true` if a majority of the voters has adopted the current config.
     fn is_witnessed(&self, ctx: Context<'_>) -> bool {
         let adopted = || ctx.members.live.iter().filter(|peer| self.is_adopted_by(peer, ctx));
-        ctx.members.voters.is_majority(|name| adopted().any(|peer| peer.node == *name))
+        ctx.members.voters.shortfall(|name| adopted().any(|peer| peer.node == *name)).is_none()
     }
 
     /// Returns `true` if the config cannot become effective yet for lack of witnesses.
@@ -97,8 +97,22 @@ impl Leading {
         all.then_some(&ctx.members.live).into_iter().flatten().chain(arrived.map(|(peer, _)| peer))
     }
 
+    /// Returns `true` if a returning peer may have writes of another side, or has and is being merged.
+    fn awaits_merge(&self, wanted: &[Peer], ctx: Context<'_>) -> bool {
+        let is_awaited = |(peer, arrival): (&Peer, &Arrival)| {
+            let may_hold = self.contest.open
+                || arrival.was_missing
+                || self.config.owners.contains(peer)
+                || wanted.contains(peer);
+            let is_silent = self.streams.get(peer).is_none_or(|it| it.phase == Phase::AwaitingPosition);
+            (may_hold && is_silent) || self.merges.contains_key(peer)
+        };
+        returning(ctx).any(is_awaited)
+    }
+
     fn is_established(&self, ctx: Context<'_>) -> bool {
         self.config.epoch.counter >= initial_counter(ctx).saturating_add(ESTABLISHED / 2)
+            || ctx.rules.breaks(Mutation::MinorityOutranks)
     }
 
     /// Records that an owner has been dropped which may still be running.
@@ -135,6 +149,10 @@ impl Replica {
         if !leading.contest.open || !is_steady || !leading.is_witnessed(ctx) {
             return false;
         }
+        // The peer may belong to a side that has got ahead already.
+        if leading.awaits_merge(&self.wanted, ctx) {
+            return false;
+        }
         let (counter, live) = (leading.config.epoch.counter, &ctx.members.live);
         let counter = if leading.is_established(ctx) {
             counter.saturating_add(if ctx.rules.breaks(Mutation::MinorityOutranks) { 0 } else { STRIDE })
@@ -156,15 +174,7 @@ impl Replica {
     /// Decides whether the primary holds its operations.
     pub(super) fn update_hold(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
-        let is_awaited = |(peer, arrival): (&Peer, &Arrival)| {
-            let may_hold = leading.contest.open
-                || arrival.was_missing
-                || leading.config.owners.contains(peer)
-                || self.wanted.contains(peer);
-            let is_silent = leading.streams.get(peer).is_none_or(|it| it.phase == Phase::AwaitingPosition);
-            (may_hold && is_silent) || leading.merges.contains_key(peer)
-        };
-        let holds = returning(ctx).any(is_awaited) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
+        let holds = leading.awaits_merge(&self.wanted, ctx) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
         self.changed |= std::mem::replace(&mut leading.contest.holds, holds) != holds;
         // Also without a hold, to close the witnesses' streams.
         returning(ctx).for_each(|(_, arrival)| self.wake_at(arrival.until));
