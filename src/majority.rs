@@ -88,6 +88,8 @@ pub(crate) struct StableView {
     /// The members before the first absence, agreed or not.
     proposed: BTreeSet<NodeId>,
     absent: BTreeMap<Peer, Absence>,
+    /// The number of members before the first absence. A peer's stable view can be smaller.
+    former_len: usize,
     /// Oldest first.
     gone: VecDeque<(Peer, Fate)>,
     /// True while the nodes in the view do not agree on it.
@@ -159,9 +161,9 @@ impl StableView {
         self.was_agreed
     }
 
-    /// Returns `true` if as many nodes have joined as voters are absent.
+    /// Returns `true` if new nodes have made up for the absent ones.
     pub(crate) fn is_replenished(&self) -> bool {
-        self.members.len() >= self.voters().len()
+        self.members.len() >= self.voters().len().max(self.former_len)
     }
 
     /// Returns what to tell the peer `to`: the absent peers, the gone peers that still matter, and whether it has been
@@ -218,6 +220,7 @@ impl StableView {
             self.absent.values_mut().for_each(|absence| absence.due = now.saturating_add(self.grace));
         }
         if self.absent.is_empty() {
+            self.former_len = members.len();
             self.proposed = members.iter().map(|peer| peer.node.clone()).collect();
         }
         if self.absent.is_empty() && !(self.disputed && self.was_agreed) {

@@ -129,6 +129,11 @@ impl Driver {
         });
     }
 
+    /// Returns true if a peer has vanished that may still be running.
+    pub(crate) fn misses_peers(&self) -> bool {
+        !self.gaps.absent_peers().is_empty()
+    }
+
     /// Tells a member that has just joined if the majority's broadcasts cannot reach it.
     pub(crate) fn tell_if_cut_off(&self, group: &Group, generation: u64) {
         if !self.majority.is_lost() {

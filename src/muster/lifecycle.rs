@@ -31,7 +31,8 @@ impl Muster {
     /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`, or if the scope stops before it
     /// has. The error lists the nodes that have not confirmed the drain and the caches that still have data to
     /// hand over, and counts the unconfirmed broadcasts and publishes; call `drain` again to keep waiting.
-    /// It is returned early if only caches remain and no other node can take them over.
+    /// It is returned early if only caches remain and no other node can take them over. If nodes have vanished that
+    /// may be across a network split, it first waits for them, for 25 s at most.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
@@ -57,6 +58,7 @@ impl Muster {
         driver.update(|node, _| node.drain(driver.now()));
         driver.extensions().for_each(|extension| extension.drain(driver));
         let deadline = Instant::now() + timeout.min(FOREVER);
+        let heal_deadline = Instant::now() + driver.node.settings().tombstone_ttl.min(FOREVER);
         let mut last: Option<DrainTimeout> = None;
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
@@ -75,7 +77,9 @@ impl Muster {
             if driver.is_stopped() {
                 return Err(last.unwrap_or(left).with_stopped());
             }
-            if is_finished(&left) {
+            // Across a short split, the nodes that can take the data over are only away.
+            let may_heal = !left.caches.is_empty() && driver.misses_peers() && Instant::now() < heal_deadline;
+            if is_finished(&left) && !may_heal {
                 return if left.caches.is_empty() { Ok(()) } else { Err(left) };
             }
             if tokio::time::timeout_at(deadline, pulse).await.is_err() {

@@ -305,3 +305,21 @@ async fn a_drain_waits_while_the_others_need_the_node_for_their_majority() {
     sleep(Duration::from_secs(1)).await;
     fill(&all[1], KEYS, "v").await;
 }
+
+// Catches: a cut-off node that takes itself for the last one, and discards what it has acknowledged
+#[tokio::test(start_paused = true)]
+async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {
+    let split = Split::prepare(config().partitions(8), 0).await;
+    split.cut().await;
+    let written = split.held_by_minority(0..KEYS);
+    for key in &written {
+        split.minority.put(user(*key, "alone")).await.unwrap();
+    }
+    let heal = async {
+        sleep(Duration::from_secs(3)).await;
+        split.network.heal_all();
+    };
+    let (report, ()) = tokio::join!(split.nodes[0].graceful_shutdown(WATCHDOG), heal);
+    assert!(report.unwrap().discarded_caches.is_empty() && !written.is_empty());
+    assert_eq!(count_readable(&split.majority, KEYS, "alone").await, written.len());
+}

@@ -161,3 +161,9 @@ fn print_trace() {
 fn traced(seed: u64) -> Options {
     Options::of_seed(seed).steps(300)
 }
+
+// Catches: purged deletes that are remembered by a hash whose seed changes when the store has been empty.
+#[test]
+fn a_purged_delete_is_remembered_in_an_empty_store() {
+    run(&Options::of_seed(4049).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}

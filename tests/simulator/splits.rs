@@ -186,7 +186,8 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     let config = CacheConfig::new("splits")
         .partitions(4)
         .replicas(if nodes > 2 && random.one_in(4) { 3 } else { 2 })
-        .tombstone_ttl(ms(1000))
+        // Replicas without a common write are merged completely only if no tombstone was ever purged.
+        .tombstone_ttl(ms(if policy == LossPolicy::AnySide { 600_000 } else { 1000 }))
         .loss_grace(ms(3000))
         .loss_policy(policy)
         .require_majority(strict);

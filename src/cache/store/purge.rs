@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::Store;
 use super::index::{Renumbering, SlotId, Slots};
 use super::slot::Slot;
@@ -156,7 +158,8 @@ impl Store {
     }
 
     fn purge_one(&mut self, queued: QueuedTombstone) {
-        let key_hash = self.remembers_purges().then(|| self.slots.hash(self.slots.key(queued.slot)));
+        // Not the index's hash, whose seed changes when the store has been empty.
+        let key_hash = self.remembers_purges().then(|| xxh3_64(self.slots.key(queued.slot)));
         let Some(slot) = self.slots.at_mut(queued.slot) else { return };
         let (version, is_empty) = match (slot, queued.in_bag.map(|in_bag| *in_bag)) {
             (Slot::Bag(bag), Some((version, record))) => {

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::Store;
 use super::stamp::Stamp;
 use crate::cache::term::{Record, encoded_field};
@@ -69,7 +71,7 @@ impl Store {
             return None;
         }
         match self.knows_deletes_after(common) {
-            true => self.purged_keys.as_ref()?.keys.as_ref()?.get(&self.slots.hash(key)).map(Stamp::version),
+            true => self.purged_keys.as_ref()?.keys.as_ref()?.get(&xxh3_64(key)).map(Stamp::version),
             false => self.applied.clone(),
         }
     }

@@ -25,11 +25,11 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::CopyNotOffered, 4),
     (Mutation::OneCopyIsQuorum, 160),
     (Mutation::TokenIgnored, 1),
-    (Mutation::HandOverUnflushed, 124),
+    (Mutation::HandOverUnflushed, 79),
     (Mutation::AnswersForgotten, 15),
     (Mutation::OwnersDroppedEarly, 3),
-    (Mutation::MinCopiesForgotten, 19),
-    (Mutation::ExpectedIgnored, 7),
+    (Mutation::MinCopiesForgotten, 26),
+    (Mutation::ExpectedIgnored, 42),
 ];
 
 #[test]
@@ -56,9 +56,16 @@ fn by_script(mutation: Mutation) -> Option<String> {
 }
 
 /// A seed of the split checker that is known to catch each mutation.
-const SPLIT_SEEDS: &[(Mutation, u64)] = &[];
+const SPLIT_SEEDS: &[(Mutation, u64)] = &[
+    (Mutation::MinorityOutranks, 2),
+    (Mutation::ServesBeforeMerge, 2),
+    (Mutation::HigherVersionWins, 2),
+    (Mutation::PurgedDeletesForgotten, 2),
+    (Mutation::UnwitnessedConfig, 12),
+];
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes 30 s without optimisation; `.ci/soak mutations` runs it")]
 fn every_split_mutation_is_caught() {
     catch_all("splits", Mutation::SPLITS, |mutation| {
         seeds(SPLIT_SEEDS, mutation, 1, RUNS).into_iter().find_map(|seed| {
