@@ -104,11 +104,10 @@ impl StableView {
         Self { grace, ..Self::default() }
     }
 
+    /// Returns the gone peers with this fate, except those that were given up and have returned.
     pub(crate) fn with_fate(&self, fate: Fate) -> impl Iterator<Item = &Peer> {
-        self.gone
-            .iter()
-            .filter(move |(peer, of)| *of == fate && !self.members.contains(peer))
-            .map(|(peer, _)| peer)
+        let gone = self.gone.iter().filter(move |(_, of)| *of == fate).map(|(peer, _)| peer);
+        gone.filter(move |peer| fate == Fate::Ended || !self.members.contains(*peer))
     }
 
     /// Returns the former members that may still be running, each with the time at which it left.

@@ -345,7 +345,9 @@ async fn a_cache_that_has_lost_two_of_three_voters_names_the_missing_node_and_ke
         all.iter().zip([lacks_b, "has not admitted this node", "has not admitted this node"])
     {
         let put = cache.put(record![key.as_str(), 1]).await.unwrap_err();
-        for error in [put, cache.accept_all_losses().unwrap_err()] {
+        // A node that is not admitted fails its operations as at the first start.
+        let of_put = if cause == lacks_b { cause } else { "has no active owner" };
+        for (error, cause) in [(put, of_put), (cache.accept_all_losses().unwrap_err(), cause)] {
             assert!(error.to_string().contains(cause), "{}: {error}", cache.peer());
             assert!(error.is_retryable() && error.applied() == Applied::No);
         }

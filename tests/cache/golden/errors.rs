@@ -78,7 +78,8 @@ fn cache_errors() {
     let samples = samples();
     let encode = |error: &CacheError| postcard::to_stdvec(error).unwrap();
     check(include_str!("errors.txt"), &samples, encode, |bytes| postcard::from_bytes(bytes).unwrap());
-    assert_covers::<CacheError>(&samples, &[]);
+    // Only the caller's node creates `NoConsensus`, so it is never sent.
+    assert_covers::<CacheError>(&samples, &["NoConsensus"]);
     assert_covers::<Applied>(&samples, &[]);
     assert_covers::<Found>(&samples, &[]);
     assert_covers::<TermError>(&term_errors(), &[]);
