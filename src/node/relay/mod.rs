@@ -343,6 +343,10 @@ impl Relay {
     pub fn handle_peer_down(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.links.remove(peer) else { return };
         self.wake.remove(peer);
+        // Copies of the peer's broadcasts can still be on their way through a router, however long it has been silent.
+        if let Some(origin) = self.origins.get_mut(peer) {
+            origin.window.last_used = origin.window.last_used.max(wire.now());
+        }
         self.check_annotation_support();
         self.drop_at_most_once(&link);
         self.forget_origin(&link);

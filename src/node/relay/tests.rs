@@ -118,3 +118,26 @@ fn a_duplicate_stays_marked_however_late_it_is_completed() {
     relay.handle_timeout(&mut NoLinks, 2 * late);
     assert_eq!(relay.footprint(), 0, "the window must expire afterwards");
 }
+
+#[test]
+fn the_window_of_a_silent_origin_outlasts_its_session() {
+    struct At(Time);
+    impl Wire for At {
+        fn try_send(&mut self, _to: &Peer, _message: DataMessage<&Cast>, _body: &Bytes) -> Sent {
+            Sent::NoLink
+        }
+        fn now(&self) -> Time {
+            self.0
+        }
+    }
+    let settings = Settings::from(&Config::default());
+    let (mut relay, world) = (Relay::new(peer("a"), &settings), UnreadyWorld(peer("a")));
+    let (router, origin, late) = (peer("b"), peer("c"), 2 * settings.tombstone_ttl);
+    relay.handle_peer_up(&router, &mut NoLinks);
+    relay.handle_peer_up(&origin, &mut NoLinks);
+    relay.receive_frame(&origin, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
+    relay.handle_peer_down(&origin, &mut At(late));
+    relay.handle_timeout(&mut At(late), late);
+    let copy = relay.receive_frame(&router, deliver(1, 1, "c"), Bytes::new(), &world, &mut At(late), late);
+    assert!(copy.unwrap().duplicates.contains(0));
+}

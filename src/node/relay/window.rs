@@ -27,7 +27,7 @@ pub(super) struct Window {
     /// One bit per sequence number, starting with the word that contains the watermark. Bits below the
     /// watermark are clear and the last word is non-zero, so equal sets have equal representations.
     seen: VecDeque<u64>,
-    /// Time of the last lookup, for expiry and eviction.
+    /// Time of the last lookup or of the end of the origin's session, for expiry and eviction.
     pub(super) last_used: Time,
 }
 
