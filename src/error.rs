@@ -144,6 +144,10 @@ pub enum JoinError {
         /// This node's name and incarnation.
         here: Peer,
     },
+    /// The [`Inbox`](crate::Inbox) was closed or dropped, or has overflowed under
+    /// [`Overflow::Disconnect`](crate::Overflow::Disconnect).
+    #[error("failed to join: the inbox is closed; create a new one")]
+    InboxClosed,
 }
 
 impl JoinError {
@@ -155,6 +159,7 @@ impl JoinError {
             | JoinError::Stopped
             | JoinError::Superseded { .. }
             | JoinError::Name(_)
+            | JoinError::InboxClosed
             | JoinError::ForeignMember { .. } => false,
         }
     }
@@ -222,6 +227,23 @@ pub enum BroadcastError {
         /// The incarnation that replaced this one.
         live: Incarnation,
     },
+    /// The names in a [broadcast to several groups](crate::Muster::broadcast_to_groups) do not fit beside its payload.
+    #[error("nothing was sent: the group names have {given} bytes; at most {max} fit beside this payload")]
+    TooManyGroups {
+        /// The size of the names with their lengths, in bytes.
+        given: usize,
+        /// The maximum size, in bytes.
+        max: usize,
+    },
+    /// Connected nodes run a release without [broadcasts to several groups](crate::Muster::broadcast_to_groups).
+    #[error(
+        "nothing was sent: the capability group-lists is missing on {}; finish the upgrade first",
+        nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
+    )]
+    Unsupported {
+        /// The nodes to upgrade.
+        nodes: Vec<NodeId>,
+    },
 }
 
 impl BroadcastError {
@@ -230,14 +252,16 @@ impl BroadcastError {
     /// A retry after [`BroadcastError::NodeLost`] is a new message, so members on that node may receive both.
     pub fn is_retryable(&self) -> bool {
         match self {
-            BroadcastError::Busy | BroadcastError::NoSuchNode { .. } | BroadcastError::NodeLost { .. } => {
-                true
-            }
+            BroadcastError::Busy
+            | BroadcastError::NoSuchNode { .. }
+            | BroadcastError::NodeLost { .. }
+            | BroadcastError::Unsupported { .. } => true,
             BroadcastError::Stopped
             | BroadcastError::Interrupted
             | BroadcastError::Name(_)
             | BroadcastError::PayloadTooLarge { .. }
             | BroadcastError::HeadersTooLarge { .. }
+            | BroadcastError::TooManyGroups { .. }
             | BroadcastError::Superseded { .. } => false,
         }
     }

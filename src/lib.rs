@@ -16,7 +16,7 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use muster_router::{Muster, transport::memory::Network};
+//! use muster_router::{Muster, Received, transport::memory::Network};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -27,10 +27,13 @@
 //! a.until_ready(Duration::from_secs(10)).await?;
 //! b.until_ready(Duration::from_secs(10)).await?;
 //!
-//! let mut inbox = b.subscribe("room:42").await?; // leaves the group when dropped
-//! let receipt = a.broadcast("room:42", "hello").await?;
-//! assert_eq!(inbox.recv().await.ok_or("closed")?.payload(), "hello");
-//! # assert_eq!(receipt.id.origin.node.as_str(), "a");
+//! let mut inbox = b.inbox(); // one per connection; leaves its groups when dropped
+//! inbox.join("room:42").await?;
+//! a.broadcast("room:42", "hello").await?;
+//! match inbox.recv().await.ok_or("closed")? {
+//!     Received::Message(message) => assert_eq!(message.payload(), "hello"),
+//!     Received::Gap(gap) => println!("messages are missing; reload {:?}", gap.group()),
+//! }
 //! # Ok(())
 //! # }
 //! ```
@@ -47,11 +50,11 @@
 //!
 //! # Overview
 //!
-//! * [`Muster`] is the handle of one node in one *scope* (a named cluster). [`subscribe`](Muster::subscribe)
+//! * [`Muster`] is the handle of one node in one *scope* (a named cluster). [`inbox`](Muster::inbox)
 //!   and [`join`](Muster::join) add members, and [`broadcast`](Muster::broadcast) sends to them. A
 //!   [`Publisher`] sends many broadcasts without waiting for each.
-//! * A [`Subscription`] is a bounded mailbox that counts the messages it drops. A [`Subscriber`] is any other
-//!   recipient: a channel, a closure or your own type.
+//! * An [`Inbox`] is a bounded mailbox for any number of groups, and a [`Subscription`] for one. A [`Subscriber`] is any
+//!   other recipient: a channel, a closure or your own type.
 //! * [`Config`] holds the options of a scope.
 //! * [`transport`] connects the nodes: in one process, over TCP or NATS, or over your own network with
 //!   [`transport::endpoint`].
@@ -131,8 +134,9 @@ pub use driver::stats::Counters;
 pub use driver::subscriber::{Delivered, Subscriber};
 pub use error::{BroadcastError, CountError, DrainTimeout, JoinError, StartError, TryBroadcastError};
 pub use muster::{
-    BroadcastOptions, Decision, Delivery, FirstHop, Flushed, LocalMembers, MAX_HEADERS_LEN, MemberRef,
-    Membership, Muster, NotReady, Publisher, Receipt, ShutdownReport, Subscription,
+    BroadcastOptions, Decision, Delivery, FirstHop, Flushed, Inbox, InboxHandle, LocalMembers,
+    MAX_HEADERS_LEN, MemberRef, Membership, Muster, NotReady, Publisher, Receipt, ShutdownReport,
+    Subscription,
 };
 #[doc(inline)]
 pub use node::{Counts, Flood, Route, Status, Targets};

@@ -117,10 +117,9 @@ impl<T> Turn<T> {
             let Some(job) = self.jobs.pop_front() else { return };
             self.freed_jobs += 1;
             self.freed_bytes += job.bytes;
-            match job.source {
-                Source::Frame(frame, places) => recipients.node().complete(&frame, places),
-                Source::Own(caller) => self.finished.push(caller),
-                Source::None => {}
+            job.complete(recipients.node());
+            if let Source::Own(caller) = job.source {
+                self.finished.push(caller);
             }
         }
     }
@@ -204,6 +203,7 @@ impl<T> FanOut<T> {
         recipients: &impl Recipients,
     ) -> bool {
         let (node, rules) = (recipients.node(), recipients.node().settings().rules);
+        let may_inline = may_inline && !frame.cast.has_list();
         if may_inline && !self.inline && (self.is_empty() || rules.breaks(Mutation::FanOutOvertakes)) {
             self.inline = true;
             return true;
@@ -216,11 +216,11 @@ impl<T> FanOut<T> {
             let full =
                 is_over_limit(self.bytes, self.max_bytes.saturating_mul(shares), self.has_backlog(&group));
             match (&job.content, &job.source) {
-                (Content::Messages(messages), Source::Frame(id, places)) if full && !messages.is_empty() => {
+                (Content::Messages(messages), Source::Frame(..)) if full && !messages.is_empty() => {
                     let origin = Some(frame.cast.id.origin.node.clone());
                     let gap = Gap::known(GapCause::Overflow, origin, messages.len() as u64);
                     self.push_gap(&group, gap, 0..u64::MAX);
-                    node.complete(id, *places);
+                    job.complete(node);
                 }
                 (_, Source::Frame(id, places)) if rules.breaks(Mutation::FrameAckedEarly) => {
                     node.complete(id, *places);

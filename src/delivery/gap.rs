@@ -1,18 +1,21 @@
 //! The notice that a member has, or may have, missed messages.
 
 use super::Message;
-use crate::types::NodeId;
+use crate::types::{Group, NodeId};
 
 /// A place in a member's stream at which messages are or may be missing.
 ///
-/// A *known* gap counts messages of this group in [`Gap::missed`]. A *possible* gap may have lost none.
-/// Gaps with no message between them merge into one while they are unread. See
+/// A *known* gap counts messages in [`Gap::missed`]. A *possible* gap may have lost none.
+/// A group's gaps with no message between them merge into one while they are unread. See
 /// [`guide::gaps`](crate::guide::gaps) for the causes and for how to resynchronize.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Gap {
     cause: GapCause,
     node: Option<NodeId>,
+    group: Option<Group>,
     missed: u64,
+    /// The number of the sweep that brings this gap to all groups, or 0. Always 0 once a member has the gap.
+    pub(super) sweep: u64,
 }
 
 /// The cause of a [`Gap`].
@@ -38,7 +41,7 @@ pub enum GapCause {
     Undecodable,
 }
 
-/// An item of a subscription's stream. See [`Subscription::recv_or_gap`](crate::Subscription::recv_or_gap).
+/// An item of an [`Inbox`](crate::Inbox), or of [`Subscription::recv_or_gap`](crate::Subscription::recv_or_gap).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Received {
     /// The next message.
@@ -49,11 +52,40 @@ pub enum Received {
 
 impl Gap {
     pub(crate) fn known(cause: GapCause, node: Option<NodeId>, missed: u64) -> Self {
-        Self { cause, node, missed: missed.max(1) }
+        Self { missed: missed.max(1), ..Self::possible(cause, node) }
     }
 
     pub(crate) fn possible(cause: GapCause, node: Option<NodeId>) -> Self {
-        Self { cause, node, missed: 0 }
+        Self { cause, node, group: None, missed: 0, sweep: 0 }
+    }
+
+    /// Returns the gap for a message that a mailbox has dropped.
+    pub(super) fn dropped(message: &Message) -> Self {
+        Self { group: Some(message.group().clone()), ..Self::known(GapCause::Overflow, None, 1) }
+    }
+
+    /// Marks the gap as that of a sweep. The numbers of sweeps begin at 1 and ascend.
+    pub(crate) fn in_sweep(self, sweep: u64) -> Self {
+        Self { sweep, ..self }
+    }
+
+    /// Returns the gap as a member gets it.
+    pub(crate) fn concerning(&self, group: Option<&Group>) -> Self {
+        Self {
+            cause: self.cause,
+            node: self.node.clone(),
+            group: group.cloned(),
+            missed: self.missed,
+            sweep: 0,
+        }
+    }
+
+    /// Returns the group whose messages are affected, or `None` if the gap concerns all groups of the member.
+    ///
+    /// A lost peer concerns all groups. So does the gap that results if more than 64 groups of an
+    /// [`Inbox`](crate::Inbox) have unread gaps in one place.
+    pub fn group(&self) -> Option<&Group> {
+        self.group.as_ref()
     }
 
     /// Returns the cause. Merged gaps have the cause of the first known one, or else of the first one.
@@ -72,7 +104,7 @@ impl Gap {
         self.missed
     }
 
-    /// Returns `true` if the gap concerns messages of this group, and `false` if it only may.
+    /// Returns `true` if messages are missing, and `false` if they only may be.
     pub fn is_known(&self) -> bool {
         self.missed > 0
     }
@@ -85,6 +117,9 @@ impl Gap {
         if self.node != next.node {
             self.node = None;
         }
-        self.missed = self.missed.saturating_add(next.missed);
+        if self.group != next.group {
+            self.group = None;
+        }
+        (self.missed, self.sweep) = (self.missed.saturating_add(next.missed), 0);
     }
 }

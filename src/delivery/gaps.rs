@@ -39,6 +39,7 @@ mod record;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
@@ -248,13 +249,13 @@ impl Gaps {
     }
 
     /// Records broadcasts, one per item, that the relay will not deliver to `peer`.
-    pub(crate) fn handle_abandoned<'a>(&mut self, peer: &Peer, groups: impl Iterator<Item = &'a Group>) {
+    pub(crate) fn handle_abandoned(&mut self, peer: &Peer, groups: impl Iterator<Item: Borrow<Group>>) {
         let record = match (self.connected.get_mut(peer), self.absent.get_mut(peer)) {
             (Some(connected), _) => &mut connected.unsent,
             (None, Some(absent)) => &mut absent.record,
             (None, None) => return,
         };
-        groups.for_each(|group| record.add(group, 1, self.limits.record_bytes));
+        groups.for_each(|group| record.add(group.borrow(), 1, self.limits.record_bytes));
     }
 
     /// Discards the record of report `number`, which the peer has handled.

@@ -5,9 +5,11 @@
 //! visited.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use super::joint::Joint;
 use super::unpack::{Item, items};
 use super::{Gap, Message, OVERHEAD};
 use crate::node::relay::{FrameId, Places, Received};
@@ -135,6 +137,28 @@ impl Cursor {
             if Some(member.number) == except { Ok(1) } else { recipients.offer(member, message) }
         })
     }
+
+    /// Delivers to the members that the other jobs of `joint` have not reached.
+    fn deliver_once<R: Recipients>(
+        &mut self,
+        joint: &Joint,
+        members: &LocalMembers<R::Member>,
+        message: &Message,
+        work: &mut Work,
+        recipients: &mut R,
+    ) -> Result<(), Pause> {
+        if joint.jobs == 1 || recipients.node().settings().rules.breaks(Mutation::ListDeliveredTwice) {
+            return self.deliver(members, message, work, recipients);
+        }
+        let mut reached = joint.reached.lock();
+        reached.extend(self.except);
+        visit(members, &mut self.next_member, work, recipients, |recipients, member| {
+            if !reached.insert(member.number) {
+                return Ok(1);
+            }
+            recipients.offer(member, message).inspect_err(|_| _ = reached.remove(&member.number))
+        })
+    }
 }
 
 /// One of this node's own broadcasts on its way to the local members.
@@ -142,11 +166,19 @@ impl Cursor {
 pub(crate) struct OwnDelivery {
     pub(super) message: Message,
     pub(super) cursor: Cursor,
+    joint: Option<Arc<Joint>>,
 }
 
 impl OwnDelivery {
     pub(crate) fn new<M: Clone>(node: &Node<M>, message: Message, except: Option<&MemberId>) -> Self {
-        Self { message, cursor: Cursor::new(node, except) }
+        Self { message, cursor: Cursor::new(node, except), joint: None }
+    }
+
+    /// Splits a broadcast to several groups into one delivery for each that `node` holds. These must be queued.
+    pub(crate) fn into_groups<M: Clone>(self, node: &Node<M>) -> Vec<Self> {
+        let Self { message, cursor, .. } = self;
+        let (messages, joint) = Joint::split(node, message.id(), message.payload(), message.headers());
+        messages.into_iter().map(|message| Self { message, cursor, joint: Some(joint.clone()) }).collect()
     }
 
     pub(crate) fn group(&self) -> &Group {
@@ -219,6 +251,7 @@ pub(super) struct Job<T> {
     pub(super) content: Content,
     pub(super) source: Source<T>,
     cursor: Cursor,
+    joint: Option<Arc<Joint>>,
     /// The memory that the job keeps alive, approximately.
     pub(super) bytes: usize,
 }
@@ -241,14 +274,17 @@ pub(super) enum Source<T> {
 
 impl<T> Job<T> {
     pub(super) fn own(delivery: OwnDelivery, caller: T) -> Self {
-        let OwnDelivery { message, cursor } = delivery;
-        let bytes = OVERHEAD + message.size();
-        Self { content: Content::Messages([message].into()), source: Source::Own(caller), cursor, bytes }
+        Self::single(delivery.message, Source::Own(caller), delivery.cursor, delivery.joint)
+    }
+
+    fn single(message: Message, source: Source<T>, cursor: Cursor, joint: Option<Arc<Joint>>) -> Self {
+        let bytes = OVERHEAD + message.size() / joint.as_ref().map_or(1, |joint| joint.jobs);
+        Self { content: Content::Messages([message].into()), source, cursor, joint, bytes }
     }
 
     pub(super) fn gap(gap: Gap, generations: Range<u64>) -> Self {
         let content = Content::Gap(gap, generations);
-        Self { content, source: Source::None, cursor: Cursor::default(), bytes: OVERHEAD }
+        Self { content, source: Source::None, cursor: Cursor::default(), joint: None, bytes: OVERHEAD }
     }
 
     /// Splits the remainder of a frame into one job for each run of broadcasts with the same group and exclusion.
@@ -258,6 +294,9 @@ impl<T> Job<T> {
         rest: Remainder,
         recipients: &R,
     ) -> Vec<(Group, Self)> {
+        if frame.cast.has_list() {
+            return Self::split_list(frame, recipients.node());
+        }
         let mut items = items(frame).skip(rest.place).peekable();
         let (mut jobs, mut vacant) = (Vec::new(), Places::NONE);
         while let Some(item) = items.peek() {
@@ -285,13 +324,43 @@ impl<T> Job<T> {
             let (content, source) = (Content::Messages(messages), Source::Frame(frame.frame.clone(), places));
             jobs.push((
                 group.clone(),
-                Self { content, source, cursor: Cursor { next_member, ..cursor }, bytes },
+                Self { content, source, cursor: Cursor { next_member, ..cursor }, joint: None, bytes },
             ));
         }
         if !vacant.is_empty() {
             recipients.node().complete(&frame.frame, vacant);
         }
         jobs
+    }
+
+    /// Splits a broadcast to several groups into one job for each that `node` holds, or else completes it.
+    fn split_list<M: Clone>(frame: &Received, node: &Node<M>) -> Vec<(Group, Self)> {
+        let Some(item) = items(frame).next() else { return Vec::new() };
+        let (messages, joint) = Joint::split(node, &frame.cast.id, &item.payload(), &frame.cast.headers);
+        if messages.is_empty() {
+            node.complete(&frame.frame, Places::ALL);
+        }
+        let job = |message: Message| {
+            let (group, source) = (message.group().clone(), Source::Frame(frame.frame.clone(), Places::ALL));
+            let mut job =
+                Self::single(message, source, Cursor::new(node, item.except()), Some(joint.clone()));
+            if frame.duplicates.contains(0) {
+                job.content = Content::Messages(SmallVec::new());
+            }
+            (group, job)
+        };
+        messages.into_iter().map(job).collect()
+    }
+
+    /// Acknowledges the broadcasts of a received job, unless another group has yet to get them.
+    pub(super) fn complete<M: Clone>(&self, node: &Node<M>) {
+        let is_last =
+            |joint: &Arc<Joint>| joint.finish() || node.settings().rules.breaks(Mutation::ListAckedEarly);
+        if let Source::Frame(frame, places) = &self.source
+            && self.joint.as_ref().is_none_or(is_last)
+        {
+            node.complete(frame, *places);
+        }
     }
 
     /// Merges `gap` into this job if that is a gap for the same members which none of them has been told yet.
@@ -318,7 +387,12 @@ impl<T> Job<T> {
             Content::Messages(messages) => {
                 while let Some(message) = messages.last() {
                     let members = recipients.node().local_members(group.as_bytes());
-                    self.cursor.deliver(&members, message, work, recipients)?;
+                    match &self.joint {
+                        None => self.cursor.deliver(&members, message, work, recipients)?,
+                        Some(joint) => {
+                            self.cursor.deliver_once(joint, &members, message, work, recipients)?
+                        }
+                    }
                     messages.pop();
                 }
             }

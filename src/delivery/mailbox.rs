@@ -1,4 +1,4 @@
-//! The bounded multi-producer, single-consumer queue behind a subscription.
+//! The bounded multi-producer, single-consumer queue behind an inbox or a subscription.
 //!
 //! A burst can fill a mailbox before its reader is even scheduled. The fan-out then waits for the scheduler, never for
 //! the application:
@@ -28,10 +28,11 @@ use std::task::{Poll, Waker};
 
 use smallvec::SmallVec;
 
-use super::{ClosedReason, Gap, GapCause, MailboxOptions, Message, OVERHEAD, Overflow, Received};
+use super::{ClosedReason, Gap, MailboxOptions, Message, OVERHEAD, Overflow, Received};
 use crate::node::Time;
 use crate::panics::catch;
 use crate::sync::{Mutex, MutexGuard};
+use crate::types::Group;
 pub(crate) use memory::SharedMemory;
 use queue::Queue;
 
@@ -238,7 +239,7 @@ impl Mailbox {
         let mut burst = state.burst.take().map(|burst| burst.queue).unwrap_or_default();
         self.memory.bursts.update(burst.bytes() + OVERHEAD * burst.len(), 0);
         loop {
-            burst.pop_gap().inspect(|gap| state.queue.push_gap(gap));
+            std::iter::from_fn(|| burst.pop_gap()).for_each(|gap| state.queue.push_gap(&gap));
             let Some((_, buffered)) = burst.pop_message() else { break };
             self.push_or_drop(&mut state, buffered, &mut discarded);
         }
@@ -257,18 +258,18 @@ impl Mailbox {
             if self.overflow == Overflow::Disconnect {
                 state.closed.get_or_insert(ClosedReason::Overflow);
             }
-            state.queue.push_gap(&Gap::known(GapCause::Overflow, None, 1));
+            state.queue.push_gap(&Gap::dropped(&message));
             return discarded.push(message);
         }
         self.change(&mut state.queue, |queue| queue.push_message(message));
     }
 
-    /// Appends a gap, also if the mailbox is full.
-    pub(crate) fn push_gap(&self, gap: &Gap) {
+    /// Appends a gap in `group`, also if the mailbox is full.
+    pub(crate) fn push_gap(&self, gap: &Gap, group: &Group) {
         let mut state = self.state.lock();
         if state.closed.is_none() {
             let State { queue, burst, .. } = &mut *state;
-            burst.as_mut().map_or(queue, |burst| &mut burst.queue).push_gap(gap);
+            burst.as_mut().map_or(queue, |burst| &mut burst.queue).tell(gap, group);
             wake(state);
         }
     }
@@ -307,7 +308,7 @@ impl Mailbox {
     fn refill(&self, state: &mut State) {
         let State { queue, burst: Some(burst), .. } = state else { return };
         loop {
-            burst.queue.pop_gap().inspect(|gap| queue.push_gap(gap));
+            std::iter::from_fn(|| burst.queue.pop_gap()).for_each(|gap| queue.push_gap(&gap));
             if burst.queue.front().is_some_and(|message| !self.fits(queue, message)) {
                 return;
             }

@@ -14,6 +14,7 @@ mod fanout;
 mod gap;
 pub(crate) mod gaps;
 mod job;
+mod joint;
 mod mailbox;
 mod message;
 mod options;

@@ -3,7 +3,7 @@
 const DEFAULT_CAPACITY: usize = 1024;
 const DEFAULT_MAX_BYTES: usize = 16 << 20;
 
-/// The policy for a message that arrives while a subscription's mailbox is full.
+/// The policy for a message that arrives while a mailbox is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Overflow {
@@ -12,12 +12,12 @@ pub enum Overflow {
     DropNewest,
     /// Drops the oldest buffered messages to make space for the new one.
     DropOldest,
-    /// Drops the new message and closes the subscription with [`ClosedReason::Overflow`]. Buffered messages
+    /// Drops the new message and closes the inbox or subscription with [`ClosedReason::Overflow`]. Buffered messages
     /// remain readable.
     Disconnect,
 }
 
-/// The limits and the overflow policy of a subscription's mailbox. See
+/// The limits and the overflow policy of a mailbox. See [`Muster::inbox_with`](crate::Muster::inbox_with) and
 /// [`Muster::subscribe_with`](crate::Muster::subscribe_with).
 ///
 /// By default a mailbox holds 1024 messages. It has 16 MiB for them, and takes more out of an allowance of 128 MiB
@@ -100,13 +100,13 @@ impl MailboxOptions {
     }
 }
 
-/// The reason why a [`Subscription`](crate::Subscription) closed.
+/// The reason why an [`Inbox`](crate::Inbox) or a [`Subscription`](crate::Subscription) closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ClosedReason {
     /// The mailbox overflowed under the [`Overflow::Disconnect`] policy.
     Overflow,
-    /// [`Subscription::close`](crate::Subscription::close) was called.
+    /// The application closed or dropped it.
     Left,
     /// The scope stopped.
     Stopped,

@@ -61,10 +61,10 @@ fn each_overflow_policy_leaves_one_gap_in_the_right_place() {
 #[test]
 fn gaps_take_no_capacity_and_merge() {
     let (mailbox, _) = filled(two(Overflow::DropOldest), &[1]);
-    mailbox.push_gap(&Gap::possible(GapCause::Overflow, Some(peer("b").node)));
-    mailbox.push_gap(&Gap::known(GapCause::Overflow, Some(peer("c").node), 5));
+    mailbox.push_gap(&Gap::possible(GapCause::Overflow, Some(peer("b").node)), &Group::from("g"));
+    mailbox.push_gap(&Gap::known(GapCause::Overflow, Some(peer("c").node), 5), &Group::from("g"));
     assert_eq!(mailbox.offer(&message("g", 2, 1), None), Offer::Accepted);
-    mailbox.push_gap(&Gap::possible(GapCause::Overflow, None));
+    mailbox.push_gap(&Gap::possible(GapCause::Overflow, None), &Group::from("g"));
     assert_eq!(mailbox.offer(&message("g", 3, 1), None), Offer::Dropped(1));
     let marks = || match mailbox.poll_message(None) {
         Poll::Ready(Some(message)) => Some((message.id().seq, message.follows_gap(), message.missed())),
@@ -143,7 +143,7 @@ fn a_reader_on_another_thread_gets_a_burst_buffer_for_a_while() {
         let mailbox = woken(overflow.unwrap_or_default(), &Arc::default());
         let offer = |seq| mailbox.offer(&message("g", seq, 1), Some(&after(YIELDS, false)));
         assert_eq!(offer(3), Offer::Buffered);
-        mailbox.push_gap(&Gap::possible(GapCause::PeerLost, None));
+        mailbox.push_gap(&Gap::possible(GapCause::PeerLost, None), &Group::from("g"));
         assert_eq!((offer(4), mailbox.len(), mailbox.handle_tick(BURST_TIME)), (Offer::Accepted, 2, None));
         let read_in_time = if overflow.is_none() { read(&mailbox) } else { String::new() };
         assert_eq!(mailbox.handle_tick(2 * BURST_TIME), Some(result));

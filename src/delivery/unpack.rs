@@ -39,12 +39,15 @@ impl Item<'_> {
         self.annotation.as_ref().map_or(&self.frame.cast.except, |own| &own.except).as_ref()
     }
 
+    #[inline]
+    pub(super) fn payload(&self) -> Bytes {
+        let copied = self.payload.len() < COPY_BELOW;
+        if copied { Bytes::copy_from_slice(self.payload) } else { self.frame.body.slice_ref(self.payload) }
+    }
+
     /// Builds the message. Reuses `previous`, a message of the same frame, if no member has kept it.
     pub(super) fn message(&self, previous: Option<Message>) -> Message {
-        let Received { cast, body, .. } = self.frame;
-        let copied = self.payload.len() < COPY_BELOW;
-        let payload =
-            if copied { Bytes::copy_from_slice(self.payload) } else { body.slice_ref(self.payload) };
+        let (cast, payload) = (&self.frame.cast, self.payload());
         let headers = match (cast.annotation_table(), previous) {
             (Some(_), _) => self.annotation.as_ref().map(Annotation::headers).unwrap_or_default(),
             (None, Some(mut message)) => {

@@ -17,6 +17,7 @@ use super::{Driver, reentry};
 use crate::delivery::{Admission, Message, Mode, OwnDelivery, Refusal};
 use crate::error::BroadcastError;
 use crate::node::Settings;
+use crate::node::group_list::is_list;
 use crate::node::relay::{Audience, Begun, NewCast};
 use crate::sync::Mutex;
 use crate::types::{BroadcastId, Group};
@@ -45,8 +46,8 @@ pub(super) enum Caller {
 
 pub(super) struct Started {
     id: BroadcastId,
-    /// Signals the end of the delivery to local members, unless that has ended already.
-    pub(super) delivered: Option<oneshot::Receiver<()>>,
+    /// Signal the end of the delivery to local members, one for each group in which that has not ended already.
+    pub(super) delivered: Vec<oneshot::Receiver<()>>,
 }
 
 /// The reason why a broadcast did not start. Nothing was sent.
@@ -155,7 +156,7 @@ impl Driver {
         if self.gaps.is_closed() {
             return Err(BroadcastError::Interrupted);
         }
-        if let Some(delivered) = started.delivered {
+        for delivered in started.delivered {
             delivered.await.map_err(|_| BroadcastError::Interrupted)?;
         }
         // Lets other tasks run beside a loop of broadcasts that never have to wait.
@@ -177,6 +178,14 @@ impl Driver {
         }
         self.start_local(cast, Local::Unlimited);
         members.len()
+    }
+
+    /// True if one of this node's broadcasts to `group` is queued or in flight, or if its members here are behind.
+    pub(crate) fn is_sending_to(&self, group: &Group) -> bool {
+        // In the order in which a broadcast passes them.
+        self.broadcasts.has_queued(group)
+            || self.node.is_sending_to(group)
+            || !self.deliveries.accepts_own(group)
     }
 
     /// True if a local broadcast to `group` could overtake a queued one.
@@ -229,7 +238,8 @@ impl Driver {
             return Err(NotStarted::Refused(Box::new(cast), Refusal::FanOut));
         }
         // Only this node delivers to its own members, so the other nodes need not know of the exclusion.
-        let local_except = cast.except.take_if(|member| member.peer == *self.node.me());
+        let is_fence = cast.is_fence();
+        let local_except = cast.except.take_if(|member| member.peer == *self.node.me() && !is_fence);
         let attempt = self.update_if(|node, wire| {
             let attempt = node.try_broadcast(&cast, wire);
             (attempt.effects, attempt)
@@ -247,13 +257,22 @@ impl Driver {
                 }));
             }
         };
+        if is_fence {
+            return Ok(Started { id, delivered: Vec::new() });
+        }
         self.stats.broadcasts.add(1);
+        if is_list(&cast.group) {
+            let message = Message::new(cast.group, cast.body, id.clone(), cast.headers);
+            let delivered =
+                self.deliver_own_list(OwnDelivery::new(&self.node, message, local_except.as_ref()));
+            return Ok(Started { id, delivered });
+        }
         let members = deliver_here.then(|| self.node.local_members(cast.group.as_bytes()));
         let delivered = members.filter(|members| !members.is_empty()).and_then(|members| {
             let message = Message::new(cast.group, cast.body, id.clone(), cast.headers);
             self.deliver_own(&members, OwnDelivery::new(&self.node, message, local_except.as_ref()), terms)
         });
-        Ok(Started { id, delivered })
+        Ok(Started { id, delivered: delivered.into_iter().collect() })
     }
 
     fn start_local(&self, cast: NewCast, terms: Local) {
@@ -309,7 +328,7 @@ impl Driver {
             Caller::Detached => self.start_broadcast(cast, Local::Detached),
             Caller::Local if self.deliveries.accepts_own(&cast.group) => {
                 self.start_local(cast, Local::Detached);
-                Ok(Started { id: BroadcastId::new(self.node.me().clone(), 0), delivered: None })
+                Ok(Started { id: BroadcastId::new(self.node.me().clone(), 0), delivered: Vec::new() })
             }
             Caller::Local => Err(NotStarted::Refused(Box::new(cast), Refusal::FanOut)),
         }

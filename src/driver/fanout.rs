@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout_at;
@@ -55,6 +55,8 @@ pub(super) struct Deliveries {
     spent: AtomicUsize,
     /// The number of times that the delivery task has yielded.
     yields: AtomicU32,
+    /// The number of sweeps that have started.
+    sweeps: AtomicU64,
     memory: Arc<SharedMemory>,
     /// The members whose mailboxes have a burst buffer.
     pub(super) buffering: Mutex<Vec<super::Member>>,
@@ -66,8 +68,8 @@ impl Deliveries {
     pub(super) fn new(config: &Config, seed: u64) -> Self {
         let max_bytes = MIN_QUEUE_BYTES.max(config.max_unacknowledged.saturating_mul(4));
         let queue = Mutex::new(FanOut::new(QUANTUM, max_bytes, seed));
-        let (occupied, closed, spent, yields, memory, buffering) = Default::default();
-        Self { queue, occupied, closed, spent, yields, memory, buffering, wake: Notify::new() }
+        let (occupied, closed, spent, yields, sweeps, memory, buffering) = Default::default();
+        Self { queue, occupied, closed, spent, yields, sweeps, memory, buffering, wake: Notify::new() }
     }
 
     pub(super) fn yields(&self) -> u32 {
@@ -190,6 +192,20 @@ impl Driver {
         })
     }
 
+    /// Queues an own broadcast to several groups. Returns the signal for the end of each group's delivery.
+    pub(super) fn deliver_own_list(&self, delivery: OwnDelivery) -> Vec<oneshot::Receiver<()>> {
+        let parts = delivery.into_groups(&self.node);
+        self.deliveries.with(|queue| {
+            let push = |part: OwnDelivery| {
+                let (count, (caller, finished)) =
+                    (self.node.local_members(part.group().as_bytes()).len(), oneshot::channel());
+                queue.push_own(part, count, Some(caller));
+                finished
+            };
+            parts.into_iter().map(push).collect()
+        })
+    }
+
     /// Tells the members whose generation is in `generations` of a gap, after the broadcasts that are queued
     /// for them and before all later ones. `None` stands for all groups, and includes the joins that are
     /// waiting.
@@ -199,6 +215,7 @@ impl Driver {
         let Some(group) = group else {
             // A join that completes after the sweep has passed its group would not be told otherwise.
             let waiting = self.registry.pending_joins();
+            let gap = gap.in_sweep(self.deliveries.sweeps.fetch_add(1, Ordering::Relaxed) + 1);
             self.deliveries.with(|queue| queue.start_sweep(gap.clone(), generations.clone()));
             return reentry::delivering(|| {
                 let mut members = Members::new(self, self.now());
@@ -212,7 +229,7 @@ impl Driver {
         }
     }
 
-    /// Creates the mailbox of a subscription.
+    /// Creates the mailbox of an inbox or a subscription.
     pub(crate) fn mailbox(&self, options: MailboxOptions) -> Arc<Mailbox> {
         Arc::new(Mailbox::new(options, self.deliveries.memory.clone()))
     }

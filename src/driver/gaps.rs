@@ -72,7 +72,7 @@ impl GapTracker {
     }
 
     pub(super) fn broadcast_abandoned(&self, peer: &Peer, cast: &Cast) {
-        self.core.lock().handle_abandoned(peer, cast.items().map(|(_, group)| group));
+        self.core.lock().handle_abandoned(peer, cast.groups());
     }
 }
 

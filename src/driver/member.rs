@@ -24,7 +24,7 @@ const SLOW_DELIVERY: Duration = Duration::from_millis(10);
 
 /// The destination of a member's messages.
 pub(crate) enum Target {
-    /// A subscription. It neither blocks nor panics, so it is not timed or guarded.
+    /// An inbox or a subscription. It neither blocks nor panics, so it is not timed or guarded.
     Mailbox(Arc<Mailbox>),
     /// A bounded channel, the most common subscriber. It is stored inline, because fan-out to a large group
     /// is limited by cache misses.
@@ -178,11 +178,12 @@ impl Member {
     /// Delivers a gap. Returns `false` if the subscriber panicked.
     pub(super) fn tell(&self, gap: &Gap) -> bool {
         match &self.0.target {
-            Some(Target::Mailbox(mailbox)) => mailbox.push_gap(gap),
+            Some(Target::Mailbox(mailbox)) => mailbox.push_gap(gap, self.group()),
             Some(Target::Channel(_, pending)) => pending.add(gap.missed()),
             Some(Target::User { subscriber, gap: pending, .. }) => {
                 pending.add(gap.missed());
-                return catch(|| subscriber.on_gap(gap)).map_err(|panicked| self.report(panicked)).is_ok();
+                let gap = gap.concerning(Some(self.group()));
+                return catch(|| subscriber.on_gap(&gap)).map_err(|panicked| self.report(panicked)).is_ok();
             }
             None => {}
         }

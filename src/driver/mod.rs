@@ -66,7 +66,7 @@ use effects::Out;
 use events::EventHub;
 use extension::Extension;
 use fanout::Deliveries;
-use member::{Member, Target};
+use member::Member;
 use port::Port;
 use registry::Registry;
 use session::Session;
@@ -266,12 +266,10 @@ impl Driver {
 
     /// Removes every member and refuses later joins.
     fn close_members(&self, reason: ClosedReason) {
-        let members = self.registry.close();
+        let (members, mailboxes) = self.registry.close();
+        mailboxes.iter().for_each(|mailbox| mailbox.close(reason));
         let now = self.now();
         for member in &members {
-            if let Some(Target::Mailbox(mailbox)) = member.target() {
-                mailbox.close(reason);
-            }
             // Never the last handle: `members` holds another, which is dropped below under no lock.
             drop(self.node.leave(member.group().as_bytes(), member.id().number, now));
         }

@@ -90,7 +90,7 @@ impl Pipeline {
 
     fn record(&mut self, started: Started, acknowledged: bool) -> Result<(), BroadcastError> {
         self.started += u64::from(acknowledged);
-        if let Some(delivered) = started.delivered {
+        for delivered in started.delivered {
             while self.local.front_mut().is_some_and(|earlier| earlier.try_recv().is_ok()) {
                 self.local.pop_front();
             }

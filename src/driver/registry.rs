@@ -9,14 +9,15 @@
 //! is never dropped under one of the node's locks. All memberships of a group are in one shard.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use tokio::sync::watch;
 
-use super::member::Member;
-use crate::delivery::{SHARDS, shard_of};
+use super::member::{Member, Target};
+use crate::delivery::{Mailbox, SHARDS, shard_of};
 use crate::sync::Mutex;
 use crate::types::Group;
 
@@ -40,6 +41,8 @@ struct Shard {
     /// Dropped when the first join of that generation ends, which wakes the joins that want to share it.
     /// Separate from the slots, because that is rare.
     deciding: BTreeMap<u64, watch::Sender<()>>,
+    /// The mailboxes of inboxes, by member number. They close with the scope, also if they are in no group.
+    inboxes: BTreeMap<u64, Arc<Mailbox>>,
 }
 
 struct Slot {
@@ -157,6 +160,25 @@ impl Registry {
         self.shard(member.group(), member.id().number)
     }
 
+    /// Returns `false`, and adds nothing, if the registry is closed.
+    pub(crate) fn add_inbox(&self, number: u64, mailbox: &Arc<Mailbox>) -> bool {
+        let Some(mut shard) = self.shards.get(number as usize % SHARDS).map(Mutex::lock) else {
+            return false;
+        };
+        !shard.closed && shard.inboxes.insert(number, mailbox.clone()).is_none()
+    }
+
+    pub(crate) fn remove_inbox(&self, number: u64) {
+        let removed = self.shards.get(number as usize % SHARDS).map(|it| it.lock().inboxes.remove(&number));
+        drop(removed);
+    }
+
+    /// Returns the member with this number in `group`.
+    pub(crate) fn member(&self, group: &Group, number: u64) -> Option<Member> {
+        let (hash, shard) = self.shard(group, number);
+        shard.lock().slots.find(hash, |slot| slot.is(group, number)).map(|slot| slot.member.clone())
+    }
+
     /// Reserves the slot of a membership, or shares it. `make` receives the generation. It runs under the
     /// shard's lock, so it must not call application code.
     pub(crate) fn begin(&self, group: &Group, number: u64, make: impl FnOnce(u64) -> Member) -> Begin {
@@ -244,20 +266,20 @@ impl Registry {
         true
     }
 
-    /// Removes all memberships and refuses further ones.
-    pub(crate) fn close(&self) -> Vec<Member> {
-        let mut all = Vec::new();
+    /// Removes all memberships and inboxes, and refuses further ones. Returns the members, and the mailboxes to close.
+    pub(crate) fn close(&self) -> (Vec<Member>, Vec<Arc<Mailbox>>) {
+        let (mut members, mut mailboxes) = (Vec::new(), Vec::new());
         for shard in &self.shards {
-            let (slots, deciding) = {
-                let mut shard = shard.lock();
-                shard.closed = true;
-                shard.joining.clear();
-                (std::mem::take(&mut shard.slots), std::mem::take(&mut shard.deciding))
-            };
-            all.extend(slots.into_iter().map(|slot| slot.member));
-            drop(deciding);
+            let old = std::mem::replace(&mut *shard.lock(), Shard { closed: true, ..Shard::default() });
+            members.extend(old.slots.into_iter().map(|slot| slot.member));
+            mailboxes.extend(old.inboxes.into_values());
         }
-        all
+        for member in &members {
+            if let Some(Target::Mailbox(mailbox)) = member.target() {
+                mailboxes.push(mailbox.clone());
+            }
+        }
+        (members, mailboxes)
     }
 
     /// Returns the number of memberships.

@@ -92,8 +92,8 @@ impl BroadcastOptions {
 pub enum Decision {
     /// The router's table was valid, so the broadcast was delivered only to the nodes that hold the group.
     Targeted,
-    /// The broadcast went to every connected node, because the view was changing or the router was
-    /// unreachable or could not decode it.
+    /// The broadcast went to every connected node, because it was for several groups, the view was changing, or the
+    /// router was unreachable or could not decode it.
     Flooded,
     /// The broadcast used [`Delivery::AtMostOnce`], so no acknowledgement reported the decision.
     Unknown,
@@ -124,7 +124,7 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    fn of(id: BroadcastId, outcome: Option<Outcome>) -> Self {
+    pub(super) fn of(id: BroadcastId, outcome: Option<Outcome>) -> Self {
         let Some(Outcome { reach, nodes, skipped }) = outcome else {
             return Self { id, decision: Decision::Unknown, nodes: None, skipped: Vec::new() };
         };

@@ -2,18 +2,20 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
 
 use super::membership::Membership;
 use crate::delivery::{ClosedReason, Mailbox, Message, Offer, Received};
+use crate::driver::Driver;
 use crate::types::{Group, MemberId};
 
 /// A [`Stream`] of one group's messages, buffered in a bounded mailbox.
 ///
-/// Created by [`Muster::subscribe`](crate::Muster::subscribe). Dropping the subscription leaves the group.
+/// Created by [`Muster::subscribe`](crate::Muster::subscribe). Dropping the subscription leaves the group. It is an
+/// [`Inbox`](crate::Inbox)'s mailbox with exactly one group.
 ///
 /// # Bursts and slow readers
 /// A slow reader delays no other member and no sender, and a reader that keeps up loses nothing to a burst.
@@ -57,10 +59,7 @@ impl Subscription {
 
     /// Subscribes to one of the library's own groups, whose name may exceed `max_group_len`.
     #[cfg(feature = "history")]
-    pub(crate) async fn internal(
-        driver: &Arc<crate::driver::Driver>,
-        group: Group,
-    ) -> Result<Self, crate::JoinError> {
+    pub(crate) async fn internal(driver: &Arc<Driver>, group: Group) -> Result<Self, crate::JoinError> {
         let mailbox = driver.mailbox(crate::MailboxOptions::default());
         let target = crate::driver::member::Target::Mailbox(mailbox.clone());
         Ok(Self::new(mailbox, super::membership::join(driver, group, None, target).await?))
@@ -154,16 +153,20 @@ impl Subscription {
         self.membership.release();
     }
 
-    /// Returns the mailbox for a call that does not wait; see [`Mailbox::handle_inspection`].
     fn inspect(&self) -> &Mailbox {
-        if let Some(Offer::Dropped(count)) = self.mailbox.handle_inspection() {
-            self.membership.count_dropped(count);
-        }
-        &self.mailbox
+        inspect(&self.mailbox, self.membership.driver())
     }
 }
 
-fn ready<T>(poll: Poll<Option<T>>) -> Option<T> {
+/// Returns the mailbox for a call that does not wait; see [`Mailbox::handle_inspection`].
+pub(super) fn inspect<'a>(mailbox: &'a Mailbox, driver: &Weak<Driver>) -> &'a Mailbox {
+    if let Some(Offer::Dropped(count)) = mailbox.handle_inspection() {
+        driver.upgrade().inspect(|driver| driver.stats.dropped.add(count));
+    }
+    mailbox
+}
+
+pub(super) fn ready<T>(poll: Poll<Option<T>>) -> Option<T> {
     match poll {
         Poll::Ready(item) => item,
         Poll::Pending => None,

@@ -64,12 +64,13 @@ impl Membership {
     /// Does nothing if the member has already been removed or the scope has stopped.
     pub fn leave(self) {}
 
-    /// Counts messages that the member's mailbox has dropped outside a delivery.
-    #[cold]
-    pub(super) fn count_dropped(&self, count: u64) {
-        if let Some(driver) = self.driver.upgrade() {
-            driver.stats.dropped.add(count);
-        }
+    pub(super) fn driver(&self) -> &Weak<Driver> {
+        &self.driver
+    }
+
+    /// Makes the drop do nothing. The caller must call [`Driver::release`] instead.
+    pub(super) fn forget(&mut self) {
+        self.released = true;
     }
 
     pub(super) fn release(&mut self) {
@@ -156,12 +157,12 @@ pub(super) async fn join(
             Member::new(id, group.clone(), generation, target.target.take(), Arc::downgrade(driver))
         });
         match begin {
-            Begin::Closed => return Err(closed(driver, &group)),
+            Begin::Closed => return Err(closed(driver)),
             Begin::New(member) => {
                 let mut pending = PendingJoin { driver, member, ticket: None, done: false };
                 register_member(&mut pending, now, deadline).await?;
                 if !driver.registry.joined(&pending.member) {
-                    return Err(closed(driver, &group)); // dropping `pending` removes the member
+                    return Err(closed(driver)); // dropping `pending` removes the member
                 }
                 pending.done = true;
                 driver.tell_if_cut_off(&group, pending.member.generation());
@@ -254,8 +255,9 @@ fn join_error(driver: &Driver, group: &Group, refused: JoinRefused) -> JoinError
 }
 
 /// Returns the error for a closed registry.
-fn closed(driver: &Driver, group: &Group) -> JoinError {
-    if driver.is_stopped() { JoinError::Stopped } else { join_error(driver, group, JoinRefused::Superseded) }
+pub(super) fn closed(driver: &Driver) -> JoinError {
+    let (node, live) = superseded(driver);
+    if driver.is_stopped() { JoinError::Stopped } else { JoinError::Superseded { node, live } }
 }
 
 fn router_unreachable(driver: &Driver, group: &Group) -> JoinError {

@@ -6,6 +6,7 @@
 
 mod broadcast;
 mod hops;
+mod inbox;
 mod lifecycle;
 mod mailbox;
 mod members;
@@ -13,6 +14,7 @@ mod membership;
 mod publisher;
 mod readiness;
 mod routing;
+mod several;
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use crate::view::{View, ViewHash};
 
 pub use broadcast::{BroadcastOptions, Decision, Delivery, MAX_HEADERS_LEN, Receipt};
 pub use hops::FirstHop;
+pub use inbox::{Inbox, InboxHandle};
 pub use lifecycle::ShutdownReport;
 pub use mailbox::Subscription;
 pub use membership::Membership;
@@ -44,12 +47,12 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 ///
 /// A *scope* is a named cluster of nodes with its own groups. Most programs need five calls:
 /// [`builder`](Self::builder) to start a node, [`until_ready`](Self::until_ready) to wait for its peers,
-/// [`subscribe`](Self::subscribe), [`broadcast`](Self::broadcast), and
+/// [`inbox`](Self::inbox) to receive, [`broadcast`](Self::broadcast), and
 /// [`graceful_shutdown`](Self::graceful_shutdown) to stop. The handle is cheap to clone.
 ///
 /// ```
 /// # use std::time::Duration;
-/// # use muster_router::{Muster, transport::memory::Network};
+/// # use muster_router::{Muster, Received, transport::memory::Network};
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let network = Network::new();
@@ -58,9 +61,10 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 /// a.until_ready(Duration::from_secs(10)).await?;
 /// b.until_ready(Duration::from_secs(10)).await?;
 ///
-/// let mut inbox = b.subscribe("room:42").await?;
+/// let mut inbox = b.inbox();
+/// inbox.join("room:42").await?;
 /// a.broadcast("room:42", "hello").await?;
-/// assert_eq!(inbox.recv().await.ok_or("closed")?.payload(), "hello");
+/// assert!(matches!(inbox.recv().await, Some(Received::Message(message)) if message.payload() == "hello"));
 ///
 /// a.graceful_shutdown(Duration::from_secs(20)).await?;
 /// # Ok(())
@@ -72,6 +76,7 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 /// |---|---|
 /// | one message, and wait for the acknowledgements | [`broadcast`](Self::broadcast) |
 /// | the same with headers, an excluded member or at-most-once delivery | [`broadcast_with`](Self::broadcast_with) |
+/// | one message to several groups, once per member | [`broadcast_to_groups`](Self::broadcast_to_groups) |
 /// | a stream from one task, without a round trip for each message | [`publisher`](Self::publisher) and [`Publisher::publish`], or its `Sink` |
 /// | the same with options | [`Publisher::publish_with`] |
 /// | from code that cannot wait, such as a [`Subscriber`](crate::Subscriber); it fails with `Busy` if there is no capacity | [`try_broadcast`](Self::try_broadcast) |
@@ -83,8 +88,9 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 ///
 /// | to join a group and receive | use |
 /// |---|---|
-/// | in a task, from a mailbox | [`subscribe`](Self::subscribe) |
-/// | the same with other mailbox limits or another overflow policy | [`subscribe_with`](Self::subscribe_with) |
+/// | in a task, from one mailbox for any number of groups | [`inbox`](Self::inbox) |
+/// | the same for exactly one group | [`subscribe`](Self::subscribe) |
+/// | either with other mailbox limits or another overflow policy | [`inbox_with`](Self::inbox_with), [`subscribe_with`](Self::subscribe_with) |
 /// | in a closure that does not block | [`join_fn`](Self::join_fn) |
 /// | in a Tokio channel or your own [`Subscriber`](crate::Subscriber) | [`join`](Self::join) |
 /// | the same under one member id in several groups | [`join_as`](Self::join_as) |

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::message::{Cast, DataMessage, SelectiveProgress};
 use super::relay::{Attempt, Drops, Features, FrameId, NewCast, Places, Received, Wire};
 use super::{Node, Time};
-use crate::types::Peer;
+use crate::types::{Group, NodeId, Peer};
 
 // Sending.
 impl<M: Clone> Node<M> {
@@ -63,6 +63,17 @@ impl<M: Clone> Node<M> {
     /// Returns the number of this node's broadcasts below `seq` that still wait for a peer.
     pub(crate) fn open_before(&self, seq: u64) -> usize {
         self.relay.with(|relay| relay.open_before(seq))
+    }
+
+    /// True if some peer has yet to acknowledge one of this node's broadcasts to `group`.
+    pub(crate) fn is_sending_to(&self, group: &Group) -> bool {
+        self.relay.with(|relay| relay.is_sending_to(group))
+    }
+
+    /// Returns the peers that cannot read a broadcast to several groups, and `true` if a responsive peer has yet to
+    /// say whether it can.
+    pub(crate) fn peers_without_lists(&self) -> (Vec<NodeId>, bool) {
+        self.relay.with(|relay| relay.peers_without_lists())
     }
 
     /// Visits this node's open batches that `peer` may lack. `visit` must not call the node.

@@ -352,7 +352,7 @@ impl Cast {
         // The first segment starts at index 0 and is described by `id` and `group`.
         let places = std::iter::once(0).chain(self.turns.iter().map(|turn| turn.place as usize));
         match self.lengths.len() {
-            0 => self.turns.is_empty(),
+            0 => self.turns.is_empty() && self.has_valid_list(),
             count => {
                 count <= MOST_IN_RUN
                     && lengths == body as u64

@@ -54,6 +54,7 @@ mod compat;
 mod coordinator;
 mod digest;
 mod effect;
+pub(crate) mod group_list;
 pub(crate) mod hashing;
 mod inputs;
 mod inspect;

@@ -133,6 +133,14 @@ mutations! {
         DeathToldTwice,
         /// A receipt does not name the absent peers.
         AbsentNotNamed,
+        /// A member of several groups gets a broadcast to them once in each.
+        ListDeliveredTwice,
+        /// A broadcast to several groups is acknowledged when the first of them has it.
+        ListAckedEarly,
+        /// A group is forwarded while a suspect peer lacks an earlier broadcast to several groups.
+        ListOvertaken,
+        /// A broadcast to several groups is not recorded under those groups for an absent peer.
+        ListNotRecorded,
     }
 
     /// Every mutation, in declaration order.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::config::Config;
+use crate::node::group_list;
 use crate::node::message::{Cast, DataMessage, Message};
 use crate::node::relay::{Audience, Features, NewCast, Places, Sent, Wire};
 use crate::node::{JoinStart, Node, Outbound, Settings, Ticket};
@@ -53,6 +54,13 @@ pub fn wire(input: &[u8]) -> bool {
     let Some((lane, head)) = input.split_first() else { return false };
     let decode = |head: Bytes| frames::decode(&Frame::new(lane_of(*lane), head, Bytes::new()));
     let Ok(decoded) = decode(Bytes::copy_from_slice(head)) else { return false };
+    if let Incoming::Data(DataMessage::Deliver { cast, .. } | DataMessage::Route { cast, .. }) = &decoded
+        && cast.has_list()
+    {
+        let groups: Vec<_> = cast.groups().collect();
+        let headers = [(String::new(), group_list::encode(&groups))];
+        assert!(group_list::split(&headers).0.eq(groups), "a list of groups must survive a round trip");
+    }
     let again = match &decoded {
         Incoming::Control(message) => frames::encode_control(message),
         Incoming::Selective(it) => frames::encode_outbound(&Outbound::Selective(it.clone())),

@@ -73,6 +73,8 @@ pub struct Joined {
 #[derive(Clone, Copy, Debug)]
 struct Required {
     member: Joined,
+    /// The member is excused once it has left this group.
+    group: usize,
     session: u32,
     received: bool,
 }
@@ -86,6 +88,8 @@ struct Broadcast {
     origin: Life,
     seq: u64,
     group: usize,
+    /// The further groups of a broadcast to several.
+    also: Vec<usize>,
     required: SmallVec<[Required; 4]>,
     /// Members that received it without being required to, such as those that joined later.
     others: SmallVec<[Joined; 2]>,
@@ -234,10 +238,11 @@ impl Oracle {
     /// connected it to the origin at the start.
     pub fn waiting(&self, cast: CastId) -> impl Iterator<Item = (Joined, u32)> {
         let cast = self.broadcasts.get(cast.0);
-        let group = cast.map_or(usize::MAX, |cast| cast.group);
         cast.into_iter()
             .flat_map(|cast| cast.required.iter())
-            .filter(move |required| !required.received && self.members(group).contains(&required.member))
+            .filter(move |required| {
+                !required.received && self.members(required.group).contains(&required.member)
+            })
             .map(|required| (required.member, required.session))
     }
 
@@ -289,17 +294,29 @@ impl Oracle {
     /// Records the start of a broadcast. `session` returns the number of the origin's session with an
     /// incarnation, or `None` if they are not connected. For the origin itself, any number will do.
     pub fn began(&mut self, new: NewCast, session: impl Fn(Life) -> Option<u32>) -> CastId {
+        self.began_in_groups(new, Vec::new(), session)
+    }
+
+    /// Like [`Oracle::began`], for a broadcast that is `also` for further groups.
+    pub(super) fn began_in_groups(
+        &mut self,
+        new: NewCast,
+        also: Vec<usize>,
+        session: impl Fn(Life) -> Option<u32>,
+    ) -> CastId {
         let NewCast { origin, seq, group, except, only, at_most_once } = new;
-        let mut required = SmallVec::new();
-        for member in self.members.get(group).into_iter().flatten() {
-            if Some(*member) == except || only.is_some_and(|only| only != member.at) {
-                continue;
+        let mut required = SmallVec::<[Required; 4]>::new();
+        for group in std::iter::once(group).chain(also.iter().copied()) {
+            for &member in self.members.get(group).into_iter().flatten() {
+                if Some(member) == except || only.is_some_and(|only| only != member.at) {
+                    continue;
+                }
+                if !at_most_once {
+                    self.gaps.owe(&NewCast { group, ..new }, member);
+                }
+                let session = session(member.at).filter(|_| required.iter().all(|it| it.member != member));
+                required.extend(session.map(|session| Required { member, group, session, received: false }));
             }
-            if !at_most_once {
-                self.gaps.owe(&new, *member);
-            }
-            let session = session(member.at);
-            required.extend(session.map(|session| Required { member: *member, session, received: false }));
         }
         let calm = self.calm.then_some(self.disturbed);
         let id = self.broadcasts.len();
@@ -308,6 +325,7 @@ impl Oracle {
             origin,
             seq,
             group,
+            also,
             required,
             others: SmallVec::new(),
             except,
@@ -343,7 +361,7 @@ impl Oracle {
         self.gaps.delivered(origin, seq, member);
         let (calm, disturbed) = (self.calm, self.disturbed);
         let cast = &mut self.broadcasts[id];
-        if cast.group != group {
+        if cast.group != group && !cast.also.contains(&group) {
             return Err(Violation::new(
                 "group",
                 format!("{origin}:{seq} to group {} arrived in group {group}", cast.group),
@@ -475,7 +493,7 @@ impl Oracle {
         let still = |required: &&Required| {
             !required.received
                 && !self.skipped.contains(&(cast.origin, cast.seq, required.member.at))
-                && self.members(cast.group).contains(&required.member)
+                && self.members(required.group).contains(&required.member)
                 && kept(cast.origin, required.member.at, required.session)
         };
         cast.required.iter().find(still).map(|required| required.member)

@@ -45,10 +45,12 @@ pub(crate) enum Capability {
     CacheSplits = 12,
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,
+    /// The node accepts a broadcast to several groups.
+    GroupLists = 18,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 12] = [
+const ALL: [(Capability, &str); 13] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -61,6 +63,7 @@ const ALL: [(Capability, &str); 12] = [
     (Capability::Presence, "presence"),
     (Capability::KeepsOrder, "keeps-order"),
     (Capability::CacheSplits, "cache-splits"),
+    (Capability::GroupLists, "group-lists"),
 ];
 
 impl Capability {

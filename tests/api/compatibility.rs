@@ -114,6 +114,17 @@ async fn a_peer_without_the_service_has_no_capabilities_until_it_reconnects() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_broadcast_to_several_groups_names_a_peer_that_cannot_read_it() {
+    let (a, b) = Scripted::start().await;
+    let declined_as_unknown = [1, 0, 2, 3, b.requests()[0], 1];
+    // The call begins before the peer has answered.
+    let sending = a.broadcast_to_groups(["x", "y"], "hello", Default::default());
+    let error = tokio::join!(sending, b.receive(Lane::Control, &declined_as_unknown, &[])).0.unwrap_err();
+    assert!(error.to_string().contains("group-lists is missing on b;"), "{error}");
+    assert!(b.sent.lock().iter().all(|frame| frame.lane != Lane::Data));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_busy_or_silent_peer_is_asked_again() {
     let (a, b) = Scripted::start().await;
     let declined_as_busy = [1, 0, 2, 3, b.requests()[0], 0];

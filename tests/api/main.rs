@@ -11,6 +11,7 @@ mod handle;
 mod hazard_index;
 mod health;
 mod hops;
+mod inbox;
 mod isolation;
 mod large_group;
 #[path = "../support/latency.rs"]

@@ -309,6 +309,26 @@ fn a_read_of_the_cache_allocates_its_answer() {
     }
 }
 
+#[test]
+fn a_further_group_of_an_inbox_is_small() {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let network = transport::memory::Network::new();
+    let muster = runtime.block_on(Muster::builder("s").transport(network.node("a")).start()).unwrap();
+    for count in [8, 15, 29, 50] {
+        let rooms: Vec<String> =
+            (0..count).map(|n| format!("room:{count}:a-name-that-is-not-inline:{n}")).collect();
+        let inboxes: Vec<Inbox> = (0..GROUPS / 10).map(|_| muster.inbox()).collect();
+        let first = muster.inbox();
+        runtime.block_on(first.join_all(&rooms)).unwrap();
+        let kept =
+            measure(|| inboxes.iter().for_each(|inbox| runtime.block_on(inbox.join_all(&rooms)).unwrap()));
+        let group = per_item(kept.bytes_current, inboxes.len() * count);
+        println!("bytes kept, inboxes in {count} groups: {group:.1} a group");
+        assert!(group <= 200.0, "a group takes {group:.1} B");
+    }
+}
+
 /// Includes the driver and the memory transport.
 #[cfg(not(debug_assertions))]
 #[test]

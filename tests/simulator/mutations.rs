@@ -26,6 +26,7 @@ use muster_router::transport::Lane;
 use muster_router::transport::link::{LinkMutation, LinkRules};
 use muster_router::{Config, Ring};
 
+use crate::routing::inboxes::inboxes;
 use crate::routing::order::rolling_restarts;
 use crate::runner::{Seeded, number, sized};
 
@@ -97,7 +98,7 @@ fn every_routing_mutation_is_caught() {
         }
         let options = |seed, rules| Options::of_seed(seed).rules(rules);
         let seeds = seeds(KNOWN_SEEDS, mutation, 1, RUNS);
-        let scripted = by_script(mutation).or_else(|| by_restarts(mutation));
+        let scripted = by_script(mutation).or_else(|| by_restarts(mutation)).or_else(|| by_inboxes(mutation));
         scripted.or_else(|| by_seed(seeds, options, Rules::broken(mutation), Rules::all()))
     });
 }
@@ -210,6 +211,21 @@ fn by_restarts(mutation: Mutation) -> Option<String> {
         // A receiver drops a broadcast that was overtaken, which is a loss.
         assert!(["P1", "P3"].contains(&violation.promise), "seed {seed}: {violation}");
         Some(format!("rolling restarts, seed {seed}: {violation}"))
+    })
+}
+
+/// Catches the mutations of a broadcast to several groups.
+fn by_inboxes(mutation: Mutation) -> Option<String> {
+    let promise = match mutation {
+        Mutation::ListDeliveredTwice => "P2",
+        Mutation::ListAckedEarly => "P1",
+        Mutation::ListOvertaken => "P3",
+        Mutation::ListNotRecorded => "P9",
+        _ => return None,
+    };
+    (0..RUNS).find_map(|seed| {
+        let violation = inboxes(seed, Rules::broken(mutation)).err().filter(|it| it.promise == promise)?;
+        Some(format!("inboxes, seed {seed}: {violation}"))
     })
 }
 

@@ -3,6 +3,7 @@
 //!
 //! [`crate::runner`] lists the environment variables. In addition, `SIM_LINKS=1` gives the nodes link layers.
 
+pub(crate) mod inboxes;
 pub(crate) mod order;
 
 use muster_router::testing::oracle::{GapTally, Tally};

@@ -1,11 +1,15 @@
 //! The messages of a mailbox, with the gaps between them.
 //!
-//! Gaps take no capacity: there is at most one before each message and one at the end.
+//! Gaps take no capacity: before each message and at the end, there is one for all groups, or a row with at most
+//! one for each group.
 
 use std::collections::VecDeque;
 
-use crate::delivery::{Gap, GapCause, Message};
+use crate::delivery::{Gap, Message};
+use crate::types::Group;
 
+/// A longer row becomes one gap for all groups.
+const MAX_ROW: usize = 64;
 /// The slots that a queue keeps when its last message is read, and when the reader then finds it empty.
 const KEPT_WHEN_DRAINED: usize = 128;
 const KEPT_WHEN_IDLE: usize = 8;
@@ -26,6 +30,30 @@ struct Gaps {
     head: u64,
     /// The sum of all known gaps, read or not.
     missed: u64,
+    /// The latest sweep that has reached the queue, and the position of its gap.
+    sweep: (u64, u64),
+}
+
+impl Gaps {
+    /// Adds a gap at the end of the row at `position`.
+    fn add(&mut self, position: u64, gap: &Gap) {
+        let before = |end: u64| self.unread.partition_point(|(at, _)| *at < end);
+        let row = before(position)..before(position + 1);
+        let covers =
+            |(_, earlier): &&mut (u64, Gap)| earlier.group().is_none_or(|it| Some(it) == gap.group());
+        if let Some((_, earlier)) = self.unread.range_mut(row.clone()).find(covers) {
+            return earlier.merge(gap);
+        }
+        self.unread.insert(row.end, (position, gap.clone()));
+        if gap.group().is_none() || row.len() >= MAX_ROW {
+            for _ in row.clone() {
+                let next = self.unread.remove(row.start + 1);
+                next.zip(self.unread.get_mut(row.start))
+                    .into_iter()
+                    .for_each(|(next, first)| first.1.merge(&next.1));
+            }
+        }
+    }
 }
 
 impl Queue {
@@ -55,15 +83,26 @@ impl Queue {
 
     pub(super) fn push_gap(&mut self, gap: &Gap) {
         let gaps = self.gaps.get_or_insert_default();
-        let position = gaps.head + self.messages.len() as u64;
         gaps.missed = gaps.missed.saturating_add(gap.missed());
-        match gaps.unread.back_mut() {
-            Some((last, earlier)) if *last == position => earlier.merge(gap),
-            _ => gaps.unread.push_back((position, gap.clone())),
+        gaps.add(gaps.head + self.messages.len() as u64, gap);
+    }
+
+    /// Appends a gap that the fan-out has for `group`.
+    ///
+    /// A sweep comes once for each group. The first time, its gap concerns all of them. It is repeated for a group
+    /// only if a message has come since, because that may be one which the group had queued before the sweep.
+    pub(super) fn tell(&mut self, gap: &Gap, group: &Group) {
+        let gaps = self.gaps.get_or_insert_default();
+        let here = (gap.sweep, gaps.head + self.messages.len() as u64);
+        if gap.sweep > gaps.sweep.0 {
+            gaps.sweep = here;
+            self.push_gap(&gap.concerning(None));
+        } else if gap.sweep == 0 || gaps.sweep != here {
+            self.push_gap(&gap.concerning(Some(group)));
         }
     }
 
-    /// Removes the gap that precedes the first message, if there is one.
+    /// Removes the first gap that precedes the first message, if there is one.
     #[inline]
     pub(super) fn pop_gap(&mut self) -> Option<Gap> {
         let gaps = self.gaps.as_mut()?;
@@ -75,7 +114,7 @@ impl Queue {
         Some(gap)
     }
 
-    /// Removes the first message and the gap that precedes it.
+    /// Removes the first message and the gap that precedes it. With several groups, remove the gaps first.
     #[inline]
     pub(super) fn pop_message(&mut self) -> Option<(Option<Gap>, Message)> {
         let message = self.messages.pop_front()?;
@@ -92,16 +131,16 @@ impl Queue {
 
     /// Replaces the first message with a gap, which merges with the gaps on both sides of it.
     pub(super) fn evict(&mut self) -> Option<Message> {
-        let (before, message) = self.pop_message()?;
-        let lost = Gap::known(GapCause::Overflow, None, 1);
-        let parts = [before, Some(lost), self.pop_gap()].into_iter().flatten();
-        let merged = parts.reduce(|mut merged, next| {
-            merged.merge(&next);
-            merged
-        })?;
+        let message = self.messages.pop_front()?;
+        self.bytes -= message.size();
         let gaps = self.gaps.get_or_insert_default();
-        gaps.missed = gaps.missed.saturating_add(1);
-        gaps.unread.push_front((gaps.head, merged));
+        (gaps.head, gaps.missed) = (gaps.head + 1, gaps.missed.saturating_add(1));
+        let before = |end: u64| gaps.unread.partition_point(|(at, _)| *at < end);
+        let row = before(gaps.head)..before(gaps.head + 1);
+        let after: Vec<_> = gaps.unread.drain(row.clone()).collect();
+        gaps.unread.range_mut(..row.start).for_each(|(at, _)| *at = gaps.head);
+        gaps.add(gaps.head, &Gap::dropped(&message));
+        after.iter().for_each(|(at, gap)| gaps.add(*at, gap));
         Some(message)
     }
 

@@ -18,6 +18,7 @@
 //! * A router splits a batch whose groups have different holders. Receivers therefore deduplicate individual
 //!   broadcasts, not batches.
 
+use crate::node::group_list::is_list;
 use crate::node::message::MOST_IN_RUN;
 use crate::node::published::Status;
 use crate::types::{BroadcastId, Peer};
@@ -48,6 +49,7 @@ pub(super) fn fits(batch: &OpenBatch, cast: &NewCast) -> bool {
 /// True for a broadcast to the whole group that is small enough for a batch.
 pub(super) fn is_small(cast: &NewCast) -> bool {
     cast.audience == Audience::Group
+        && !is_list(&cast.group)
         && cast.headers.len() <= MAX_BATCHED_HEADERS
         && content_bytes(&cast.headers, &cast.body) <= MAX_BATCHED_CONTENT
 }
@@ -96,7 +98,7 @@ impl Relay {
     /// Fast path: appends to the newest batch if that is held for a router and ends with the same group.
     /// Skips the ring lookup. The group has no deferred batch then, because that would be newer.
     pub(super) fn append_to_newest(&mut self, cast: &NewCast, world: &impl World) -> Option<BroadcastId> {
-        if !self.held || !self.is_batchable(cast) {
+        if !self.held || !self.is_batchable(cast) || self.is_lagging(&cast.group) {
             return None;
         }
         let (first, last) = self.open.last()?;

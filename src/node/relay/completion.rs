@@ -308,6 +308,8 @@ impl Relay {
             (open.unsettled, open.unfinished) = (open.unsettled - settled, open.unfinished - finished);
             open.issue_receipts(settled, &mut self.settled);
             match open.reach {
+                // Its flood is no sign of a fault.
+                _ if open.cast.has_list() => {}
                 Reach::Targeted => self.reach_counts.0 += settled.len() as u64,
                 Reach::Flooded => self.reach_counts.1 += settled.len() as u64,
             }

@@ -154,6 +154,11 @@ impl Link {
         }
     }
 
+    /// True if the peer is known to understand a broadcast to several groups.
+    pub(super) fn reads_lists(&self) -> bool {
+        self.features.is_some_and(|it| it.group_lists)
+    }
+
     /// The number of frames beyond the peer's cumulative acknowledgement.
     pub(super) fn unconfirmed(&self) -> u64 {
         self.sent - self.confirmed

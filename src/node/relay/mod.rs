@@ -87,7 +87,7 @@ mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::types::{Group, Peer};
+use crate::types::{Group, NodeId, Peer};
 
 use super::effect::Effect;
 use super::hashing::shrink_queue;
@@ -232,6 +232,17 @@ impl Relay {
 
     pub(super) fn next_seq(&self) -> u64 {
         self.next_seq
+    }
+
+    pub(super) fn is_sending_to(&self, group: &Group) -> bool {
+        self.streams.contains(group)
+    }
+
+    /// See [`Node::peers_without_lists`](crate::node::Node::peers_without_lists).
+    pub(super) fn peers_without_lists(&self) -> (Vec<NodeId>, bool) {
+        let older = self.links.iter().filter(|link| link.features.is_some() && !link.reads_lists());
+        let unknown = self.links.iter().any(|link| link.features.is_none() && !link.suspect);
+        (older.map(|link| link.peer.node.clone()).collect(), unknown)
     }
 
     pub(super) fn open_before(&self, seq: u64) -> usize {

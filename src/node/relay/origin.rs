@@ -19,6 +19,7 @@
 
 use smallvec::{SmallVec, smallvec};
 
+use crate::node::group_list::{self, is_list};
 use crate::node::message::PeersMark;
 use crate::node::published::Status;
 use crate::node::rules::Mutation;
@@ -117,7 +118,10 @@ impl Relay {
             }
         };
         if recorded && matches!(begun, Begun::Sent { .. }) {
-            wire.broadcast_accepted(&cast.group);
+            match is_list(&cast.group) && !self.rules.breaks(Mutation::ListNotRecorded) {
+                true => group_list::split(&cast.headers).0.for_each(|group| wire.broadcast_accepted(&group)),
+                false => wire.broadcast_accepted(&cast.group),
+            }
         }
         Attempt { begun, blocker, effects: self.effects() > 0 }
     }
@@ -205,6 +209,13 @@ impl Relay {
             let path = cast.except.as_ref().map(|_| Path::Direct);
             return Plan { path, ..self.plan_targets(vec![peer.clone()]) };
         }
+        if is_list(&cast.group) {
+            let mut plan = self.plan_flood();
+            plan.unreachable
+                .extend(self.links.iter().filter(|it| !it.reads_lists()).map(|it| it.peer.clone()));
+            plan.frames.retain(|(peer, _)| !plan.unreachable.contains(peer));
+            return plan;
+        }
         let routed = world.with_published(|published| {
             let mutated = self.rules.breaks(Mutation::UnreadySenderTrusted);
             if published.status != Status::Ready && !(mutated && published.status == Status::Converging) {
@@ -291,6 +302,10 @@ impl Relay {
         });
         if let Some((router, Sent::Busy)) = routed {
             return Err(Blocker::Queue(router.clone()));
+        }
+        if open.cast.has_list() {
+            // These peers are connected, so nothing else records the broadcast for them.
+            plan.unreachable.iter().for_each(|peer| wire.broadcast_abandoned(peer, &open.cast));
         }
         self.insert_open(open);
         for (peer, kind) in plan.frames.iter().skip(usize::from(routed.is_some())) {

@@ -7,6 +7,7 @@
 //!
 //! Receipts do not wait for suspect peers, and neither does this barrier. A group with broadcasts that are still
 //! queued for such a peer is *lagging*. Only the origin sends for it, so that later frames queue behind those.
+//! While a broadcast to several groups is queued like that, every group counts as lagging.
 //!
 //! # Invariants
 //!
@@ -24,6 +25,7 @@ use super::open::OpenBatch;
 use super::origin::Plan;
 use super::{NewCast, Relay, Wire};
 use crate::node::Time;
+use crate::node::group_list::list_name;
 use crate::node::hashing::{GroupTable, shrink_table};
 use crate::node::rules::Mutation;
 use crate::types::{BroadcastId, Group, Peer};
@@ -307,8 +309,9 @@ impl Streams {
 impl Relay {
     /// True if a router's frames for `group` could overtake those that this node has queued for a suspect peer.
     pub(super) fn is_lagging(&self, group: &Group) -> bool {
+        let lags = |group: &Group| self.streams.get(group).is_some_and(|stream| stream.lagging > 0);
         self.streams.lagging > 0
-            && self.streams.get(group).is_some_and(|stream| stream.lagging > 0)
+            && (lags(group) || (lags(&list_name()) && !self.rules.breaks(Mutation::ListOvertaken)))
             && !self.rules.breaks(Mutation::LaggingGroupForwarded)
     }
 

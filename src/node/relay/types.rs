@@ -86,13 +86,20 @@ pub(crate) struct Features {
     pub(crate) gap_reports: bool,
     /// Its frames never overtake an earlier broadcast that their receiver is due; see the `order` module.
     pub(crate) keeps_order: bool,
+    /// It understands a [broadcast to several groups](crate::node::group_list).
+    pub(crate) group_lists: bool,
 }
 
 impl Features {
     /// The features of this release.
     #[cfg(any(test, feature = "testing"))]
-    pub(crate) const ALL: Self =
-        Self { selective_acks: true, annotated_batches: true, gap_reports: true, keeps_order: true };
+    pub(crate) const ALL: Self = Self {
+        selective_acks: true,
+        annotated_batches: true,
+        gap_reports: true,
+        keeps_order: true,
+        group_lists: true,
+    };
 }
 
 /// The recipients of a broadcast.

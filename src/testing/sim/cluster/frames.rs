@@ -4,6 +4,7 @@
 use super::queues::{Call, Outcome};
 use super::*;
 use crate::delivery::{self, Refusal};
+use crate::node::group_list;
 use crate::node::message::SelectiveProgress;
 use crate::node::relay::Features;
 
@@ -114,12 +115,31 @@ impl Cluster {
         }
         self.check_router_query(place, group)?;
         self.next_ticket += 1;
-        self.admit(place, Call { number: self.next_ticket, group, kind })
+        self.admit(place, Call { number: self.next_ticket, group, also: 0, kind })
+    }
+
+    /// Begins one broadcast to two or more of the first 64 groups. Its order is checked like that of an awaited call, so
+    /// no other broadcast from `place` may overlap it; see [`Cluster::awaits_a_broadcast`].
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn cast_to_groups(
+        &mut self,
+        place: usize,
+        groups: &[usize],
+        kind: CastKind,
+    ) -> Result<Option<CastId>, Violation> {
+        let known =
+            groups.iter().all(|group| *group < self.groups.len().min(64)) && self.node(place).is_some();
+        let Some((&group, also)) = groups.split_first().filter(|_| known) else { return Ok(None) };
+        let also = also.iter().fold(0, |bits, group| bits | 1 << group);
+        self.next_ticket += 1;
+        self.admit(place, Call { number: self.next_ticket, group, also, kind })
     }
 
     /// Builds the request for a call, and describes it for the oracle, apart from its sequence number.
     pub(super) fn request(&self, place: usize, call: Call) -> (NewCast, oracle::NewCast) {
-        let Call { number, group, kind } = call;
+        let Call { number, group, also, kind } = call;
         let origin = self.life(place);
         let members = self.oracle.members(group);
         let except = match kind {
@@ -132,7 +152,7 @@ impl Cluster {
             _ => None,
         };
         let at_most_once = kind == CastKind::AtMostOnce;
-        let new = NewCast {
+        let mut new = NewCast {
             group: self.groups[group].clone(),
             body: Bytes::copy_from_slice(&(self.oracle.tally().broadcasts).to_le_bytes()),
             except: except.map(|m| MemberId::new(self.peer(m.at.place), m.number)),
@@ -141,6 +161,11 @@ impl Cluster {
             audience: only.map_or(Audience::Group, |only| Audience::Node(self.peer(only.place))),
             ticket: (!at_most_once).then_some(Ticket(number)),
         };
+        if also != 0 {
+            let groups = std::iter::once(group).chain(call.further_groups());
+            new =
+                new.with_list(group_list::encode(&Vec::from_iter(groups.map(|it| self.groups[it].clone()))));
+        }
         (new, oracle::NewCast { origin, seq: 0, group, except, only, at_most_once })
     }
 
@@ -165,7 +190,7 @@ impl Cluster {
         let oracle::NewCast { origin, only, at_most_once, .. } = new;
         let mut oracle = std::mem::take(&mut self.oracle);
         oracle.gaps.now = self.now;
-        let cast = oracle.began(new, |life| {
+        let cast = oracle.began_in_groups(new, call.further_groups(), |life| {
             if life == origin {
                 return Some(0);
             }

@@ -162,7 +162,7 @@ impl Cluster {
         let core = &mut self.gaps[place].core;
         for peer in core.awaited().cloned().collect::<Vec<_>>() {
             node.for_each_unconfirmed(&peer, |cast| {
-                core.handle_abandoned(&peer, cast.items().map(|(_, group)| group));
+                core.handle_abandoned(&peer, cast.groups());
             });
         }
         self.gap_input(place, |core, _| core.handle_shutdown(false))?;

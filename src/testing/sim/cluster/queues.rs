@@ -4,13 +4,12 @@
 //! [`Cluster::defer_deliveries`], deliveries are cut into turns of one or two members, mailboxes are
 //! sometimes full, and refused broadcasts are queued. The queues then advance with the node's work steps.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::*;
 use crate::delivery::{self, Admission, FanOut, Gap, Mode, Next, OwnDelivery, Recipients, Refusal, Work};
-use crate::node::MemberRef;
 use crate::node::relay::Received;
+use crate::node::{MemberRef, group_list};
 
 /// The queues of the current incarnation at one place.
 #[derive(Clone, Debug)]
@@ -19,8 +18,8 @@ pub(super) struct Queues {
     fanout: FanOut<CastId>,
     /// The number of the last call that has started, by group.
     started: BTreeMap<usize, u64>,
-    /// This node's broadcasts whose local delivery is queued. Their callers have no receipt yet.
-    pub(super) undelivered: BTreeSet<CastId>,
+    /// This node's broadcasts whose local delivery is queued, once per group. Their callers have no receipt yet.
+    pub(super) undelivered: Vec<CastId>,
 }
 
 /// A request to broadcast. Calls are numbered in order.
@@ -28,7 +27,18 @@ pub(super) struct Queues {
 pub(super) struct Call {
     pub(super) number: u64,
     pub(super) group: usize,
+    /// The further groups of a broadcast to several, as a bit set.
+    pub(super) also: u64,
     pub(super) kind: CastKind,
+}
+
+impl Call {
+    pub(super) fn further_groups(self) -> Vec<usize> {
+        (0..u64::BITS - self.also.leading_zeros())
+            .filter(|bit| self.also >> bit & 1 == 1)
+            .map(|bit| bit as usize)
+            .collect()
+    }
 }
 
 /// The result of an attempt to start a broadcast.
@@ -43,7 +53,7 @@ impl Queues {
     pub(super) fn new(settings: &Settings) -> Self {
         let quantum = 1 + (settings.hash_seed >> 32) as usize % 2;
         let (admission, fanout) = (Admission::new(settings), FanOut::new(quantum, usize::MAX, 0));
-        Self { admission, fanout, started: BTreeMap::new(), undelivered: BTreeSet::new() }
+        Self { admission, fanout, started: BTreeMap::new(), undelivered: Vec::new() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -100,6 +110,13 @@ impl Cluster {
     /// Gives the nodes that start from now on congestion windows, and queues for the broadcasts that those refuse.
     pub fn control_congestion(&mut self) {
         (self.windows, self.deferring) = (true, true);
+    }
+
+    /// True if a broadcast that was called at `place` has not returned yet.
+    pub fn awaits_a_broadcast(&self, place: usize) -> bool {
+        let queues = &self.slots[place].queues;
+        queues.admission.len() + queues.undelivered.len() > 0
+            || self.receipts.values().any(|cast| self.oracle.origin(*cast) == Some(self.life(place)))
     }
 
     /// Derives a number below `bound` from the run so far.
@@ -161,10 +178,17 @@ impl Cluster {
         self.with_members(place, |queues, members, allowance| {
             let local = members.node.local_members(message.group().as_bytes());
             let mut own = OwnDelivery::new(members.node, message, except);
+            if group_list::is_list(own.group()) {
+                for part in own.into_groups(members.node) {
+                    queues.fanout.push_own(part, 1, cast);
+                    queues.undelivered.push(cast);
+                }
+                return;
+            }
             let behind = queues.fanout.has_backlog(own.group());
             if !local.is_empty() && (behind || !own.run(&local, &mut Work::up_to(allowance), members)) {
                 queues.fanout.push_own(own, local.len(), cast);
-                queues.undelivered.insert(cast);
+                queues.undelivered.push(cast);
             }
         })
     }
@@ -234,7 +258,7 @@ impl Cluster {
             turn.run(members);
             queues.fanout.end_turn(&mut turn);
             for cast in &turn.finished {
-                queues.undelivered.remove(cast);
+                queues.undelivered.iter().position(|it| it == cast).map(|at| queues.undelivered.remove(at));
                 queues.admission.retry_group(&turn.group);
             }
         })?;

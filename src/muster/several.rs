@@ -1,0 +1,125 @@
+//! The broadcast to several groups.
+
+use std::collections::HashSet;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::broadcast::prepare_broadcast;
+use super::{BroadcastOptions, Decision, Muster, Receipt};
+use crate::driver::Driver;
+use crate::driver::pipeline::Pipeline;
+use crate::error::BroadcastError;
+use crate::node::group_list;
+use crate::node::relay::NewCast;
+use crate::types::{BroadcastId, Group};
+
+/// The bytes of a list that do not count against `max_payload_len`. Every frame has space for them.
+const FREE_LIST_BYTES: usize = 32 << 10;
+
+impl Muster {
+    /// Sends `payload` to every member of any of `groups`, once each, and waits for the acknowledgements.
+    ///
+    /// A member that is in several of the groups, such as an [`Inbox`](crate::Inbox), receives the message in one of
+    /// them, which [`Message::group`](crate::Message::group) names. The message follows this caller's earlier
+    /// broadcasts to that group, and precedes those that it makes to any of the groups after the call. If it is lost,
+    /// each group has a gap.
+    ///
+    /// With two or more groups, the broadcast bypasses the routers: every node gets one copy with the list of groups,
+    /// and the receipt says [`Decision::Flooded`]. An empty list sends nothing.
+    ///
+    /// # Errors
+    /// Returns [`BroadcastError::Unsupported`] while a connected node runs an older release, and
+    /// [`BroadcastError::TooManyGroups`] if the names do not fit: they have 32 KiB, plus what the payload leaves of
+    /// `max_payload_len`. Otherwise returns the same errors as [`Muster::broadcast_with`].
+    ///
+    /// # Cancel safety
+    /// As for [`Muster::broadcast`]: if the future is dropped, the broadcast is either sent to no group, or completes
+    /// in the background.
+    ///
+    /// # Examples
+    /// ```
+    /// # use muster_router::{BroadcastOptions, Muster, transport::memory::Network};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+    /// let mut inbox = muster.inbox();
+    /// inbox.join_all(["team", "user:7"]).await?;
+    /// muster.broadcast_to_groups(["team", "admins", "user:7"], "notice", BroadcastOptions::default()).await?;
+    /// assert!(inbox.try_recv().is_some() && inbox.try_recv().is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn broadcast_to_groups<I: IntoIterator<Item: Into<Group>>, P: Into<Bytes>>(
+        &self,
+        groups: I,
+        payload: P,
+        options: BroadcastOptions,
+    ) -> impl Future<Output = Result<Receipt, BroadcastError>> + use<'_, I, P> {
+        // Not `async`, so that the future is `Send` whatever the iterator.
+        let mut seen = HashSet::new();
+        let groups = groups.into_iter().map(Into::into).filter(|group: &Group| seen.insert(group.clone()));
+        self.broadcast_to_list(groups.collect(), payload.into(), options)
+    }
+
+    async fn broadcast_to_list(
+        &self,
+        groups: Vec<Group>,
+        payload: Bytes,
+        options: BroadcastOptions,
+    ) -> Result<Receipt, BroadcastError> {
+        let driver = self.driver();
+        let Some(first) = groups.first() else {
+            let id = BroadcastId::new(self.peer().clone(), 0);
+            let receipt = Receipt { id, decision: Decision::Targeted, nodes: Some(0), skipped: Vec::new() };
+            return if driver.is_stopped() { Err(BroadcastError::Stopped) } else { Ok(receipt) };
+        };
+        let mut request = prepare_broadcast(driver, first.clone(), payload, options)?;
+        if groups.len() > 1 {
+            groups.iter().try_for_each(|group| group.check(driver.config.max_group_len))?;
+            let list = group_list::encode(&groups);
+            let max = (driver.config.max_payload_len - request.body.len()).saturating_add(FREE_LIST_BYTES);
+            if list.len() > max {
+                return Err(BroadcastError::TooManyGroups { given: list.len(), max });
+            }
+            check_peers(driver).await?;
+            if !request.at_most_once {
+                follow_earlier_broadcasts(driver, groups).await?;
+            }
+            request = request.with_list(list);
+        }
+        let (id, outcome) = driver.broadcast(request).await?;
+        Ok(Receipt::of(id, outcome))
+    }
+}
+
+/// Fails if a peer cannot read a list. Waits for the capabilities of a peer that has just connected; if they do not
+/// come, the relay skips it and records a gap.
+async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
+    let deadline = Instant::now() + driver.config.rpc_timeout;
+    loop {
+        let (nodes, unknown) = driver.node.peers_without_lists();
+        if !nodes.is_empty() {
+            return Err(BroadcastError::Unsupported { nodes });
+        }
+        if !unknown || driver.is_stopped() || Instant::now() >= deadline {
+            return Ok(());
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Waits until a flood cannot overtake this node's broadcasts to `groups` so far. Most groups have none in flight.
+async fn follow_earlier_broadcasts(driver: &Arc<Driver>, groups: Vec<Group>) -> Result<(), BroadcastError> {
+    let mut fences = None;
+    for group in groups.into_iter().filter(|group| driver.is_sending_to(group)) {
+        let fences = fences.get_or_insert_with(|| Pipeline::new(driver));
+        poll_fn(|context| fences.poll_ready(context)).await?;
+        fences.push(NewCast::fence(driver.node.me(), group))?;
+    }
+    let Some(mut fences) = fences else { return Ok(()) };
+    poll_fn(|context| fences.poll_flush(context)).await
+}
