@@ -54,7 +54,8 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 
 /// Returns a router that serves the status page of `muster`'s cluster at `/`.
 ///
-/// The page loads its assets and data from its own path with a query, so it works under any prefix. The router
+/// The page loads its assets and data from its own path with a query, so it works under any prefix. Each
+/// request repeats the page's own query, such as the `?token=` that your middleware checks. The router
 /// does not keep the scope running; once the scope has stopped, requests for data fail with status 503.
 pub fn router<S: Clone + Send + Sync + 'static>(muster: &Muster) -> Router<S> {
     let page = Arc::new(Page { driver: Arc::downgrade(muster.driver()), latest: Default::default() });
@@ -69,9 +70,10 @@ struct Page {
 
 impl Page {
     async fn respond(self: Arc<Self>, uri: Uri) -> Response {
-        let query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-        let Some((name, value)) = query.into_owned().find(|(name, _)| name.starts_with("muster-")) else {
-            return response(StatusCode::OK, "text/html; charset=utf-8", include_str!("page.html"));
+        let query = uri.query().unwrap_or_default();
+        let mut parameters = form_urlencoded::parse(query.as_bytes()).into_owned();
+        let Some((name, value)) = parameters.find(|(name, _)| name.starts_with("muster-")) else {
+            return response(StatusCode::OK, "text/html; charset=utf-8", html(query));
         };
         let driver = self.driver.upgrade().filter(|driver| !driver.is_stopped());
         match (name.as_str(), driver) {
@@ -101,6 +103,14 @@ impl Page {
         *latest = Some((Instant::now(), json.clone()));
         json
     }
+}
+
+/// Returns the page, with `query` in the addresses of its assets: it may carry the application's credentials.
+fn html(query: &str) -> String {
+    let prefix = if query.is_empty() { String::new() } else { format!("{query}&") };
+    // The text goes into attributes in double quotes, where only these two characters are special.
+    let escaped = prefix.replace('&', "&amp;").replace('"', "&quot;");
+    include_str!("page.html").replace("{query}", &escaped)
 }
 
 fn response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response {

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use axum::extract::Request;
+use axum::http::StatusCode;
 use muster_router::cache::{Cache, CacheConfig};
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, record};
@@ -16,6 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::browser::Browser;
 
 const WATCHDOG: Duration = Duration::from_secs(60);
+const TOKEN: &str = "token=a%2Bb";
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 async fn start(network: &Network, name: &str) -> (Muster, Cache) {
@@ -25,10 +28,17 @@ async fn start(network: &Network, name: &str) -> (Muster, Cache) {
     (muster, cache)
 }
 
+/// Admits a request only if its query has the token.
+async fn authenticate(request: Request) -> Result<Request, StatusCode> {
+    let has_token = request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == TOKEN));
+    if has_token { Ok(request) } else { Err(StatusCode::UNAUTHORIZED) }
+}
+
 async fn serve(muster: &Muster) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let app = axum::Router::new().nest("/admin/muster", muster_router::dashboard::router(muster));
+    let app = app.layer(axum::middleware::map_request(authenticate));
     tokio::spawn(async move { axum::serve(listener, app).await });
     address
 }
@@ -36,7 +46,10 @@ async fn serve(muster: &Muster) -> SocketAddr {
 /// Returns the status code and the body.
 async fn request(address: SocketAddr, method: &str, query: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(format!("{method} /admin/muster?{query} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+    stream
+        .write_all(format!("{method} /admin/muster?{TOKEN}&{query} HTTP/1.0\r\n\r\n").as_bytes())
+        .await
+        .unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
@@ -70,7 +83,7 @@ async fn the_page_follows_the_death_and_return_of_a_node() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
-    let page = browser.open(&format!("http://{}/admin/muster", serve(&a).await)).await;
+    let page = browser.open(&format!("http://{}/admin/muster?{TOKEN}", serve(&a).await)).await;
     browser.until(&page, "document.querySelector('#verdict').textContent === '3 of 3 nodes serving'").await;
     browser.until(&page, "parseFloat(document.querySelector('#charts strong').textContent) > 0").await;
 
@@ -117,6 +130,10 @@ async fn a_refresh_is_bounded_and_shared() {
     let snapshot: Value = serde_json::from_str(&bodies[0]).unwrap();
     assert_eq!(snapshot["nodes"][1]["numbers"][0], json!(["groups", 2000]));
 
+    let (_, html) = request(address, "GET", "x=&quot;").await;
+    for asset in ["style", "script"] {
+        assert!(html.contains(&format!("\"?{TOKEN}&amp;x=&amp;quot;&amp;muster-{asset}\"")), "{html}");
+    }
     assert_eq!(request(address, "POST", "muster-status").await.0, 405);
     assert_eq!(request(address, "GET", &format!("muster-group={}", "x".repeat(2000))).await.0, 400);
     a.shutdown().await;
