@@ -37,7 +37,8 @@ const LINK_GIVES_UP: Duration = Duration::from_secs(15);
 /// |---|---|---|
 /// | count | `3`, `"3"`, `"1_000"`, `1e3` | `"1,000"`, `2.5` |
 /// | bytes | a count; `"64MiB"`, `"64Mi"` (binary); `"64MB"`, `"64M"` (decimal) | `"1,5MiB"` |
-/// | duration | `"250ms"`, `"1m 30s"`, `"90 seconds"` | `30`, `"30"` |
+/// | duration | `"250ms"`, `"1m 30s"`, `"90 seconds"` | `30`, `"30"`; `"30M"` (write `"30min"` or `"30months"`) |
+/// | no value, for an `Option` | null, `"none"`, `"null"`, `""` | |
 /// | mode | `"ordered_set"`, `"OrderedSet"`, `"ORDERED-SET"` | |
 ///
 /// # Examples

@@ -7,6 +7,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use humantime_serde::re::humantime::parse_duration;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, Unexpected, Visitor};
 
 /// Removes surrounding whitespace and byte order marks.
@@ -14,14 +15,22 @@ pub(crate) fn trim(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 
-/// Warns about a name with invisible padding, such as the newline of a file. The name is not trimmed, because
-/// running peers know it by its exact bytes.
+/// Warns about a name with padding or another invisible character, such as the line ending of a file. The name is not
+/// trimmed, because running peers know it by its exact bytes.
 pub(crate) fn warn_if_padded(option: &str, name: &str) {
-    if trim(name) != name {
+    let is_invisible = |c: &char| c.is_control() || matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}');
+    let padding = name.chars().next().into_iter().chain(name.chars().next_back()).find(|c| c.is_whitespace());
+    if let Some(found) = padding.or_else(|| name.chars().find(is_invisible)) {
+        let code = u32::from(found);
         tracing::warn!(
-            "the {option} name {name:?} begins or ends with whitespace, which is part of the name"
+            "the {option} name {name:?} has the invisible character {found:?} (U+{code:04X}), which is part of the name"
         );
     }
+}
+
+/// Returns true for the ways to write `None` in formats that have no null: `""`, `"none"` and `"null"`.
+fn is_none(text: &str) -> bool {
+    ["", "none", "null"].iter().any(|word| trim(text).eq_ignore_ascii_case(word))
 }
 
 /// Deserializes a count: `3` or `"3"`.
@@ -43,7 +52,7 @@ pub(crate) fn rate<'de, D: Deserializer<'de>, T: Unsigned>(deserializer: D) -> R
     Quantity::new(parse, "bytes per second, such as \"64MiB/s\"").read(deserializer)
 }
 
-/// Deserializes an optional count. A string that is empty, `"none"` or `"null"` means `None`.
+/// Deserializes an optional count; see [`is_none`].
 #[cfg(feature = "cache")]
 pub(crate) fn optional_number<'de, D: Deserializer<'de>, T: Unsigned>(
     deserializer: D,
@@ -181,8 +190,7 @@ mod optional {
         }
 
         fn visit_str<E: de::Error>(self, text: &str) -> Result<Option<T>, E> {
-            let absent = ["", "none", "null"].iter().any(|word| trim(text).eq_ignore_ascii_case(word));
-            if absent { Ok(None) } else { self.0.visit_str(text).map(Some) }
+            if is_none(text) { Ok(None) } else { self.0.visit_str(text).map(Some) }
         }
 
         fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Option<T>, A::Error> {
@@ -191,29 +199,77 @@ mod optional {
     }
 }
 
-/// A duration with a unit. A bare number is refused, because it could mean seconds or milliseconds.
-struct Timespan(Duration);
+/// Reads a duration with a unit. A bare number is refused, because it could mean seconds or milliseconds.
+struct Timespan;
 
-impl<'de> Deserialize<'de> for Timespan {
+impl Visitor<'_> for Timespan {
+    type Value = Duration;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a duration with a unit, such as \"30s\" or \"250ms\"")
+    }
+
+    fn visit_str<E: de::Error>(self, given: &str) -> Result<Duration, E> {
+        let text = trim(given);
+        let exact = parse_duration(text);
+        let is_exact = exact.is_ok();
+        let duration = exact
+            .or_else(|_| parse_duration(&text.to_lowercase()))
+            .map_err(|_| E::invalid_value(Unexpected::Str(given), &self))?;
+        // humantime reads `M` as months, but "30S" and "2H" suggest minutes.
+        let mut units: Vec<&str> = text.split(|c: char| !c.is_alphabetic()).collect();
+        units.retain(|unit| !unit.is_empty());
+        match units.iter().position(|unit| *unit == "M") {
+            Some(index) if is_exact || !is_in_place_of_minutes(&units, index) => {
+                let [minutes, months] = ["min", "months"].map(|unit| spell_out(text, unit));
+                Err(E::custom(format_args!(
+                    "the unit M in {text:?} is ambiguous: write {minutes:?} or {months:?}"
+                )))
+            }
+            _ => Ok(duration),
+        }
+    }
+}
+
+/// Returns true if the neighbours of `units[index]` show that it means minutes, as in `1H30M` and `1M30S`.
+fn is_in_place_of_minutes(units: &[&str], index: usize) -> bool {
+    match index.checked_sub(1).and_then(|before| units.get(before)) {
+        Some(before) => before.starts_with(['W', 'D', 'H', 'w', 'd', 'h']),
+        None => units
+            .get(1)
+            .is_some_and(|after| after.starts_with(['S', 's']) || after.eq_ignore_ascii_case("ms")),
+    }
+}
+
+/// Replaces the unit `M` in a duration.
+fn spell_out(text: &str, unit: &str) -> String {
+    let replace = |part: &str| match part.strip_prefix('M') {
+        Some(rest) if !rest.starts_with(char::is_alphabetic) => format!("{unit}{rest}"),
+        _ => part.to_owned(),
+    };
+    text.split_inclusive(|c: char| !c.is_alphabetic()).map(replace).collect()
+}
+
+/// A [`Timespan`], or a string that means `None`.
+struct OptionalTimespan(Option<Duration>);
+
+impl<'de> Deserialize<'de> for OptionalTimespan {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Text;
 
         impl Visitor<'_> for Text {
-            type Value = Timespan;
+            type Value = Option<Duration>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a duration with a unit, such as \"30s\" or \"250ms\"")
+                Timespan.expecting(f)
             }
 
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Timespan, E> {
-                use humantime_serde::re::humantime::parse_duration;
-                let parsed =
-                    parse_duration(trim(text)).or_else(|_| parse_duration(&trim(text).to_lowercase()));
-                parsed.map(Timespan).map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Option<Duration>, E> {
+                if is_none(text) { Ok(None) } else { Timespan.visit_str(text).map(Some) }
             }
         }
 
-        deserializer.deserialize_str(Text)
+        deserializer.deserialize_str(Text).map(Self)
     }
 }
 
@@ -224,7 +280,7 @@ pub(crate) mod duration {
     use super::*;
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-        Timespan::deserialize(deserializer).map(|span| span.0)
+        deserializer.deserialize_str(Timespan)
     }
 }
 
@@ -237,6 +293,6 @@ pub(crate) mod optional_duration {
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
-        Option::<Timespan>::deserialize(deserializer).map(|span| span.map(|span| span.0))
+        Option::<OptionalTimespan>::deserialize(deserializer).map(|span| span.and_then(|span| span.0))
     }
 }
