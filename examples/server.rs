@@ -7,7 +7,8 @@
 //!
 //! A client connects to `/rooms/NAME`, and each text that it sends goes to everyone in that room. `SECRET_FILE`
 //! is required unless `MESH` is a loopback address. `MIN_NODES` delays serving until the cluster has that size.
-//! With the feature `prometheus`, the server also serves `/metrics`.
+//! After SIGTERM, the server fails `/serving` and accepts clients for another `STOP_DELAY_SECS` (5); Ctrl-C stops it
+//! without that delay. Prometheus can scrape `/metrics`.
 
 use std::env::var;
 use std::time::Duration;
@@ -29,34 +30,49 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 async fn main() -> Result<(), Failure> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut terminate = signal(SignalKind::terminate())?;
-    #[cfg(feature = "prometheus")]
-    let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder()?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
 
     let required = |name| var(name).map_err(|error| format!("{name}: {error}"));
     let mut mesh = TcpTransport::builder(required("NODE")?).listen(required("MESH")?).seeds(var("SEEDS"));
     if let Ok(file) = var("SECRET_FILE") {
         mesh = mesh.secret(Secret::from_file(file)?);
     }
-    let min_nodes =
-        var("MIN_NODES").map_or(Ok(1), |text| text.parse().map_err(|e| format!("MIN_NODES: {e}")))?;
+    let number = |name, default: u16| {
+        var(name).map_or(Ok(default), |text| text.trim().parse().map_err(|error| format!("{name}: {error}")))
+    };
+    let min_nodes = number("MIN_NODES", 1)?.into();
+    let stop_delay = Duration::from_secs(number("STOP_DELAY_SECS", 5)?.into());
     let muster = Muster::builder("rooms").transport(mesh.build()?).min_nodes(min_nodes).start().await?;
 
+    // Open caches and histories here: `/started` waits only for those that are open.
+
     let stopping = watch::Sender::new(false);
+    let (set_terminating, terminating) = watch::channel(false);
+    let serving = async move |State((muster, _)): App| match *terminating.borrow() {
+        true => (StatusCode::SERVICE_UNAVAILABLE, "the server is stopping\n").into_response(),
+        false => probe(muster.health().serving),
+    };
     let app = Router::new()
         .route("/rooms/{room}", get(connect))
         .route("/live", get(async |State((muster, _)): App| probe(muster.health().live)))
-        .route("/serving", get(async |State((muster, _)): App| probe(muster.health().serving)))
+        .route("/serving", get(serving))
+        .route("/started", get(async |State((muster, _)): App| probe(muster.health().started)))
         .route(
             "/safe-to-restart",
             get(async |State((muster, _)): App| probe(muster.health().safe_to_restart)),
-        );
-    #[cfg(feature = "prometheus")]
-    let app = app.route("/metrics", get(move || std::future::ready(metrics.render())));
+        )
+        .route("/metrics", get(async |State((muster, _)): App| muster.prometheus_text()));
+    // Load balancers send new clients until they have noticed the stop, so keep accepting them for a while.
+    let terminated = async {
+        terminate.recv().await;
+        set_terminating.send_replace(true);
+        tokio::time::sleep(stop_delay).await;
+    };
     let listener = tokio::net::TcpListener::bind(required("HTTP")?).await?;
     tokio::select! {
         served = axum::serve(listener, app.with_state((muster.clone(), stopping.clone()))) => served?,
-        _ = terminate.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
+        () = terminated => {}
+        _ = interrupt.recv() => {}
     }
 
     // The listener is closed. Disconnect the clients, which reconnect to other nodes, then hand over and stop.

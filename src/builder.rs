@@ -160,8 +160,9 @@ fn extensions() -> Vec<Box<dyn Extension>> {
         #[cfg(feature = "presence")]
         Box::<crate::presence::driver::Presences>::default(),
         Box::new(crate::telemetry::report::Reporter),
+        Box::<crate::telemetry::metrics::ViewChanges>::default(),
         #[cfg(feature = "metrics")]
-        Box::<crate::telemetry::metrics::Exporter>::default(),
+        Box::<crate::telemetry::metrics::facade::Exporter>::default(),
         #[cfg(feature = "dashboard")]
         Box::<crate::dashboard::log::EventLog>::default(),
     ]

@@ -81,7 +81,7 @@
 //! | `nkeys` | NKey and `.creds` authentication for NATS |
 //! | `tcp-no-provider`, `gossip-no-provider`, `nats-no-provider` | [no *ring*](guide::dependencies) |
 //! | `consensus` | the cache's `Strong` write mode; needs `protoc` 3.x where the `raft` crate bundles none |
-//! | `metrics` | metrics through the `metrics` facade |
+//! | `metrics` | metrics through the `metrics` 0.25 facade; [`Muster::prometheus_text`] needs no feature |
 //! | `dashboard` | a status page, as an axum router |
 //! | `conformance` | the conformance suite for transports |
 //! | `testing` | that suite, the simulators and the fuzz targets |
@@ -133,6 +133,9 @@ pub use driver::readiness::Reason;
 pub use driver::stats::Counters;
 pub use driver::subscriber::{Delivered, Subscriber};
 pub use error::{BroadcastError, CountError, DrainTimeout, JoinError, StartError, TryBroadcastError};
+/// The version of the `metrics` facade that this crate records to. A recorder for another version receives nothing.
+#[cfg(feature = "metrics")]
+pub use metrics;
 pub use muster::{
     BroadcastOptions, Decision, Delivery, FirstHop, Flushed, Inbox, InboxHandle, LocalMembers,
     MAX_HEADERS_LEN, MemberRef, Membership, Muster, NotReady, Publisher, Receipt, ShutdownReport,

@@ -77,6 +77,9 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// Adds the reasons why this node should get no traffic. Another node's failure is never one.
     fn check_serving(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
 
+    /// Adds the hand-overs that are in progress and will finish by themselves.
+    fn check_started(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
+
     /// Adds the reasons why restarting this node now could lose data.
     fn check_restart(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
 
@@ -86,7 +89,6 @@ pub(crate) trait Extension: Any + Send + Sync {
 
 impl Driver {
     /// Returns the extension of type `T`, if the scope was started with one.
-    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "this build may have no extension"))]
     pub(crate) fn extension<T: Extension>(&self) -> Option<&T> {
         self.extensions.iter().find_map(|extension| (&**extension as &dyn Any).downcast_ref())
     }

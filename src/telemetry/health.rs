@@ -18,6 +18,10 @@ pub struct Health {
     /// For a load balancer. Passes once the node has been ready, until it drains, stops, loses its name or its
     /// transport goes offline. Another node's start, drain or death does not fail it.
     pub serving: Check,
+    /// For a startup probe. Passes when the node is serving, the cluster is stable, and every cache has finished the
+    /// hand-overs that it can finish. Unlike `safe_to_restart`, it does not wait for more nodes or for an operator.
+    /// It covers only the caches and histories that are open, so open them before you answer the probe.
+    pub started: Check,
     /// For a rollout. Passes when the cluster is stable and every cache is fully replicated on its assigned
     /// owners, or when this node has finished draining or has stopped.
     pub safe_to_restart: Check,
@@ -51,7 +55,7 @@ impl fmt::Display for Check {
 }
 
 impl Muster {
-    /// Checks whether this node is live, serving, safe to restart and in the majority.
+    /// Checks whether this node is live, serving, started, safe to restart and in the majority.
     ///
     /// The call reads local state only. Its cost grows with the number of cache partitions, not with groups.
     ///
@@ -78,8 +82,8 @@ impl Muster {
 pub(crate) fn health(driver: &Driver) -> Health {
     if driver.is_stopped() {
         let stopped = Check::new(vec![Reason::Stopped]);
-        let (live, serving) = (stopped.clone(), stopped.clone());
-        return Health { live, serving, safe_to_restart: Check::new(Vec::new()), majority: stopped };
+        let (live, serving, started) = (stopped.clone(), stopped.clone(), stopped.clone());
+        return Health { live, serving, started, safe_to_restart: Check::new(Vec::new()), majority: stopped };
     }
     let published = driver.node.published();
     let mut serving = driver.obstacles();
@@ -99,10 +103,13 @@ pub(crate) fn health(driver: &Driver) -> Health {
             restart.push(Reason::Suspect { peers });
         }
     }
+    let mut started = if published.draining { serving.clone() } else { restart.clone() };
+    driver.extensions().for_each(|extension| extension.check_started(driver, &mut started));
     driver.extensions().for_each(|extension| extension.check_restart(driver, &mut restart));
     Health {
         live: Check::new(Vec::new()),
         serving: Check::new(serving),
+        started: Check::new(started),
         safe_to_restart: Check::new(restart),
         majority: Check::new(driver.minority().into_iter().collect()),
     }

@@ -2,7 +2,6 @@
 
 pub(crate) mod explain;
 mod health;
-#[cfg(feature = "metrics")]
 pub(crate) mod metrics;
 pub(crate) mod report;
 mod summary;

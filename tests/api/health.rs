@@ -25,6 +25,7 @@ async fn min_nodes_gates_the_first_readiness_only() {
     assert_eq!(a.status(), Status::Converging);
     let health = a.health();
     assert_eq!((health.live.ok, health.serving.ok, health.safe_to_restart.ok), (true, false, false));
+    assert_eq!(health.started, health.serving);
     let _inbox = a.subscribe("room").await.unwrap();
 
     let b = start(&network, "b").await;
@@ -42,7 +43,8 @@ async fn health_serializes_with_its_reasons() {
     let draining = serde_json::json!({ "ok": false, "reasons": [{ "reason": "draining" }] });
     assert_eq!(
         serde_json::to_value(a.health()).unwrap(),
-        serde_json::json!({ "live": passes, "serving": draining, "safe_to_restart": passes, "majority": passes })
+        serde_json::json!({ "live": passes, "serving": draining, "started": draining, "safe_to_restart": passes,
+            "majority": passes })
     );
     a.shutdown().await;
     assert_eq!(a.health().live.reasons, [Reason::Stopped]);
@@ -82,7 +84,25 @@ async fn a_drain_fails_if_the_scope_stops_first() {
 }
 
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+pub(crate) struct Log(Arc<Mutex<Vec<u8>>>);
+
+impl Log {
+    /// Collects this thread's log until the guard is dropped.
+    pub(crate) fn capture() -> (Self, impl Sized) {
+        let log = Self::default();
+        let writer = log.clone();
+        // With a single subscriber, tracing caches the interest of whichever thread reaches a call site first.
+        let second = tracing::Dispatch::new(tracing_subscriber::registry());
+        let guard = tracing::subscriber::set_default(
+            tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish(),
+        );
+        (log, (guard, second))
+    }
+
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8(self.0.lock().unwrap().clone()).unwrap()
+    }
+}
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -96,17 +116,11 @@ impl Write for Log {
 
 #[tokio::test(start_paused = true)]
 async fn each_membership_change_is_logged_once() {
-    let log = Log::default();
-    let writer = log.clone();
-    // With a single subscriber, tracing caches the interest of whichever thread reaches a call site first.
-    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-    let _guard = tracing::subscriber::set_default(
-        tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish(),
-    );
+    let (log, _guard) = Log::capture();
     let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
     b.graceful_shutdown(SECOND).await.unwrap();
     settle(&[a]).await;
-    let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+    let text = log.text();
     let lines = text.lines().filter(|line| line.contains("INFO") && line.contains("membership changed"));
     let of_a: Vec<&str> = lines.filter_map(|line| Some(line.split_once("node=a ")?.1)).collect();
     assert_eq!(
@@ -172,10 +186,47 @@ mod with_a_cache {
         c.until_ready(WATCHDOG).await.unwrap();
         let cache = c.cache(CacheConfig::new("users").partitions(8)).await.unwrap();
         assert!(matches!(c.health().safe_to_restart.reasons[..], [Reason::CacheHandOver { .. }]));
-        eventually("safe", || c.health().safe_to_restart.ok).await;
+        assert_eq!(c.health().started, c.health().safe_to_restart);
+        eventually("started", || c.health().started.ok).await;
+        assert!(c.health().safe_to_restart.ok);
         let statuses = (0..50).filter_map(|key| cache.status(cache.partition_of(key)));
         let owned: Vec<_> = statuses.filter(|status| status.wanted.contains(c.peer())).collect();
         assert!(!owned.is_empty() && owned.iter().all(|status| status.records > 0), "{owned:?}");
+    }
+
+    /// Crashes two of three nodes and starts one under a new name, so that the cache waits for an operator.
+    async fn assert_started_in_a_minority(config: CacheConfig) {
+        let (network, config) = (Network::new(), config.partitions(8));
+        let all = cluster(&network, ["a", "b", "c"]).await;
+        for node in &all {
+            node.cache(config.clone()).await.unwrap();
+        }
+        eventually("started", || all.iter().all(|node| node.health().started.ok)).await;
+        network.crash("a");
+        network.crash("b");
+        settle(&all[2..]).await;
+        let d = start(&network, "d").await;
+        d.cache(config).await.unwrap();
+        advance_time(SECOND).await;
+        assert!(!d.health().started.ok, "a takeover may still be in progress");
+        advance_time(5 * SECOND).await;
+        for health in [&all[2], &d].map(Muster::health) {
+            assert!(health.started.ok && !health.safe_to_restart.ok, "{health:?}");
+        }
+    }
+
+    // Catches: a startup probe that waits for a partition whose primary may not add owners
+    #[tokio::test(start_paused = true)]
+    async fn started_does_not_wait_for_a_majority() {
+        assert_started_in_a_minority(CacheConfig::new("users").replicas(3).min_copies(2)).await;
+        assert_started_in_a_minority(CacheConfig::new("users").replicas(1).require_majority(true)).await;
+    }
+
+    #[cfg(feature = "consensus")]
+    #[tokio::test(start_paused = true)]
+    async fn started_does_not_wait_for_lost_voters() {
+        let strong = CacheConfig::new("users").write_mode(muster_router::cache::WriteMode::Strong);
+        assert_started_in_a_minority(strong.replicas(1).expected_nodes(Some(3))).await;
     }
 
     // Catches: a newcomer that takes the only running node out of service, or that serves from an empty cache

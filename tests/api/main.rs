@@ -18,7 +18,6 @@ mod large_group;
 mod latency;
 mod lifecycle;
 mod majority;
-#[cfg(feature = "prometheus")]
 mod metrics;
 mod options;
 mod order;
@@ -27,6 +26,8 @@ mod presence;
 mod publisher;
 mod readers;
 mod ring;
+#[cfg(feature = "cache")]
+mod rollouts;
 mod sessions;
 #[path = "../support/mod.rs"]
 mod support;

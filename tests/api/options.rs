@@ -131,3 +131,94 @@ fn cache_options_are_read_in_any_case_and_written_as_before() {
     assert_eq!(json!(fields), json!(["sync", 3, 67_108_864, "10m"]));
     assert!(from_value::<CacheConfig>(json!({ "transfer_rate": "100Mb/s" })).is_err(), "bits or bytes");
 }
+
+/// Checks that each duration of `T` refuses the unit `M`, and takes "none" if it takes null. Returns the number of
+/// durations, and of optional ones.
+fn check_durations<T: Default + Serialize + DeserializeOwned>() -> (usize, usize) {
+    let Value::Object(fields) = to_value(T::default()).unwrap() else { panic!("expected a map") };
+    let read = |name: &str, value: Value| match from_value::<T>(json!({ name: value })) {
+        Ok(options) => Ok(to_value(options).unwrap()[name].take()),
+        Err(error) => Err(error.to_string()),
+    };
+    let mut counts = (0, 0);
+    for name in fields.keys().filter(|name| read(name, json!("60s")) == Ok(json!("1m"))) {
+        let error = read(name, json!("30M")).unwrap_err();
+        assert!(error.contains(r#"ambiguous: write "30min" or "30months""#), "{name}: {error}");
+        assert_eq!(read(name, json!("30min")), Ok(json!("30m")));
+        assert_eq!(read(name, json!("30months")), read(name, json!("913days 4h 48m")));
+        assert!(read(name, json!("30months")).is_ok());
+        let optional = read(name, Value::Null).ok();
+        for none in ["none", " None\r\n", "null", ""] {
+            assert_eq!(read(name, json!(none)).ok(), optional, "{name}: {none:?}");
+        }
+        counts = (counts.0 + 1, counts.1 + usize::from(optional.is_some()));
+    }
+    counts
+}
+
+// Catches: reading "30M" as 913 days, and refusing `ttl = "none"`.
+#[test]
+fn every_duration_refuses_a_capital_m_and_an_optional_one_takes_none() {
+    assert!(check_durations::<Config>().0 > 0);
+    assert!(check_durations::<LinkConfig>().1 > 0);
+    #[cfg(feature = "cache")]
+    assert!(check_durations::<muster_router::cache::CacheConfig>().1 > 0);
+    #[cfg(feature = "history")]
+    assert!(check_durations::<muster_router::history::HistoryConfig>().0 > 0);
+}
+
+#[cfg(all(feature = "gossip", feature = "nats"))]
+#[test]
+fn every_duration_of_a_transport_refuses_a_capital_m() {
+    use muster_router::transport::{nats, tcp};
+    assert!(check_durations::<tcp::TcpLimits>().0 > 0);
+    assert!(check_durations::<tcp::DiscoveryOptions>().0 > 0);
+    assert!(check_durations::<tcp::GossipOptions>().0 > 0);
+    assert!(check_durations::<nats::NatsLimits>().0 > 0);
+}
+
+// Catches: refusing a file that was read correctly before, and guessing where `M` may mean months.
+#[test]
+fn a_capital_m_is_minutes_only_where_its_neighbours_say_so() {
+    for (time, seconds) in
+        [("1H30M", 5400), ("1M 30S", 90), ("1D 1M", 86_460), ("2MIN", 120), ("2 Minutes", 120)]
+    {
+        assert_eq!(config(json!({ "join_timeout": time })).join_timeout.as_secs(), seconds, "{time}");
+    }
+    for (time, minutes) in [
+        (" 30 M\n", "30 min"),
+        ("1.5M", "1.5min"),
+        ("1h 30M", "1h 30min"),
+        ("1M30s", "1min30s"),
+        ("1Y6M", "1Y6min"),
+        ("6M 2D 5MS", "6min 2D 5MS"),
+    ] {
+        let error = from_value::<Config>(json!({ "join_timeout": time })).unwrap_err().to_string();
+        assert!(error.contains(&format!("ambiguous: write {minutes:?} or ")), "{time}: {error}");
+    }
+}
+
+// Catches: a second, empty cache without a word, and a warning that repeats with every handle.
+#[cfg(feature = "history")]
+#[tokio::test(start_paused = true)]
+async fn a_name_with_an_invisible_character_logs_one_warning() {
+    use muster_router::{Muster, cache::CacheConfig, transport::memory::Network};
+    let (log, _guard) = crate::health::Log::capture();
+    let muster = Muster::builder("ro\toms").transport(Network::new().node("a")).start().await.unwrap();
+    for name in ["users\r", "users\r", "users\u{a0}", "\u{feff}users", "all users", "café"] {
+        muster.cache(CacheConfig::new(name).partitions(1)).await.unwrap();
+    }
+    let _history = muster.history(" chat").await.unwrap();
+    let text = log.text();
+    let warnings = text.lines().filter_map(|line| line.split_once(": the ")?.1.split_once(", which is part"));
+    assert_eq!(
+        warnings.map(|(warning, _)| warning).collect::<Vec<_>>(),
+        [
+            r#"scope name "ro\toms" has the invisible character '\t' (U+0009)"#,
+            r#"cache name "users\r" has the invisible character '\r' (U+000D)"#,
+            r#"cache name "users\u{a0}" has the invisible character '\u{a0}' (U+00A0)"#,
+            r#"cache name "\u{feff}users" has the invisible character '\u{feff}' (U+FEFF)"#,
+            r#"history name " chat" has the invisible character ' ' (U+0020)"#,
+        ]
+    );
+}

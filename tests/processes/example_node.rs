@@ -16,7 +16,6 @@ use crate::run_permit::RunPermit;
 /// Builds an example and returns its path. With all features, Cargo reuses the library of this test's build.
 pub(crate) fn example(name: &str) -> PathBuf {
     let all = cfg!(all(feature = "prometheus", feature = "testing", feature = "consensus"));
-    let features = if cfg!(feature = "prometheus") { "--features=tcp,prometheus" } else { "--features=tcp" };
     // The test binary is `target/PROFILE/deps/processes-HASH`.
     let own = std::env::current_exe().unwrap();
     let folder =
@@ -24,7 +23,7 @@ pub(crate) fn example(name: &str) -> PathBuf {
     let target = folder.parent().expect("the profile directory has no parent");
     let mut build = Command::new(env!("CARGO"));
     build.current_dir(env!("CARGO_MANIFEST_DIR")).args(["build", "--quiet", "--example", name]);
-    build.arg(if all { "--all-features" } else { features }).arg("--target-dir").arg(target);
+    build.arg(if all { "--all-features" } else { "--features=tcp" }).arg("--target-dir").arg(target);
     if folder.ends_with("release") {
         build.arg("--release");
     }

@@ -8,7 +8,7 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -38,12 +38,14 @@ impl Deployment {
         }
     }
 
-    fn start(&self, node: usize, secret: Option<&Path>) -> Process {
+    /// Starts a node with these further environment variables.
+    fn start(&self, node: usize, variables: &[(&str, &str)]) -> Process {
         let seeds: Vec<&str> = self.addresses.iter().map(|[mesh, _]| mesh.as_str()).collect();
         let ([mesh, http], name) = (&self.addresses[node], format!("n{node}"));
         let mut command = Command::new(&self.binary);
         command.envs([("NODE", &name), ("MESH", mesh), ("HTTP", http), ("SEEDS", &seeds.join(","))]);
-        command.env("MIN_NODES", "2").envs(secret.map(|file| ("SECRET_FILE", file))).stderr(Stdio::null());
+        command.envs([("MIN_NODES", "2"), ("STOP_DELAY_SECS", "0")]);
+        command.envs(variables.iter().copied()).stderr(Stdio::null());
         Process::spawn(&name, &mut command).unwrap()
     }
 
@@ -122,8 +124,8 @@ fn restart_under_load(deployment: &Deployment, process: &mut Process, node: usiz
         process.signal("TERM").unwrap();
         while evicted.next().is_some() {}
         assert!(process.wait().unwrap().success());
-        *process = deployment.start(node, None);
-        deployment.until(node, "/safe-to-restart", "200 OK");
+        *process = deployment.start(node, &[]);
+        deployment.until(node, "/started", "200 OK");
         assert!(deployment.join(node).next().unwrap().get("text").is_some());
         done.store(true, Ordering::Relaxed);
         let sent: u64 = sent.join().unwrap();
@@ -136,17 +138,15 @@ fn restart_under_load(deployment: &Deployment, process: &mut Process, node: usiz
 fn a_rollout_loses_nothing_and_a_crash_is_reported() {
     let _permit = RunPermit::exclusive();
     let deployment = Deployment::new(3);
-    let mut nodes = vec![deployment.start(0, None)];
+    let mut nodes = vec![deployment.start(0, &[])];
     deployment.until(0, "/live", "200 OK");
     deployment.until(0, "/serving", "1 of the 2 nodes");
-    nodes.extend([1, 2].map(|node| deployment.start(node, None)));
+    nodes.extend([1, 2].map(|node| deployment.start(node, &[])));
     (0..3).for_each(|node| deployment.until(node, "/safe-to-restart", "200 OK"));
 
     let sent: u64 = (0..3).map(|node| restart_under_load(&deployment, &mut nodes[node], node)).sum();
     println!("rollout: {sent} of {sent} messages, in order, no gap");
-    if cfg!(feature = "prometheus") {
-        deployment.until(0, "/metrics", r#"muster_nodes{scope="rooms",node="n0"} 3"#);
-    }
+    deployment.until(0, "/metrics", r#"muster_nodes{scope="rooms",node="n0"} 3"#);
 
     let mut reader = deployment.join(0);
     deployment.join(2).say("last words");
@@ -158,7 +158,7 @@ fn a_rollout_loses_nothing_and_a_crash_is_reported() {
     // A rollout with a wrong secret stops at its first node.
     let secret = std::env::temp_dir().join(format!("muster-server-secret-{}", std::process::id()));
     std::fs::write(&secret, "a secret that the others do not have").unwrap();
-    nodes[2] = deployment.start(2, Some(&secret));
+    nodes[2] = deployment.start(2, &[("SECRET_FILE", secret.to_str().unwrap())]);
     deployment.until(2, "/serving", "refused");
     deployment.until(2, "/live", "200 OK");
     std::fs::remove_file(secret).unwrap();
@@ -168,4 +168,22 @@ fn a_rollout_loses_nothing_and_a_crash_is_reported() {
         node.signal("TERM").unwrap();
         assert!(node.wait().unwrap().success(), "{}", node.name());
     }
+}
+
+// Catches: refused connections while a load balancer still lists the node
+#[test]
+fn sigterm_fails_serving_before_it_closes_the_listener() {
+    let _permit = RunPermit::exclusive();
+    let deployment = Deployment::new(1);
+    let mut node = deployment.start(0, &[("MIN_NODES", "1"), ("STOP_DELAY_SECS", "600")]);
+    deployment.until(0, "/serving", "200 OK");
+    node.signal("TERM").unwrap();
+    deployment.until(0, "/serving", "the server is stopping");
+    deployment.until(0, "/live", "200 OK");
+    let mut late = deployment.join(0);
+    late.say("still served");
+
+    node.signal("INT").unwrap();
+    while late.next().is_some() {}
+    assert!(node.wait().unwrap().success());
 }

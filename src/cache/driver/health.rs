@@ -35,6 +35,14 @@ impl HostedCache {
             .then(|| Reason::CacheMismatch { cache: self.name.to_string(), peers: readiness.differs })
     }
 
+    pub(super) fn check_started(&self, driver: &Driver) -> Option<Reason> {
+        let now = driver.now();
+        let moving: usize = self.inspect_all(|node| node.moving_partitions(now)).into_iter().sum();
+        let partitions = u32::try_from(moving).unwrap_or(u32::MAX);
+        (partitions > 0 || !self.readiness(driver).unknown.is_empty())
+            .then(|| Reason::CacheHandOver { cache: self.name.to_string(), partitions })
+    }
+
     pub(super) fn check_restart(&self, driver: &Driver) -> Option<Reason> {
         if self.is_drained() {
             return None;

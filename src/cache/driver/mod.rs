@@ -24,8 +24,9 @@ use bytes::Bytes;
 
 use crate::cache::config::NAME_LEN;
 use crate::cache::node::codec::body::Body;
+use crate::cache::operation::log::CACHE_PREFIX;
 use crate::cache::{CacheConfig, CacheError};
-use crate::config::at_most;
+use crate::config::{at_most, input};
 use crate::driver::extension::{Extension, HandOver};
 use crate::driver::readiness::Reason;
 use crate::driver::session::Session;
@@ -151,6 +152,10 @@ impl Caches {
         let effects = hosted.open(driver, &registry.links);
         self.open.write().insert(hosted.config.name.clone(), hosted.clone());
         drop(registry);
+        match hosted.name.strip_prefix(CACHE_PREFIX) {
+            Some(history) => input::warn_if_padded("history", history),
+            None => input::warn_if_padded("cache", &hosted.name),
+        }
         let cache = hosted.clone();
         driver.spawn_lasting("cache timer", move |driver| cache.clone().run_timer(driver));
         effects.carry_out(driver, &hosted);
@@ -305,6 +310,10 @@ impl Extension for Caches {
 
     fn check_serving(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
         reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_serving(driver)));
+    }
+
+    fn check_started(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
+        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_started(driver)));
     }
 
     fn accept_loss(&self, driver: &Driver) {

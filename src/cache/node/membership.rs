@@ -124,6 +124,7 @@ impl CacheNode {
         if same {
             return;
         }
+        self.members_changed_at = now;
         self.place_on_ring();
         for index in 0..self.replicas.len() {
             let Some(wanted) = self.wanted.get(index).cloned() else { continue };

@@ -153,6 +153,8 @@ pub struct CacheNode {
     changed: bool,
     /// The cached result of [`Peers::outvoted`], which every operation checks.
     outvoted: Option<CacheError>,
+    /// The time at which `members` last changed.
+    members_changed_at: Duration,
 }
 
 // Getters.
@@ -204,6 +206,7 @@ impl CacheNode {
             effects: tagged::Outputs::default(),
             changed: false,
             outvoted: None,
+            members_changed_at: Duration::ZERO,
             rules,
             budget,
             max_message: usize::MAX,

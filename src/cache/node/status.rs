@@ -1,7 +1,9 @@
 //! Read-only reports of a shard: partition status, readiness, drain progress and invariant checks.
 
+use std::time::Duration;
+
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::OwnerState;
+use crate::cache::replica::{Config, OwnerState};
 use crate::cache::store::Store;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
@@ -11,6 +13,10 @@ use super::any_replica::Replica;
 use super::effect::{PartitionStatus, Readiness};
 use super::peers::Support;
 use super::reply_cache::ReplyCache;
+
+/// The time allowed for creating a partition or replacing its lost owners. The slowest case is a `Strong` cache, which
+/// waits about 2 s for leases and an election.
+const TAKEOVER_TIME: Duration = Duration::from_secs(5);
 
 impl CacheNode {
     /// Returns this node's view of a partition. A partition of another shard is reported as `Absent`.
@@ -61,27 +67,67 @@ impl CacheNode {
             let (Some(replica), Some(wanted)) = (self.replicas.get(index), self.wanted.get(index)) else {
                 continue;
             };
-            let lives =
-                |peer: &Peer| *peer == self.me || (self.members.up.contains(peer) && !suspect.contains(peer));
-            let serves = |primary: &Peer| match *primary == self.me {
-                true => replica.serving().is_some(),
-                false => self.members.live.contains(primary) && lives(primary),
-            };
-            let known = replica.config().filter(|known| serves(&known.epoch.primary));
+            let known = self.served_config(replica, suspect);
             readiness.served += u32::from(known.is_some());
-            let whole = known.is_some_and(|known| {
-                let in_step =
-                    (replica.is_active() || !known.owners.contains(&self.me)) && !replica.is_merging();
-                let reachable = known.owners.iter().filter(|owner| lives(owner)).count();
-                in_step && !wanted.is_empty() && reachable >= wanted.len()
-            });
-            if whole && self.is_consensus_healthy() {
+            if known.is_some_and(|known| self.is_complete(replica, known, wanted, suspect)) {
                 readiness.complete += 1;
             } else if readiness.missing.len() < Readiness::NAMED {
                 readiness.missing.push(partition);
             }
         }
         readiness
+    }
+
+    fn is_reachable(&self, peer: &Peer, suspect: &[Peer]) -> bool {
+        *peer == self.me || (self.members.up.contains(peer) && !suspect.contains(peer))
+    }
+
+    /// Returns the partition's config if it has a reachable primary.
+    fn served_config<'a>(&self, replica: &'a Replica, suspect: &[Peer]) -> Option<&'a Config> {
+        let serves = |primary: &Peer| match *primary == self.me {
+            true => replica.serving().is_some(),
+            false => self.members.live.contains(primary) && self.is_reachable(primary, suspect),
+        };
+        replica.config().filter(|known| serves(&known.epoch.primary))
+    }
+
+    /// Returns `true` if a served partition has its full number of reachable owners.
+    fn is_complete(&self, replica: &Replica, known: &Config, wanted: &[Peer], suspect: &[Peer]) -> bool {
+        let in_step = (replica.is_active() || !known.owners.contains(&self.me)) && !replica.is_merging();
+        let reachable = known.owners.iter().filter(|owner| self.is_reachable(owner, suspect)).count();
+        in_step && !wanted.is_empty() && reachable >= wanted.len() && self.is_consensus_healthy()
+    }
+
+    /// Counts the partitions that are not yet complete on their assigned owners, and can get there without another
+    /// node or an operator.
+    ///
+    /// A partition whose owners are all present can, however long its transfer takes. Any other may be stalled, but
+    /// only the node that would take it over knows that. It counts until [`TAKEOVER_TIME`] after the last change of
+    /// the participants.
+    pub(crate) fn moving_partitions(&self, now: Duration) -> usize {
+        let may_take_over =
+            !self.members.complete || now < self.members_changed_at.saturating_add(TAKEOVER_TIME);
+        let may_change_owners = self.may_change_owners();
+        let is_moving = |(replica, wanted): &(&Replica, &Vec<Peer>)| {
+            let is_placed = self.served_config(replica, &[]).is_some_and(|known| {
+                known.owners.len() == wanted.len()
+                    && wanted.iter().all(|peer| known.owners.contains(peer))
+                    && self.is_complete(replica, known, wanted, &[])
+            });
+            let has_owners = |known: &Config| known.owners.iter().all(|it| self.members.live.contains(it));
+            !is_placed && (may_take_over || (may_change_owners && replica.config().is_some_and(has_owners)))
+        };
+        self.replicas.iter().zip(&self.wanted).filter(is_moving).count()
+    }
+
+    /// Returns `false` if a change of owners needs a majority that is not present.
+    fn may_change_owners(&self) -> bool {
+        #[cfg(feature = "consensus")]
+        if let Some(consensus) = self.strong.as_ref().map(|strong| strong.consensus()) {
+            let (present, majority) = consensus.quorum();
+            return consensus.is_viable() && present >= majority;
+        }
+        !self.config.require_majority || self.members.minority.is_none()
     }
 
     /// Returns `true` if the shard is closed, or has nothing left to hand over after [`CacheNode::drain`].

@@ -1,12 +1,13 @@
 //! The name, labels and source of every counter and gauge.
 
-use metrics::Label;
-
 use crate::driver::Driver;
 use crate::node::Status;
 use crate::telemetry::health::health;
 
-#[derive(Clone, Copy)]
+/// The name and the value of a label.
+pub(super) type Label = (&'static str, String);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Counter,
     Gauge,
@@ -22,7 +23,6 @@ pub(super) struct Sample {
 }
 
 /// Collects samples, and adds `labels` to each.
-#[derive(Default)]
 struct Table {
     samples: Vec<Sample>,
     labels: Vec<Label>,
@@ -42,29 +42,43 @@ impl Table {
         values: &[(&'static str, u64)],
     ) {
         for &(text, value) in values {
-            self.labels.push(Label::from_static_parts(label, text));
+            self.labels.push((label, text.to_owned()));
             self.one(name, help, value);
             self.labels.pop();
         }
     }
 }
 
+/// Returns the labels that every series of the scope has.
+pub(super) fn scope_labels(driver: &Driver) -> Vec<Label> {
+    vec![("scope", driver.scope.clone()), ("node", driver.node.me().node.to_string())]
+}
+
+/// Returns the current value of every series. A closed cache has none, and a stopped scope has only its counters and
+/// the failed `live` check: any other gauge would describe a state that has ended.
 pub(super) fn sample(driver: &Driver, view_changes: u64) -> Vec<Sample> {
-    let mut table = Table::default();
+    let mut table = Table { samples: Vec::new(), labels: scope_labels(driver) };
     cluster(&mut table, driver, view_changes);
     traffic(&mut table, driver);
     #[cfg(feature = "cache")]
     for cache in driver.extension::<crate::cache::driver::Caches>().iter().flat_map(|caches| caches.all()) {
-        table.labels = vec![Label::new("cache", cache.name.clone())];
+        table.labels.push(("cache", cache.name.to_string()));
         self::cache(&mut table, driver, &cache);
+        table.labels.pop();
+    }
+    if driver.is_stopped() {
+        let is_live_check = |(name, value): &Label| *name == "check" && value == "live";
+        table
+            .samples
+            .retain(|sample| sample.kind == Kind::Counter || sample.labels.iter().any(is_live_check));
     }
     table.samples
 }
 
 fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
     let (published, health, counts) = (driver.node.published(), health(driver), driver.node.counts());
-    let status = Some(driver.status_of(&published)).filter(|_| health.live.ok);
-    let is = |wanted| u64::from(status == Some(wanted));
+    let status = driver.status_of(&published);
+    let is = |wanted| u64::from(status == wanted);
     let statuses = [
         ("ready", is(Status::Ready)),
         ("converging", is(Status::Converging)),
@@ -74,6 +88,7 @@ fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
     let checks = [
         ("live", health.live.ok.into()),
         ("serving", health.serving.ok.into()),
+        ("started", health.started.ok.into()),
         ("safe_to_restart", health.safe_to_restart.ok.into()),
         ("majority", health.majority.ok.into()),
     ];

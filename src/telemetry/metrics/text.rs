@@ -1,0 +1,71 @@
+//! The metrics in the Prometheus text format, version 0.0.4.
+
+use std::fmt::{self, Display, Formatter};
+
+use super::table::{self, Kind, Label, Sample};
+use super::{BUCKETS, DURATION_HELP, DURATION_NAME, Histogram, view_change_durations};
+use crate::driver::Driver;
+use crate::muster::Muster;
+
+impl Muster {
+    /// Returns this scope's current metrics in the Prometheus text format.
+    ///
+    /// Serve it as `text/plain`. It needs no Cargo feature and no recorder. The format allows each metric's header
+    /// only once, so serve each scope at a path of its own. The [operations guide](crate::guide::operations#metrics)
+    /// lists the metrics.
+    ///
+    /// # Examples
+    /// ```
+    /// # use muster_router::{Muster, transport::memory::Network};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+    /// assert!(muster.prometheus_text().contains("muster_nodes{scope=\"rooms\",node=\"a\"} 1\n"));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn prometheus_text(&self) -> String {
+        Scrape(self.driver()).to_string()
+    }
+}
+
+struct Scrape<'a>(&'a Driver);
+
+impl Display for Scrape<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let durations = view_change_durations(self.0);
+        let mut samples = table::sample(self.0, durations.count);
+        // The series of a metric must be adjacent, also those of different caches.
+        samples.sort_by_key(|sample| sample.name);
+        let mut previous = None;
+        for Sample { name, help, kind, labels, value } in samples {
+            if previous.replace(name) != Some(name) {
+                let kind = match kind {
+                    Kind::Counter => "counter",
+                    Kind::Gauge => "gauge",
+                };
+                writeln!(f, "# HELP {name} {help}\n# TYPE {name} {kind}")?;
+            }
+            writeln!(f, "{name}{{{}}} {value}", label_list(&labels))?;
+        }
+        write_histogram(f, &label_list(&table::scope_labels(self.0)), &durations)
+    }
+}
+
+fn write_histogram(f: &mut Formatter<'_>, labels: &str, histogram: &Histogram) -> fmt::Result {
+    let (name, Histogram { buckets, count, sum }) = (DURATION_NAME, histogram);
+    writeln!(f, "# HELP {name} {DURATION_HELP}\n# TYPE {name} histogram")?;
+    for (bound, count) in BUCKETS.iter().zip(buckets) {
+        writeln!(f, "{name}_bucket{{{labels},le=\"{bound}\"}} {count}")?;
+    }
+    writeln!(f, "{name}_bucket{{{labels},le=\"+Inf\"}} {count}")?;
+    writeln!(f, "{name}_sum{{{labels}}} {}", sum.as_secs_f64())?;
+    writeln!(f, "{name}_count{{{labels}}} {count}")
+}
+
+fn label_list(labels: &[Label]) -> String {
+    // These are the format's only escapes; a parser refuses any other, such as `\r`.
+    let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    let pairs: Vec<_> = labels.iter().map(|(name, value)| format!("{name}=\"{}\"", escape(value))).collect();
+    pairs.join(",")
+}

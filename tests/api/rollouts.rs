@@ -1,0 +1,130 @@
+//! The probes of the operations guide's manifest, played through cold starts, rollouts and crashes.
+
+mod kubernetes;
+mod manifest;
+
+use std::time::Duration;
+
+use muster_router::cache::{Cache, CacheConfig};
+use muster_router::record;
+
+use self::kubernetes::{Failure, StatefulSet};
+use self::manifest::{Manifest, Probe};
+use crate::support::WATCHDOG;
+
+const KEYS: i64 = 40;
+
+fn config(name: &str) -> CacheConfig {
+    CacheConfig::new(name).partitions(8)
+}
+
+async fn cold_start(manifest: Manifest, caches: &[CacheConfig]) -> Result<StatefulSet, Failure> {
+    let mut set = StatefulSet::new(manifest);
+    set.apply(|image| image.caches = caches.to_vec()).await?;
+    Ok(set)
+}
+
+async fn fill(cache: &Cache, value: &str) {
+    cache.until_ready(WATCHDOG).await.unwrap();
+    for key in 0..KEYS {
+        cache.put(record![key, value]).await.unwrap();
+    }
+}
+
+async fn count_keys(cache: &Cache) -> i64 {
+    let mut found = 0;
+    for key in 0..KEYS {
+        found += cache.get_key(key).await.unwrap().len() as i64;
+    }
+    found
+}
+
+// Catches: a startup probe that waits for pods which the rollout replaces only after it has passed, or for an operator
+#[cfg(feature = "consensus")]
+#[tokio::test(start_paused = true)]
+async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
+    use muster_router::cache::WriteMode;
+
+    let old = [config("pairs").min_copies(2), config("triples").replicas(3).min_copies(2)];
+    let new = [
+        config("expected").expected_nodes(Some(3)),
+        config("majority").require_majority(true),
+        config("strong").write_mode(WriteMode::Strong).expected_nodes(Some(3)),
+    ]
+    .map(|cache| cache.partitions(2));
+    let mut set = cold_start(Manifest::from_guide(), &old).await.unwrap();
+    for cache in &old {
+        fill(set.cache(0, &cache.name), "value").await;
+    }
+    let adds_caches = set.apply(|image| {
+        image.caches.extend(new.iter().cloned().chain([config("pods").partitions(2)]));
+        image.put_at_start = Some("pods");
+    });
+    adds_caches.await.unwrap();
+    for ordinal in 0..3 {
+        assert_eq!(set.cache(0, "pods").get_key(format!("chat-{ordinal}")).await.unwrap().len(), 1);
+    }
+    for cache in &new {
+        fill(set.cache(0, &cache.name), "value").await;
+    }
+    set.apply(|_| {}).await.unwrap();
+    for cache in old.iter().chain(&new) {
+        assert_eq!(count_keys(set.cache(2, &cache.name)).await, KEYS, "{}", cache.name);
+    }
+    assert_eq!(set.unfinished_drains, 0);
+
+    set.crash(&[1, 2]).await;
+    set.run().await.unwrap();
+    // The replacements serve, although some partitions wait for an operator.
+    for health in (0..3).map(|ordinal| set.muster(ordinal).health()) {
+        assert!(health.serving.ok && !health.safe_to_restart.ok, "{health:?}");
+    }
+    set.muster(0).accept_loss();
+    let is_safe = || (0..3).all(|ordinal| set.muster(ordinal).health().safe_to_restart.ok);
+    crate::support::eventually("safe", is_safe).await;
+    assert_eq!(count_keys(set.cache(2, "triples")).await, KEYS);
+}
+
+/// Rolls a cache whose transfer outlasts the drain's timeout, and returns the number of keys that remain.
+async fn keys_after_a_slow_rollout(manifest: Manifest) -> i64 {
+    let mut set = cold_start(manifest, &[config("large").transfer_rate(64 << 10)]).await.unwrap();
+    fill(set.cache(0, "large"), &"x".repeat(200 << 10)).await;
+    set.apply(|_| {}).await.unwrap();
+    assert!(set.unfinished_drains > 0);
+    count_keys(set.cache(0, "large")).await
+}
+
+// Catches: a startup probe that gives up on a long transfer
+#[tokio::test(start_paused = true)]
+async fn the_startup_probe_keeps_the_data_of_a_slow_rollout() {
+    // Many releases of Kubernetes ignore `minReadySeconds` under `Parallel`.
+    let manifest = Manifest { min_ready: Duration::ZERO, ..Manifest::from_guide() };
+    assert_eq!(keys_after_a_slow_rollout(manifest.clone()).await, KEYS);
+
+    let startup = Probe { path: "/serving", ..manifest.startup };
+    let unpaced = Manifest { startup, min_ready: Duration::from_secs(3), ..manifest };
+    assert!(keys_after_a_slow_rollout(unpaced).await < KEYS);
+}
+
+// Catches: a model in which any manifest passes, and a probe that lets a rollout continue with conflicting options
+#[tokio::test(start_paused = true)]
+async fn a_wrong_manifest_or_image_stops_at_its_first_pod() {
+    let mut manifest = Manifest::from_guide();
+    manifest.startup.failure_threshold = 20;
+    let killed = |pod: &str| Some(Failure::Killed(pod.into()));
+    let unlisted = Manifest { publish_not_ready_addresses: false, ..manifest.clone() };
+    assert_eq!(cold_start(unlisted, &[]).await.err(), killed("chat-0"));
+    let ordered = Manifest { parallel: false, ..manifest.clone() };
+    assert_eq!(cold_start(ordered, &[]).await.err(), killed("chat-0"));
+
+    let mut set = cold_start(manifest.clone(), &[config("users")]).await.unwrap();
+    assert_eq!(set.apply(|image| image.caches[0].partitions = 4).await.err(), killed("chat-2"));
+
+    let expected = config("expected").expected_nodes(Some(3));
+    manifest.startup.path = "/safe-to-restart";
+    let mut set = cold_start(manifest.clone(), &[]).await.unwrap();
+    assert_eq!(set.apply(|image| image.caches.push(expected)).await.err(), killed("chat-2"));
+    let mut set = cold_start(manifest, &[config("pairs").min_copies(2)]).await.unwrap();
+    set.crash(&[1, 2]).await;
+    assert_eq!(set.run().await.err(), killed("chat-1"));
+}
