@@ -50,7 +50,7 @@ async fn the_text_has_a_histogram_of_view_changes() {
     let before = a.prometheus_text();
     network.freeze("b");
     let thaw = async {
-        a.until(SAMPLE, |state| state.view.len() == 3).await.unwrap();
+        a.until(SAMPLE, |state| state.status != muster_router::Status::Ready).await.unwrap();
         advance_time(Duration::from_millis(300)).await;
         network.thaw("b");
     };
