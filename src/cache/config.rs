@@ -91,6 +91,9 @@ pub enum ReadMode {
 pub enum LossPolicy {
     /// `Wait` if the cache is `Strong`, `min_copies` is above 1 or `expected_nodes` is set, and otherwise
     /// `Majority`. With `require_majority`, it never continues without an owner that is merely away.
+    ///
+    /// Unless the cache is `Strong`, the wait ends when a remaining owner drains and the missing ones have all restarted
+    /// or closed the cache, because that owner's replica would be lost too.
     #[default]
     Auto,
     /// Stalls until the owners return or an operator calls [`accept_loss`](super::Cache::accept_loss).
@@ -559,6 +562,11 @@ impl CacheConfig {
             LossPolicy::Wait => false,
             LossPolicy::Majority | LossPolicy::AnySide => true,
         }
+    }
+
+    /// Returns `true` if a stalled partition continues without an operator rather than lose a draining owner's replica.
+    pub(crate) fn continues_for_a_drain(&self) -> bool {
+        self.loss_policy == LossPolicy::Auto && self.write_mode != WriteMode::Strong
     }
 
     /// Returns the size of a majority of `replicas` owners.

@@ -79,6 +79,9 @@ async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
     for health in (0..3).map(|ordinal| set.muster(ordinal).health()) {
         assert!(health.serving.ok && !health.safe_to_restart.ok, "{health:?}");
     }
+    // A rollout also replaces the survivor, which has the last replica of those partitions.
+    set.apply(|_| {}).await.unwrap();
+    assert_eq!(set.unfinished_drains, 0);
     set.muster(0).accept_loss();
     let is_safe = || (0..3).all(|ordinal| set.muster(ordinal).health().safe_to_restart.ok);
     crate::support::eventually("safe", is_safe).await;

@@ -83,6 +83,7 @@ impl CacheNode {
         let absent = self.stable.absent().map(|(peer, _)| peer);
         let mut returning = self.members.returning.clone();
         returning.retain(|peer, _| self.peers.can_answer(peer));
+        let reports_losses = self.support(Capability::CacheHeals).is_unanimous();
         let members = Members {
             live,
             up: self.peers.up().cloned().collect(),
@@ -95,7 +96,8 @@ impl CacheNode {
             complete: self.peers.is_complete(),
             ended: self.stable.with_fate(Fate::Ended).cloned().collect(),
             given_up: self.given_up(now),
-            heals: self.config.continues_after_loss() && self.support(Capability::CacheHeals).is_unanimous(),
+            heals: self.config.continues_after_loss() && reports_losses,
+            rescues: self.config.continues_for_a_drain() && reports_losses,
             missing: absent.chain(self.stable.with_fate(Fate::GivenUp)).cloned().collect(),
             absence_count: self.stable.absence_count(),
             returning,

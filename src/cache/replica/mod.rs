@@ -158,6 +158,9 @@ pub(crate) struct Members {
     /// True if the loss policy lets a partition continue without an operator, and every participant runs a
     /// release that reports such a loss.
     pub(crate) heals: bool,
+    /// True if a partition whose missing owners have all ended continues once a remaining one drains. Waiting for an
+    /// operator would then lose that replica too.
+    pub(crate) rescues: bool,
     /// Former participants that have not ended, and so may be across a network split.
     pub(crate) missing: BTreeSet<Peer>,
     /// How often a participant has gone missing.
@@ -188,10 +191,14 @@ impl Members {
     /// Returns true if the loss policy lets a partition with these owners continue with the replicas in the
     /// view.
     pub(crate) fn may_continue<'a>(&self, owners: impl IntoIterator<Item = &'a Peer>) -> bool {
+        let mut is_leaving = false;
         let is_settled = |owner: &Peer| {
-            self.live.contains(owner) || self.has_ended(owner) || self.given_up.contains(owner)
+            is_leaving |= self.draining.contains(owner);
+            self.live.contains(owner)
+                || self.has_ended(owner)
+                || (self.heals && self.given_up.contains(owner))
         };
-        self.heals && owners.into_iter().all(is_settled)
+        (self.heals || self.rescues) && owners.into_iter().all(is_settled) && (self.heals || is_leaving)
     }
 }
 
