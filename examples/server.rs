@@ -8,7 +8,8 @@
 //! A client connects to `/rooms/NAME`, and each text that it sends goes to everyone in that room. `SECRET_FILE`
 //! is required unless `MESH` is a loopback address. `MIN_NODES` delays serving until the cluster has that size.
 //! After SIGTERM, the server fails `/serving` and accepts clients for another `STOP_DELAY_SECS` (5); Ctrl-C stops it
-//! without that delay. Prometheus can scrape `/metrics`.
+//! without that delay. A client that takes no message for `SEND_TIMEOUT_SECS` (10) is disconnected. Prometheus can scrape
+//! `/metrics`.
 
 use std::env::var;
 use std::time::Duration;
@@ -21,16 +22,15 @@ use axum::{Router, routing::get};
 use muster_router::transport::tcp::{Secret, TcpTransport};
 use muster_router::{Check, Muster, Received};
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
+    let sigterm = sigterm()?;
 
     let required = |name| var(name).map_err(|error| format!("{name}: {error}"));
     let mut mesh = TcpTransport::builder(required("NODE")?).listen(required("MESH")?).seeds(var("SEEDS"));
@@ -42,6 +42,7 @@ async fn main() -> Result<(), Failure> {
     };
     let min_nodes = number("MIN_NODES", 1)?.into();
     let stop_delay = Duration::from_secs(number("STOP_DELAY_SECS", 5)?.into());
+    let send_timeout = Duration::from_secs(number("SEND_TIMEOUT_SECS", 10)?.into());
     let muster = Muster::builder("rooms").transport(mesh.build()?).min_nodes(min_nodes).start().await?;
 
     // Open caches and histories here: `/started` waits only for those that are open.
@@ -53,7 +54,7 @@ async fn main() -> Result<(), Failure> {
         false => probe(muster.health().serving),
     };
     let app = Router::new()
-        .route("/rooms/{room}", get(connect))
+        .route("/rooms/{room}", get(move |app, room, upgrade| connect(app, room, upgrade, send_timeout)))
         .route("/live", get(async |State((muster, _)): App| probe(muster.health().live)))
         .route("/serving", get(serving))
         .route("/started", get(async |State((muster, _)): App| probe(muster.health().started)))
@@ -64,7 +65,7 @@ async fn main() -> Result<(), Failure> {
         .route("/metrics", get(async |State((muster, _)): App| muster.prometheus_text()));
     // Load balancers send new clients until they have noticed the stop, so keep accepting them for a while.
     let terminated = async {
-        terminate.recv().await;
+        sigterm.await;
         set_terminating.send_replace(true);
         tokio::time::sleep(stop_delay).await;
     };
@@ -72,18 +73,30 @@ async fn main() -> Result<(), Failure> {
     tokio::select! {
         served = axum::serve(listener, app.with_state((muster.clone(), stopping.clone()))) => served?,
         () = terminated => {}
-        _ = interrupt.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
     }
 
     // The listener is closed. Disconnect the clients, which reconnect to other nodes, then hand over and stop.
     stopping.send_replace(true);
-    let _slow_clients = tokio::time::timeout(Duration::from_secs(5), stopping.closed()).await;
+    let _slow_clients = timeout(Duration::from_secs(5), stopping.closed()).await;
     muster.graceful_shutdown(Duration::from_secs(20)).await?;
     Ok(())
 }
 
 /// The scope, and a flag that is set when the server stops.
 type App = State<(Muster, watch::Sender<bool>)>;
+
+/// Starts listening for SIGTERM, and returns a future that waits for it.
+#[cfg(unix)]
+fn sigterm() -> std::io::Result<impl Future<Output = ()>> {
+    let mut signal = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    Ok(async move { signal.recv().await.unwrap_or_default() })
+}
+
+#[cfg(not(unix))]
+fn sigterm() -> std::io::Result<impl Future<Output = ()>> {
+    Ok(std::future::pending())
+}
 
 fn probe(check: Check) -> Response {
     let status = if check.ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -94,6 +107,7 @@ async fn connect(
     State((muster, stopping)): App,
     Path(room): Path<String>,
     upgrade: WebSocketUpgrade,
+    send_timeout: Duration,
 ) -> Response {
     let serving = muster.health().serving;
     if !serving.ok {
@@ -101,10 +115,10 @@ async fn connect(
     }
     let stopping = stopping.subscribe();
     upgrade.max_message_size(64 << 10).on_upgrade(async move |mut socket| {
-        if let Err(error) = relay(&mut socket, &muster, &room, stopping).await {
+        if let Err(error) = relay(&mut socket, &muster, &room, stopping, send_timeout).await {
             tracing::debug!(%error, "client disconnected");
         }
-        let _gone = socket.send(Message::Close(None)).await;
+        let _gone = timeout(send_timeout, socket.send(Message::Close(None))).await;
     })
 }
 
@@ -113,14 +127,17 @@ async fn relay(
     muster: &Muster,
     room: &str,
     mut stopping: watch::Receiver<bool>,
+    send_timeout: Duration,
 ) -> Result<(), Failure> {
-    let mut inbox = muster.subscribe(room).await?;
+    // One inbox serves the connection, however many groups it joins.
+    let mut inbox = muster.inbox();
+    inbox.join(room).await?;
     socket.send(Message::text(json!({ "joined": room }).to_string())).await?;
     while !*stopping.borrow() {
         let event = tokio::select! {
-            received = inbox.recv_or_gap() => match received.ok_or("the subscription closed")? {
+            received = inbox.recv() => match received.ok_or("the inbox closed")? {
                 Received::Message(message) => json!({ "text": String::from_utf8_lossy(message.payload()) }),
-                // After a known gap, a client should reload the room from your database. After a possible one,
+                // After a known gap, a client should reload `gap.group()` from your database. After a possible one,
                 // it can first compare its last message with the room's.
                 Received::Gap(gap) => json!({ "gap": { "known": gap.is_known(), "missed": gap.missed() } }),
             },
@@ -131,7 +148,8 @@ async fn relay(
             },
             _ = stopping.changed() => break,
         };
-        socket.send(Message::text(event.to_string())).await?;
+        // Without a timeout, a client that has stopped reading would keep its socket and its mailbox for good.
+        timeout(send_timeout, socket.send(Message::text(event.to_string()))).await??;
     }
     Ok(())
 }

@@ -187,3 +187,18 @@ fn sigterm_fails_serving_before_it_closes_the_listener() {
     while late.next().is_some() {}
     assert!(node.wait().unwrap().success());
 }
+
+#[test]
+fn a_client_that_stops_reading_is_disconnected() {
+    let _permit = RunPermit::exclusive();
+    let deployment = Deployment::new(1);
+    let _node = deployment.start(0, &[("MIN_NODES", "1"), ("SEND_TIMEOUT_SECS", "1")]);
+    deployment.until(0, "/serving", "200 OK");
+    let (_stalled, mut sender) = (deployment.join(0), deployment.join(0));
+    let members = |count| format!(r#"muster_members{{scope="rooms",node="n0"}} {count}"#);
+    deployment.until(0, "/metrics", &members(2));
+    // More than the sockets buffer.
+    (0..200).for_each(|_| sender.say(&"x".repeat(60 << 10)));
+    drop(sender);
+    deployment.until(0, "/metrics", &members(0));
+}
