@@ -191,7 +191,8 @@ impl TlsOptions {
     /// | the node's private key, unencrypted | `key.pem` | `tls.key` | `svid_key.pem` |
     ///
     /// If the directory has several of these sets, the leftmost is used. A certificate outside its validity
-    /// period is accepted with a warning, but peers will refuse it.
+    /// period is accepted with a warning, but peers will refuse it. So is one whose chain ends in an included
+    /// root that is not trusted, which works only if the peers trust that root.
     ///
     /// # Errors
     /// Returns a [`TlsError`] if a file is unreadable, larger than 1 MiB or invalid, or if the certificate
@@ -221,8 +222,9 @@ impl TlsOptions {
     ///
     /// # Errors
     /// Returns a [`TlsError`] if the files cannot be loaded, or if the new certificate is outside its
-    /// validity period or does not name every node that uses these options. The old certificates then stay in
-    /// use.
+    /// validity period or does not name every node that uses these options. It also fails if the old
+    /// certificate's authority was trusted and the new one's is not, even if the new chain includes its root. The
+    /// old certificates then stay in use.
     pub fn reload(&self) -> Result<(), TlsError> {
         let Some(files) = &self.shared.files else { return Err(TlsError::NoDirectory) };
         self.replace(|provider| files.load(provider))
@@ -251,6 +253,14 @@ impl TlsOptions {
         let loaded = load(old.provider.clone())?;
         loaded.check(&self.shared.identities, now())?;
         users.iter().try_for_each(|node| loaded.check_name(&self.shared.identities, node))?;
+        // Peers usually share this node's authorities. If those did not cover the old certificate either, each
+        // node lists only the others', and nothing here tells what the peers trust.
+        if old.check_trusted_by(&old, now()).is_ok() && loaded.check_trusted_by(&old, now()).is_err() {
+            loaded.check_trusted_by(&loaded, now())?;
+        }
+        if loaded.key.cert != old.key.cert || loaded.trusted != old.trusted {
+            loaded.warn_if_untrusted(now());
+        }
         let renewed = (loaded.key.cert != old.key.cert).then(|| loaded.own.valid());
         self.shared.loaded.store(Arc::new(loaded));
         drop(users);

@@ -212,3 +212,36 @@ async fn the_certificates_of_the_guide_link() {
     b.until_linked(&["a"]).await;
     std::fs::remove_dir_all(&directory).unwrap();
 }
+
+// Catches: trusting the root that a new certificate brings along, although peers with this `ca` do not.
+#[tokio::test]
+async fn a_certificate_from_an_untrusted_authority_does_not_replace_a_trusted_one() {
+    let (ours, new) = (authority("ours"), authority("new"));
+    let tls = certified(&ours, "a");
+    let a = Node::start(tolerant_tcp("a").tls(tls.clone())).await;
+    let (cert, key) = leaf(&new, "a", VALID);
+    let error = tls.replace_pem(ours.pem(), cert.clone() + &new.pem(), &key).unwrap_err().to_string();
+    assert!(error.contains("CN=new") && error.contains("CN=ours"), "{error}");
+    Node::start(with_tls(&ours, "b").seed(a.address())).await.until_linked(&["a"]).await;
+    tls.replace_pem(ours.pem() + &new.pem(), cert + &new.pem(), key).unwrap();
+}
+
+// Catches: silence about a certificate that peers probably refuse, and an error for nodes that list only each
+// other's authorities.
+#[test]
+fn a_node_that_does_not_trust_its_own_authority_is_warned() {
+    let (log, [own, next, theirs]) = (logs(), ["own", "next", "theirs"].map(authority));
+    let issue = |ca: &Authority| {
+        let (cert, key) = leaf(ca, "a", VALID);
+        (cert + &ca.pem(), key)
+    };
+    let warnings = || log.lines(&["CN=theirs", "refuse"]).len();
+    let (cert, key) = issue(&own);
+    let tls = TlsOptions::from_pem(theirs.pem(), &cert, &key).unwrap();
+    tls.replace_pem(theirs.pem(), &cert, &key).unwrap();
+    assert_eq!(warnings(), 1, "the certificate is unchanged");
+    certified(&own, "a").replace_pem(theirs.pem(), cert, key).expect("its authority was trusted so far");
+    let (cert, key) = issue(&next);
+    tls.replace_pem(theirs.pem(), cert, key).unwrap();
+    assert_eq!(warnings(), 3);
+}

@@ -131,6 +131,7 @@ impl TlsBuilder {
             }
             checked => checked?,
         }
+        loaded.warn_if_untrusted(now());
         let shared = Shared {
             files,
             identities: self.identities,

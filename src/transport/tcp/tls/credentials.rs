@@ -95,8 +95,7 @@ impl Credentials {
         let Some((leaf, intermediates)) = self.key.cert.split_first() else {
             return Err(pem_error("cert", "no certificate found"));
         };
-        let within = now.max(self.own.not_before).min(self.own.not_after);
-        let at = UnixTime::since_unix_epoch(Duration::from_secs(within.try_into().unwrap_or(0)));
+        let at = self.valid_time(now);
         let roots = self.roots_of_own_chain();
         let server = self.verify_server(&roots, leaf, intermediates, at);
         server.map_err(|error| self.explain(error, "serverAuth", now))?;
@@ -105,6 +104,36 @@ impl Credentials {
         let client = clients.verify_client_cert(leaf, intermediates, at);
         client.map_err(|error| self.explain(error, "clientAuth", now))?;
         self.own.check_time(now)
+    }
+
+    /// Checks that this node's own chain leads to an authority that `other` trusts. Unlike [`Credentials::check`],
+    /// it ignores a root in the chain itself.
+    pub(super) fn check_trusted_by(&self, other: &Self, now: i64) -> Result<(), TlsError> {
+        let Some((leaf, intermediates)) = self.key.cert.split_first() else { return Ok(()) };
+        let verified = self.verify_server(&other.roots, leaf, intermediates, self.valid_time(now));
+        match verified.map_err(|error| self.explain(error, "serverAuth", now)) {
+            Ok(()) | Err(TlsError::Time { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Warns if this node would refuse its own certificate. Peers accept it only if they trust other authorities.
+    pub(super) fn warn_if_untrusted(&self, now: i64) {
+        if self.check_trusted_by(self, now).is_err() {
+            tracing::warn!(
+                names = self.own.describe_names(),
+                issuer = self.own.issuer,
+                trusted = self.trusted,
+                "this node does not trust the authority of its own certificate; peers that trust the same \
+                 authorities will refuse it"
+            );
+        }
+    }
+
+    /// Returns the time closest to `now` at which the leaf is valid.
+    fn valid_time(&self, now: i64) -> UnixTime {
+        let within = now.max(self.own.not_before).min(self.own.not_after);
+        UnixTime::since_unix_epoch(Duration::from_secs(within.try_into().unwrap_or(0)))
     }
 
     /// Returns the trusted authorities and any root in this node's own chain, for checking that chain only.
