@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::session::Session;
 use super::{Driver, counting};
 use crate::sync::Mutex;
 use crate::transport::{Frame, SendError};
 use crate::types::Peer;
 use crate::wire;
 use crate::wire::calls::{self, CallMessage, Declined, Service};
-use crate::wire::capabilities::Capabilities;
 
 /// Why a call has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -182,14 +182,15 @@ impl Driver {
     }
 
     fn serve(self: &Arc<Self>, from: &Peer, call: u64, service: u8, request: &Bytes) {
-        if self.calls.with(|table| table.serve(from)) != Some(true) {
+        let Some(session) = self.session(from) else { return };
+        let Ok(slot) = session.serving.clone().try_acquire_owned() else {
             // The refusal is not queued, so that a peer above its limit cannot use more memory.
             self.try_answer(from, &CallMessage::Declined { call, why: Declined::Busy }, Bytes::new());
             return;
-        }
+        };
         let answer = match Service::of(service) {
             Some(Service::Members) => counting::serve(&self.node, request).ok_or(Declined::Malformed),
-            Some(Service::Capabilities) => Ok(Capabilities::current().encode()),
+            Some(Service::Capabilities) => Ok(self.serve_capabilities(&session, request)),
             Some(Service::Gaps) => {
                 self.serve_gap_report(from, request);
                 Ok(Bytes::new())
@@ -210,20 +211,24 @@ impl Driver {
             Ok(body) => (CallMessage::Answer { call }, body),
             Err(why) => (CallMessage::Declined { call, why }, Bytes::new()),
         };
-        self.answer(from, message, body);
+        self.answer(session, slot, message, body);
     }
 
     /// Sends a response. Spawns a task only if the transport's queue is full.
-    fn answer(self: &Arc<Self>, from: &Peer, message: CallMessage, body: Bytes) {
-        if self.try_answer(from, &message, body.clone()) {
-            self.calls.with(|table| table.served(from));
+    fn answer(
+        self: &Arc<Self>,
+        session: Arc<Session>,
+        slot: OwnedSemaphorePermit,
+        message: CallMessage,
+        body: Bytes,
+    ) {
+        if self.try_answer(&session.peer, &message, body.clone()) {
             return;
         }
-        let (driver, from) = (self.clone(), from.clone());
+        let (driver, Some(frame)) = (self.clone(), call_frame(&message, body)) else { return };
         self.spawn_reply(async move {
-            // The peer may have gone down.
-            let _ = driver.send_call(&from, &message, body).await;
-            driver.calls.with(|table| table.served(&from));
+            session.send(&driver, frame).await;
+            drop(slot);
         });
     }
 

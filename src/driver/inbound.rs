@@ -171,9 +171,9 @@ impl Driver {
         let Some(head) = wire::encode_cache(&CacheHead::NotOpen { cache }) else { return };
         let frame = Frame::new(Lane::Control, head, Bytes::new());
         if let Err(SendError::Busy(frame)) = self.try_send(peer, frame) {
-            let (driver, peer) = (self.clone(), peer.clone());
-            // Fails only if the peer is gone.
-            self.spawn_reply(async move { drop(driver.send(&peer, frame).await) });
+            let (driver, Some(session)) = (self.clone(), self.session(peer)) else { return };
+            // Fails only if the session has ended.
+            self.spawn_reply(async move { _ = session.send(&driver, frame).await });
         }
     }
 

@@ -5,12 +5,13 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::AbortHandle;
 
 use super::Driver;
@@ -20,6 +21,7 @@ use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
 use crate::wire;
+use crate::wire::calls::MAX_OPEN;
 use crate::wire::capabilities::{Capabilities, Capability};
 
 /// The delay before a frame is offered again to a transport that has no link to a peer that is still up.
@@ -30,6 +32,10 @@ pub(crate) struct Session {
     pub(crate) peer: Peer,
     pub(super) transfers: Transfers,
     capabilities: OnceLock<Capabilities>,
+    /// True once the peer's size limits have been compared with this node's.
+    pub(super) limits_compared: AtomicBool,
+    /// One permit for each further request of the peer that may be served.
+    pub(super) serving: Arc<Semaphore>,
     /// Notified for each broadcast frame of the peer that cannot be decoded.
     pub(super) undecodable: Notify,
     control: LaneState,
@@ -145,6 +151,8 @@ impl Driver {
             peer: peer.clone(),
             transfers: Transfers::default(),
             capabilities: OnceLock::new(),
+            limits_compared: AtomicBool::new(false),
+            serving: Arc::new(Semaphore::new(MAX_OPEN)),
             undecodable: Notify::new(),
             control: LaneState::default(),
             bulk: LaneState::default(),

@@ -28,7 +28,7 @@ fn check_frames(section: &str, lane: Lane, samples: &[Incoming]) {
     check(section, samples, |head| encode(head).unwrap().into(), decode);
 }
 
-/// Requests for capabilities and for a flood have no body, so these heads are all that is sent.
+/// In release 0.1.1, requests for capabilities and for a flood have no body, so these heads are all that is sent.
 #[test]
 fn calls() {
     use Service::*;

@@ -17,6 +17,7 @@ use crate::node::{JoinStart, Node, Outbound, Settings, Ticket};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId};
 use crate::transport::{Frame, Lane, Terms};
 use crate::types::{Group, Incarnation, NodeId, Peer};
+use crate::wire::limits::SizeLimits;
 use crate::wire::{self as frames, Incoming};
 
 #[cfg(feature = "cache")]
@@ -69,6 +70,13 @@ pub fn wire(input: &[u8]) -> bool {
         Incoming::Cache(head) => frames::encode_cache(head),
     };
     assert_eq!(again.map(decode), Some(Ok(decoded)), "a decoded head must survive a round trip");
+    true
+}
+
+/// Fuzzes the decoder of a peer's size limits. They must survive a round trip, whatever follows them.
+pub fn size_limits(input: &[u8]) -> bool {
+    let Some(limits) = SizeLimits::decode(input) else { return false };
+    assert_eq!(SizeLimits::decode(&[&limits.encode(), input].concat()), Some(limits));
     true
 }
 

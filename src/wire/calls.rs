@@ -28,7 +28,7 @@ const MAX_CONTROL_BODY: usize = 8 << 10;
 pub(crate) enum Service {
     /// The holders of a group, or its member count on one node.
     Members = 0,
-    /// The peer's capabilities. Release 0.1.0 declines it as unknown.
+    /// The peer's capabilities. The request states the caller's size limits. Release 0.1.0 declines it as unknown.
     Capabilities = 1,
     /// Floods the broadcasts that wait for the caller as their router. Needs the capability `FloodsOnRequest`.
     Flood = 2,
@@ -96,7 +96,7 @@ struct OpenCall<T> {
     deadline: Duration,
 }
 
-/// A node's open calls, and the number of requests that it is serving for each peer.
+/// A node's open calls.
 ///
 /// `T` is the caller's completion handle (the waiter). Each waiter is returned once, or dropped with the table.
 #[derive(Debug)]
@@ -105,19 +105,12 @@ pub(crate) struct Calls<T> {
     open: BTreeMap<u64, OpenCall<T>>,
     deadlines: BTreeSet<(Duration, u64)>,
     open_to: BTreeMap<Peer, usize>,
-    serving: BTreeMap<Peer, usize>,
 }
 
 // Getters.
 impl<T> Calls<T> {
     pub(crate) fn new() -> Self {
-        Self {
-            last: 0,
-            open: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            open_to: BTreeMap::new(),
-            serving: BTreeMap::new(),
-        }
+        Self { last: 0, open: BTreeMap::new(), deadlines: BTreeSet::new(), open_to: BTreeMap::new() }
     }
 
     /// Returns the number of open calls.
@@ -126,7 +119,7 @@ impl<T> Calls<T> {
     }
 }
 
-// Client side. Methods that end calls return their waiters.
+// Methods that end calls return their waiters.
 impl<T> Calls<T> {
     /// Opens a call that expires after `timeout` without progress, and returns its number. Returns the waiter
     /// instead if [`MAX_OPEN`] calls to `to` are open.
@@ -157,9 +150,8 @@ impl<T> Calls<T> {
         self.deadlines.insert((open.deadline, call));
     }
 
-    /// Ends the calls to this incarnation of the peer, and resets the count of its requests being served.
+    /// Ends the calls to this incarnation of the peer.
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer) -> Vec<T> {
-        self.serving.remove(peer);
         if !self.open_to.contains_key(peer) {
             return Vec::new();
         }
@@ -183,23 +175,6 @@ impl<T> Calls<T> {
         self.deadlines.remove(&(open.deadline, call));
         release(&mut self.open_to, &open.to);
         Some(open.waiter)
-    }
-}
-
-// Server side.
-impl<T> Calls<T> {
-    /// Reserves a slot for a request, or returns `false` if `from` is at its limit. The caller must release
-    /// the slot with [`Calls::served`].
-    pub(crate) fn serve(&mut self, from: &Peer) -> bool {
-        let serving = self.serving.entry(from.clone()).or_default();
-        let has_capacity = *serving < MAX_OPEN;
-        *serving += usize::from(has_capacity);
-        has_capacity
-    }
-
-    /// Releases the slot of a request that was answered or abandoned.
-    pub(crate) fn served(&mut self, from: &Peer) {
-        release(&mut self.serving, from);
     }
 }
 
@@ -270,20 +245,16 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_are_bounded_for_each_peer() {
+    fn open_calls_are_bounded_for_each_peer() {
         let (b, c) = (peer("b", 1), peer("c", 1));
         let mut calls = Calls::new();
         let first = begin(&mut calls, &b, "first", Duration::ZERO);
         for _ in 1..MAX_OPEN {
             begin(&mut calls, &b, "x", Duration::ZERO);
-            assert!(calls.serve(&b));
         }
         assert_eq!(calls.begin(&b, "late", SECOND, Duration::ZERO), Err("late"));
         begin(&mut calls, &c, "another", Duration::ZERO);
         assert_eq!(calls.end(first), Some("first"));
         begin(&mut calls, &b, "late", Duration::ZERO);
-        assert!(calls.serve(&b) && !calls.serve(&b) && calls.serve(&c));
-        calls.served(&b);
-        assert!(calls.serve(&b));
     }
 }

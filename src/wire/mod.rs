@@ -19,6 +19,7 @@
 pub(crate) mod calls;
 pub(crate) mod capabilities;
 mod data;
+pub(crate) mod limits;
 
 use std::borrow::Borrow;
 use std::cell::RefCell;
