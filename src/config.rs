@@ -6,6 +6,7 @@
 #[cfg(feature = "cache")]
 pub(crate) mod choice;
 pub(crate) mod input;
+pub(crate) mod output;
 
 use std::fmt::Debug;
 use std::ops::RangeInclusive;

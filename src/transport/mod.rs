@@ -11,6 +11,8 @@
 //! | [`endpoint`] | building blocks for a custom transport |
 //! | [`link`](mod@link) | the reliable session protocol that all of the above share |
 
+#[cfg(any(feature = "tcp-no-provider", feature = "nats-no-provider"))]
+mod address;
 mod driver;
 pub mod endpoint;
 pub mod link;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::input;
+use crate::config::{input, output};
 
 /// Timeouts and size limits for links. All nodes of a scope should use the same values.
 ///
@@ -21,7 +21,10 @@ pub struct LinkConfig {
     /// How long a peer may be silent before it is pinged. Default: 1 s.
     ///
     /// `None` disables pings on idle links. Use it only if the network reports every broken connection.
-    #[serde(with = "input::optional_duration")]
+    #[serde(
+        deserialize_with = "input::optional_duration::deserialize",
+        serialize_with = "output::duration_or_none"
+    )]
     pub ping_interval: Option<Duration>,
     /// How long a peer may be silent before it is reported down. Must exceed `ping_interval`. Default: 3 s.
     ///
@@ -40,26 +43,26 @@ pub struct LinkConfig {
     pub handshake_timeout: Duration,
     /// The limit on queued and unacknowledged frames, per peer and lane. Each chunk of a split frame counts
     /// as one. Default: 8192.
-    #[serde(deserialize_with = "input::number")]
+    #[serde(deserialize_with = "input::number", serialize_with = "output::unbounded")]
     pub queue_frames: usize,
     /// The limit on queued and unacknowledged bytes per peer. Default: 64 MiB.
     ///
     /// The data and bulk lanes share one such budget, and the control lane has its own. An empty lane always
     /// accepts one frame of up to `max_frame` bytes.
-    #[serde(deserialize_with = "input::bytes")]
+    #[serde(deserialize_with = "input::bytes", serialize_with = "output::unbounded")]
     pub queue_bytes: usize,
     /// The chunk size, in bytes, into which longer frames are split. Default: unlimited.
     ///
     /// Splitting lets higher-priority frames overtake a long one, and lets a slow peer acknowledge progress
     /// before the whole frame has arrived. The two ends may use different values.
-    #[serde(deserialize_with = "input::bytes")]
+    #[serde(deserialize_with = "input::bytes", serialize_with = "output::unbounded")]
     pub piece_bytes: usize,
     /// The maximum frame length (head plus body) in bytes. Default: 1 GiB + 1 MiB, which fits the largest
     /// payload that a scope can allow.
     ///
     /// Nodes with different values refuse each other, because each must accept every frame that the other may
     /// send. A rolling restart that changes this value therefore partitions the cluster until it completes.
-    #[serde(deserialize_with = "input::bytes")]
+    #[serde(deserialize_with = "input::bytes", serialize_with = "output::unbounded")]
     pub max_frame: usize,
 }
 

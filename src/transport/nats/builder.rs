@@ -13,6 +13,7 @@ use super::NatsTransport;
 use super::connection::MIN_MESSAGE;
 use super::subject::prefix_error;
 use crate::config::input;
+use crate::transport::address;
 use crate::transport::link::LinkConfig;
 use crate::types::{NameError, NodeId};
 
@@ -223,6 +224,9 @@ impl NatsBuilder {
     /// Unless [`NatsBuilder::options`] is set, a URL may contain credentials: `nats://user:password@host` or
     /// `nats://token@host`. They are used for all servers, so all URLs with credentials must agree. Within
     /// credentials, write `%2C` for a comma and `%40` for `@`.
+    ///
+    /// Brackets around an IP address are optional. Without them, the text after the last colon is the port if the
+    /// rest is an address.
     pub fn servers(mut self, servers: impl AsRef<str>) -> Self {
         for entry in servers.as_ref().split(',').map(input::trim) {
             // A password may contain a space, so credentials are split only between complete URLs.
@@ -252,6 +256,9 @@ impl NatsBuilder {
     }
 
     /// Uses an already connected client, which stays connected after shutdown.
+    ///
+    /// Build it from [`NatsTransport::connect_options`]. If its server is silent while another could take it, the
+    /// transport [makes it reconnect](crate::guide::nats#failover).
     ///
     /// Cannot be combined with [`servers`](NatsBuilder::servers), [`options`](NatsBuilder::options) or
     /// [`on_event`](NatsBuilder::on_event).
@@ -356,7 +363,8 @@ fn read_servers(servers: &[String]) -> Result<(Vec<ServerAddr>, Option<Login>), 
                 reason: format!("{reason} (write a comma in a password as `%2C`)"),
             }
         };
-        let mut url = given.parse::<ServerAddr>().map_err(|error| refused(&error))?.into_inner();
+        let mut url =
+            normalize_url(given).parse::<ServerAddr>().map_err(|error| refused(&error))?.into_inner();
         if !url.username().is_empty() || url.password().is_some() {
             let unusable = |reason| NatsConfigError::Credentials { number, reason };
             let decoded = |text| decode(text).ok_or_else(|| unusable("invalid percent-encoding or UTF-8"));
@@ -376,6 +384,18 @@ fn read_servers(servers: &[String]) -> Result<(Vec<ServerAddr>, Option<Login>), 
         read.push(ServerAddr::from_url(url).map_err(|error| refused(&error))?);
     }
     Ok((read, login))
+}
+
+/// Corrects the brackets around the IP address in a URL.
+fn normalize_url(url: &str) -> String {
+    let start = url.rfind('@').map(|at| at + 1).or_else(|| url.find("://").map(|at| at + 3));
+    let (before, rest) = url.split_at(start.unwrap_or(0));
+    let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let host = address::normalize(host);
+    match host.parse::<std::net::Ipv6Addr>() {
+        Ok(portless) => format!("{before}[{portless}]{path}"),
+        Err(_) => format!("{before}{host}{path}"),
+    }
 }
 
 /// Moves URL credentials into the client options, because the client ignores them in an address.

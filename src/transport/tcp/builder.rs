@@ -17,6 +17,7 @@ use super::discovery::{DiscoveryOptions, Endpoint, GossipOptions};
 use super::resolver::Resolver;
 use super::tls::TlsOptions;
 use crate::config::input;
+use crate::transport::address::normalize;
 use crate::transport::link::LinkConfig;
 use crate::types::{Incarnation, NameError, NodeId};
 
@@ -270,6 +271,10 @@ impl TcpBuilder {
     }
 
     /// Sets the `host:port` to listen on. Port 0 picks a free port. This option is required.
+    ///
+    /// In all options, brackets around an IP address are optional, so `$(POD_IP):7001` serves IPv4 and IPv6. The
+    /// port follows the last colon. `0.0.0.0` stands for `[::]` if the advertised address is an IPv6 address of this
+    /// machine, and `[::]` for `0.0.0.0` if that is an IPv4 address and the machine has no IPv6.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
         self
@@ -468,12 +473,12 @@ fn endpoints(option: &'static str, lists: &[String]) -> Result<Vec<Endpoint>, Tc
 }
 
 fn host_port(option: &'static str, text: &str) -> Result<HostPort, TcpConfigError> {
-    HostPort::parse(bare(text)).ok_or_else(|| invalid(option, text, "host:port, an IPv6 address in brackets"))
+    HostPort::parse(&normalize(bare(text))).ok_or_else(|| invalid(option, text, "host:port"))
 }
 
 fn endpoint(option: &'static str, text: &str) -> Result<Endpoint, TcpConfigError> {
-    let allowed = "host:port that can be dialled, an IPv6 address in brackets, a port from 1 to 65535";
-    Endpoint::parse(text).ok_or_else(|| invalid(option, text, allowed))
+    let allowed = "host:port that can be dialled, with a port from 1 to 65535";
+    Endpoint::parse(&normalize(text)).ok_or_else(|| invalid(option, text, allowed))
 }
 
 fn dns(text: &str, every: Duration) -> Result<Vec<(Endpoint, Duration)>, TcpConfigError> {

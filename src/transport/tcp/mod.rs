@@ -67,7 +67,7 @@ pub(crate) mod tls;
 mod writer;
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -180,12 +180,13 @@ impl Transport for TcpTransport {
         let failed = |reason: String| TransportError::Failed { reason };
         let (mesh, alive) = self.begin(inbound)?;
         let guard = StartGuard::new(|| mesh.driver.stop(Stop::Graceful));
-        let listener = bind(&self.settings).await.map_err(failed)?;
-        let local = listener.local_addr().map_err(|error| failed(error.to_string()))?;
         let advertise = match &self.settings.advertise {
-            Some(address) => resolve("advertise", address).await.map_err(failed)?.remove(0),
-            None => local,
+            Some(address) => Some(resolve("advertise", address).await.map_err(failed)?.remove(0)),
+            None => None,
         };
+        let listener = bind(&self.settings, advertise).await.map_err(failed)?;
+        let local = listener.local_addr().map_err(|error| failed(error.to_string()))?;
+        let advertise = advertise.unwrap_or(local);
         let _ = mesh.local.set(local);
         launch(&mesh, alive, listener, advertise).map_err(failed)?;
         guard.started(&mesh.driver).await
@@ -222,8 +223,24 @@ async fn resolve(option: &str, address: &HostPort) -> Result<Vec<SocketAddr>, St
     if found.is_empty() { Err(format!("{option} {text} resolved to no address")) } else { Ok(found) }
 }
 
-async fn bind(settings: &Settings) -> Result<TcpListener, String> {
-    let addresses = resolve("listen", &settings.listen).await?;
+/// Returns the address to bind for `listen`. A wildcard that cannot serve the advertised address is exchanged for
+/// that of the other family. `is_local` tells whether this machine can bind an address.
+fn wildcard_for(listen: SocketAddr, advertise: SocketAddr, is_local: impl Fn(IpAddr) -> bool) -> SocketAddr {
+    let ip = match (listen.ip(), advertise.ip().to_canonical()) {
+        (ip, _) if !ip.is_unspecified() => return listen,
+        // A foreign address belongs to a proxy, which may forward over IPv4.
+        (IpAddr::V4(_), own @ IpAddr::V6(_)) if is_local(own) => Ipv6Addr::UNSPECIFIED.into(),
+        (ip @ IpAddr::V6(_), IpAddr::V4(_)) if !is_local(ip) => Ipv4Addr::UNSPECIFIED.into(),
+        _ => return listen,
+    };
+    SocketAddr::new(ip, listen.port())
+}
+
+async fn bind(settings: &Settings, advertise: Option<SocketAddr>) -> Result<TcpListener, String> {
+    let mut addresses = resolve("listen", &settings.listen).await?;
+    if let (Some(advertise), [listen]) = (advertise, &mut addresses[..]) {
+        *listen = wildcard_for(*listen, advertise, |ip| UdpSocket::bind((ip, 0)).is_ok());
+    }
     if let Some(open) =
         addresses.iter().find(|address| !address.ip().is_loopback() && !settings.allow_non_loopback)
     {
@@ -268,4 +285,25 @@ fn launch(
     let dialer = Dialer { mesh: mesh.clone(), alive: alive.clone(), ours };
     tokio::spawn(driver::run(mesh.clone(), io::TcpIo::new(dialer, book), alive));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Catches: a node that advertises its IPv6 address and listens on IPv4 only.
+    #[test]
+    fn a_wildcard_serves_the_advertised_family() {
+        for (listen, advertise, is_local, bound) in [
+            ("0.0.0.0:1", "[fd00::1]:2", true, "[::]:1"),
+            ("0.0.0.0:1", "[fd00::1]:2", false, "0.0.0.0:1"),
+            ("0.0.0.0:1", "10.0.0.1:2", true, "0.0.0.0:1"),
+            ("[::]:1", "10.0.0.1:2", true, "[::]:1"),
+            ("[::]:1", "10.0.0.1:2", false, "0.0.0.0:1"),
+            ("127.0.0.1:1", "[fd00::1]:2", true, "127.0.0.1:1"),
+        ] {
+            let chosen = wildcard_for(listen.parse().unwrap(), advertise.parse().unwrap(), |_| is_local);
+            assert_eq!(chosen.to_string(), bound, "{listen} for {advertise}");
+        }
+    }
 }

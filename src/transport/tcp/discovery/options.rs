@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::random::Random;
-use crate::config::input;
+use crate::config::{input, output};
 use crate::timing::exponential;
 
 /// The timeouts and limits of discovery. The defaults suit nodes on one local network.
@@ -45,7 +45,7 @@ pub struct DiscoveryOptions {
     ///
     /// Further addresses from peers or DNS are ignored and counted in
     /// [`DiscoveryStats::overflow`](super::DiscoveryStats::overflow).
-    #[serde(deserialize_with = "input::number")]
+    #[serde(deserialize_with = "input::number", serialize_with = "output::unbounded")]
     pub max_addresses: usize,
 }
 
