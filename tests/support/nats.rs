@@ -6,11 +6,13 @@ mod process;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 
 pub use process::{NatsServer, is_installed};
 
@@ -21,6 +23,13 @@ enum Mode {
     Frozen,
     /// Existing connections are closed, and new ones are dropped once accepted.
     Cut,
+}
+
+/// The speed of one direction of a connection. The default adds no delay.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Line {
+    pub latency: Duration,
+    pub bits_per_second: Option<u32>,
 }
 
 /// A TCP proxy between one client and the server. Dropping it closes its connections.
@@ -40,11 +49,21 @@ impl Drop for Proxy {
 
 impl Proxy {
     pub async fn to(server: SocketAddr) -> Self {
+        Self::balancing(vec![server], [Line::default(); 2]).await
+    }
+
+    /// Sends each connection to the next of `servers`, whatever its health. `lines` are the uplink and the
+    /// downlink.
+    pub async fn balancing(servers: Vec<SocketAddr>, lines: [Line; 2]) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("failed to bind the proxy");
         let address = listener.local_addr().expect("the proxy has no local address");
         let mode = Arc::new(watch::Sender::new((Mode::Open, 0)));
-        let accepting = tokio::spawn(accept(listener, server, mode.clone()));
+        let accepting = tokio::spawn(accept(listener, servers, lines, mode.clone()));
         Self { address, mode, accepting }
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.address
     }
 
     pub fn url(&self) -> String {
@@ -71,8 +90,13 @@ impl Proxy {
     }
 }
 
-async fn accept(listener: TcpListener, server: SocketAddr, mode: Arc<watch::Sender<(Mode, u64)>>) {
-    loop {
+async fn accept(
+    listener: TcpListener,
+    servers: Vec<SocketAddr>,
+    [up, down]: [Line; 2],
+    mode: Arc<watch::Sender<(Mode, u64)>>,
+) {
+    for server in servers.into_iter().cycle() {
         let Ok((client, _)) = listener.accept().await else { continue };
         let (now, generation) = *mode.borrow();
         if now == Mode::Cut {
@@ -86,23 +110,47 @@ async fn accept(listener: TcpListener, server: SocketAddr, mode: Arc<watch::Send
                 (client.into_split(), server.into_split());
             let mut broken = mode.clone();
             tokio::select! {
-                () = forward(from_client, to_server, mode.clone()) => {}
-                () = forward(from_server, to_client, mode) => {}
+                () = forward(from_client, to_server, up, mode.clone()) => {}
+                () = forward(from_server, to_client, down, mode) => {}
                 _ = broken.wait_for(|(_, later)| *later != generation) => {}
             }
         });
     }
 }
 
-async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut mode: watch::Receiver<(Mode, u64)>) {
-    let mut buffer = vec![0; 64 << 10];
-    loop {
-        let Ok(read) = from.read(&mut buffer).await else { return };
-        if read == 0 || mode.wait_for(|(mode, _)| *mode != Mode::Frozen).await.is_err() {
-            return;
+async fn forward(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    line: Line,
+    mut mode: watch::Receiver<(Mode, u64)>,
+) {
+    let (sender, mut chunks) = mpsc::channel(if line.latency.is_zero() { 1 } else { 256 });
+    let read = async move {
+        let mut buffer = vec![0; if line.bits_per_second.is_some() { 4 << 10 } else { 64 << 10 }];
+        while let Ok(read @ 1..) = from.read(&mut buffer).await {
+            let _ = sender.send((Instant::now() + line.latency, buffer[..read].to_vec())).await;
         }
-        if to.write_all(&buffer[..read]).await.is_err() {
-            return;
+        drop(sender);
+        std::future::pending().await
+    };
+    let write = async move {
+        let mut due = Instant::now();
+        while let Some((arrival, chunk)) = chunks.recv().await {
+            let sending = line.bits_per_second.map(|rate| Duration::from_secs(8 * chunk.len() as u64) / rate);
+            due = due.max(arrival) + sending.unwrap_or_default();
+            if due > Instant::now() {
+                sleep_until(due).await;
+            }
+            if mode.wait_for(|(mode, _)| *mode != Mode::Frozen).await.is_err() {
+                return;
+            }
+            if to.write_all(&chunk).await.is_err() {
+                return;
+            }
         }
+    };
+    tokio::select! {
+        () = read => {}
+        () = write => {}
     }
 }

@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
+mod calls;
 mod endpoint;
+mod logs;
 mod memory;
 mod memory_faults;
 #[cfg(feature = "nats")]
@@ -10,6 +12,7 @@ mod nats;
 #[cfg(feature = "nats")]
 #[path = "../support/nats.rs"]
 mod nats_server;
+mod options;
 mod own_transport;
 mod problems;
 #[path = "../support/mod.rs"]

@@ -3,6 +3,8 @@
 
 #[cfg(feature = "nats")]
 mod nats;
+#[cfg(feature = "nats")]
+mod nats_failover;
 #[cfg(feature = "tcp")]
 mod tcp;
 

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::connection::RawConnection;
 use super::directory::Directory;
 use super::envelope::{Envelope, Key, PresenceKind};
+use super::failover::Failover;
 use super::subject::{InstanceId, Subjects};
 use super::subscriptions::Subscriptions;
 use super::{NatsLimits, Shared, within};
@@ -39,6 +40,7 @@ pub(super) struct Connection {
 pub(super) struct NatsIo {
     pub(super) end: Arc<Shared>,
     pub(super) client: Client,
+    pub(super) failover: Failover,
     pub(super) subjects: Subjects,
     pub(super) directory: Directory,
     /// The prefix of the connections' reply subjects.
@@ -169,7 +171,7 @@ impl Io for NatsIo {
     fn poll_network(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let sent = self.push(context);
         let received = self.arrived.is_empty() && self.subscriptions.receive(context, &mut self.arrived);
-        if sent || received { Poll::Ready(()) } else { Poll::Pending }
+        if self.failover.poll(context) || sent || received { Poll::Ready(()) } else { Poll::Pending }
     }
 
     fn leave(&mut self) {
@@ -256,9 +258,11 @@ impl NatsIo {
     /// Detects that the node can no longer receive, or can again.
     fn check_connection(&mut self) {
         let now = self.end.driver.now();
+        let replaced = self.fail_over(now);
         let connects = self.client.statistics().connects.load(Ordering::Relaxed);
         // A reconnect between two checks counts as a disconnect until the next one.
-        let missed = std::mem::replace(&mut self.connects, connects) != connects && self.directory.online;
+        let reconnected = std::mem::replace(&mut self.connects, connects) != connects;
+        let missed = replaced || (reconnected && self.directory.online);
         let connected =
             self.client.connection_state() == State::Connected && !missed && !self.subscriptions.is_closed();
         let was_connected = std::mem::replace(&mut self.end.stats().connected, connected);
@@ -280,6 +284,17 @@ impl NatsIo {
         for (subject, probe) in probes {
             self.publish(subject, probe);
         }
+    }
+
+    /// Replaces the client if its server is silent and another connection is ready. Returns whether it did.
+    fn fail_over(&mut self, now: Time) -> bool {
+        if self.subscriptions.is_closed() {
+            return false;
+        }
+        let Some(client) = self.failover.check(&self.client, now) else { return false };
+        self.subscriptions.renew(&client);
+        self.client = client;
+        true
     }
 
     fn go_offline(&mut self, reason: String, now: Time) {

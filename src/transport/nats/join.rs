@@ -13,10 +13,12 @@ use std::time::Duration;
 use async_nats::{Client, Message, StatusCode, Subject, Subscriber};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use tokio::time::Instant;
 
-use super::builder::{Settings, Source};
+use super::builder::Settings;
 use super::directory::{Directory, DirectoryConfig};
 use super::envelope::{Envelope, Key, Presence, PresenceKind};
+use super::failover::Failover;
 use super::io::NatsIo;
 use super::stats::Signals;
 use super::subject::{InstanceId, Subjects};
@@ -35,7 +37,7 @@ impl Inner {
     pub(super) async fn join(&self, end: &Arc<Shared>) -> Result<NatsIo, TransportError> {
         let Settings { node, prefix, limits, link, .. } = &self.settings;
         let (driver, signals) = (&end.driver, &end.signals);
-        let client = self.connect(signals).await?;
+        let (client, mut failover) = Failover::connect(&self.settings.source, signals).await?;
         let max_payload = client.max_payload();
         if max_payload < connection::MIN_MESSAGE + envelope::DATA_PREFIX {
             return Err(failed(format!("the server's max_payload of {max_payload} bytes is too small")));
@@ -58,6 +60,7 @@ impl Inner {
             // Allow the longer timeout, so that a slow server is not mistaken for missing permissions.
             timeout: limits.claim_timeout.max(link.handshake_timeout),
             early: VecDeque::new(),
+            round_trip: Duration::MAX,
         };
         // The probe closes a connection that never existed, so every receiver ignores it.
         let probe = Envelope::Close { key: Key { dialer: instance.0, acceptor: random()? } }.encode();
@@ -66,19 +69,23 @@ impl Inner {
         permissions.verify(&mut presence, subjects.presence(), None, &probe).await?;
         let claim = directory.presence(PresenceKind::Hello, 0);
         let name = self.claim(&mut permissions, &subjects, &mut inbox, &claim).await?;
+        // Both watchdogs allow a sixth of this time for a probe to come back.
+        let timeout = link.ping_timeout.max(permissions.round_trip.saturating_mul(6));
+        failover.watch(timeout, driver.now());
         let arrived = permissions.early;
         let topics = [
             Topic { pattern: subjects.everything_for(node, instance), probe: own },
             Topic { pattern: subjects.name(node), probe: subjects.name(node) },
             Topic { pattern: subjects.presence(), probe: subjects.presence() },
         ];
-        let subscriptions = Subscriptions::new([inbox, name, presence], topics, probe, link.ping_timeout);
+        let subscriptions = Subscriptions::new([inbox, name, presence], topics, probe, timeout);
         let reply_to = subjects.reply_prefix(node, instance);
         let connects = client.statistics().connects.load(Ordering::Relaxed);
         end.stats().connected = true;
         Ok(NatsIo {
             end: end.clone(),
             client,
+            failover,
             subjects,
             directory,
             reply_to,
@@ -104,20 +111,6 @@ impl Inner {
             leaving: false,
             tried: false,
         })
-    }
-
-    async fn connect(&self, signals: &Arc<Signals>) -> Result<Client, TransportError> {
-        match &self.settings.source {
-            Source::Client(client) => Ok(client.clone()),
-            Source::Connect(servers, options) => {
-                let signals = signals.clone();
-                let callback = move |event| {
-                    signals.handle_event(&event);
-                    std::future::ready(())
-                };
-                options.clone().event_callback(callback).connect(servers.as_slice()).await.map_err(failed)
-            }
-        }
     }
 
     /// Checks that no live node holds the name, then subscribes to its subject.
@@ -169,6 +162,8 @@ struct PermissionCheck<'a> {
     timeout: Duration,
     /// Messages from other nodes that arrived during the checks.
     early: VecDeque<Message>,
+    /// The duration of the fastest check.
+    round_trip: Duration,
 }
 
 impl PermissionCheck<'_> {
@@ -180,7 +175,8 @@ impl PermissionCheck<'_> {
         reply: Option<Subject>,
         bytes: &Bytes,
     ) -> Result<(), TransportError> {
-        let (client, early) = (self.client, &mut self.early);
+        let (client, early, round_trip) = (self.client, &mut self.early, &mut self.round_trip);
+        let began = Instant::now();
         let loopback = async {
             match reply {
                 Some(reply) => client.publish_with_reply(subject.clone(), reply, bytes.clone()).await,
@@ -189,6 +185,7 @@ impl PermissionCheck<'_> {
             .map_err(failed)?;
             while let Some(message) = subscriber.next().await {
                 if message.status.is_none() && message.payload == *bytes {
+                    *round_trip = began.elapsed().min(*round_trip);
                     return Ok(());
                 }
                 if early.len() < MAX_EARLY_MESSAGES {

@@ -50,8 +50,10 @@ mod builder;
 mod connection;
 mod directory;
 mod envelope;
+mod failover;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+mod greeting;
 mod io;
 mod join;
 mod stats;
@@ -65,7 +67,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use async_nats::{ConnectOptions, ReconnectToServer, Server, ServerAddr};
+use async_nats::ConnectOptions;
 use async_trait::async_trait;
 
 pub use async_nats;
@@ -74,10 +76,11 @@ pub use stats::NatsStats;
 
 use super::driver::{self, LinkDriver, Slot, StartGuard, Stop, next_incarnation};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::MutexGuard;
 use crate::timing::exponential;
 use crate::types::{NodeId, Peer};
 use builder::Settings;
+use greeting::ServerChoice;
 use stats::Signals;
 
 /// The transport of one node over NATS. Clones refer to the same transport. See the [module
@@ -132,18 +135,17 @@ impl NatsTransport {
     /// Returns NATS client options that suit this transport. Add credentials and TLS settings to them, and
     /// pass them to [`NatsBuilder::options`].
     ///
-    /// Sessions end after `ping_timeout` of silence, so the client must fail over sooner. These options give
-    /// up a silent server after 1.2 s, reconnect to another server first, and wait at most 250 ms between
-    /// attempts. To choose the server yourself, set `reconnect_to_server_callback`.
+    /// These options ping every 2 s, allow 2 s for a handshake, and wait at most 250 ms between attempts. A
+    /// reconnect skips the servers that hang. To choose the server yourself, set `reconnect_to_server_callback`.
+    ///
+    /// Do not shorten `ping_interval`: pings wait behind data, so a large broadcast would disconnect a slow line.
+    /// The transport itself [leaves a frozen server](crate::guide::nats#failover).
     pub fn connect_options() -> ConnectOptions {
-        let last = Mutex::new(None);
+        let choice = ServerChoice::default();
         ConnectOptions::new()
-            .ping_interval(Duration::from_millis(400))
-            .connection_timeout(Duration::from_millis(1500))
-            .reconnect_to_server_callback(move |servers, _| {
-                let next = next_server(&servers, &mut last.lock());
-                std::future::ready(next.map(|addr| ReconnectToServer { addr, delay: None }))
-            })
+            .ping_interval(Duration::from_secs(2))
+            .connection_timeout(Duration::from_secs(2))
+            .reconnect_to_server_callback(move |pool, _| choice.clone().choose(pool))
             .reconnect_delay_callback(|attempts| {
                 let failures = u32::try_from(attempts.saturating_sub(1)).unwrap_or(u32::MAX);
                 exponential(Duration::from_millis(8), Duration::from_millis(250), failures)
@@ -181,22 +183,6 @@ impl NatsTransport {
     fn unless_crashed(&self, sent: Result<(), SendError>) -> Result<(), SendError> {
         sent.or_else(|error| if self.0.crashed.load(Ordering::Acquire) { Ok(()) } else { Err(error) })
     }
-}
-
-/// Chooses the server for a reconnect, avoiding the `last` choice. A frozen server still accepts connections,
-/// so returning to it would cost a whole connection timeout. The first connect is left to the client.
-fn next_server(servers: &[Server], last: &mut Option<ServerAddr>) -> Option<ServerAddr> {
-    if !servers.iter().any(|server| server.did_connect) {
-        *last = None;
-        return None;
-    }
-    let rank = |server: &&Server| {
-        let was_last = last.as_ref().map_or(server.did_connect, |last| *last == server.addr);
-        // The random number spreads the clients of a failed server over the others.
-        (was_last, server.failed_attempts, getrandom::u32().unwrap_or(0))
-    };
-    *last = servers.iter().min_by_key(rank).map(|server| server.addr.clone());
-    last.clone()
 }
 
 #[async_trait]

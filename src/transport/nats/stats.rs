@@ -1,6 +1,7 @@
 //! The counters of a NATS transport, and the NATS client's event callback, which updates some of them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_nats::{Event, ServerError};
 use tokio::sync::Notify;
@@ -63,6 +64,8 @@ pub(super) struct Signals {
     /// The text of the first permissions violation that has not been taken yet.
     pub(super) denial: Mutex<Option<String>>,
     pub(super) denied: Notify,
+    /// The errors of the server alone. Those of the client, one per failed reconnect, are not logged.
+    pub(super) server_errors: AtomicU64,
 }
 
 /// The limit on logged server errors. A forbidden subject causes one error per message.
@@ -92,7 +95,7 @@ impl Signals {
 
     fn handle_server_error(&self, error: &ServerError) {
         self.stats.lock().errors += 1;
-        if self.stats.lock().errors <= WARNINGS {
+        if self.server_errors.fetch_add(1, Ordering::Relaxed) < WARNINGS {
             tracing::warn!(%error, "NATS server error; only the first {WARNINGS} errors are logged");
         }
         if let ServerError::Other(text) = error

@@ -28,9 +28,12 @@ use crate::transport::link::Time;
 const BATCH: usize = 64;
 /// The watchdog's ticks per `ping_timeout`. Counting ticks discounts a pause of the process.
 const TICKS_PER_TIMEOUT: u32 = 12;
-/// For the inbox, the name and the presence subscription: the silent ticks after which it is probed, and
-/// after which it is lost. The last two can be far behind a busy inbox, and their loss is less urgent.
-const LIMITS: [(u32, u32); 3] = [(2, 6), (6, 36), (6, 36)];
+/// For the inbox, the name and the presence subscription: the silent ticks after which it is probed, and after
+/// which it is lost although another still receives. On a slow line a probe waits behind a window of data. The
+/// acknowledgements of that data reach only the inbox, and the loss of the other two is less urgent.
+const LIMITS: [(u32, u32); 3] = [(2, 12), (6, 144), (6, 144)];
+/// The ticks after which the subscriptions are lost if all of them are silent.
+const SILENCE_TICKS: u32 = 6;
 /// The ticks within which renewed subscriptions must receive.
 const RENEWAL_TICKS: u32 = 4;
 
@@ -76,7 +79,8 @@ impl Subscriptions {
         probe: Bytes,
         ping_timeout: Duration,
     ) -> Self {
-        let (state, reason, tick) = (State::Receiving, String::new(), ping_timeout / TICKS_PER_TIMEOUT);
+        let (state, reason, tick) =
+            (State::Receiving, "the server was silent".to_owned(), ping_timeout / TICKS_PER_TIMEOUT);
         Self { subscribers, topics, probe, state, reason, silent_ticks: [0; 3], tick, next_tick: Time::ZERO }
     }
 
@@ -158,7 +162,9 @@ impl Subscriptions {
         match &mut self.state {
             State::Receiving => {
                 self.silent_ticks = self.silent_ticks.map(|ticks| ticks + 1);
-                let Some(lost) = (0..3).find(|index| self.silent_ticks[*index] > LIMITS[*index].1) else {
+                let all_silent = self.silent_ticks.iter().all(|ticks| *ticks > SILENCE_TICKS);
+                let is_lost = |index: &usize| all_silent || self.silent_ticks[*index] > LIMITS[*index].1;
+                let Some(lost) = (0..3).find(is_lost) else {
                     return std::array::from_fn(|index| self.silent_ticks[index] > LIMITS[index].0);
                 };
                 self.reason = format!("test messages to `{}` are not received", self.topics[lost].probe);
@@ -170,13 +176,18 @@ impl Subscriptions {
             State::Lost | State::Renewed { .. } => {}
             State::Renewing(_) | State::Closed => return [false; 3],
         }
+        self.renew(client);
+        [false; 3]
+    }
+
+    /// Replaces the subscriptions with new ones on `client`.
+    pub(super) fn renew(&mut self, client: &Client) {
         let client = client.clone();
         let [inbox, name, presence] = self.topics.each_ref().map(|topic| topic.pattern.clone());
         self.state = State::Renewing(Box::pin(async move {
             let (inbox, name) = (client.subscribe(inbox).await.ok()?, client.subscribe(name).await.ok()?);
             Some([inbox, name, client.subscribe(presence).await.ok()?])
         }));
-        [false; 3]
     }
 
     /// Unsubscribes, and waits until the server has handled all that was published before. `token` must differ

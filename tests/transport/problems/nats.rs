@@ -68,6 +68,34 @@ async fn a_shutdown_waits_until_the_server_has_its_last_frames() {
     assert_eq!(at_a.all()[2..], ["up b", "frame", "frame", "left b", "down b"]);
 }
 
+// Catches: failed reconnects that use up the limit on logged server errors.
+#[tokio::test]
+async fn a_server_error_is_logged_after_many_client_errors() {
+    if !is_installed("server errors") {
+        return;
+    }
+    let config = |subjects: &str| {
+        format!(
+            r#"authorization {{ users = [ {{ user: a, password: pw, permissions: {{ subscribe: "{subjects}" }} }} ] }}"#
+        )
+    };
+    let (log, server) = (crate::logs::logs(), NatsServer::start_configured(&config("muster.>")));
+    let proxy = Proxy::to(server.address()).await;
+    let options = NatsTransport::connect_options()
+        .user_and_password("a".into(), "pw".into())
+        .reconnect_delay_callback(|_| Duration::from_millis(1));
+    let a = NatsTransport::builder("a").servers(proxy.url()).options(options).link(tolerant_links());
+    let a = a.build().unwrap();
+    let (reports, _) = Reports::start(&a, terms("s")).await;
+    proxy.cut();
+    eventually("reconnects have failed", || a.stats().errors > 16 && !a.stats().connected).await;
+    proxy.heal();
+    reports.until("no problem").await;
+    server.reconfigure(&config("other.>"));
+    eventually("the node is offline again", || reports.count("problem") == 2).await;
+    assert!(!log.lines(&["NATS server error", "Permissions Violation"]).is_empty());
+}
+
 /// Revokes b's permission to subscribe until b has noticed, and broadcasts meanwhile.
 async fn check_revocation(supplies_client: bool) {
     let config = |b_may: &str| {
@@ -124,45 +152,4 @@ async fn revoked_subscriptions_of_a_supplied_client_are_renewed() {
     if is_installed("a revoked permission") {
         check_revocation(true).await;
     }
-}
-
-// Catches: a client that gives up a frozen server only after the sessions have ended.
-#[tokio::test]
-async fn a_frozen_server_loses_no_broadcast() {
-    if !is_installed("a frozen server") {
-        return;
-    }
-    let clustered = ["--cluster_name", "test", "--cluster", "nats://127.0.0.1:-1"];
-    let first = NatsServer::start_with(&clustered);
-    let route = first.route();
-    let [second, third] =
-        [(); 2].map(|()| NatsServer::start_with(&[&clustered[..], &["--routes", &route]].concat()));
-    let node = |name, server: &NatsServer| {
-        let builder = NatsTransport::builder(name).servers(server.url());
-        // Twice the default tolerates a stall, and is still too short for a failover after 6 s of silence.
-        let link = LinkConfig { ping_timeout: Duration::from_secs(6), ..tolerant_links() };
-        if timing_checks() { builder } else { builder.link(link) }.build().unwrap()
-    };
-    let at_b = node("b", &second);
-    let (a, b) =
-        tokio::join!(scope(node("a", &third), Config::default()), scope(at_b.clone(), Config::default()));
-    settle(&[a.clone(), b.clone()]).await;
-    let mut inbox = b.subscribe("room").await.unwrap();
-
-    second.signal("STOP");
-    let (mut sent, began) = (0, Instant::now());
-    while at_b.stats().link.resumed == 0 {
-        assert!(
-            a.members().len() == 2 && began.elapsed() < WATCHDOG,
-            "the session ended: {:?}",
-            at_b.stats()
-        );
-        a.broadcast("room", sent.to_string()).await.unwrap();
-        sent += 1;
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    for number in 0..sent {
-        assert_eq!(next_text(&mut inbox).await, number.to_string());
-    }
-    assert!(sent > 0 && at_b.stats().disconnects > 0, "{:?}", at_b.stats());
 }
