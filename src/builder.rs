@@ -159,6 +159,7 @@ fn extensions() -> Vec<Box<dyn Extension>> {
         Box::<crate::history::Histories>::default(),
         #[cfg(feature = "presence")]
         Box::<crate::presence::driver::Presences>::default(),
+        Box::<crate::requests::Handlers>::default(),
         Box::new(crate::telemetry::report::Reporter),
         Box::<crate::telemetry::metrics::ViewChanges>::default(),
         #[cfg(feature = "metrics")]

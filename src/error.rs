@@ -386,6 +386,8 @@ pub struct DrainTimeout {
     pub broadcasts: usize,
     /// The number of this node's publishes to a history that were accepted but have not finished.
     pub publishes: usize,
+    /// The number of requests that this node's handlers were running when the drain began, and have not finished.
+    pub requests: usize,
 }
 
 impl DrainTimeout {
@@ -400,6 +402,7 @@ impl DrainTimeout {
             stopped: false,
             broadcasts: 0,
             publishes: 0,
+            requests: 0,
         }
     }
 
@@ -434,9 +437,9 @@ impl DrainTimeout {
 }
 
 fn describe_drain(error: &DrainTimeout) -> String {
-    let DrainTimeout { waiting_for, caches, without_taker, stopped, broadcasts, publishes } = error;
+    let DrainTimeout { waiting_for, caches, without_taker, stopped, broadcasts, publishes, requests } = error;
     let mut parts = Vec::new();
-    if !waiting_for.is_empty() || (caches.is_empty() && broadcasts + publishes == 0) {
+    if !waiting_for.is_empty() || (caches.is_empty() && broadcasts + publishes + requests == 0) {
         parts.push(format!(
             "{} of the nodes have not confirmed it ({})",
             waiting_for.len(),
@@ -451,6 +454,9 @@ fn describe_drain(error: &DrainTimeout) -> String {
     }
     if *publishes > 0 {
         parts.push(format!("{publishes} publishes are not finished"));
+    }
+    if *requests > 0 {
+        parts.push(format!("{requests} requests are not finished"));
     }
     let mut text = parts.join(", ");
     if *stopped {

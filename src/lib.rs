@@ -55,6 +55,7 @@
 //!   [`Publisher`] sends many broadcasts without waiting for each.
 //! * An [`Inbox`] is a bounded mailbox for any number of groups, and a [`Subscription`] for one. A [`Subscriber`] is any
 //!   other recipient: a channel, a closure or your own type.
+//! * [`requests`] asks a named handler on one node, or on every node that holds a group.
 //! * [`Config`] holds the options of a scope.
 //! * [`transport`] connects the nodes: in one process, over TCP or NATS, or over your own network with
 //!   [`transport::endpoint`].
@@ -111,6 +112,7 @@ pub mod node;
 mod panics;
 #[cfg(feature = "presence")]
 pub mod presence;
+pub mod requests;
 mod ring;
 mod sync;
 mod telemetry;

@@ -6,10 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::extension::Served;
 use super::session::Session;
 use super::{Driver, counting};
 use crate::sync::Mutex;
-use crate::transport::{Frame, SendError};
+use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
 use crate::wire;
 use crate::wire::calls::{self, CallMessage, Declined, Service};
@@ -102,7 +103,10 @@ impl Driver {
         idle_timeout: Duration,
     ) -> Answer {
         let (waiter, answer) = oneshot::channel();
-        let begun = self.calls.with(|table| table.begin(to, waiter, idle_timeout, self.now()));
+        let begun = self.calls.with(|table| match service {
+            Service::Requests => Ok(table.begin_unlimited(to, waiter, idle_timeout, self.now())),
+            _ => table.begin(to, waiter, idle_timeout, self.now()),
+        });
         let call = begun.ok_or(CallError::Unreachable)?.map_err(|_| CallError::Busy)?;
         let _entry = Entry { calls: &self.calls, call };
         let message = CallMessage::Request { call, service: service as u8 };
@@ -158,7 +162,10 @@ impl Driver {
 }
 
 fn call_frame(message: &CallMessage, body: Bytes) -> Option<Frame> {
-    let lane = calls::lane_for(body.len());
+    let lane = match message {
+        CallMessage::Request { service, .. } if *service == Service::Requests as u8 => Lane::Bulk,
+        _ => calls::lane_for(body.len()),
+    };
     wire::encode_call(message).map(|head| Frame::new(lane, head, body))
 }
 
@@ -200,6 +207,16 @@ impl Driver {
                 self.serve_flood_request(from);
                 Ok(Bytes::new())
             }
+            Some(Service::Requests) => {
+                match self
+                    .extensions()
+                    .find_map(|extension| extension.serve_in_task(self, &session, call, request))
+                {
+                    Some(Served::Later) => return,
+                    Some(Served::Now(answer)) => answer,
+                    None => Err(Declined::Unknown),
+                }
+            }
             Some(service) => {
                 let answer =
                     self.extensions().find_map(|extension| extension.serve(self, from, service, request));
@@ -230,6 +247,13 @@ impl Driver {
             session.send(&driver, frame).await;
             drop(slot);
         });
+    }
+
+    /// Sends the response to a request that was served [later](Served::Later), unless its session has ended.
+    pub(crate) async fn answer_from_task(&self, session: &Session, call: u64, body: Bytes) {
+        if let Some(head) = wire::encode_call(&CallMessage::Answer { call }) {
+            session.send(self, Frame::new(Lane::Bulk, head, body)).await;
+        }
     }
 
     /// Returns false if the transport's queue is full, and true if the frame was sent or never can be.

@@ -88,6 +88,11 @@ impl Driver {
                 break;
             }
         }
+        self.report_progress();
+    }
+
+    /// Notifies [`Driver::pulse`] if a drain or a shutdown has begun.
+    pub(crate) fn report_progress(&self) {
         if self.broadcasts.watched.load(Ordering::Relaxed) {
             self.pulse.notify_waiters();
         }

@@ -25,6 +25,15 @@ pub(crate) struct HandOver {
     pub(crate) without_taker: Vec<String>,
     /// The number of publishes to a history that were accepted before the drain and have not finished.
     pub(crate) publishes: usize,
+    /// The number of requests to this node's handlers that began before the drain and have not finished.
+    pub(crate) requests: usize,
+}
+
+/// The result of [`Extension::serve_in_task`].
+pub(crate) enum Served {
+    Now(Result<Bytes, Declined>),
+    /// A task calls [`Driver::answer_from_task`].
+    Later,
 }
 
 /// A layer that shares the scope's transport and view.
@@ -62,6 +71,17 @@ pub(crate) trait Extension: Any + Send + Sync {
         _service: Service,
         _request: &Bytes,
     ) -> Option<Result<Bytes, Declined>> {
+        None
+    }
+
+    /// Starts one of the application's requests, or returns `None` if this extension serves none.
+    fn serve_in_task(
+        &self,
+        _driver: &Arc<Driver>,
+        _session: &Arc<Session>,
+        _call: u64,
+        _request: &Bytes,
+    ) -> Option<Served> {
         None
     }
 

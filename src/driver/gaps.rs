@@ -129,9 +129,9 @@ impl Driver {
         });
     }
 
-    /// Returns true if a peer has vanished that may still be running.
-    pub(crate) fn misses_peers(&self) -> bool {
-        !self.gaps.absent_peers().is_empty()
+    /// Returns the peers that have vanished and may still have members.
+    pub(crate) fn absent_peers(&self) -> Vec<Peer> {
+        self.gaps.absent_peers()
     }
 
     /// Tells a member that has just joined if the majority's broadcasts cannot reach it.

@@ -250,7 +250,7 @@ impl Driver {
 }
 
 /// Counts and logs a panic in application code.
-pub(super) fn report_panic(driver: Option<&Driver>, place: &'static str, Panicked(text): Panicked) {
+pub(crate) fn report_panic(driver: Option<&Driver>, place: &'static str, Panicked(text): Panicked) {
     tracing::error!(place, panic = text, "caught a panic");
     if let Some(driver) = driver {
         driver.stats.panics.add(1);

@@ -139,7 +139,7 @@ pub(crate) struct Driver {
     extensions: Vec<Box<dyn Extension>>,
     pub(crate) carrier: Carrier,
     gate: Mutex<readiness::Gate>,
-    runtime: tokio::runtime::Handle,
+    pub(crate) runtime: tokio::runtime::Handle,
     start: Instant,
     sessions: DashMap<Peer, Arc<Session>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,

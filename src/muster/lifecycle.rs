@@ -24,8 +24,8 @@ impl Muster {
     /// cache operations keep working. Draining cannot be undone: call [`Muster::shutdown`] once your members
     /// have moved to other nodes.
     ///
-    /// The drain also waits for the broadcasts and the publishes to a history that this node has accepted. It
-    /// returns `Ok` at once if the scope has already stopped.
+    /// The drain also waits for the broadcasts and the publishes to a history that this node has accepted, and
+    /// for the [requests](crate::requests) that its handlers are running. It returns `Ok` at once if the scope has already stopped.
     ///
     /// # Errors
     /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`, or if the scope stops before it
@@ -63,22 +63,24 @@ impl Muster {
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = driver.pulse.notified();
-            let HandOver { pending, without_taker, publishes } = driver.hand_over();
-            if last.as_ref().is_some_and(|last| last.publishes > 0) {
-                // A publish ends with a broadcast.
+            let HandOver { pending, without_taker, publishes, requests } = driver.hand_over();
+            if last.as_ref().is_some_and(|last| last.publishes + last.requests > 0) {
+                // A publish ends with a broadcast, and a request may.
                 barrier = driver.broadcast_barrier();
             }
             let mut left = DrainTimeout::new(driver.node.drain_waiting_for())
                 .with_caches(pending)
                 .with_nobody_for(without_taker);
-            left.publishes = publishes;
+            (left.publishes, left.requests) = (publishes, requests);
             left.broadcasts = driver.unfinished_before(&mut barrier);
             // Checked last, because a stopping scope discards the state that was read above.
             if driver.is_stopped() {
                 return Err(last.unwrap_or(left).with_stopped());
             }
             // Across a short split, the nodes that can take the data over are only away.
-            let may_heal = !left.caches.is_empty() && driver.misses_peers() && Instant::now() < heal_deadline;
+            let may_heal = !left.caches.is_empty()
+                && !driver.absent_peers().is_empty()
+                && Instant::now() < heal_deadline;
             if is_finished(&left) && !may_heal {
                 return if left.caches.is_empty() { Ok(()) } else { Err(left) };
             }
@@ -171,6 +173,6 @@ impl Muster {
 /// Returns true if nothing is left but caches that no other node can take over, so that waiting is pointless.
 fn is_finished(left: &DrainTimeout) -> bool {
     left.waiting_for.is_empty()
-        && left.broadcasts + left.publishes == 0
+        && left.broadcasts + left.publishes + left.requests == 0
         && left.caches.len() == left.without_taker.len()
 }

@@ -83,6 +83,7 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 /// | the same with options | [`try_broadcast_with`](Self::try_broadcast_with) |
 /// | to the members on this node only | [`broadcast_local`](Self::broadcast_local) |
 /// | to the members on one named node | [`send_to_node`](Self::send_to_node) |
+/// | a request that a handler answers, on one node or on a group's nodes | [`request`](Self::request), [`request_group`](Self::request_group) |
 /// | in one order for all subscribers, who can resume after a disconnect | `history` and `History::publish` |
 /// | over your own network | [`first_hop`](Self::first_hop), [`targets`](Self::targets) and [`local_members`](Self::local_members) |
 ///

@@ -27,6 +27,7 @@ mod gaps;
 mod msgpack;
 #[cfg(feature = "presence")]
 mod presence;
+mod requests;
 #[cfg(feature = "consensus")]
 pub use cache::cache_strong;
 #[cfg(feature = "cache")]
@@ -38,6 +39,7 @@ pub use gaps::gap_report;
 pub use msgpack::cache_msgpack;
 #[cfg(feature = "presence")]
 pub use presence::presence_batch;
+pub use requests::request;
 
 #[cfg(feature = "history")]
 pub use crate::cache::operation::log::fuzz::history_record;

@@ -7,7 +7,7 @@
 //! that the caller has abandoned.
 //!
 //! Calls never use the data lane, whose frames are numbered for acknowledgement. Small calls use the control
-//! lane and large ones the bulk lane, so two calls may be reordered.
+//! lane and large ones the bulk lane, so two calls may be reordered. The application's always use the bulk lane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,6 +40,8 @@ pub(crate) enum Service {
     Status = 7,
     /// A batch of presence messages. Needs the capability `Presence`.
     Presence = 10,
+    /// A request to one of the application's handlers. Earlier releases decline it as unknown.
+    Requests = 13,
 }
 
 /// The head of a call frame. The request or response itself is the frame's body.
@@ -83,6 +85,7 @@ impl Service {
             Self::Departures,
             Self::Status,
             Self::Presence,
+            Self::Requests,
         ];
         all.into_iter().find(|service| *service as u8 == number)
     }
@@ -94,6 +97,8 @@ struct OpenCall<T> {
     waiter: T,
     timeout: Duration,
     deadline: Duration,
+    /// True if the call counts towards [`MAX_OPEN`].
+    limited: bool,
 }
 
 /// A node's open calls.
@@ -129,11 +134,21 @@ impl<T> Calls<T> {
             return Err(waiter);
         }
         *open_to += 1;
+        Ok(self.insert(to, waiter, timeout, true, now))
+    }
+
+    /// Opens one of the application's calls. Its handler has a budget of its own, so that slow handlers cannot use up
+    /// the calls that the scope needs.
+    pub(crate) fn begin_unlimited(&mut self, to: &Peer, waiter: T, timeout: Duration, now: Duration) -> u64 {
+        self.insert(to, waiter, timeout, false, now)
+    }
+
+    fn insert(&mut self, to: &Peer, waiter: T, timeout: Duration, limited: bool, now: Duration) -> u64 {
         self.last += 1;
         let deadline = now.saturating_add(timeout);
         self.deadlines.insert((deadline, self.last));
-        self.open.insert(self.last, OpenCall { to: to.clone(), waiter, timeout, deadline });
-        Ok(self.last)
+        self.open.insert(self.last, OpenCall { to: to.clone(), waiter, timeout, deadline, limited });
+        self.last
     }
 
     /// Handles a response or refusal. Returns `None` if the call has ended or was made to another peer.
@@ -152,9 +167,6 @@ impl<T> Calls<T> {
 
     /// Ends the calls to this incarnation of the peer.
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer) -> Vec<T> {
-        if !self.open_to.contains_key(peer) {
-            return Vec::new();
-        }
         let calls: Vec<u64> =
             self.open.iter().filter(|(_, open)| open.to == *peer).map(|(call, _)| *call).collect();
         calls.into_iter().filter_map(|call| self.end(call)).collect()
@@ -173,7 +185,9 @@ impl<T> Calls<T> {
     pub(crate) fn end(&mut self, call: u64) -> Option<T> {
         let open = self.open.remove(&call)?;
         self.deadlines.remove(&(open.deadline, call));
-        release(&mut self.open_to, &open.to);
+        if open.limited {
+            release(&mut self.open_to, &open.to);
+        }
         Some(open.waiter)
     }
 }

@@ -25,6 +25,7 @@ mod order;
 mod presence;
 mod publisher;
 mod readers;
+mod requests;
 mod ring;
 #[cfg(feature = "cache")]
 mod rollouts;

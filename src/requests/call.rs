@@ -1,0 +1,196 @@
+//! The calling side: a request to one node, and to the holders of a group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use super::wire::{self, Address, Status};
+use super::{Handlers, MAX_NAME_LEN, RequestError};
+use crate::Muster;
+use crate::driver::Driver;
+use crate::driver::calls::CallError;
+use crate::muster::FOREVER;
+use crate::types::{Group, NodeId};
+use crate::wire::calls::{Declined, Service};
+
+/// The longest wait for the router's list of holders. Without it, every node is asked.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The result of [`Muster::request_group`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Replies {
+    /// The reply of each node that holds the group and has answered.
+    pub replies: BTreeMap<NodeId, Bytes>,
+    /// The nodes that may hold the group and gave no reply, each with the reason. As in a
+    /// [receipt](crate::Receipt::skipped), a node that has vanished is named until it returns or is presumed dead.
+    pub failed: BTreeMap<NodeId, RequestError>,
+}
+
+/// A validated request.
+struct Outgoing {
+    driver: Arc<Driver>,
+    address: Address,
+    /// The encoded address and the payload, which all recipients share.
+    body: Bytes,
+    payload: Bytes,
+    deadline: Instant,
+}
+
+impl Outgoing {
+    fn new(
+        driver: &Arc<Driver>,
+        address: Address,
+        payload: &[u8],
+        timeout: Duration,
+    ) -> Result<Self, RequestError> {
+        let (given, max) = (payload.len(), driver.config.max_payload_len);
+        if driver.is_stopped() {
+            return Err(RequestError::Stopped);
+        }
+        if given > max {
+            return Err(RequestError::PayloadTooLarge { given, max });
+        }
+        let body = wire::encode(&address, payload);
+        let (payload, deadline) = (body.slice(body.len() - given..), Instant::now() + timeout.min(FOREVER));
+        Ok(Self { driver: driver.clone(), address, body, payload, deadline })
+    }
+
+    /// Returns `None` if the request is for a group that `node` does not hold.
+    async fn ask(&self, node: NodeId) -> Result<Option<Bytes>, RequestError> {
+        let answer = async {
+            match () {
+                () if self.address.handler.len() > MAX_NAME_LEN => Ok((Status::NoSuchHandler, Bytes::new())),
+                () if node == self.driver.node.me().node => self.ask_here(&node).await,
+                () => self.ask_peer(&node).await,
+            }
+        };
+        let answer = timeout_at(self.deadline, answer).await;
+        let Ok(answer) = answer else { return Err(RequestError::TimedOut { node }) };
+        match answer? {
+            (Status::Replied, reply) => Ok(Some(reply)),
+            (Status::NotHeld, _) => Ok(None),
+            (Status::NoSuchHandler, _) => {
+                Err(RequestError::NoSuchHandler { node, handler: self.address.handler.clone() })
+            }
+            (Status::Busy, _) => Err(RequestError::Busy { node }),
+            (Status::Panicked, _) => Err(RequestError::Panicked { node }),
+            (Status::ReplyTooLarge, _) => Err(RequestError::BadReply { node }),
+        }
+    }
+
+    async fn ask_here(&self, me: &NodeId) -> Result<(Status, Bytes), RequestError> {
+        let handlers = self.driver.extension::<Handlers>().ok_or(RequestError::Stopped)?;
+        let (sender, answer) = oneshot::channel();
+        let reply = move |status, payload| async move { drop(sender.send((status, payload))) };
+        match handlers.start(&self.driver, me, self.address.clone(), self.payload.clone(), reply) {
+            Ok(()) => answer.await.map_err(|_| RequestError::NodeLost { node: me.clone() }),
+            Err(status) => Ok((status, Bytes::new())),
+        }
+    }
+
+    async fn ask_peer(&self, node: &NodeId) -> Result<(Status, Bytes), RequestError> {
+        let peer = self.driver.node.with_published(|published| {
+            published.connected.iter().find(|it| it.peer.node == *node).map(|it| it.peer.clone())
+        });
+        let node = node.clone();
+        let Some(session) = peer.and_then(|peer| self.driver.session(&peer)) else {
+            return Err(RequestError::NoSuchNode { node });
+        };
+        match self.driver.call(&session.peer, Service::Requests, self.body.clone(), FOREVER).await {
+            Ok(body) => wire::decode(&body).ok_or(RequestError::BadReply { node }),
+            Err(CallError::Declined(Declined::Unknown | Declined::Malformed)) => {
+                Ok((Status::NoSuchHandler, Bytes::new()))
+            }
+            Err(CallError::Busy | CallError::Declined(Declined::Busy)) => Ok((Status::Busy, Bytes::new())),
+            Err(CallError::Unreachable) => Err(RequestError::NodeLost { node }),
+            Err(CallError::TimedOut) => Err(RequestError::TimedOut { node }),
+            Err(CallError::TooLarge) => Err(RequestError::PayloadTooLarge {
+                given: self.payload.len(),
+                max: self.driver.config.max_payload_len,
+            }),
+        }
+    }
+
+    /// Returns the nodes that may hold `group`.
+    async fn holders(&self, group: &Group) -> BTreeSet<NodeId> {
+        let (driver, now) = (&self.driver, Instant::now());
+        let lookup_deadline = now + LOOKUP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);
+        let mut nodes = match timeout_at(lookup_deadline, driver.holders(group)).await {
+            Ok((_, Ok(holders))) => BTreeSet::from_iter(holders),
+            Ok((_, Err(_))) | Err(_) => driver.sessions().iter().map(|it| it.peer.node.clone()).collect(),
+        };
+        nodes.extend(driver.absent_peers().into_iter().map(|peer| peer.node));
+        nodes.insert(driver.node.me().node.clone());
+        nodes
+    }
+}
+
+impl Muster {
+    /// Sends `payload` to the [handler](crate::requests) `handler` on `node`, and waits up to `timeout` for its reply.
+    ///
+    /// `node` may be this node. The request is not repeated, and survives a break that its link survives.
+    ///
+    /// # Errors
+    /// Returns a [`RequestError`], which tells whether the handler [may have run](RequestError::may_have_run). A
+    /// missing handler and a lost node end the call without waiting for the timeout.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the handler may still run.
+    pub async fn request(
+        &self,
+        node: impl AsRef<str>,
+        handler: impl Into<String>,
+        payload: impl Into<Bytes>,
+        timeout: Duration,
+    ) -> Result<Bytes, RequestError> {
+        let (node, address) = (NodeId::new(node.as_ref())?, Address { handler: handler.into(), group: None });
+        let request = Outgoing::new(self.driver(), address, &payload.into(), timeout)?;
+        request.ask(node.clone()).await?.ok_or(RequestError::BadReply { node })
+    }
+
+    /// Sends `payload` to the [handler](crate::requests) `handler` on every node that has a member of `group`.
+    ///
+    /// This node is one of them if it has a member. The call ends as soon as each node has answered or is down, or else
+    /// after `timeout`, with the replies so far.
+    ///
+    /// # Errors
+    /// Returns a [`RequestError`] only if nothing was sent: an argument is invalid, or the scope has stopped. The
+    /// errors of single nodes are in [`Replies::failed`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the handler may still run on some or all of the nodes.
+    pub async fn request_group(
+        &self,
+        group: impl Into<Group>,
+        handler: impl Into<String>,
+        payload: impl Into<Bytes>,
+        timeout: Duration,
+    ) -> Result<Replies, RequestError> {
+        let (driver, group) = (self.driver(), group.into());
+        group.check(driver.config.max_group_len)?;
+        let address = Address { handler: handler.into(), group: Some(group.clone()) };
+        let request = Arc::new(Outgoing::new(driver, address, &payload.into(), timeout)?);
+        let (mut calls, mut all) = (JoinSet::new(), Replies::default());
+        for node in request.holders(&group).await {
+            // Stands if the runtime drops the task.
+            all.failed.insert(node.clone(), RequestError::NodeLost { node: node.clone() });
+            let request = request.clone();
+            calls.spawn_on(async move { (request.ask(node.clone()).await, node) }, &driver.runtime);
+        }
+        while let Some(ended) = calls.join_next().await {
+            let Ok((answer, node)) = ended else { continue };
+            all.failed.remove(&node);
+            match answer {
+                Ok(reply) => all.replies.extend(reply.map(|reply| (node, reply))),
+                Err(error) => drop(all.failed.insert(node, error)),
+            }
+        }
+        Ok(all)
+    }
+}

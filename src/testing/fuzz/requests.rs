@@ -1,0 +1,15 @@
+//! The fuzz target for the requests to a handler and their responses.
+
+use crate::requests::wire::{Address, Status, decode, encode};
+
+/// Fuzzes both decoders. A decoded body must survive a round trip, and its payload must be the end of the input.
+pub fn request(input: &[u8]) -> bool {
+    let (request, response) = (decode::<Address>(input), decode::<Status>(input));
+    if let Some((address, payload)) = &request {
+        assert!(input.ends_with(payload) && decode(&encode(address, payload)) == request, "{address:?}");
+    }
+    if let Some((status, payload)) = &response {
+        assert!(input.ends_with(payload) && decode(&encode(status, payload)) == response, "{status:?}");
+    }
+    request.is_some() || response.is_some()
+}

@@ -1,0 +1,145 @@
+//! Requests to named handlers.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use muster_router::requests::{Handler, RequestError, ServeError};
+use muster_router::transport::memory::Network;
+use muster_router::*;
+use tokio::time::{Instant, sleep};
+
+use crate::support::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Serves a handler that sleeps for the seconds in its payload and returns its node's name. Counts its runs.
+fn serve_sleep(muster: &Muster, runs: &Arc<AtomicUsize>) -> Handler {
+    let (runs, name) = (runs.clone(), muster.node().to_string());
+    let handler = muster.serve("sleep", move |request| {
+        runs.fetch_add(1, Ordering::Relaxed);
+        let (time, name) = (u32::from(request.payload[0]) * SECOND, name.clone());
+        async move { (sleep(time).await, name).1 }
+    });
+    handler.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_failure_is_typed_and_tells_whether_the_handler_may_have_run() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    for server in [&a, &b] {
+        let (node, runs) = (server.node().clone(), Arc::default());
+        let guard = serve_sleep(server, &runs);
+        let _large = server.serve("large", |_| async { vec![0; (1 << 20) + 1] }).unwrap();
+        let ask = async |handler: &str, payload: &'static [u8]| {
+            let (before, began) = (runs.load(Ordering::Relaxed), Instant::now());
+            let error = a.request(&node, handler, payload, 2 * SECOND).await.unwrap_err();
+            assert!(error.may_have_run() || runs.load(Ordering::Relaxed) == before, "{error}");
+            (error.may_have_run(), began.elapsed().as_secs(), error)
+        };
+        let missing =
+            |handler: &str| RequestError::NoSuchHandler { node: node.clone(), handler: handler.into() };
+        assert_eq!(ask("other", b"").await, (false, 0, missing("other")));
+        assert_eq!(ask("sleep", b"").await, (true, 0, RequestError::Panicked { node: node.clone() }));
+        assert_eq!(ask("sleep", &[3]).await, (true, 2, RequestError::TimedOut { node: node.clone() }));
+        assert_eq!(ask("large", b"").await, (true, 0, RequestError::BadReply { node: node.clone() }));
+        assert!(matches!(server.serve("sleep", |_| async { "" }), Err(ServeError::AlreadyServed { .. })));
+        let (reply, ()) = tokio::join!(a.request(&node, "sleep", vec![2], MINUTE), async {
+            sleep(SECOND).await;
+            drop(guard);
+        });
+        assert_eq!(reply.unwrap(), node.as_str(), "a running request outlives its guard");
+        assert_eq!(ask("sleep", &[0]).await, (false, 0, missing("sleep")));
+    }
+    let _sleep = serve_sleep(&b, &Arc::default());
+    let (began, crash) = (Instant::now(), async { (sleep(SECOND).await, network.crash("b")) });
+    let (lost, _) = tokio::join!(a.request("b", "sleep", vec![50], MINUTE), crash);
+    assert_eq!(
+        (lost, began.elapsed() < 5 * SECOND),
+        (Err(RequestError::NodeLost { node: node_id("b") }), true)
+    );
+    assert_eq!(
+        a.request("b", "sleep", "", MINUTE).await,
+        Err(RequestError::NoSuchNode { node: node_id("b") })
+    );
+    assert!(matches!(
+        a.request("a", "x", vec![0; 2 << 20], MINUTE).await,
+        Err(RequestError::PayloadTooLarge { .. })
+    ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_request_ends_when_each_holder_has_answered_or_is_down() {
+    let network = Network::new();
+    let nodes = cluster(&network, ["a", "b", "c", "d", "router"]).await;
+    let (room, runs) = (group_routed_by(&nodes[0], "router", "room"), Arc::default());
+    let _handlers = [0, 1, 2, 4].map(|index| serve_sleep(&nodes[index], &runs));
+    let _members = join_all(nodes[..4].iter().map(|node| node.subscribe(&room))).await;
+    let ask = async || {
+        let began = Instant::now();
+        let all = nodes[0].request_group(&room, "sleep", vec![1], MINUTE).await.unwrap();
+        assert!(
+            all.replies.iter().all(|(node, reply)| reply == node.as_str()) && began.elapsed() < 6 * SECOND
+        );
+        let names = |nodes: Vec<&NodeId>| nodes.into_iter().map(NodeId::as_str).collect::<Vec<_>>().join(" ");
+        format!("{} / {}", names(all.replies.keys().collect()), names(all.failed.keys().collect()))
+    };
+    assert_eq!((ask().await, runs.load(Ordering::Relaxed)), ("a b c / d".into(), 3));
+    let crash = async { (sleep(SECOND / 2).await, network.crash("c")) };
+    assert_eq!(tokio::join!(ask(), crash).0, "a b / c d");
+    network.freeze("router");
+    assert_eq!(ask().await, "a b / d router", "a node that is known to be dead holds nothing");
+    assert_eq!(runs.load(Ordering::Relaxed), 8, "only holders run the handler");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_handler_refuses_only_its_own_caller() {
+    let [a, b, c] = cluster(&Network::new(), ["a", "b", "c"]).await;
+    let runs = Arc::default();
+    let (_sleep, _echo) =
+        (serve_sleep(&b, &runs), b.serve("echo", |request| async { request.payload }).unwrap());
+    let _member = b.subscribe("room").await.unwrap();
+    for (count, size, admitted) in [(4100, 1, 4096), (34, 1 << 20, 32)] {
+        let payload = Bytes::from(vec![20; size]);
+        let call = |_| {
+            let (a, payload) = (a.clone(), payload.clone());
+            tokio::spawn(async move { a.request("b", "sleep", payload, MINUTE).await })
+        };
+        let calls: Vec<_> = (0..count).map(call).collect();
+        sleep(SECOND).await;
+        let began = Instant::now();
+        assert_eq!(a.request("b", "echo", "x", MINUTE).await.unwrap(), "x");
+        assert_eq!(c.request("b", "sleep", vec![0], MINUTE).await.unwrap(), "b");
+        assert_eq!(a.member_count("room").await.unwrap().count, 1);
+        assert!(a.broadcast("room", "x").await.unwrap().skipped.is_empty() && began.elapsed() < SECOND / 10);
+        let errors = join_all(calls).await.into_iter().filter_map(|call| call.unwrap().err());
+        assert_eq!(
+            errors.collect::<Vec<_>>(),
+            vec![RequestError::Busy { node: node_id("b") }; count - admitted]
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_survives_a_break_and_a_graceful_shutdown() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let runs = Arc::default();
+    let _sleep = serve_sleep(&b, &runs);
+    let trouble = async {
+        network.cut("a", "b");
+        sleep(SECOND).await;
+        network.heal_all();
+        sleep(SECOND).await;
+        assert_eq!(b.drain(SECOND).await.unwrap_err().requests, 1);
+        b.graceful_shutdown(MINUTE).await.unwrap();
+    };
+    let (reply, ()) = tokio::join!(a.request("b", "sleep", vec![5], MINUTE), trouble);
+    assert_eq!((reply.unwrap(), runs.load(Ordering::Relaxed)), ("b".into(), 1));
+    assert_eq!(Arc::strong_count(&runs), 1, "a stopped scope drops its handlers");
+    assert_eq!(b.serve("x", |_| async { "" }).unwrap_err(), ServeError::Stopped);
+}
