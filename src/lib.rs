@@ -130,6 +130,7 @@ pub use delivery::{ClosedReason, Gap, GapCause, MailboxOptions, Message, Overflo
 pub use driver::ScopeState;
 pub use driver::counting::{FloodCause, MemberCount};
 pub use driver::events::{Event, Events};
+pub use driver::groups::{GroupPage, GroupsError};
 pub use driver::member::Member;
 pub use driver::readiness::Reason;
 pub use driver::stats::Counters;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::Driver;
 use super::readiness::Reason;
 use super::session::Session;
-use crate::types::Peer;
+use crate::types::{Group, Peer};
 use crate::wire::CacheHead;
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capabilities;
@@ -84,6 +84,9 @@ pub(crate) trait Extension: Any + Send + Sync {
     ) -> Option<Served> {
         None
     }
+
+    /// Visits the groups in which this node has presence entries. `visit` may run under a lock.
+    fn visit_groups(&self, _visit: &mut dyn FnMut(&Group)) {}
 
     /// Starts handing this node's data over to other nodes. Notifies [`Driver::pulse`] on progress.
     fn drain(&self, _driver: &Driver) {}

@@ -38,6 +38,11 @@ impl Majority {
         Self { stable, lost: AtomicBool::new(false), shared: AtomicU64::new(0) }
     }
 
+    /// Returns the former view members that may still be running.
+    pub(super) fn absent(&self) -> Vec<Peer> {
+        self.stable.lock().absent().map(|(peer, _)| peer.clone()).collect()
+    }
+
     pub(super) fn is_lost(&self) -> bool {
         self.lost.load(Ordering::Acquire)
     }

@@ -22,6 +22,7 @@ pub(crate) mod events;
 pub(crate) mod extension;
 mod fanout;
 mod gaps;
+pub(crate) mod groups;
 mod inbound;
 mod majority;
 pub(crate) mod member;

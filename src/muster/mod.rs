@@ -5,6 +5,7 @@
 //! All clones share one `Handle`, whose drop stops the scope.
 
 mod broadcast;
+mod groups;
 mod hops;
 mod inbox;
 mod lifecycle;

@@ -267,6 +267,11 @@ impl<M: Clone> ClaimShard<M> {
             + self.gathered.len()
     }
 
+    /// Returns the groups with members.
+    pub(crate) fn held(&self) -> impl Iterator<Item = &Group> {
+        self.entries.iter().filter(|(_, entry)| !entry.members.is_empty()).map(|(group, _)| group)
+    }
+
     /// Lists the entries as `(group, state name, member count)`.
     pub(crate) fn list(&self) -> Vec<(Group, &'static str, usize)> {
         self.entries.iter().map(|(group, e)| (group.clone(), e.state.name(), e.members.len())).collect()

@@ -66,6 +66,11 @@ impl<M: Clone> Node<M> {
         all
     }
 
+    /// Visits the groups with local members, in no particular order. `visit` runs under a shard's lock.
+    pub(crate) fn visit_groups(&self, visit: &mut dyn FnMut(&Group)) {
+        self.claims.iter().for_each(|shard| shard.with(|shard| shard.held().for_each(&mut *visit)));
+    }
+
     /// Lists the routing table as `(group, source, version, present)`, sorted. `present` is `false` for a
     /// tombstone. Omits rows of closed connections that the sweep has not removed yet.
     pub fn rows(&self) -> Vec<(Group, Peer, u64, bool)> {

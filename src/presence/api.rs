@@ -9,8 +9,10 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 
 use super::driver::{command, poll, release, wait};
+use super::queries::until_answered;
 use super::types::{
-    Count, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Record, Snapshot,
+    Count, EntryId, MAX_KEY_LEN, MAX_LEAVE_DELAY, MAX_META_LEN, PresenceError, PresenceEvent, Record,
+    Snapshot, WatchOptions,
 };
 use crate::driver::Driver;
 use crate::muster::Muster;
@@ -59,7 +61,7 @@ impl Muster {
     }
 }
 
-fn checked_key(key: &str) -> Result<Arc<str>, PresenceError> {
+pub(super) fn checked_key(key: &str) -> Result<Arc<str>, PresenceError> {
     let given = key.len();
     if (1..=MAX_KEY_LEN).contains(&given) { Ok(key.into()) } else { Err(PresenceError::KeyLength { given }) }
 }
@@ -70,14 +72,8 @@ fn checked_meta(meta: &[u8]) -> Result<Box<[u8]>, PresenceError> {
 }
 
 /// Waits for the initial discovery. Before it, an empty list would look complete.
-async fn until_settled(driver: &Driver) -> Result<(), PresenceError> {
-    if !driver.node.with_published(|published| published.settled) {
-        let (mut states, waited) = (driver.state.subscribe(), driver.config.join_timeout);
-        let settled = states.wait_for(|state| state.settled || state.stopped || state.superseded);
-        if tokio::time::timeout(waited, settled).await.is_err() {
-            return Err(PresenceError::NotSettled { waited });
-        }
-    }
+pub(super) async fn until_settled(driver: &Driver) -> Result<(), PresenceError> {
+    driver.until_discovered().await.map_err(|waited| PresenceError::NotSettled { waited })?;
     if driver.is_stopped() { Err(PresenceError::Stopped) } else { Ok(()) }
 }
 
@@ -156,10 +152,18 @@ impl fmt::Debug for Tracked {
 #[derive(Clone)]
 pub struct Presence {
     driver: Weak<Driver>,
-    group: Group,
+    pub(super) group: Group,
 }
 
 impl Presence {
+    /// Checks the group's name, and returns the driver once discovery has finished.
+    pub(super) async fn settled_driver(&self) -> Result<Arc<Driver>, PresenceError> {
+        let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
+        self.group.check(driver.config.max_group_len)?;
+        until_settled(&driver).await?;
+        Ok(driver)
+    }
+
     /// Returns the group's entries on all nodes.
     ///
     /// # Errors
@@ -179,6 +183,7 @@ impl Presence {
     /// Counts the group's entries and distinct keys on all nodes.
     ///
     /// Unless this node watches the group, this transfers the entries as [`Presence::list`] does.
+    /// [`Presence::count_entries`] transfers none.
     ///
     /// # Errors
     /// The same as [`Presence::watch`].
@@ -200,12 +205,29 @@ impl Presence {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn watch(&self) -> Result<Watcher, PresenceError> {
-        let (driver, group) = (self.driver.upgrade().ok_or(PresenceError::Stopped)?, &self.group);
-        group.check(driver.config.max_group_len)?;
-        until_settled(&driver).await?;
-        let number = command(&driver, |node| node.watch(group))?;
+        self.watch_with(WatchOptions::default()).await
+    }
+
+    /// Starts watching the group, with a [leave delay](crate::guide::presence#leave-delay).
+    ///
+    /// # Errors
+    /// The same as [`Presence::watch`], and [`PresenceError::LeaveDelay`] if the delay is too long.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn watch_with(&self, options: WatchOptions) -> Result<Watcher, PresenceError> {
+        let (group, delay) = (&self.group, options.leave_delay);
+        if delay > MAX_LEAVE_DELAY {
+            return Err(PresenceError::LeaveDelay { given: delay });
+        }
+        let driver = self.settled_driver().await?;
+        let number = command(&driver, |node| node.watch(group, delay))?;
         let watcher = Watcher { driver: self.driver.clone(), group: group.clone(), number };
         until_started(&driver, group, number).await?;
+        // After the round, so that the other nodes have seen the leaves that this node's snapshot reflects.
+        if let Some(query) = command(&driver, |node| node.recall(group, delay))? {
+            until_answered(&driver, number, query).await?;
+        }
         Ok(watcher)
     }
 }

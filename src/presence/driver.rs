@@ -22,7 +22,7 @@ use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::driver::session::Session;
 use crate::sync::Mutex;
-use crate::types::{Lane, Peer};
+use crate::types::{Group, Lane, Peer};
 use crate::wire::WireError;
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::{Capabilities, Capability};
@@ -56,7 +56,7 @@ struct Sender {
 struct State {
     node: Node,
     senders: BTreeMap<LinkId, Arc<Sender>>,
-    /// The waiting callers, by the number of their entry or watcher.
+    /// The waiting callers, by the number of their entry, watcher or query.
     wakers: BTreeMap<u64, Waker>,
     /// A superseded node refuses commands. It remains a directory for the peers that are still connected to
     /// it.
@@ -80,6 +80,7 @@ pub(crate) struct Presences {
     /// `None` before the scope has started and after it has stopped.
     state: Mutex<Option<State>>,
     timer: LazyTask,
+    delay_timer: LazyTask,
     /// The callbacks of [`Extension`] that only borrow the driver need it to start tasks.
     driver: OnceLock<Weak<Driver>>,
 }
@@ -87,16 +88,18 @@ pub(crate) struct Presences {
 /// Gives the node an input and carries out its effects.
 fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, PresenceError> {
     let this = driver.extension::<Presences>().ok_or(PresenceError::Stopped)?;
-    let (mut senders, mut wakers, mut tick) = (Vec::new(), Vec::new(), false);
+    let (mut senders, mut wakers, mut tick, mut deadline) = (Vec::new(), Vec::new(), false, false);
     let result = {
         let mut state = this.state.lock();
         let state = state.as_mut().ok_or(PresenceError::Stopped)?;
+        state.node.handle_time(driver.now());
         let result = act(state);
         for effect in state.node.poll_effects() {
             match effect {
                 Effect::Transmit(id) => senders.extend(state.senders.get(&id).cloned()),
                 Effect::Wake(number) => wakers.extend(state.wakers.remove(&number)),
                 Effect::Tick => tick = true,
+                Effect::Deadline => deadline = true,
             }
         }
         result
@@ -107,6 +110,9 @@ fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, Pr
     }
     if tick {
         this.timer.wake(|| drop(owned().map(|driver| driver.spawn_lasting("presence timer", run_timer))));
+    }
+    if deadline {
+        this.delay_timer.wake(|| drop(owned().map(|driver| driver.spawn_lasting("leave delay", run_delays))));
     }
     wakers.into_iter().for_each(Waker::wake);
     Ok(result)
@@ -170,21 +176,11 @@ impl Sender {
         let is_current = |state: &State| state.senders.get(&self.id).is_some_and(|it| Arc::ptr_eq(it, self));
         update(driver, |state| is_current(state).then(|| act(&mut state.node))).ok()?
     }
-
-    fn may_send(&self) -> bool {
-        let supports = |session: &Arc<Session>| session.capabilities().is_some_and(supports_presence);
-        self.session.as_ref().is_none_or(supports)
-    }
-}
-
-fn supports_presence(capabilities: Capabilities) -> bool {
-    capabilities.has(Capability::Presence)
 }
 
 async fn run_sender(driver: Arc<Driver>, sender: Arc<Sender>) {
-    let next = |node: &mut Node| sender.may_send().then(|| node.poll_batch(sender.id)).flatten();
     let mut turn = BoundedYield::new();
-    while let Some(batch) = sender.with_node(&driver, next) {
+    while let Some(batch) = sender.with_node(&driver, |node| node.poll_batch(sender.id)) {
         let Some(batch) = batch else {
             sender.task.notifier.notified().await;
             continue;
@@ -227,6 +223,18 @@ async fn run_timer(driver: Arc<Driver>) {
     }
 }
 
+/// Gives the node the time at each of its deadlines, as every [`update`] does.
+async fn run_delays(driver: Arc<Driver>) {
+    let Some(this) = driver.extension::<Presences>() else { return };
+    while let Ok(deadline) = update(&driver, |state| state.node.next_deadline()) {
+        let changed = this.delay_timer.notifier.notified();
+        match deadline {
+            Some(due) => _ = tokio::time::timeout(due.saturating_sub(driver.now()), changed).await,
+            None => changed.await,
+        }
+    }
+}
+
 // An input fails only after the scope has stopped, and is then irrelevant.
 impl Extension for Presences {
     fn start(&self, driver: &Arc<Driver>) {
@@ -254,7 +262,9 @@ impl Extension for Presences {
             |sender: &&Arc<Sender>| sender.session.as_ref().is_some_and(|it| Arc::ptr_eq(it, session));
         let sender = update(driver, |state| {
             let sender = state.senders.get(&id).filter(is_current).cloned()?;
-            if !supports_presence(learned) {
+            if learned.has(Capability::Presence) {
+                state.node.handle_peer_supported(id, learned.has(Capability::RoomQueries));
+            } else {
                 state.senders.remove(&id);
                 state.node.handle_peer_unsupported(id);
             }
@@ -284,6 +294,7 @@ impl Extension for Presences {
             let wakers = update(driver, |state| {
                 state.superseded = true;
                 state.node.untrack_all();
+                state.node.unlisten();
                 std::mem::take(&mut state.wakers)
             });
             wakers.into_iter().flat_map(BTreeMap::into_values).for_each(Waker::wake);
@@ -305,6 +316,10 @@ impl Extension for Presences {
             let applied = update(driver, |state| state.node.handle_batch(link_id(from), &batch));
             applied.map(|()| Bytes::new()).map_err(|_| Declined::Busy)
         })
+    }
+
+    fn visit_groups(&self, visit: &mut dyn FnMut(&Group)) {
+        self.state.lock().iter().flat_map(|state| state.node.groups()).for_each(visit);
     }
 
     fn close(&self, _driver: &Driver) {

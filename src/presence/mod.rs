@@ -1,7 +1,8 @@
 //! The users online in a group, across the cluster.
 //!
 //! [`Muster::track`](crate::Muster::track) adds an entry, which lives as long as its [`Tracked`] guard.
-//! [`Muster::presence`](crate::Muster::presence) lists, counts or watches the entries of a group. The
+//! [`Muster::presence`](crate::Muster::presence) lists, counts or watches the entries of a group.
+//! [`Muster::watch_groups`](crate::Muster::watch_groups) reports the groups that fill or empty. The
 //! [guide](crate::guide::presence) has the guarantees and the limits.
 //!
 //! ```
@@ -25,9 +26,14 @@
 mod api;
 pub(crate) mod driver;
 pub(crate) mod node;
+mod queries;
 mod types;
 
 pub use api::{Presence, Tracked, Watcher};
+pub use queries::GroupWatcher;
 #[cfg(feature = "testing")]
 pub(crate) use types::Record;
-pub use types::{Count, Entry, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Snapshot};
+pub use types::{
+    Count, Entry, EntryCount, EntryId, GroupEvent, MAX_KEY_LEN, MAX_LEAVE_DELAY, MAX_META_LEN, PresenceError,
+    PresenceEvent, Snapshot, WatchOptions,
+};

@@ -12,6 +12,8 @@ use crate::types::{Group, NameError, NodeId, Peer};
 pub const MAX_KEY_LEN: usize = 1 << 10;
 /// The maximum length of an entry's metadata, in bytes.
 pub const MAX_META_LEN: usize = 8 << 10;
+/// The maximum of [`WatchOptions::leave_delay`].
+pub const MAX_LEAVE_DELAY: Duration = Duration::from_secs(3600);
 
 /// Identifies an entry across the cluster. It is the same on every node, survives updates and network
 /// splits, and is never reused.
@@ -65,7 +67,7 @@ impl Record {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Entry {
     id: EntryId,
-    record: Record,
+    pub(crate) record: Record,
 }
 
 impl Entry {
@@ -111,7 +113,7 @@ pub struct Snapshot {
     /// The entries, sorted by id: by node, and oldest first within a node.
     pub entries: Vec<Entry>,
     /// The nodes that may have entries and did not answer, sorted. Their entries may be absent or out of
-    /// date.
+    /// date. It includes the nodes that a peer is connected to and this node is not.
     pub missing: Vec<NodeId>,
 }
 
@@ -137,6 +139,49 @@ pub struct Count {
     pub missing: Vec<NodeId>,
 }
 
+/// The result of [`Presence::count_entries`](super::Presence::count_entries).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct EntryCount {
+    /// The number of entries.
+    pub entries: usize,
+    /// See [`Snapshot::missing`].
+    pub missing: Vec<NodeId>,
+}
+
+/// The options of [`Presence::watch_with`](super::Presence::watch_with).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct WatchOptions {
+    pub(super) leave_delay: Duration,
+}
+
+impl WatchOptions {
+    /// Keeps a key's last entry for this long after it has left, so that a user who reconnects stays online.
+    ///
+    /// Choose a little more than a client needs to reconnect. Range: up to [`MAX_LEAVE_DELAY`]. Default: zero.
+    pub fn leave_delay(mut self, delay: Duration) -> Self {
+        self.leave_delay = delay;
+        self
+    }
+}
+
+/// An item of a [`GroupWatcher`](super::GroupWatcher).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GroupEvent {
+    /// The group has got its first entry in the cluster.
+    Occupied(Group),
+    /// The group has lost its last entry in the cluster.
+    Vacated(Group),
+    /// Too many reports were outstanding on this node, so some groups were vacated without one.
+    #[non_exhaustive]
+    Lagged {
+        /// The number of dropped reports.
+        missed: u64,
+    },
+}
+
 /// An item of a [`Watcher`](super::Watcher).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -147,7 +192,7 @@ pub enum PresenceEvent {
     Join {
         /// The new entry.
         entry: Entry,
-        /// True if the key had no other entry in the group, on any node.
+        /// True if this watcher has no other entry of the key, from any node.
         first: bool,
     },
     /// The metadata of an entry has changed.
@@ -159,7 +204,10 @@ pub enum PresenceEvent {
     Leave {
         /// The entry, as this watcher last saw it.
         entry: Entry,
-        /// True if the key has no other entry in the group, on any node.
+        /// True if this watcher has no other entry of the key, from any node.
+        ///
+        /// Changes of different nodes arrive in any order. If a user moves to another node, the old entry's leave
+        /// can therefore precede the new entry's join. [`WatchOptions::leave_delay`] hides that.
         last: bool,
     },
 }
@@ -199,6 +247,21 @@ pub enum PresenceError {
         /// The nodes that did not answer.
         nodes: Vec<NodeId>,
     },
+    /// The leave delay is longer than [`MAX_LEAVE_DELAY`].
+    #[error("a leave delay of {given:?} was given; at most {MAX_LEAVE_DELAY:?} is allowed (MAX_LEAVE_DELAY)")]
+    LeaveDelay {
+        /// The rejected delay.
+        given: Duration,
+    },
+    /// The call needs a capability that some peers lack.
+    #[error("this call needs the capability room-queries, which {nodes:?} lack; upgrade those nodes")]
+    NeedsUpgrade {
+        /// The peers of an older release, sorted.
+        nodes: Vec<NodeId>,
+    },
+    /// This node already has a [`GroupWatcher`](super::GroupWatcher).
+    #[error("this node already has a group watcher; drop it before opening another")]
+    AlreadyWatching,
     /// This node is draining and accepts no new entries.
     #[error("failed to track: this node is draining; track on another node")]
     Draining,

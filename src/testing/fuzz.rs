@@ -23,6 +23,7 @@ use crate::wire::{self as frames, Incoming};
 #[cfg(feature = "cache")]
 mod cache;
 mod gaps;
+mod groups;
 #[cfg(feature = "cache")]
 mod msgpack;
 #[cfg(feature = "presence")]
@@ -35,6 +36,7 @@ pub use cache::{
     cache_frame, cache_message, cache_node, cache_pattern, cache_store, cache_term, session_token,
 };
 pub use gaps::gap_report;
+pub use groups::group_page;
 #[cfg(feature = "cache")]
 pub use msgpack::cache_msgpack;
 #[cfg(feature = "presence")]

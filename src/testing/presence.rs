@@ -4,6 +4,8 @@
 //! stop at different times, stalled links, false suspicions, retransmissions and slow watchers. The oracle
 //! checks every event. Then the faults end, and every watcher must equal the truth, first with the links that
 //! are still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
+//!
+//! Half of the seeds add leave delays, queries and group events, sometimes beside a node of release 0.1.1.
 
 mod cluster;
 mod oracle;
@@ -32,12 +34,14 @@ pub struct Options {
     pub mutation: Option<Mutation>,
     /// Whether to shrink a failing schedule, which is slow.
     pub shrink: bool,
+    /// Whether the schedule has leave delays, queries and group events. True for an even seed.
+    pub room_queries: bool,
 }
 
 impl Options {
     /// Returns the options for a run of the correct protocol.
     pub fn new(seed: u64) -> Self {
-        Self { seed, steps: 300, mutation: None, shrink: false }
+        Self { seed, steps: 300, mutation: None, shrink: false, room_queries: seed % 2 == 0 }
     }
 }
 
@@ -55,6 +59,10 @@ pub struct Report {
     pub resyncs: u64,
     /// The joins, updates and leaves that the oracle checked.
     pub diffs: u64,
+    /// The look-ups and counts that the oracle checked.
+    pub queries: u64,
+    /// The group events that the oracle checked.
+    pub group_events: u64,
 }
 
 /// A run that violated a guarantee. Its `Display` includes the schedule.
@@ -116,6 +124,42 @@ enum Step {
     Suspect(usize, usize),
     Restart(usize),
     Tick(usize),
+    Room(RoomStep),
+}
+
+/// A step that a node of release 0.1.1 does not take.
+#[derive(Clone, Copy, Debug)]
+enum RoomStep {
+    /// Adds a watcher with a leave delay.
+    Watch {
+        node: usize,
+        group: usize,
+    },
+    /// Looks up a key, or counts the entries.
+    Query {
+        node: usize,
+        group: usize,
+        key: Option<usize>,
+    },
+    /// Opens or closes a node's stream of group events.
+    Listen(usize),
+    ReadEvent(usize),
+    /// Lets this many milliseconds pass.
+    Wait(u64),
+    /// Ends all faults, and checks the quiescent cluster.
+    EndPeriod,
+}
+
+fn draw_room_step(random: &mut Random, nodes: usize, groups: usize) -> Step {
+    let (node, group, nth) = (random.below(nodes), random.below(groups), random.below(64));
+    Step::Room(match random.below(100) {
+        0..12 => RoomStep::Watch { node, group },
+        12..37 => RoomStep::Query { node, group, key: Some(nth % 4).filter(|key| *key < 3) },
+        37..42 => RoomStep::Listen(node),
+        42..75 => RoomStep::ReadEvent(node),
+        75..92 => RoomStep::Wait(nth as u64 * 10),
+        _ => RoomStep::EndPeriod,
+    })
 }
 
 fn draw(random: &mut Random, nodes: usize, groups: usize) -> Step {
@@ -149,15 +193,21 @@ fn draw(random: &mut Random, nodes: usize, groups: usize) -> Step {
 /// # Errors
 /// Returns the first violation, with the schedule that led to it.
 pub fn run(options: &Options) -> Result<Report, Failure> {
-    let Options { seed, steps, mutation, shrink } = *options;
+    let Options { seed, steps, mutation, shrink, room_queries } = *options;
     let mut random = Random::new(seed);
     let (nodes, groups) = (random.between(2, 4), [1, 3, 8, 16][random.below(4)]);
     // Batches and logs of a few items, so that small groups span batches and overflow logs.
     let (batch_bytes, log_bytes) = ([1, 1, 200, 2_000][random.below(4)], [300, 4_000][random.below(2)]);
-    let settings = Settings { batch_bytes, log_bytes, rules: mutation.map_or(Rules::all(), Rules::broken) };
+    let rules = mutation.map_or(Rules::all(), Rules::broken);
+    let settings = Settings { batch_bytes, log_bytes, rules, ..Settings::default() };
+    let old = if room_queries { usize::from(random.one_in(5)) } else { nodes };
     let mut schedule = vec![Step::Heal];
-    schedule.extend((0..steps).map(|_| draw(&mut random, nodes, groups)));
-    let build = || Cluster::new(nodes, settings);
+    schedule.extend((old..nodes).map(|node| Step::Room(RoomStep::Listen(node))));
+    for _ in 0..steps {
+        let draw = if room_queries && random.one_in(3) { draw_room_step } else { draw };
+        schedule.push(draw(&mut random, nodes, groups));
+    }
+    let build = || Cluster::new(nodes, old, settings);
     let mut cluster = build();
     let Some((applied, mut violation)) = kit::replay(&mut cluster, &schedule, seed) else {
         return Ok(cluster.report());

@@ -40,6 +40,8 @@ pub(crate) enum Service {
     Status = 7,
     /// A batch of presence messages. Needs the capability `Presence`.
     Presence = 10,
+    /// A page of the peer's groups. Needs the capability `RoomQueries`.
+    Groups = 11,
     /// A request to one of the application's handlers. Earlier releases decline it as unknown.
     Requests = 13,
 }
@@ -85,6 +87,7 @@ impl Service {
             Self::Departures,
             Self::Status,
             Self::Presence,
+            Self::Groups,
             Self::Requests,
         ];
         all.into_iter().find(|service| *service as u8 == number)

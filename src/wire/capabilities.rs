@@ -45,6 +45,9 @@ pub(crate) enum Capability {
     CacheSplits = 12,
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,
+    /// The node lists its groups. If it takes part in presence, it also answers presence queries and takes part in
+    /// group events.
+    RoomQueries = 17,
     /// The node accepts a broadcast to several groups.
     GroupLists = 18,
 }
@@ -63,6 +66,7 @@ const ALL: [(Capability, &str); 13] = [
     (Capability::Presence, "presence"),
     (Capability::KeepsOrder, "keeps-order"),
     (Capability::CacheSplits, "cache-splits"),
+    (Capability::RoomQueries, "room-queries"),
     (Capability::GroupLists, "group-lists"),
 ];
 
@@ -131,10 +135,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 94, 0, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 94, 2, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","room-queries"]"#
         );
     }
 

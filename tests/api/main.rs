@@ -7,6 +7,7 @@ mod compatibility;
 mod congestion;
 mod explain;
 mod gaps;
+mod groups;
 mod handle;
 mod hazard_index;
 mod health;

@@ -1,14 +1,16 @@
 //! Presence through the public API, on the memory network and a paused clock.
 
 mod cost;
+mod delay;
 mod faults;
+mod group_events;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use muster_router::presence::{
-    Entry, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Tracked, Watcher,
+    Entry, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Tracked, WatchOptions, Watcher,
 };
 use muster_router::transport::memory::{Fault, Network};
 use muster_router::{Muster, NameError};
@@ -99,6 +101,8 @@ async fn a_watcher_gets_a_snapshot_and_then_diffs() {
     let (count, list) = (a.presence("room").count().await.unwrap(), b.presence("room").list().await.unwrap());
     assert_eq!((count.entries, count.keys, count.missing.len()), (3, 2, 0));
     assert_eq!((list.keys(), list.entries[1].id()), (vec!["ada", "bob"], laptop.id()));
+    assert_eq!(c.presence("room").get("ada").await.unwrap().entries, list.entries[..2]);
+    assert_eq!(c.presence("room").count_entries().await.unwrap().entries, 3);
 
     laptop.update("typing").unwrap();
     assert_eq!(next(&mut watcher).await, "update ada@b typing");
@@ -182,6 +186,7 @@ async fn invalid_input_gets_an_error_that_names_the_limit() {
         "{error}"
     );
     assert_eq!(a.track("room", "", "").await.unwrap_err(), PresenceError::KeyLength { given: 0 });
+    assert_eq!(a.presence("room").get("").await.unwrap_err(), PresenceError::KeyLength { given: 0 });
     let unnamed = PresenceError::Name(NameError::GroupLength { given: 0, max: 1024 });
     assert_eq!(a.track("", "ada", "").await.unwrap_err(), unnamed);
     assert_eq!(a.presence("").list().await.unwrap_err(), unnamed);

@@ -7,6 +7,7 @@ targets! {
     gap_report, 20_000, fuzz::gap_report;
     size_limits, 2_000, fuzz::size_limits;
     request, 5_000, fuzz::request;
+    group_page, 10_000, fuzz::group_page;
     config, 50_000, |input| {
         fuzz::config(input, |text| serde_json::from_slice(text).ok(), |config| serde_json::to_vec(config).ok())
     };

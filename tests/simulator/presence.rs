@@ -30,7 +30,9 @@ fn watchers_equal_the_truth_after_seeded_faults() {
     let (lists, resyncs, diffs) =
         (total(|it| it.complete_lists), total(|it| it.resyncs), total(|it| it.diffs));
     println!("checked {lists} complete lists, {resyncs} snapshots for slow watchers and {diffs} diffs");
-    assert!(lists > 0 && resyncs > 0 && diffs > 0);
+    let (queries, events) = (total(|it| it.queries), total(|it| it.group_events));
+    println!("checked {queries} queries and {events} group events");
+    assert!(lists > 0 && resyncs > 0 && diffs > 0 && queries > 0 && events > 0);
 }
 
 // Catches: a group that is first watched while a link is direct, and never subscribes to that link.
@@ -47,6 +49,7 @@ fn first_seed(mutation: Mutation) -> u64 {
         Mutation::DirectoryIgnoresPromises => 76,
         Mutation::PlacementNotCompared => 38,
         Mutation::OldFeedApplied => 190,
+        Mutation::VacancyNotChecked => 500,
         _ => 1,
     }
 }
@@ -55,16 +58,23 @@ fn first_seed(mutation: Mutation) -> u64 {
 #[test]
 fn every_mutation_is_caught() {
     let mut survivors = Vec::new();
-    for mutation in MUTATIONS {
-        let fails = |seed| {
+    let first_of_rooms =
+        MUTATIONS.iter().position(|it| *it == Mutation::LeaveNotDelayed).expect("it is listed");
+    for (index, mutation) in MUTATIONS.iter().enumerate() {
+        let options = |seed| {
             let mut options = Options::new(seed);
+            options.room_queries = index >= first_of_rooms;
+            options
+        };
+        let fails = |seed| {
+            let mut options = options(seed);
             options.mutation = Some(*mutation);
             run(&options).err().map(|failure| (seed, failure.violation.promise))
         };
         match (first_seed(*mutation)..).take(5_000).find_map(fails) {
             Some((seed, promise)) => {
                 println!("{mutation:?}: seed {seed} violates \"{promise}\"");
-                assert!(run(&Options::new(seed)).is_ok(), "seed {seed} also fails without {mutation:?}");
+                assert!(run(&options(seed)).is_ok(), "seed {seed} also fails without {mutation:?}");
             }
             None => survivors.push(mutation),
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Mutation;
 use super::link_map::LinkMap;
-use super::links::{LinkId, Links, Topic};
+use super::links::{LinkId, Links, Placement, Topic};
 use super::message::{Answer, Lookup, Message};
 use crate::types::Group;
 
@@ -78,14 +78,25 @@ impl Directory {
 
     pub(super) fn poll_owners(&mut self, links: &Links, to: LinkId, group: &Group) -> Option<Message> {
         let listing = self.groups.get_mut(group)?;
-        let answer = listing.watchers.get_mut(to)?.take().map(|Lookup { round, placement }| {
-            let unpromised =
-                links.unpromised(placement).filter(|_| !links.breaks(Mutation::DirectoryIgnoresPromises));
-            // With another placement, the watcher may have peers that this node does not know.
-            let same_peers = placement == links.placement || links.breaks(Mutation::PlacementNotCompared);
-            Answer { round, unpromised: same_peers.then(|| unpromised.collect()) }
-        });
+        let lookup = listing.watchers.get_mut(to)?.take();
+        let answer = lookup.map(|it| Answer { round: it.round, unpromised: unpromised(links, it.placement) });
         Some(Message::Owners { owners: listing.owners.iter().copied().collect(), answer })
+    }
+
+    /// Returns the nodes that a query must ask, or `None` for all.
+    pub(super) fn nodes(
+        &self,
+        links: &Links,
+        group: &Group,
+        placement: Placement,
+        watchers: bool,
+    ) -> Option<Vec<LinkId>> {
+        let ignores_promises = links.breaks(Mutation::QueryIgnoresPromises);
+        let mut nodes = if ignores_promises { Vec::new() } else { unpromised(links, placement)? };
+        if let Some(listing) = self.groups.get(group) {
+            nodes.extend(listing.owners.iter().chain(listing.watchers.keys().filter(|_| watchers)));
+        }
+        Some(nodes)
     }
 
     fn edit(&mut self, group: &Group, edit: impl FnOnce(&mut Listing)) {
@@ -95,4 +106,13 @@ impl Directory {
             self.groups.remove(group);
         }
     }
+}
+
+/// Returns the nodes that may have entries without being registered here, or `None` for all.
+fn unpromised(links: &Links, placement: Placement) -> Option<Vec<LinkId>> {
+    let unpromised =
+        links.unpromised(placement).filter(|_| !links.breaks(Mutation::DirectoryIgnoresPromises));
+    // With another placement, the asking node may have peers that this node does not know.
+    let same_peers = placement == links.placement || links.breaks(Mutation::PlacementNotCompared);
+    same_peers.then(|| unpromised.collect())
 }

@@ -18,7 +18,10 @@ fn batches() {
         Message::Unsubscribe,
         Message::Changes { id: 5, changes, synced: Some(1) },
     ];
-    assert_covers::<Message>(&messages, &[]);
+    assert_covers::<Message>(
+        &messages,
+        &["Peers", "Ask", "Reply", "Listening", "Tenure", "Settled", "Repeat"],
+    );
     let batch = |message| Batch { seq: 300, promise: Some(9), messages: vec![("g".into(), message)] };
     check_postcard("presence", &messages.map(batch));
 }

@@ -7,12 +7,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::message::{Batch, Message};
+use super::message::{Batch, Message, Question, peer_len};
 use super::{Effect, Mutation, Settings};
-use crate::types::{Group, Peer};
+use crate::types::{Group, NodeId, Peer};
 
 /// The hash of a peer's name and incarnation. It is part of the wire format.
 pub(crate) type LinkId = u64;
@@ -21,6 +22,8 @@ pub(crate) type Placement = u64;
 
 /// The number of ticks for which placements must differ before watchers bypass the directories.
 const DIRECT_AFTER_TICKS: u8 = 2;
+/// The limit on a list of peers, which must fit a batch.
+const MAX_PEERS_BYTES: usize = 48 << 10;
 
 pub(crate) fn link_id(peer: &Peer) -> LinkId {
     xxh3_64_with_seed(peer.node.as_bytes(), peer.incarnation.get())
@@ -34,6 +37,26 @@ pub(super) enum Topic {
     Owners,
     Subscription,
     Changes,
+    // The topics from here on need the capability `RoomQueries`.
+    Ask(u64),
+    Reply(u64),
+    Listening,
+    Tenure,
+    Settled(u64),
+    Repeat,
+}
+
+/// The lists of peers that the two ends of a link exchange while their placements differ.
+#[derive(Debug, Default)]
+struct PeerLists {
+    /// True if the peer has begun a round or a query since this node's last batch.
+    wanted: bool,
+    /// True if the peer has this node's current list.
+    sent: bool,
+    /// The peer's list, and its placement at the time.
+    theirs: Option<(Placement, Vec<Peer>)>,
+    /// The nodes in that list to which this node has no link.
+    unreached: Vec<NodeId>,
 }
 
 /// One session with a peer.
@@ -41,6 +64,11 @@ pub(super) enum Topic {
 pub(super) struct Link {
     pub(super) peer: Peer,
     pub(super) suspect: bool,
+    /// Whether the peer has the capability `RoomQueries`. Nothing is sent until that is known.
+    pub(super) room_queries: Option<bool>,
+    /// The peer's unanswered questions, by query.
+    pub(super) questions: BTreeMap<u64, Question>,
+    lists: PeerLists,
     queue: VecDeque<(Topic, Group)>,
     queued: BTreeSet<(Topic, Group)>,
     /// The unacknowledged batch. There is at most one.
@@ -75,6 +103,14 @@ pub(super) struct Links {
     pub(super) all: BTreeMap<LinkId, Link>,
     pub(super) placement: Placement,
     pub(super) effects: Vec<Effect>,
+    pub(super) me: LinkId,
+    /// Grows whenever the placement or a peer's promise changes.
+    pub(super) epoch: u64,
+    /// The nodes that have a stream of group events.
+    pub(super) listeners: BTreeSet<LinkId>,
+    pub(super) now: Duration,
+    /// The next deadline of each replica that has one.
+    pub(super) timers: BTreeSet<(Duration, Group)>,
     /// False until this node or a peer uses presence. An inactive node has no effects.
     active: bool,
     last_number: u64,
@@ -82,15 +118,23 @@ pub(super) struct Links {
 
 // Placement.
 impl Links {
-    pub(super) fn new(settings: Settings) -> Self {
-        Self {
+    pub(super) fn new(me: Peer, settings: Settings) -> Self {
+        let mut links = Self {
             settings,
             all: BTreeMap::new(),
             placement: 0,
             effects: Vec::new(),
+            me: link_id(&me),
+            epoch: 0,
+            listeners: BTreeSet::new(),
+            now: Duration::ZERO,
+            timers: BTreeSet::new(),
             active: false,
             last_number: 0,
-        }
+        };
+        links.add(me);
+        links.handle_capability(links.me, true);
+        links
     }
 
     /// Returns a number for an entry, a watcher or a subscription: at least 1, and higher than all before.
@@ -117,6 +161,16 @@ impl Links {
         best(group, self.all.keys().copied())
     }
 
+    /// Returns the reporter and the witness of this node's tenure in `group`, or `None` if no node listens.
+    pub(super) fn keepers(&self, group: &Group) -> Option<[LinkId; 2]> {
+        self.listeners.first()?;
+        let reporter = best(group, self.listeners.iter().copied());
+        if reporter != self.me || self.listeners.len() == 1 || self.breaks(Mutation::NoWitness) {
+            return Some([reporter; 2]);
+        }
+        Some([reporter, best(group, self.listeners.iter().copied().filter(|id| *id != self.me))])
+    }
+
     /// Returns the directory of `group` after the link `changed` was added or removed.
     pub(super) fn directory_after(&self, group: &Group, before: LinkId, changed: LinkId) -> LinkId {
         if self.all.contains_key(&changed) {
@@ -133,6 +187,9 @@ impl Links {
         let link = Link {
             peer,
             suspect: false,
+            room_queries: None,
+            questions: BTreeMap::new(),
+            lists: PeerLists::default(),
             queue: VecDeque::new(),
             queued: BTreeSet::new(),
             in_flight: None,
@@ -155,7 +212,10 @@ impl Links {
 
     fn place(&mut self) {
         self.placement = self.all.keys().fold(0, |sum, id| sum.wrapping_add(*id));
+        self.epoch += 1;
+        self.all.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.compare_peers(id));
         for link in self.all.values_mut() {
+            link.lists.sent = false;
             if std::mem::take(&mut link.promised) {
                 link.withdrawn_by = link.sent + 1;
             }
@@ -179,6 +239,10 @@ impl Links {
     pub(super) fn handle_promise(&mut self, from: LinkId, promise: Option<Placement>) {
         let Some(link) = self.all.get_mut(&from) else { return };
         if std::mem::replace(&mut link.promise, promise) != promise {
+            if link.lists.theirs.take_if(|(then, _)| promise.is_some_and(|now| now != *then)).is_some() {
+                link.lists.unreached.clear();
+            }
+            self.epoch += 1;
             self.effects.push(Effect::Tick);
         }
     }
@@ -199,7 +263,81 @@ impl Links {
             link.disagreed_ticks = if agrees { 0 } else { link.disagreed_ticks.saturating_add(1) };
             changed.extend((was_direct != link.is_direct()).then_some(*id));
         }
+        self.effects.extend(changed.iter().map(|id| Effect::Transmit(*id)));
         changed
+    }
+}
+
+// Nodes that cannot answer.
+impl Links {
+    pub(super) fn handle_capability(&mut self, id: LinkId, room_queries: bool) {
+        let Some(link) = self.all.get_mut(&id) else { return };
+        link.room_queries = Some(room_queries);
+        for (other, link) in &mut self.all {
+            link.lists.sent = false;
+            self.effects.extend(
+                (self.active && (*other == id || link.is_direct())).then_some(Effect::Transmit(*other)),
+            );
+        }
+    }
+
+    /// True if a query should wait for this peer.
+    pub(super) fn may_reply(&self, id: LinkId) -> bool {
+        self.all.get(&id).is_some_and(|link| !link.suspect && link.room_queries != Some(false))
+    }
+
+    /// Returns the nodes that a peer is connected to and this node is not.
+    pub(super) fn unreached(&self) -> impl Iterator<Item = NodeId> {
+        self.all.values().flat_map(|link| &link.lists.unreached).cloned()
+    }
+
+    /// False if some node is known to be out of reach of every query.
+    pub(super) fn reaches_all(&self) -> bool {
+        self.all.values().all(|link| link.lists.unreached.is_empty() && link.room_queries != Some(false))
+    }
+
+    pub(super) fn handle_peers(&mut self, from: LinkId, placement: Placement, peers: &[Peer]) {
+        if let Some(link) = self.all.get_mut(&from) {
+            link.lists.theirs = Some((placement, peers.to_vec()));
+            self.compare_peers(from);
+        }
+    }
+
+    fn compare_peers(&mut self, id: LinkId) {
+        let Some((_, theirs)) = self.all.get(&id).and_then(|link| link.lists.theirs.as_ref()) else { return };
+        let unreached = theirs.iter().filter(|peer| !self.all.contains_key(&link_id(peer)));
+        // The peer may not have noticed a restart yet.
+        let is_replaced = |old: &Peer| {
+            self.all.values().any(|it| it.peer.node == old.node && it.peer.incarnation > old.incarnation)
+        };
+        let unreached = unreached.filter(|peer| !is_replaced(peer)).map(|peer| peer.node.clone()).collect();
+        if let Some(link) = self.all.get_mut(&id) {
+            link.lists.unreached = unreached;
+        }
+    }
+
+    /// Notes that the peer has begun a round or a query, whose result must name the nodes that it cannot reach.
+    pub(super) fn offer_peers(&mut self, to: LinkId) {
+        self.all.get_mut(&to).into_iter().for_each(|link| link.lists.wanted = true);
+    }
+
+    pub(super) fn poll_peers(&mut self, to: LinkId) -> Option<Message> {
+        let shares = to != self.me && !self.breaks(Mutation::PeersNotShared);
+        let link = self.all.get_mut(&to).filter(|link| link.room_queries == Some(true) && shares)?;
+        let is_wanted = std::mem::take(&mut link.lists.wanted) || link.is_direct();
+        if !is_wanted || link.promise == Some(self.placement) || std::mem::replace(&mut link.lists.sent, true)
+        {
+            return None;
+        }
+        // A peer that has not answered yet may have no presence.
+        let peers =
+            self.all.values().filter(|link| link.room_queries.is_some()).map(|link| link.peer.clone());
+        let mut bytes = 0;
+        let fits = |peer: &Peer| {
+            bytes += peer_len(peer);
+            bytes <= MAX_PEERS_BYTES
+        };
+        Some(Message::Peers(self.placement, peers.take_while(fits).collect()))
     }
 }
 
@@ -214,6 +352,12 @@ impl Links {
             }
             link.queue.push_back((topic, group.clone()));
         }
+    }
+
+    /// Queues a topic that has no group for every node.
+    pub(super) fn mark_all(&mut self, topic: Topic) {
+        let all: Vec<LinkId> = self.all.keys().copied().collect();
+        all.into_iter().for_each(|to| self.mark(to, topic, &Group::from("")));
     }
 
     pub(super) fn pop(&mut self, to: LinkId) -> Option<(Topic, Group)> {

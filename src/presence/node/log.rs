@@ -30,10 +30,11 @@ impl Log {
         position < self.start
     }
 
-    /// Appends a diff whose key and metadata take `payload_bytes`.
-    pub(super) fn push(&mut self, event: PresenceEvent, payload_bytes: usize, max_bytes: usize) {
+    pub(super) fn push(&mut self, event: PresenceEvent, max_bytes: usize) {
+        use PresenceEvent::{Join, Leave, Update};
+        let (Join { entry, .. } | Update { entry } | Leave { entry, .. }) = &event else { return };
         if self.readers > 0 {
-            let bytes = size_of::<Diff>() + payload_bytes;
+            let bytes = size_of::<Diff>() + entry.record.len();
             self.diffs.push_back(Diff { event, bytes, unread: self.readers });
             self.bytes += bytes;
             self.trim(max_bytes);

@@ -1,11 +1,14 @@
 //! The presence messages. A [`Batch`] is the body of a call to `Service::Presence`, in postcard; the empty
 //! response acknowledges it. Variants are encoded by position: a new one goes last and needs a capability.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use super::links::{LinkId, Placement};
-use crate::presence::types::Record;
-use crate::types::Group;
+use crate::presence::types::{Entry, EntryId, Record};
+use crate::types::{Group, Peer};
 
 /// The messages of one call. The receiver applies them in one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +56,97 @@ pub(crate) enum Message {
         changes: Vec<(u64, Option<Record>)>,
         synced: Option<u64>,
     },
+    // The variants from here on need the capability `RoomQueries`.
+    /// The sender's peers under a placement that differs from the receiver's. Has no group.
+    Peers(Placement, Vec<Peer>),
+    /// A question of the sender's query with this number.
+    Ask(u64, Question),
+    Reply(u64, Reply),
+    /// Whether the sender has a stream of group events. Has no group.
+    Listening(bool),
+    /// Owner to reporter or witness: the sender's tenure.
+    Tenure(Notice),
+    /// Reporter to owner: the end of the tenure with this number needs no further report.
+    Settled(u64),
+    /// The sender reported groups as vacated before this session, perhaps during a split. Has no group.
+    Repeat,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Question {
+    /// To the directory: the nodes that may have entries, and optionally the watching nodes.
+    Nodes { placement: Placement, watchers: bool },
+    /// The number of the receiver's entries.
+    Count,
+    /// The receiver's entries of `key` whose numbers are above `after`.
+    Key { key: Arc<str>, after: u64 },
+    /// The departed entries of the receiver's view with this delay whose keys sort after `after`.
+    Departed { delay: Duration, after: Arc<str> },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    /// `None` stands for all nodes.
+    Nodes(Option<Vec<LinkId>>),
+    Count(u64),
+    /// One page, and the question for the next.
+    Entries {
+        entries: Vec<Found>,
+        next: Option<Question>,
+    },
+}
+
+impl Reply {
+    /// Returns the page that ends with the entry that reaches `budget`.
+    pub(super) fn page(
+        mut found: impl Iterator<Item = Found>,
+        budget: usize,
+        next: impl FnOnce(&Found) -> Question,
+    ) -> Self {
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        while let Some(entry) = (bytes < budget).then(|| found.next()).flatten() {
+            bytes += entry.max_len();
+            entries.push(entry);
+        }
+        let next = entries.last().filter(|_| found.next().is_some()).map(next);
+        Self::Entries { entries, next }
+    }
+}
+
+/// An entry in a reply.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Found {
+    pub(crate) id: EntryId,
+    pub(crate) record: Record,
+    /// The rest of a departed entry's leave delay.
+    pub(crate) remaining: Duration,
+}
+
+impl Found {
+    pub(super) fn new(entry: Entry, remaining: Duration) -> Self {
+        Self { id: entry.id().clone(), record: entry.record, remaining }
+    }
+
+    pub(super) fn entry(&self) -> Entry {
+        Entry::new(&self.id.owner, self.id.number, self.record.clone())
+    }
+
+    fn max_len(&self) -> usize {
+        self.id.owner.node.as_bytes().len() + change_len(Some(&self.record))
+    }
+}
+
+/// The state of an owner's tenure, and the receiver's role in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Notice {
+    Report {
+        number: u64,
+        ended: bool,
+    },
+    Witness(u64),
+    /// Other nodes keep the tenure now.
+    Moved,
+    Gone,
 }
 
 /// Asks a directory which nodes may have entries without being registered.
@@ -85,9 +179,31 @@ impl Message {
             Self::Changes { changes, .. } => changes.iter().map(|(_, it)| change_len(it.as_ref())).sum(),
             Self::Register | Self::Unregister | Self::Watch(_) | Self::Unwatch => 0,
             Self::Subscribe { .. } | Self::Unsubscribe => 0,
+            Self::Peers(_, peers) => peers.iter().map(peer_len).sum(),
+            Self::Ask(_, question) => question.max_len(),
+            Self::Reply(_, Reply::Nodes(nodes)) => nodes.as_ref().map_or(0, Vec::len) * ID_BYTES,
+            Self::Reply(_, Reply::Entries { entries, next }) => {
+                entries.iter().map(Found::max_len).chain(next.iter().map(Question::max_len)).sum()
+            }
+            Self::Reply(_, Reply::Count(_)) | Self::Listening(_) | Self::Tenure(_) => 0,
+            Self::Settled(_) | Self::Repeat => 0,
         };
         OVERHEAD_BYTES + variable
     }
+}
+
+impl Question {
+    fn max_len(&self) -> usize {
+        match self {
+            Self::Key { key, .. } | Self::Departed { after: key, .. } => key.len(),
+            Self::Nodes { .. } | Self::Count => 0,
+        }
+    }
+}
+
+/// Returns an upper bound on the encoded length of a peer.
+pub(super) fn peer_len(peer: &Peer) -> usize {
+    peer.node.as_bytes().len() + 12
 }
 
 /// Returns an upper bound on the encoded length of one change.
@@ -98,6 +214,38 @@ pub(super) fn change_len(record: Option<&Record>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // Catches: a change of the encoding of the messages that release 0.1.1 lacks.
+    #[test]
+    fn golden_bytes_of_room_queries() {
+        let (owner, second) = (crate::golden::peer("a"), Duration::new(1, 2));
+        let found = Found::new(Entry::new(&owner, 3, Record::new("k".into(), [7].into())), second);
+        let page = Reply::Entries { entries: vec![found], next: Some(Question::Count) };
+        let samples: [(Message, &[u8]); 15] = [
+            (Message::Peers(1, vec![owner]), b"\x08\x01\x01\x01a\xac\x02"),
+            (Message::Ask(5, Question::Nodes { placement: 2, watchers: true }), b"\x09\x05\x00\x02\x01"),
+            (Message::Ask(5, Question::Count), b"\x09\x05\x01"),
+            (Message::Ask(5, Question::Key { key: "k".into(), after: 3 }), b"\x09\x05\x02\x01k\x03"),
+            (
+                Message::Ask(5, Question::Departed { delay: second, after: "k".into() }),
+                b"\x09\x05\x03\x01\x02\x01k",
+            ),
+            (Message::Reply(5, Reply::Nodes(Some(vec![4]))), b"\x0a\x05\x00\x01\x01\x04"),
+            (Message::Reply(5, Reply::Count(6)), b"\x0a\x05\x01\x06"),
+            (Message::Reply(5, page), b"\x0a\x05\x02\x01\x01a\xac\x02\x03\x01k\x01\x07\x01\x02\x01\x01"),
+            (Message::Listening(true), b"\x0b\x01"),
+            (Message::Tenure(Notice::Report { number: 3, ended: true }), b"\x0c\x00\x03\x01"),
+            (Message::Tenure(Notice::Witness(3)), b"\x0c\x01\x03"),
+            (Message::Tenure(Notice::Moved), b"\x0c\x02"),
+            (Message::Tenure(Notice::Gone), b"\x0c\x03"),
+            (Message::Settled(3), b"\x0d\x03"),
+            (Message::Repeat, b"\x0e"),
+        ];
+        for (message, bytes) in samples {
+            assert_eq!(postcard::to_allocvec(&message).unwrap(), bytes);
+            assert_eq!(postcard::from_bytes(bytes), Ok(message));
+        }
+    }
 
     // Catches: a change of the encoding, which would break presence between releases.
     #[test]

@@ -30,28 +30,43 @@
 //! If both have the same placement, they meet at the same directory. If their placements differ for two
 //! ticks, as when some pair of nodes cannot connect, the watcher subscribes to that node directly for all its
 //! groups.
+//!
+//! # Why a result names the nodes out of reach
+//!
+//! A peer that is connected to such a node has another placement, so every round and query asks it. It sends its list
+//! of peers ahead of its reply.
 
+mod delay;
 mod directory;
 mod link_map;
 mod links;
 mod log;
 pub(crate) mod message;
 mod owner;
+mod query;
 mod replica;
+mod reporter;
+mod rooms;
 mod rules;
+mod tenure;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use self::directory::Directory;
 pub(crate) use self::links::{LinkId, link_id};
 use self::links::{Links, Topic};
 use self::message::{Batch, Message};
 use self::owner::Owner;
+pub(crate) use self::query::Outcome;
+use self::query::Queries;
 use self::replica::Replica;
+use self::reporter::Reporter;
 #[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
 pub use self::rules::Mutation;
 pub(crate) use self::rules::Rules;
+use self::tenure::Tenures;
 use super::types::{Count, PresenceEvent, Record};
 use crate::types::{Group, NodeId, Peer};
 
@@ -61,13 +76,23 @@ pub(crate) struct Settings {
     pub(crate) batch_bytes: usize,
     /// The limit on a group's unread diffs.
     pub(crate) log_bytes: usize,
+    /// The limit on the entries whose leave one view delays.
+    pub(crate) departed_bytes: usize,
+    /// The limit on the groups whose report as vacated is outstanding.
+    pub(crate) vacancy_bytes: usize,
     pub(crate) rules: Rules,
 }
 
 impl Default for Settings {
     fn default() -> Self {
         // Every transport carries a group name plus 64 KiB, which leaves space for a batch's last change.
-        Self { batch_bytes: 48 << 10, log_bytes: 1 << 20, rules: Rules::all() }
+        Self {
+            batch_bytes: 48 << 10,
+            log_bytes: 1 << 20,
+            departed_bytes: 16 << 20,
+            vacancy_bytes: 64 << 20,
+            rules: Rules::all(),
+        }
     }
 }
 
@@ -76,10 +101,12 @@ impl Default for Settings {
 pub(crate) enum Effect {
     /// Call [`Node::poll_batch`] for this link until it returns `None`.
     Transmit(LinkId),
-    /// The entry with this number has become visible, or the watcher with this number can make progress.
+    /// The entry with this number has become visible, or the watcher or query with this number can make progress.
     Wake(u64),
     /// Call [`Node::handle_tick`] periodically while [`Node::needs_tick`] is true.
     Tick,
+    /// Call [`Node::handle_time`] at [`Node::next_deadline`], which may have changed.
+    Deadline,
 }
 
 /// The presence state of one node. Its methods are commands of the application, `handle_*` inputs and
@@ -90,37 +117,57 @@ pub(crate) struct Node {
     owner: Owner,
     directory: Directory,
     replicas: BTreeMap<Group, Box<Replica>>,
+    queries: Queries,
+    /// The outcomes that the application has not taken, by query.
+    outcomes: BTreeMap<u64, Outcome>,
+    tenures: Tenures,
+    reporter: Reporter,
 }
 
 // Commands.
 impl Node {
     pub(crate) fn new(me: Peer, settings: Settings) -> Self {
-        let mut links = Links::new(settings);
-        links.add(me);
-        Self { links, owner: Owner::default(), directory: Directory::default(), replicas: BTreeMap::new() }
+        Self {
+            links: Links::new(me, settings),
+            owner: Owner::default(),
+            directory: Directory::default(),
+            replicas: BTreeMap::new(),
+            queries: Queries::default(),
+            outcomes: BTreeMap::new(),
+            tenures: Tenures::default(),
+            reporter: Reporter::default(),
+        }
     }
 
     /// Returns the number of per-group records in all roles, not counting entries.
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "read by the simulator"))]
     pub(crate) fn state_len(&self) -> usize {
-        self.owner.len() + self.directory.len() + self.replicas.len()
+        let rooms = self.queries.open.len() + self.outcomes.len() + self.tenures.len() + self.reporter.len();
+        self.owner.len() + self.directory.len() + self.replicas.len() + self.links.timers.len() + rooms
     }
 
     /// Adds an entry. Returns the stored name of the group and the entry's number.
     pub(crate) fn track(&mut self, group: Group, record: Record) -> (Group, u64) {
         self.links.activate();
         let number = self.links.next_number();
-        (self.owner.insert(&mut self.links, group, number, record), number)
+        let group = self.owner.insert(&mut self.links, group, number, record);
+        self.tenures.begin(&mut self.links, &group, false);
+        (group, number)
     }
 
-    /// True if a round that starts now, on any connected node, finds this node's entries of `group`.
+    /// True if a round that starts now, on any connected node, finds this node's entries of `group`, and
+    /// their tenure has a witness.
     pub(crate) fn is_visible(&self, group: &Group) -> bool {
-        self.owner.is_visible(group)
+        self.owner.is_visible(group) && self.tenures.awaited(group).is_none()
     }
 
     /// Returns the nodes that keep `group` from becoming visible.
     pub(crate) fn awaited(&self, group: &Group) -> Vec<NodeId> {
-        self.owner.awaited(&self.links, group)
+        let mut nodes =
+            if self.owner.is_visible(group) { Vec::new() } else { self.owner.awaited(&self.links, group) };
+        let witness = self.tenures.awaited(group).and_then(|id| self.links.all.get(&id));
+        nodes.extend(witness.map(|link| link.peer.node.clone()).filter(|node| !nodes.contains(node)));
+        nodes
     }
 
     pub(crate) fn update(&mut self, group: &Group, number: u64, meta: Box<[u8]>) {
@@ -129,23 +176,36 @@ impl Node {
 
     pub(crate) fn untrack(&mut self, group: &Group, number: u64) {
         self.owner.remove(&mut self.links, group, number);
+        if self.owner.count(group) == 0 {
+            self.tenures.end(&mut self.links, group);
+        }
     }
 
     pub(crate) fn untrack_all(&mut self) {
+        self.owner.groups(false).for_each(|group| self.tenures.end(&mut self.links, group));
         self.owner.remove_all(&mut self.links);
     }
 
-    /// Adds a watcher, starts its round and returns its number.
-    pub(crate) fn watch(&mut self, group: &Group) -> u64 {
+    /// Adds a watcher with this leave delay, starts its round and returns its number.
+    pub(crate) fn watch(&mut self, group: &Group, delay: Duration) -> u64 {
         self.links.activate();
         let watcher = self.links.next_number();
         let create = || Box::new(Replica::new(&self.links, group.clone(), watcher));
-        self.replicas.entry(group.clone()).or_insert_with(create).add_watcher(&mut self.links, watcher);
+        self.replicas.entry(group.clone()).or_insert_with(create).add_watcher(
+            &mut self.links,
+            watcher,
+            delay,
+        );
         watcher
     }
 
     pub(crate) fn unwatch(&mut self, group: &Group, watcher: u64) {
-        if self.replica(group, |replica, links| replica.remove_watcher(links, watcher)) == Some(true) {
+        self.replica(group, |replica, links| replica.remove_watcher(links, watcher));
+        self.drop_if_unused(group);
+    }
+
+    fn drop_if_unused(&mut self, group: &Group) {
+        if self.replica(group, |replica, links| replica.close_if_unused(links)) == Some(true) {
             self.replicas.remove(group);
         }
     }
@@ -190,6 +250,24 @@ impl Node {
         self.handle_peer_down(id);
         self.links.add(peer);
         self.link_changed(id);
+        self.greet(id);
+    }
+
+    /// Starts sending to a peer that supports presence, with or without the capability `RoomQueries`.
+    pub(crate) fn handle_peer_supported(&mut self, id: LinkId, room_queries: bool) {
+        self.links.handle_capability(id, room_queries);
+        self.queries.advance_all(&mut self.links);
+        self.pass_on();
+    }
+
+    /// Advances the clock of the leave delays. Call it before each other input or command.
+    pub(crate) fn handle_time(&mut self, now: Duration) {
+        self.links.now = self.links.now.max(now);
+        while let Some((_, group)) = self.links.timers.first().filter(|(due, _)| *due <= now).cloned() {
+            self.links.timers.pop_first();
+            self.replica(&group, Replica::handle_timeout);
+            self.drop_if_unused(&group);
+        }
     }
 
     pub(crate) fn handle_peer_down(&mut self, id: LinkId) {
@@ -208,6 +286,10 @@ impl Node {
             replica.handle_link_down(&mut self.links, id, report.then_some(&peer.node));
         }
         self.link_changed(id);
+        self.queries.handle_link_down(&mut self.links, id, report.then_some(&peer.node));
+        self.handle_listening(id, false);
+        self.adopt_from(id);
+        self.pass_on();
     }
 
     fn link_changed(&mut self, id: LinkId) {
@@ -219,12 +301,15 @@ impl Node {
     pub(crate) fn handle_suspects(&mut self, suspects: &[Peer]) {
         self.links.all.values_mut().for_each(|link| link.suspect = suspects.contains(&link.peer));
         self.replicas.values_mut().for_each(|replica| replica.advance(&mut self.links));
+        self.queries.advance_all(&mut self.links);
+        self.pass_on();
     }
 
     pub(crate) fn handle_tick(&mut self) {
         for id in self.links.tick() {
             self.replicas.values_mut().for_each(|replica| replica.reconcile(&mut self.links, id));
         }
+        self.reporter.handle_tick(&mut self.links, &mut self.queries);
     }
 
     /// Applies a batch, unless it is a retransmission. The caller acknowledges it in both cases.
@@ -238,6 +323,7 @@ impl Node {
         self.links.activate();
         self.links.handle_promise(from, batch.promise);
         batch.messages.iter().for_each(|(group, message)| self.handle_message(from, group, message));
+        self.pass_on();
     }
 
     fn handle_message(&mut self, from: LinkId, group: &Group, message: &Message) {
@@ -247,7 +333,10 @@ impl Node {
             Message::Unregister => self.directory.handle_registration(links, from, group, false),
             Message::Watch(lookup) => self.directory.handle_watch(links, from, group, *lookup),
             Message::Unwatch => self.directory.handle_unwatch(from, group),
-            Message::Subscribe { id, round } => self.owner.handle_subscribe(links, from, group, *id, *round),
+            Message::Subscribe { id, round } => {
+                links.offer_peers(from);
+                self.owner.handle_subscribe(links, from, group, *id, *round);
+            }
             Message::Unsubscribe => self.owner.handle_unsubscribe(from, group),
             Message::Owners { owners, answer } => {
                 self.replica(group, |it, links| it.handle_owners(links, from, owners, answer.as_ref()));
@@ -255,6 +344,21 @@ impl Node {
             Message::Changes { id, changes, synced } => {
                 self.replica(group, |it, links| it.handle_changes(links, (from, *id), changes, *synced));
             }
+            Message::Peers(placement, peers) => links.handle_peers(from, *placement, peers),
+            Message::Ask(id, question) => {
+                links
+                    .all
+                    .get_mut(&from)
+                    .into_iter()
+                    .for_each(|it| _ = it.questions.insert(*id, question.clone()));
+                links.offer_peers(from);
+                links.mark(from, Topic::Reply(*id), group);
+            }
+            Message::Reply(id, reply) => self.queries.handle_reply(links, from, *id, reply),
+            Message::Listening(listens) => self.handle_listening(from, *listens),
+            Message::Tenure(notice) => self.handle_notice(from, group, *notice),
+            Message::Settled(number) => self.tenures.handle_settled(links, from, group, *number),
+            Message::Repeat => self.reporter.handle_repeat(links),
         }
     }
 
@@ -262,6 +366,8 @@ impl Node {
     pub(crate) fn handle_ack(&mut self, from: LinkId) {
         if let Some(batch) = self.links.all.get_mut(&from).and_then(|link| link.in_flight.take()) {
             self.owner.handle_ack(&mut self.links, from, &batch.messages);
+            self.tenures.handle_ack(&mut self.links, from, &batch.messages);
+            self.pass_on();
         }
     }
 }
@@ -273,7 +379,11 @@ impl Node {
     }
 
     pub(crate) fn needs_tick(&self) -> bool {
-        self.links.needs_tick()
+        self.links.needs_tick() || self.reporter.needs_tick()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        self.links.timers.first().map(|(due, _)| *due)
     }
 
     /// Returns a watcher's next event. After `None`, an [`Effect::Wake`] announces the next one.
@@ -283,12 +393,21 @@ impl Node {
 
     /// Returns the batch to send to a peer. It is the same batch until [`Node::handle_ack`].
     pub(crate) fn poll_batch(&mut self, to: LinkId) -> Option<Arc<Batch>> {
-        if let Some(batch) = &self.links.all.get(&to)?.in_flight {
+        let link = self.links.all.get(&to)?;
+        let room_queries = link.room_queries?;
+        if let Some(batch) = &link.in_flight {
             return Some(batch.clone());
         }
         let (mut messages, mut budget) = (Vec::new(), self.links.settings.batch_bytes);
+        if let Some(peers) = self.links.poll_peers(to) {
+            budget = budget.saturating_sub(peers.max_len());
+            messages.push((Group::from(""), peers));
+        }
         while budget > 0 {
             let Some((topic, group)) = self.links.pop(to) else { break };
+            if topic > Topic::Changes && !room_queries {
+                continue;
+            }
             if let Some(message) = self.poll_message(to, topic, &group, budget) {
                 budget = budget.saturating_sub(group.as_bytes().len() + message.max_len());
                 messages.push((group, message));
@@ -307,6 +426,15 @@ impl Node {
                 replica.and_then(|it| it.poll_subscription(to)).or(Some(Message::Unsubscribe))
             }
             Topic::Changes => self.owner.poll_changes(links, to, group, budget),
+            Topic::Ask(id) => self.queries.poll_question(to, id),
+            Topic::Reply(id) => {
+                let question = links.all.get_mut(&to)?.questions.remove(&id)?;
+                Some(Message::Reply(id, self.reply(group, question, budget)))
+            }
+            Topic::Listening => Some(Message::Listening(self.reporter.stream.is_some())),
+            Topic::Tenure => self.tenures.poll_notice(links, to, group).map(Message::Tenure),
+            Topic::Settled(number) => Some(Message::Settled(number)),
+            Topic::Repeat => Some(Message::Repeat),
         }
     }
 }

@@ -4,12 +4,14 @@
 //! have changed. A snapshot and a burst of joins are the same walk, and neither is copied into a queue.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::time::Duration;
 
 use super::link_map::LinkMap;
 use super::links::{Link, LinkId, Links, Topic};
-use super::message::{Message, change_len};
+use super::message::{Found, Message, Question, Reply, change_len};
 use super::{Effect, Mutation};
-use crate::presence::types::Record;
+use crate::presence::types::{Entry, Record};
 use crate::types::{Group, NodeId};
 
 /// The progress of one watching node through one group.
@@ -50,6 +52,42 @@ impl Owner {
 
     pub(super) fn is_visible(&self, group: &Group) -> bool {
         self.groups.get(group).is_some_and(|owned| owned.visible)
+    }
+
+    /// Returns the groups with entries, and with `watched` also those that only have feeds.
+    pub(super) fn groups(&self, watched: bool) -> impl Iterator<Item = &Group> {
+        self.groups
+            .iter()
+            .filter(move |(_, owned)| watched || !owned.entries.is_empty())
+            .map(|(group, _)| group)
+    }
+
+    pub(super) fn count(&self, group: &Group) -> usize {
+        self.groups.get(group).map_or(0, |owned| owned.entries.len())
+    }
+
+    /// Returns about `budget` bytes of the entries of `key` whose numbers are above `after`. It scans the group,
+    /// because an index would cost memory for every entry.
+    pub(super) fn page(
+        &self,
+        links: &Links,
+        group: &Group,
+        (key, after): (&str, u64),
+        budget: usize,
+    ) -> Reply {
+        let (Some(owned), Some(me)) = (self.groups.get(group), links.all.get(&links.me)) else {
+            return Reply::Count(0);
+        };
+        let matching = owned.entries.range((Excluded(after), Unbounded)).filter(|(_, it)| &*it.key == key);
+        let found = matching
+            .map(|(number, it)| Found::new(Entry::new(&me.peer, *number, it.clone()), Duration::ZERO));
+        Reply::page(found, budget, |last| Question::Key { key: key.into(), after: last.id.number })
+    }
+
+    /// Wakes the `track` calls of `group`.
+    pub(super) fn wake(&self, links: &mut Links, group: &Group) {
+        let numbers = self.groups.get(group).into_iter().flat_map(|owned| owned.entries.keys());
+        links.effects.extend(numbers.map(|number| Effect::Wake(*number)));
     }
 
     /// Returns the nodes whose acknowledgement `group` needs to become visible.
@@ -146,7 +184,7 @@ impl Owner {
         for group in std::mem::take(&mut self.registered) {
             if let Some(owned) = self.groups.get_mut(&group) {
                 owned.visible = true;
-                links.effects.extend(owned.entries.keys().map(|number| Effect::Wake(*number)));
+                self.wake(links, &group);
             }
         }
     }

@@ -8,7 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::delay::DelayedView;
 use super::link_map::LinkMap;
 use super::links::{LinkId, Links, Topic};
 use super::log::Log;
@@ -44,6 +46,8 @@ struct Reader {
     position: Option<u64>,
     /// The nodes that did not confirm this watcher's round.
     missing: BTreeSet<NodeId>,
+    /// Selects one of `views`, unless it is zero.
+    delay: Duration,
 }
 
 #[derive(Debug)]
@@ -63,6 +67,10 @@ pub(super) struct Replica {
     /// The number of messages that carried an owner's first entries, except the last of each owner.
     pub(super) load_progress: u64,
     log: Log,
+    /// The views of the watchers that have a leave delay, by delay.
+    pub(super) views: BTreeMap<Duration, Box<DelayedView>>,
+    /// This replica's deadline in `Links::timers`.
+    timer: Option<Duration>,
     readers: BTreeMap<u64, Box<Reader>>,
     /// The watchers that wait for their round, and those that wait for a diff.
     starting: BTreeSet<u64>,
@@ -84,13 +92,15 @@ impl Replica {
             unpromised: BTreeSet::new(),
             load_progress: 0,
             log: Log::default(),
+            views: BTreeMap::new(),
+            timer: None,
             readers: BTreeMap::new(),
             starting: BTreeSet::new(),
             parked: BTreeSet::new(),
         }
     }
 
-    pub(super) fn add_watcher(&mut self, links: &mut Links, watcher: u64) {
+    pub(super) fn add_watcher(&mut self, links: &mut Links, watcher: u64, delay: Duration) {
         if self.readers.is_empty() {
             // A tick reports only the links that become direct later.
             let direct: Vec<LinkId> =
@@ -98,7 +108,11 @@ impl Replica {
             direct.into_iter().for_each(|id| self.reconcile(links, id));
         }
         self.round = watcher;
-        self.readers.insert(watcher, Box::default());
+        self.readers.insert(watcher, Box::new(Reader { delay, ..Reader::default() }));
+        if !delay.is_zero() {
+            self.views.entry(delay).or_default().watchers += 1;
+            self.handle_timeout(links);
+        }
         self.starting.insert(watcher);
         if !links.breaks(Mutation::WatcherIgnoresPromises) {
             self.unpromised.extend(links.unpromised(links.placement));
@@ -107,20 +121,29 @@ impl Replica {
         self.advance(links);
     }
 
-    /// Removes a watcher. Returns true if it was the last, in which case the caller must drop the replica.
-    pub(super) fn remove_watcher(&mut self, links: &mut Links, watcher: u64) -> bool {
-        if let Some(position) = self.readers.remove(&watcher).and_then(|reader| reader.position) {
-            self.log.close(position);
+    pub(super) fn remove_watcher(&mut self, links: &mut Links, watcher: u64) {
+        let Some(reader) = self.readers.remove(&watcher) else { return };
+        let mut log = &mut self.log;
+        if let Some(view) = self.views.get_mut(&reader.delay) {
+            (view.watchers, view.idle_until) = (view.watchers - 1, links.now.saturating_add(reader.delay));
+            log = &mut view.log;
         }
+        reader.position.into_iter().for_each(|position| log.close(position));
         self.starting.remove(&watcher);
         self.parked.remove(&watcher);
-        if self.readers.is_empty() {
+        self.arm(links);
+    }
+
+    /// Unsubscribes if no watcher or view is left. Returns true in that case, and the caller must drop the replica.
+    pub(super) fn close_if_unused(&self, links: &mut Links) -> bool {
+        let is_unused = self.readers.is_empty() && self.views.is_empty();
+        if is_unused {
             links.mark(self.directory, Topic::Watch, &self.group);
             if !links.breaks(Mutation::NeverUnsubscribes) {
                 self.sources.keys().for_each(|id| links.mark(*id, Topic::Subscription, &self.group));
             }
         }
-        self.readers.is_empty()
+        is_unused
     }
 
     pub(super) fn is_starting(&self, watcher: u64) -> bool {
@@ -140,7 +163,7 @@ impl Replica {
         if let Some(reader) = self.readers.get_mut(&watcher).filter(|_| self.starting.remove(&watcher)) {
             let silent =
                 self.sources.values().filter(|source| source.is_awaited() && source.synced < watcher);
-            reader.missing.extend(silent.map(|source| source.peer.node.clone()));
+            reader.missing.extend(silent.map(|source| source.peer.node.clone()).chain(links.unreached()));
             links.effects.push(Effect::Wake(watcher));
         }
     }
@@ -158,28 +181,80 @@ impl Replica {
     pub(super) fn poll_event(&mut self, links: &Links, watcher: u64) -> Option<PresenceEvent> {
         let reader = self.readers.get_mut(&watcher)?;
         let mut missing = std::mem::take(&mut reader.missing);
+        let delay = reader.delay;
+        let log = self.views.get_mut(&delay).map_or(&mut self.log, |view| &mut view.log);
         if let Some(position) = &mut reader.position {
-            if !self.log.has_dropped(*position) {
-                let event = self.log.read(position);
+            if !log.has_dropped(*position) {
+                let event = log.read(position);
                 self.parked.extend(event.is_none().then_some(watcher));
                 return event;
             }
-            self.log.close(*position);
+            log.close(*position);
             if links.breaks(Mutation::OverflowIgnored) {
-                *position = self.log.open();
+                *position = log.open();
                 return self.poll_event(links, watcher);
             }
             let behind = self.sources.iter().filter(|(id, source)| !source.loaded || links.is_suspect(**id));
-            missing.extend(behind.map(|(_, source)| source.peer.node.clone()));
+            missing.extend(behind.map(|(_, source)| source.peer.node.clone()).chain(links.unreached()));
         }
-        reader.position = Some(self.log.open());
+        reader.position = Some(log.open());
         let mut sources: Vec<&Source> = self.sources.values().collect();
         sources.sort_by(|a, b| a.peer.cmp(&b.peer));
         let mut entries = Vec::with_capacity(self.entry_count());
         for Source { peer, entries: records, .. } in sources {
             entries.extend(records.iter().map(|(number, record)| Entry::new(peer, *number, record.clone())));
         }
+        if let Some(view) = self.views.get(&delay).filter(|_| !links.breaks(Mutation::SnapshotOmitsDeparted))
+        {
+            entries.extend(view.departed().cloned());
+            entries.sort_by(|a, b| a.id().cmp(b.id()));
+        }
         Some(PresenceEvent::Snapshot(Snapshot { entries, missing: missing.into_iter().collect() }))
+    }
+}
+
+// Leave delays.
+impl Replica {
+    /// Adds the departed entries of other nodes to a new view, whose watchers have not taken a snapshot yet.
+    pub(super) fn handle_recall(
+        &mut self,
+        links: &mut Links,
+        (delay, query): (Duration, u64),
+        mut entries: Vec<(Entry, Duration)>,
+    ) {
+        let Some(view) = self.views.get_mut(&delay).filter(|view| view.recall == Some(query)) else { return };
+        entries.retain(|(entry, _)| {
+            !self.keys.contains_key(entry.key()) && !links.breaks(Mutation::DepartedNotRecalled)
+        });
+        // The latest departure of a key counts.
+        entries.sort_by_key(|(_, remaining)| std::cmp::Reverse(*remaining));
+        entries.into_iter().for_each(|(entry, remaining)| view.hold(links, entry, remaining.min(delay)));
+        links.effects.extend(self.readers.keys().map(|watcher| Effect::Wake(*watcher)));
+        self.arm(links);
+    }
+
+    /// Reports the leaves that are due, and ends the views that have had no watcher for their delay.
+    pub(super) fn handle_timeout(&mut self, links: &mut Links) {
+        self.views.retain(|_, view| view.watchers > 0 || view.idle_until > links.now);
+        self.views.values_mut().for_each(|view| view.expire(links));
+        self.wake(links);
+    }
+
+    /// Wakes the watchers that wait for a diff, and renews the timer.
+    fn wake(&mut self, links: &mut Links) {
+        links.effects.extend(std::mem::take(&mut self.parked).into_iter().map(Effect::Wake));
+        self.arm(links);
+    }
+
+    fn arm(&mut self, links: &mut Links) {
+        let next = self.views.values().filter_map(|view| view.next_deadline()).min();
+        if next != self.timer {
+            if let Some(due) = std::mem::replace(&mut self.timer, next) {
+                links.timers.remove(&(due, self.group.clone()));
+            }
+            links.timers.extend(next.map(|due| (due, self.group.clone())));
+            links.effects.extend(next.map(|_| Effect::Deadline));
+        }
     }
 }
 
@@ -325,19 +400,19 @@ impl Replica {
     fn apply(&mut self, links: &mut Links, from: LinkId, number: u64, record: Option<Record>) {
         let Some(Source { peer, entries, .. }) = self.sources.get_mut(from) else { return };
         let entry = |record| Entry::new(peer, number, record);
-        let (bytes, event) = match (entries.get_mut(&number), record) {
+        let event = match (entries.get_mut(&number), record) {
             (None, None) => return,
             (Some(old), Some(new)) if old.meta == new.meta => return,
             (Some(old), Some(new)) => {
                 // The key stays, so that `keys` is right whatever the peer sends.
                 *old = Record::new(old.key.clone(), new.meta.clone());
-                (old.len(), PresenceEvent::Update { entry: entry(old.clone()) })
+                PresenceEvent::Update { entry: entry(old.clone()) }
             }
             (None, Some(new)) => {
                 let count = self.keys.entry(new.key.clone()).or_default();
                 *count += 1;
                 entries.insert(number, new.clone());
-                (new.len(), PresenceEvent::Join { entry: entry(new), first: *count == 1 })
+                PresenceEvent::Join { entry: entry(new), first: *count == 1 }
             }
             (Some(_), None) => {
                 let Some(old) = entries.remove(&number) else { return };
@@ -348,11 +423,12 @@ impl Replica {
                 if last {
                     self.keys.remove(&old.key);
                 }
-                (old.len(), PresenceEvent::Leave { entry: entry(old), last })
+                PresenceEvent::Leave { entry: entry(old), last }
             }
         };
-        self.log.push(event, bytes, links.settings.log_bytes);
-        links.effects.extend(std::mem::take(&mut self.parked).into_iter().map(Effect::Wake));
+        self.views.iter_mut().for_each(|(delay, view)| view.handle_diff(links, *delay, event.clone()));
+        self.log.push(event, links.settings.log_bytes);
+        self.wake(links);
     }
 }
 
@@ -367,8 +443,7 @@ mod tests {
     #[test]
     fn a_long_unsorted_list_of_owners_is_handled() {
         let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
-        let (id, mut links) = (link_id(&peer), Links::new(Settings::default()));
-        links.add(peer);
+        let (id, mut links) = (link_id(&peer), Links::new(peer, Settings::default()));
         let mut replica = Replica::new(&links, "g".into(), 1);
         let owners: Vec<LinkId> = std::iter::once(id).chain(0..500_000).collect();
         replica.handle_owners(&mut links, id, &owners, None);

@@ -41,6 +41,26 @@ mutations! {
         OverflowIgnored,
         /// A node stays subscribed after its last watcher has gone.
         NeverUnsubscribes,
+        /// A view reports the leave of a key's last entry at once.
+        LeaveNotDelayed,
+        /// A snapshot omits the entries whose leave is delayed.
+        SnapshotOmitsDeparted,
+        /// A new view ignores the departed entries of other nodes.
+        DepartedNotRecalled,
+        /// A query stops after each node's first page.
+        FirstPageOnly,
+        /// A directory names only its registered owners to a query.
+        QueryIgnoresPromises,
+        /// A node does not tell its peers of the nodes that they cannot reach.
+        PeersNotShared,
+        /// A node lists a group that peers only watch.
+        WatchedGroupListed,
+        /// An owner that is its group's reporter has no witness.
+        NoWitness,
+        /// The tenures of a crashed node are dropped.
+        TenureNotAdopted,
+        /// A group is reported as vacated whatever its count.
+        VacancyNotChecked,
     }
 
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]

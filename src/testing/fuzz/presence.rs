@@ -1,24 +1,35 @@
 //! The fuzz target for presence batches.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::{Input, peer};
-use crate::presence::node::message::Batch;
+use crate::presence::node::message::{Batch, Question};
 use crate::presence::node::{LinkId, Node, Settings, link_id};
 use crate::presence::{Entry, EntryId, PresenceEvent, Record};
 use crate::types::{Group, Peer};
 
+const DELAY: Duration = Duration::from_secs(1);
+
 /// Fuzzes the batch decoder, and a presence node whose peers send arbitrary batches.
 ///
 /// The input is a list of commands: a peer connects, goes down, becomes suspect, sends a batch or acknowledges
-/// one; the application tracks, untracks, watches, unwatches or reads; a tick passes. Batches must survive a
+/// one; the application tracks, untracks, watches, unwatches or reads; a tick passes. Each watcher comes with a query and
+/// a watcher that has a leave delay, and the node has a stream of group events while it has watchers. Batches must survive a
 /// round trip, a watcher's diffs must fit its snapshot and add up to the count, and no state may remain once
 /// the peers, the entries and the watchers are gone.
 pub fn presence_batch(input: &[u8]) -> bool {
     let (Some(me), Some(b), Some(c)) = (peer("a", 1), peer("b", 1), peer("c", 1)) else { return false };
     let settings = Settings { batch_bytes: 256, log_bytes: 1024, ..Settings::default() };
     let (own, node) = (link_id(&me), Node::new(me, settings));
-    let mut harness = Harness { node, own, entries: Vec::new(), watchers: Vec::new(), accepted: false };
+    let mut harness = Harness {
+        node,
+        own,
+        entries: Vec::new(),
+        watchers: Vec::new(),
+        now: Duration::ZERO,
+        accepted: false,
+    };
     let mut input = Input(input);
     while let Some(command) = input.byte() {
         harness.command(command, if command & 16 == 0 { &b } else { &c }, &mut input);
@@ -31,8 +42,10 @@ pub fn presence_batch(input: &[u8]) -> bool {
         harness.node.finish_round(&watcher.group, watcher.number);
         watcher.read(&mut harness.node);
         assert_eq!(watcher.entries, BTreeMap::new(), "entries must go with their owners");
-        harness.node.unwatch(&watcher.group, watcher.number);
+        watcher.close(&mut harness.node);
     }
+    harness.node.unlisten();
+    harness.node.handle_time(Duration::MAX);
     harness.settle();
     assert_eq!(harness.node.state_len(), 0, "state must go with the peers and the watchers");
     harness.accepted
@@ -44,6 +57,7 @@ struct Harness {
     own: LinkId,
     entries: Vec<(Group, u64)>,
     watchers: Vec<Watcher>,
+    now: Duration,
     accepted: bool,
 }
 
@@ -52,7 +66,10 @@ impl Harness {
         let (node, link) = (&mut self.node, link_id(peer));
         let group = Group::from([b'0' + (command >> 5)].as_slice());
         match command & 15 {
-            0 => node.handle_peer_up(peer.clone()),
+            0 => {
+                node.handle_peer_up(peer.clone());
+                node.handle_peer_supported(link, command < 128);
+            }
             1 => node.handle_peer_down(link),
             2..=5 => {
                 if let Some(batch) = Batch::decode(input.bytes()) {
@@ -67,13 +84,27 @@ impl Harness {
             }
             7 => node.handle_suspects(std::slice::from_ref(peer)),
             8 => node.handle_suspects(&[]),
-            9 => node.handle_tick(),
+            9 => {
+                self.now += DELAY / 2;
+                node.handle_time(self.now);
+                node.handle_tick();
+            }
             10 => self.entries.push(node.track(group, Record::new("k".into(), [command].into()))),
             11 => self.entries.pop().into_iter().for_each(|(group, number)| node.untrack(&group, number)),
             12 if self.watchers.len() < 8 => {
-                self.watchers.push(Watcher { number: node.watch(&group), group, entries: BTreeMap::new() });
+                let number = node.watch(&group, Duration::ZERO);
+                let delayed = node.watch(&group, DELAY);
+                node.recall(&group, DELAY);
+                let query = node.query(&group, Question::Key { key: "k".into(), after: 0 });
+                node.listen().and_then(|(_, query)| node.take_outcome(query));
+                self.watchers.push(Watcher { group, number, delayed, query, entries: BTreeMap::new() });
             }
-            13 => self.watchers.pop().into_iter().for_each(|it| node.unwatch(&it.group, it.number)),
+            13 => {
+                self.watchers.pop().into_iter().for_each(|watcher| watcher.close(node));
+                if self.watchers.is_empty() {
+                    node.unlisten();
+                }
+            }
             14 => self.watchers.iter().for_each(|it| node.finish_round(&it.group, it.number)),
             _ => self.watchers.iter_mut().for_each(|watcher| watcher.read(node)),
         }
@@ -98,11 +129,20 @@ fn check_round_trip(batch: &Batch) {
 struct Watcher {
     group: Group,
     number: u64,
+    delayed: u64,
+    query: u64,
     entries: BTreeMap<EntryId, Entry>,
 }
 
 impl Watcher {
+    fn close(&self, node: &mut Node) {
+        node.unwatch(&self.group, self.number);
+        node.unwatch(&self.group, self.delayed);
+        node.take_outcome(self.query);
+    }
+
     fn read(&mut self, node: &mut Node) {
+        while node.poll_group_event().is_some() || node.poll_event(&self.group, self.delayed).is_some() {}
         if node.is_starting(&self.group, self.number) {
             return;
         }

@@ -1,14 +1,17 @@
 //! The simulated nodes and links. Like the driver, the cluster polls a link, a timer or a waiting caller only
 //! after an effect has asked for it, so a lost wake-up shows as a failure to converge.
 
+mod rooms;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::rooms::{DELAY, Rooms};
 use super::oracle::{Live, Observer, Truth};
 use super::{Report, Step};
-use crate::presence::node::message::Batch;
+use crate::presence::node::message::{Batch, Message};
 use crate::presence::node::{Effect, LinkId, Node, Settings, link_id};
 use crate::presence::{EntryId, PresenceEvent, Record};
 use crate::testing::kit::{Checked, End, Mesh, Simulation};
@@ -37,6 +40,7 @@ struct Host {
     /// The links whose sender task is awake.
     sending: BTreeSet<LinkId>,
     ticking: bool,
+    deadline: Option<Duration>,
 }
 
 pub(super) struct Cluster {
@@ -47,6 +51,9 @@ pub(super) struct Cluster {
     truth: Truth,
     tracked: BTreeSet<EntryId>,
     observers: Vec<Observer>,
+    rooms: Rooms,
+    /// True if a node of release 0.1.1 has received a message that it does not know.
+    misread: bool,
     report: Report,
 }
 
@@ -54,9 +61,14 @@ fn group(index: usize) -> Group {
     format!("g{index}").into()
 }
 
+/// Returns true for the eight messages of release 0.1.1.
+fn is_released(message: &Message) -> bool {
+    postcard::to_allocvec(message).is_ok_and(|bytes| bytes.first().is_some_and(|tag| *tag < 8))
+}
+
 // Nodes and watchers.
 impl Cluster {
-    pub(super) fn new(nodes: usize, settings: Settings) -> Self {
+    pub(super) fn new(nodes: usize, old: usize, settings: Settings) -> Self {
         let name = |index| NodeId::new(format!("n{index}")).unwrap_or_else(|_| NodeId::placeholder());
         let hosts = (0..nodes).map(|index| Host::new(Peer::new(name(index), Incarnation::MIN), settings));
         let mut cluster = Self {
@@ -67,6 +79,8 @@ impl Cluster {
             truth: Truth::new(),
             tracked: BTreeSet::new(),
             observers: Vec::new(),
+            rooms: Rooms::new(old),
+            misread: false,
             report: Report::default(),
         };
         (0..nodes).for_each(|node| cluster.connect_to_self(node));
@@ -81,17 +95,25 @@ impl Cluster {
     fn input<R>(&mut self, at: usize, act: impl FnOnce(&mut Node) -> R) -> R {
         self.report.inputs += 1;
         let host = &mut self.hosts[at];
+        host.node.handle_time(self.rooms.now);
         let result = act(&mut host.node);
         for effect in host.node.poll_effects() {
             match effect {
                 Effect::Transmit(id) => _ = host.sending.insert(id),
                 Effect::Tick => host.ticking = true,
+                Effect::Deadline => host.deadline = host.node.next_deadline(),
                 Effect::Wake(number) => {
                     if let Some(live) = self.truth.get_mut(&EntryId { owner: host.peer.clone(), number }) {
-                        live.confirmed |= host.node.is_visible(&live.group);
+                        if !live.confirmed && host.node.is_visible(&live.group) {
+                            live.confirmed = true;
+                            self.rooms.owe(&live.group);
+                        }
                     }
-                    let woken = self.observers.iter_mut().filter(|it| it.node == at && it.number == number);
-                    woken.for_each(|observer| observer.parked = false);
+                    let all =
+                        self.observers.iter_mut().chain(self.rooms.queries.iter_mut().map(|(it, _)| it));
+                    all.filter(|it| it.node == at && it.number == number).for_each(|it| it.parked = false);
+                    let stream = self.rooms.streams.get_mut(&at).filter(|it| it.number == number);
+                    stream.into_iter().for_each(|stream| stream.parked = false);
                 }
             }
         }
@@ -114,25 +136,34 @@ impl Cluster {
         let (id, live) = (id.clone(), live.clone());
         if remove {
             self.truth.remove(&id);
+            self.rooms.gone_at.entry(id.clone()).or_insert(self.rooms.now);
+            if live.confirmed {
+                self.rooms.owe(&live.group);
+            }
             self.input(live.node, |it| it.untrack(&live.group, id.number));
         } else {
             self.input(live.node, |it| it.update(&live.group, id.number, live.version.to_le_bytes().into()));
         }
     }
 
-    fn watch(&mut self, node: usize, group: Group) {
-        let number = self.input(node, |it| it.watch(&group));
+    fn watch(&mut self, node: usize, group: Group, delay: Duration) {
+        let number = self.input(node, |it| it.watch(&group, delay));
+        self.observers.push(Observer { delay, ..self.observer(node, group, number) });
+    }
+
+    fn observer(&self, node: usize, group: Group, number: u64) -> Observer {
         let at_start = self.truth.iter().filter(|(_, live)| live.group == group);
-        self.observers.push(Observer {
+        Observer {
             node,
             number,
+            delay: Duration::ZERO,
             parked: self.hosts[node].node.is_starting(&group, number),
             at_start: Some(at_start.map(|(id, live)| (id.clone(), live.clone())).collect()),
             tracked_before: self.tracked.clone(),
             disconnected: (0..self.hosts.len()).filter(|other| !self.is_intact(node, *other)).collect(),
             entries: BTreeMap::new(),
             group,
-        });
+        }
     }
 
     /// Gives the node of the `nth` watcher an input for that watcher, and returns the watcher's index.
@@ -145,7 +176,15 @@ impl Cluster {
     }
 
     fn read(&mut self, index: usize) -> Checked {
-        let Some(observer) = self.observers.get_mut(index) else { return Ok(()) };
+        let Some(observer) = self.observers.get(index) else { return Ok(()) };
+        if !observer.parked && observer.at_start.is_some() {
+            let (group, number, delay) = (observer.group.clone(), observer.number, observer.delay);
+            self.observers[index].parked = self.input(observer.node, |node| {
+                node.is_starting(&group, number)
+                    || node.recall(&group, delay).is_some_and(|it| node.is_asking(it))
+            });
+        }
+        let observer = &mut self.observers[index];
         while !observer.parked {
             let node = &mut self.hosts[observer.node].node;
             let Some(event) = node.poll_event(&observer.group, observer.number) else {
@@ -156,6 +195,9 @@ impl Cluster {
                 PresenceEvent::Snapshot(_) if observer.at_start.is_none() => self.report.resyncs += 1,
                 PresenceEvent::Snapshot(it) => self.report.complete_lists += u64::from(it.missing.is_empty()),
                 _ => self.report.diffs += 1,
+            }
+            if !observer.delay.is_zero() {
+                observer.check_delay(&self.rooms.gone_at, self.rooms.now, &event)?;
             }
             observer.observe(&self.truth, event)?;
         }
@@ -169,7 +211,10 @@ impl Cluster {
                 self.read(index)?;
             }
         }
-        Ok(())
+        if self.misread {
+            return Err(Violation::new("capability", "an old node has received a new message"));
+        }
+        self.read_queries()
     }
 
     fn tick(&mut self, at: usize) {
@@ -183,16 +228,27 @@ impl Cluster {
     fn restart(&mut self, at: usize) {
         let old = &self.hosts[at].peer;
         self.hosts[at] = Host::new(Peer::new(old.node.clone(), old.incarnation.next()), self.settings);
-        self.truth.retain(|_, live| live.node != at);
+        self.truth
+            .values()
+            .filter(|it| it.node == at && it.confirmed)
+            .for_each(|it| self.rooms.owe(&it.group));
+        self.rooms.handle_restart(at);
         self.observers.retain(|observer| observer.node != at);
         (0..self.hosts.len()).for_each(|other| self.disconnect(at, other));
+        self.truth.retain(|_, live| live.node != at);
         self.connect_to_self(at);
     }
 }
 
 impl Host {
     fn new(peer: Peer, settings: Settings) -> Self {
-        Self { node: Node::new(peer.clone(), settings), peer, sending: BTreeSet::new(), ticking: false }
+        Self {
+            node: Node::new(peer.clone(), settings),
+            peer,
+            sending: BTreeSet::new(),
+            ticking: false,
+            deadline: None,
+        }
     }
 }
 
@@ -227,7 +283,9 @@ impl Cluster {
         if !session.broken && session.sides[side].end == End::Waiting {
             let peer = self.hosts[b].peer.clone();
             session.sides[side] = Side { end: End::Up, peer: Some(peer.clone()), ..Side::default() };
+            let (id, room_queries) = (link_id(&peer), a.min(b) >= self.rooms.old);
             self.input(a, |node| node.handle_peer_up(peer));
+            self.input(a, |node| node.handle_peer_supported(id, room_queries));
         }
     }
 
@@ -237,7 +295,12 @@ impl Cluster {
             return;
         }
         self.mesh.link_mut(a, b).0.broken = true;
-        for observer in self.observers.iter_mut().filter(|it| it.node == a || it.node == b) {
+        self.rooms.handle_cut(a, b);
+        for (id, _) in self.truth.iter().filter(|(_, live)| live.node == a || live.node == b) {
+            self.rooms.gone_at.entry(id.clone()).or_insert(self.rooms.now);
+        }
+        let all = self.observers.iter_mut().chain(self.rooms.queries.iter_mut().map(|(it, _)| it));
+        for observer in all.filter(|it| it.node == a || it.node == b) {
             observer.disconnected.insert(a + b - observer.node);
         }
         let side = self.side(a, b);
@@ -289,9 +352,11 @@ impl Cluster {
         let wire = &mut self.side(from, to).wire;
         let Some(bytes) = (if newest { wire.pop_back() } else { wire.pop_front() }) else { return false };
         self.report.trace = xxh3_64_with_seed(&bytes, self.report.trace);
-        postcard::from_bytes::<Batch>(&bytes)
-            .map(|it| self.input(to, |node| node.handle_batch(id, &it)))
-            .is_ok()
+        let Some(batch) = Batch::decode(&bytes) else { return false };
+        self.misread |=
+            to < self.rooms.old && batch.messages.iter().any(|(_, message)| !is_released(message));
+        self.input(to, |node| node.handle_batch(id, &batch));
+        true
     }
 
     /// Sends, delivers and acknowledges a batch. Earlier copies stay on the wire and may arrive later.
@@ -325,6 +390,10 @@ impl Cluster {
             (0..self.hosts.len()).for_each(|at| self.tick(at));
         }
         self.run()?;
+        self.wait(DELAY);
+        if let Some((query, _)) = self.rooms.queries.first() {
+            return Err(Violation::new("query ends", format!("{query:?} is still open")));
+        }
         for index in 0..self.observers.len() {
             self.read(index)?;
             let observer = &self.observers[index];
@@ -336,12 +405,17 @@ impl Cluster {
         }
     }
 
+    fn end_faults(&mut self) {
+        self.stalled.clear();
+        self.links().for_each(|(a, b)| self.suspect(a, b, false));
+    }
+
     fn apply(&mut self, step: Step) -> Checked {
         match step {
             Step::Track { node, group: index, key } => self.track(node, group(index), format!("k{key}")),
             Step::Update(nth) => self.edit(nth, false),
             Step::Untrack(nth) => self.edit(nth, true),
-            Step::Watch { node, group: index } => self.watch(node, group(index)),
+            Step::Watch { node, group: index } => self.watch(node, group(index), Duration::ZERO),
             Step::Unwatch(nth) => {
                 _ = self.with_watcher(nth, Node::unwatch).map(|it| self.observers.remove(it))
             }
@@ -354,7 +428,12 @@ impl Cluster {
             Step::Stall(from, to) => _ = self.stalled.insert((from, to)),
             Step::Unstall => self.stalled.clear(),
             Step::Connect(a, b) => self.connect(a, b),
-            Step::Disconnect(a, b) => self.disconnect(a, b),
+            Step::Disconnect(a, b) => {
+                if a != b {
+                    self.rooms.handle_failure();
+                }
+                self.disconnect(a, b);
+            }
             Step::Heal => self.settle_sessions(true),
             Step::Suspect(a, b) => {
                 let suspects = !self.side(a, b).suspects;
@@ -362,6 +441,7 @@ impl Cluster {
             }
             Step::Restart(at) => self.restart(at),
             Step::Tick(at) => self.tick(at),
+            Step::Room(step) => self.apply_room_step(step)?,
         }
         self.read_lists()
     }
@@ -375,15 +455,19 @@ impl Simulation for Cluster {
     }
 
     fn converge(&mut self, _seed: u64) -> Result<Duration, Violation> {
-        self.stalled.clear();
-        self.links().for_each(|(a, b)| self.suspect(a, b, false));
+        self.end_faults();
         for heal in [false, true] {
             self.settle_sessions(heal);
             self.check_converged()?;
+            self.check_nodes()?;
         }
+        self.end_period()?;
         (0..self.truth.len()).for_each(|_| self.edit(0, true));
         self.check_converged()?;
+        self.end_period()?;
+        self.close_streams();
         (0..self.observers.len()).try_for_each(|_| self.apply(Step::Unwatch(0)))?;
+        self.wait(DELAY);
         self.run()?;
         match self.hosts.iter().find(|host| host.node.state_len() > 0 || host.node.needs_tick()) {
             Some(host) => Err(Violation::new("no leak", format!("{} retains {:?}", host.peer, host.node))),

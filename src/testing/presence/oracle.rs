@@ -1,11 +1,12 @@
 //! The truth about every entry, and the checks of a watcher's events against it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::presence::{Entry, EntryId, PresenceEvent, Snapshot};
 use crate::testing::kit::Checked;
 use crate::testing::oracle::Violation;
-use crate::types::Group;
+use crate::types::{Group, NodeId};
 
 /// An entry whose guard exists. Its metadata is its version, in little-endian bytes.
 #[derive(Clone, Debug)]
@@ -26,6 +27,7 @@ pub(super) struct Observer {
     pub(super) node: usize,
     pub(super) group: Group,
     pub(super) number: u64,
+    pub(super) delay: Duration,
     /// True while the watcher waits to be woken, and is therefore not polled.
     pub(super) parked: bool,
     /// The group's entries when the watcher started. `None` after the first snapshot.
@@ -37,7 +39,7 @@ pub(super) struct Observer {
     pub(super) entries: BTreeMap<EntryId, Entry>,
 }
 
-fn require(holds: bool, promise: &'static str, what: impl FnOnce() -> String) -> Checked {
+pub(super) fn require(holds: bool, promise: &'static str, what: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(Violation::new(promise, what())) }
 }
 
@@ -68,7 +70,10 @@ impl Observer {
             }
             PresenceEvent::Update { entry } => {
                 let before = self.entries.insert(entry.id().clone(), entry.clone());
-                require(before.is_some_and(|it| version(&it) < version(entry)), "newer update", describe)
+                // A departed entry that was recalled from another node can be ahead of this node's feed.
+                let is_newer =
+                    |it: Entry| version(&it) < version(entry) || (!self.delay.is_zero() && it != *entry);
+                require(before.is_some_and(is_newer), "newer update", describe)
             }
             PresenceEvent::Leave { entry, last } => {
                 require(
@@ -79,9 +84,50 @@ impl Observer {
                 require(*last == is_only(&self.entries, entry), "last of a key", describe)?;
                 let justified =
                     truth.get(entry.id()).is_none_or(|live| self.disconnected.contains(&live.node));
-                require(justified, "no flicker", describe)
+                // With a delay, `check_delay` applies instead: the entry may have been recalled.
+                require(justified || !self.delay.is_zero(), "no flicker", describe)
             }
         }
+    }
+
+    /// Checks that an event removes only entries that have gone, and a key only after the delay.
+    pub(super) fn check_delay(
+        &self,
+        gone_at: &BTreeMap<EntryId, Duration>,
+        now: Duration,
+        event: &PresenceEvent,
+    ) -> Checked {
+        let gone_for =
+            |entry: &Entry, time| gone_at.get(entry.id()).is_some_and(|since| *since + time <= now);
+        let holds = match event {
+            PresenceEvent::Snapshot(snapshot) => {
+                let keys = snapshot.keys();
+                self.entries.values().all(|entry| keys.contains(&entry.key()) || gone_for(entry, self.delay))
+            }
+            PresenceEvent::Leave { entry, last } => gone_for(entry, self.delay * u32::from(*last)),
+            PresenceEvent::Join { .. } | PresenceEvent::Update { .. } => true,
+        };
+        require(holds, "leave delay", || format!("watcher {} on n{} got {event:?}", self.number, self.node))
+    }
+
+    /// Checks a count against the entries that lasted throughout, and those that existed at some time. At most
+    /// `added` were created since the start.
+    pub(super) fn check_count(
+        &self,
+        truth: &Truth,
+        count: usize,
+        added: usize,
+        missing: &[NodeId],
+    ) -> Checked {
+        let at_start = || self.at_start.iter().flatten();
+        let lasted = at_start().filter(|(id, live)| {
+            let answered = !missing.contains(&id.owner.node) && !self.disconnected.contains(&live.node);
+            answered && live.confirmed && truth.contains_key(id)
+        });
+        let bounds = lasted.count()..=at_start().count() + added;
+        require(bounds.contains(&count), "complete count", || {
+            format!("n{} counted {count}, not {bounds:?}", self.node)
+        })
     }
 
     /// Checks that a first snapshot reflects every call that finished before the watcher started.
@@ -93,7 +139,7 @@ impl Observer {
             let required = live.confirmed && !self.disconnected.contains(&live.node);
             require(is_current || !required, "complete list", || describe(id))?;
         }
-        for id in self.entries.keys().filter(|id| answered(id)) {
+        for id in self.entries.keys().filter(|id| answered(id) && self.delay.is_zero()) {
             let was_removed = self.tracked_before.contains(id) && !at_start.contains_key(id);
             require(!was_removed, "no ghost in a list", || describe(id))?;
         }

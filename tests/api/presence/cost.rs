@@ -6,11 +6,11 @@ use async_trait::async_trait;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::MemoryTransport;
 use muster_router::transport::{Frame, Inbound, Problem, SendError, Transport, TransportError};
-use muster_router::{NodeId, Peer};
+use muster_router::{GroupsError, NodeId, Peer};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::support::{scaled, settle};
+use crate::support::{node_id, scaled, settle};
 
 /// The destination and body length of every presence request, and each node's handle for reports.
 #[derive(Clone, Default)]
@@ -26,8 +26,8 @@ impl Traffic {
     }
 }
 
-/// Records presence requests. A node named "old" reports no capabilities, as release 0.1.0 does, and one
-/// named "garbling" truncates its first request.
+/// Records presence requests. A node named "old" reports no capabilities, as release 0.1.0 does, one
+/// named "previous" reports those of release 0.1.1, and one named "garbling" truncates its first request.
 struct Tap(MemoryTransport, Traffic);
 
 impl Tap {
@@ -40,6 +40,7 @@ impl Tap {
                 self.1.0.lock().push((to.node.to_string(), frame.body.len()));
             }
             [1, 0, 2, 1, ..] if self.node().as_str() == "old" => frame.body.clear(),
+            [1, 0, 2, 1, ..] if self.node().as_str() == "previous" => frame.body.truncate(2),
             _ => {}
         }
         frame
@@ -160,6 +161,59 @@ async fn the_cost_of_a_small_room_does_not_grow_with_the_cluster() {
     advance_time(Duration::from_secs(10)).await;
     let bytes: usize = traffic.take().iter().map(|(_, bytes)| bytes).sum();
     assert!(bytes < 25 * ROOMS, "{bytes} bytes: only an eleventh of the rooms change their directory");
+}
+
+// Catches: a look-up or a count that transfers the group, or that asks every node.
+#[tokio::test(start_paused = true)]
+async fn a_lookup_and_a_count_of_a_large_group_move_few_bytes() {
+    let ([a, b, c, _d, _e, _f], traffic) = tapped(&Network::new(), ["a", "b", "c", "d", "e", "f"]).await;
+    let _guards =
+        (track_many(&a, "room", 10_000, &[1; 60]).await, track_many(&b, "room", 10_000, &[2; 60]).await);
+    advance_time(MOMENT).await;
+    traffic.take();
+    let room = c.presence("room");
+    assert_eq!(room.count_entries().await.unwrap().entries, 20_000);
+    assert_eq!(room.get("user000007").await.unwrap().entries.len(), 2);
+    assert_eq!(room.get("nobody").await.unwrap().entries, []);
+    advance_time(MOMENT).await;
+    let sent = traffic.take();
+    let bytes: usize = sent.iter().map(|(_, bytes)| bytes).sum();
+    println!("three queries: {bytes} B in {} requests", sent.len());
+    assert!(bytes < 1_000 && sent.len() <= 3 * 6, "{sent:?}");
+}
+
+// Catches: a reply that exceeds the frame limit, or of which only the first page is used.
+#[tokio::test(start_paused = true)]
+async fn a_lookup_of_a_key_with_many_entries_spans_frames() {
+    let link = LinkConfig { max_frame: (64 << 10) + 1024 + 64, ..LinkConfig::default() };
+    let ([a, b], _) = tapped(&Network::builder().link(link).build(), ["a", "b"]).await;
+    let tracks = (0..20).map(|_| a.track("room", "ada", [1; MAX_META_LEN]));
+    let _guards = futures_util::future::try_join_all(tracks).await.unwrap();
+    let found = b.presence("room").get("ada").await.unwrap();
+    assert_eq!((found.entries.len(), found.missing.len()), (20, 0));
+}
+
+// Catches: a new call that ignores an old peer's entries, and a released call that needs the new capability.
+#[tokio::test(start_paused = true)]
+async fn new_calls_name_a_peer_of_the_previous_release() {
+    let ([a, previous], _) = tapped(&Network::new(), ["a", "previous"]).await;
+    let _ada = previous.track("room", "ada", "").await.unwrap();
+    let (room, nodes) = (a.presence("room"), vec![node_id("previous")]);
+    let error = PresenceError::NeedsUpgrade { nodes: nodes.clone() };
+    assert_eq!(room.get("ada").await.unwrap_err(), error);
+    assert_eq!(room.count_entries().await.unwrap_err(), error);
+    assert_eq!(a.watch_groups().await.unwrap_err(), error);
+    assert_eq!(a.groups(None).await.unwrap_err(), GroupsError::NeedsUpgrade { nodes });
+    assert!(error.to_string().contains(r#"room-queries, which ["previous"]"#), "{error}");
+
+    assert_eq!((room.count().await.unwrap().entries, room.list().await.unwrap().keys()), (1, vec!["ada"]));
+    let began = tokio::time::Instant::now();
+    let mut watcher = room.watch_with(WatchOptions::default().leave_delay(MOMENT)).await.unwrap();
+    assert_eq!(next(&mut watcher).await, r#"["ada@previous "]"#);
+    assert!(began.elapsed() < MOMENT);
+    previous.shutdown().await;
+    advance_time(MOMENT).await;
+    assert!(a.watch_groups().await.is_ok());
 }
 
 // Catches: a snapshot in one frame, and a large room that delays small rooms or broadcasts on its link.

@@ -8,14 +8,14 @@ use super::*;
 use crate::support::{node_id, random_below, scaled, settle};
 
 /// Longer than every link timeout, and than the delay before watchers bypass the directories.
-const DETECTION: Duration = Duration::from_secs(20);
+pub(super) const DETECTION: Duration = Duration::from_secs(20);
 
 /// Enough groups for every node to be the directory of some.
-fn rooms() -> impl Iterator<Item = String> + Clone {
+pub(super) fn rooms() -> impl Iterator<Item = String> + Clone {
     (0..12).map(|room| format!("room{room}"))
 }
 
-async fn track_in_all(muster: &Muster, key: &str) -> Vec<Tracked> {
+pub(super) async fn track_in_all(muster: &Muster, key: &str) -> Vec<Tracked> {
     futures_util::future::join_all(rooms().map(async |room| muster.track(room, key, "").await.unwrap())).await
 }
 
@@ -28,7 +28,7 @@ fn assert_keys(rosters: &mut [Roster], keys: &[&str]) {
     rosters.iter_mut().for_each(|roster| assert_eq!(roster.keys(), keys));
 }
 
-fn network_with_pings(seed: u64) -> Network {
+pub(super) fn network_with_pings(seed: u64) -> Network {
     Network::builder().link(LinkConfig::default()).seed(seed).build()
 }
 
@@ -69,6 +69,31 @@ async fn connected_nodes_see_each_other_while_another_pair_is_cut() {
     assert_keys(&mut rosters, &["ada"]);
 }
 
+// Catches: a result that looks complete on a node that cannot reach an owner, and a name that outlasts the cut.
+#[tokio::test(start_paused = true)]
+async fn results_name_a_node_that_only_a_peer_reaches() {
+    let network = network_with_pings(1);
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let _ada = track_in_all(&a, "ada").await;
+    let check = async |muster: &Muster, missing: &[&str]| {
+        let missing: Vec<_> = missing.iter().map(|name| node_id(name)).collect();
+        for room in rooms().map(|room| muster.presence(room)) {
+            assert_eq!(room.list().await.unwrap().missing, missing);
+            assert_eq!(room.count().await.unwrap().missing, missing);
+            assert_eq!(room.get("ada").await.unwrap().missing, missing);
+            assert_eq!(room.count_entries().await.unwrap().missing, missing);
+        }
+        assert_eq!(muster.groups(None).await.unwrap().missing, missing);
+    };
+    network.cut("a", "c");
+    advance_time(DETECTION * 2).await;
+    check(&c, &["a"]).await;
+    check(&b, &[]).await;
+    network.heal_all();
+    advance_time(DETECTION).await;
+    check(&c, &[]).await;
+}
+
 // Catches: a list that hangs on a frozen owner or directory, or that hides the failure.
 #[tokio::test(start_paused = true)]
 async fn a_list_names_a_frozen_node() {
@@ -78,7 +103,9 @@ async fn a_list_names_a_frozen_node() {
         let _guards = (a.track(&room, "ada", "").await.unwrap(), b.track(&room, "bob", "").await.unwrap());
         network.freeze("b");
         let began = Instant::now();
-        let list = c.presence(&room).list().await.unwrap();
+        let room = c.presence(&room);
+        let (list, count) = tokio::try_join!(room.list(), room.count_entries()).unwrap();
+        assert_eq!((count.entries, &count.missing), (1, &list.missing));
         assert_eq!((list.keys(), &list.missing[..]), (vec!["ada"], &[node_id("b")][..]));
         assert!(began.elapsed() < Duration::from_secs(1), "a suspect node is not waited for");
     }
@@ -96,7 +123,9 @@ async fn calls_time_out_on_a_silent_node_that_is_not_suspect() {
     gates.block("a", Lane::Control);
     for room in rooms() {
         let began = Instant::now();
-        let list = a.presence(room).list().await.unwrap();
+        let room = a.presence(room);
+        let (list, count) = tokio::try_join!(room.list(), room.count_entries()).unwrap();
+        assert_eq!((count.entries, &count.missing), (1, &list.missing));
         assert_eq!((list.keys(), &list.missing[..]), (vec!["ada"], &[node_id("b")][..]));
         assert!(began.elapsed() <= Duration::from_millis(5_010));
     }

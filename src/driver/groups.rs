@@ -1,0 +1,172 @@
+//! Lists the cluster's groups by scatter-gather, one page at a time.
+//!
+//! A request to `Service::Groups` is the name after which the page starts. Each node responds with its first names
+//! from there. The merged page ends where the first incomplete response does, so it skips no name.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+
+use super::Driver;
+use super::calls::CallError;
+use crate::types::{Group, NameError, NodeId};
+use crate::wire::calls::{Declined, Service};
+use crate::wire::capabilities::Capability;
+
+/// A response ends with the name that reaches this size. Every transport carries a name plus 64 KiB.
+const PAGE_BYTES: usize = 48 << 10;
+/// Bounds the encoding of a name's length.
+const LENGTH_BYTES: usize = 4;
+/// Starts the names of the groups that the history uses internally. They are not listed.
+const HISTORY_PREFIX: &[u8] = b"\xffhistory\0";
+
+/// The result of [`Muster::groups`](crate::Muster::groups).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupPage {
+    /// The groups, sorted by their bytes.
+    pub groups: Vec<Group>,
+    /// The cursor for the next page, or `None` on the last.
+    pub next: Option<Group>,
+    /// The nodes whose groups may be absent, sorted: they stayed silent for `rpc_timeout`, or have vanished and may
+    /// still be running.
+    pub missing: Vec<NodeId>,
+}
+
+/// The error returned by [`Muster::groups`](crate::Muster::groups).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum GroupsError {
+    /// Some peers cannot list their groups.
+    #[error("listing groups needs the capability room-queries, which {nodes:?} lack; upgrade those nodes")]
+    NeedsUpgrade {
+        /// The peers of an older release, sorted.
+        nodes: Vec<NodeId>,
+    },
+    /// The cursor is not a valid group name.
+    #[error("failed to list groups: {0}")]
+    Name(#[from] NameError),
+    /// This node's initial discovery did not finish within `join_timeout`.
+    #[error("failed to list groups: discovery did not finish within {waited:?}; retry the call")]
+    NotSettled {
+        /// How long the call waited.
+        waited: Duration,
+    },
+    /// The scope has stopped.
+    #[error("failed to list groups: the scope is stopped; start it again")]
+    Stopped,
+}
+
+/// The first names after a cursor, of one node or of several.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Names {
+    pub(crate) groups: BTreeSet<Group>,
+    /// True if later names were left out.
+    pub(crate) more: bool,
+}
+
+impl Names {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
+        postcard::from_bytes(body).ok().filter(|names: &Self| !names.more || !names.groups.is_empty())
+    }
+
+    pub(crate) fn merge(&mut self, mut other: Self) {
+        let end = [&*self, &other]
+            .into_iter()
+            .filter(|it| it.more)
+            .filter_map(|it| it.groups.last())
+            .min()
+            .cloned();
+        self.groups.append(&mut other.groups);
+        self.groups.retain(|group| end.as_ref().is_none_or(|end| group <= end));
+        self.more |= other.more;
+    }
+}
+
+impl Driver {
+    /// Waits for the initial discovery, before which an empty list would look complete. Returns the timeout if it
+    /// passes first.
+    pub(crate) async fn until_discovered(&self) -> Result<(), Duration> {
+        if self.node.with_published(|published| published.settled) {
+            return Ok(());
+        }
+        let (mut states, waited) = (self.state.subscribe(), self.config.join_timeout);
+        let settled = states.wait_for(|state| state.settled || state.stopped || state.superseded);
+        tokio::time::timeout(waited, settled).await.map(drop).map_err(|_| waited)
+    }
+
+    /// Visits this node's groups, some of them twice. `visit` runs under a lock.
+    pub(crate) fn visit_groups(&self, visit: &mut dyn FnMut(&Group)) {
+        self.node.visit_groups(&mut |group| {
+            if !group.as_bytes().starts_with(HISTORY_PREFIX) {
+                visit(group);
+            }
+        });
+        self.extensions().for_each(|extension| extension.visit_groups(visit));
+    }
+
+    fn names_after(&self, after: &[u8]) -> Names {
+        let (mut names, mut bytes) = (Names::default(), 0);
+        let len = |group: &Group| group.as_bytes().len() + LENGTH_BYTES;
+        self.visit_groups(&mut |group| {
+            let is_beyond = names.more && names.groups.last().is_some_and(|last| group > last);
+            if group.as_bytes() > after && !is_beyond && names.groups.insert(group.clone()) {
+                bytes += len(group);
+                while let Some(last) = names.groups.last().filter(|last| bytes - len(last) >= PAGE_BYTES) {
+                    (bytes, names.more) = (bytes - len(last), true);
+                    names.groups.pop_last();
+                }
+            }
+        });
+        names
+    }
+
+    pub(super) fn serve_groups(&self, after: &[u8]) -> Result<Bytes, Declined> {
+        postcard::to_allocvec(&self.names_after(after)).map(Bytes::from).map_err(|_| Declined::Malformed)
+    }
+
+    /// Queries all peers in parallel. Takes at most `rpc_timeout`.
+    pub(crate) async fn groups(self: &Arc<Self>, after: &[u8]) -> Result<GroupPage, GroupsError> {
+        let (mut answers, request) = (JoinSet::new(), Bytes::copy_from_slice(after));
+        let mut missing: BTreeSet<NodeId> =
+            self.majority.absent().into_iter().map(|peer| peer.node).collect();
+        for session in self.sessions() {
+            missing.insert(session.peer.node.clone());
+            let (driver, request) = (self.clone(), request.clone());
+            let answer = async move {
+                // A peer that has not told its capabilities yet declines an unknown service in the same way.
+                let answer = if session.capabilities().is_some_and(|it| !it.has(Capability::RoomQueries)) {
+                    Err(CallError::Declined(Declined::Unknown))
+                } else {
+                    driver.call(&session.peer, Service::Groups, request, driver.config.rpc_timeout).await
+                };
+                (session.peer.node.clone(), answer.map(|body| Names::decode(&body)))
+            };
+            answers.spawn_on(answer, &self.runtime);
+        }
+        let (mut names, mut outdated) = (self.names_after(after), BTreeSet::new());
+        while let Some(answer) = answers.join_next().await {
+            match answer {
+                Ok((node, Ok(Some(theirs)))) => {
+                    missing.remove(&node);
+                    names.merge(theirs);
+                }
+                Ok((node, Err(CallError::Declined(Declined::Unknown)))) => _ = outdated.insert(node),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        if !outdated.is_empty() {
+            return Err(GroupsError::NeedsUpgrade { nodes: outdated.into_iter().collect() });
+        }
+        let next = names.groups.last().filter(|_| names.more).cloned();
+        Ok(GroupPage {
+            groups: names.groups.into_iter().collect(),
+            next,
+            missing: missing.into_iter().collect(),
+        })
+    }
+}

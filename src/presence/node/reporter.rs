@@ -1,0 +1,245 @@
+//! The reporter role: turns the [tenures](super::tenure) of a group into the events of this node's `GroupWatcher`.
+//!
+//! ```text
+//!              all tenures ended         count is 0        read            next read
+//!   Occupied ───────────────────▶ Counting ──────▶ Empty ──────▶ Reported ───────────▶ tenures settled
+//!      ▲                           │    ▲            │
+//!      │ a running tenure,   other ▼    │ tick       │ the cluster has changed since the count began
+//!      │ from any state            Due ─┴────────────┘
+//! ```
+//!
+//! Tenures move between reporters one by one, so their absence proves nothing. A group is therefore reported as
+//! vacated only after a count that every node has answered. Events are derived from the state when they are read.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::link_map::LinkMap;
+use super::links::{LinkId, Links, Topic};
+use super::message::{Notice, Question};
+use super::query::{Outcome, Purpose, Queries};
+use super::{Effect, Mutation};
+use crate::presence::types::GroupEvent;
+use crate::types::Group;
+
+/// The memory of a group that is not `Occupied`, beyond its name.
+const VACANCY_BYTES: usize = 512;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Occupied,
+    Due,
+    Counting {
+        query: u64,
+        epoch: u64,
+    },
+    Empty {
+        epoch: u64,
+    },
+    Reported,
+}
+
+#[derive(Debug, Default)]
+struct Status {
+    /// The number of each owner's tenure, and whether it has ended.
+    tenures: LinkMap<(u64, bool)>,
+    stage: Stage,
+    /// True once the stream has yielded `Occupied`.
+    announced: bool,
+    /// The group's key in `unread`.
+    place: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reporter {
+    /// The number of the open stream.
+    pub(super) stream: Option<u64>,
+    /// True once this node has reported a group as vacated.
+    pub(super) has_vacated: bool,
+    groups: BTreeMap<Group, Status>,
+    /// The tenures of which this node is only the witness.
+    witnessed: BTreeSet<(LinkId, Group)>,
+    /// The groups that may have an event, oldest first.
+    unread: BTreeMap<u64, Group>,
+    due: BTreeSet<Group>,
+    /// The group that the stream has just reported as vacated.
+    reported: Option<Group>,
+    vacancy_bytes: usize,
+    missed: u64,
+}
+
+// Inputs.
+impl Reporter {
+    pub(super) fn len(&self) -> usize {
+        self.groups.len() + self.witnessed.len() + self.unread.len() + self.due.len() + self.vacancy_bytes
+    }
+
+    pub(super) fn needs_tick(&self) -> bool {
+        !self.due.is_empty()
+    }
+
+    /// Removes and returns the groups of which this node has a tenure of `owner`. The caller must review each.
+    pub(super) fn take_tenures(&mut self, owner: LinkId) -> Vec<Group> {
+        let mut groups = Vec::new();
+        for (group, status) in self.groups.iter_mut().filter(|(_, it)| it.tenures.get(owner).is_some()) {
+            status.tenures.remove(owner);
+            groups.push(group.clone());
+        }
+        groups.extend(self.witnessed.iter().filter(|(of, _)| *of == owner).map(|(_, group)| group.clone()));
+        self.witnessed.retain(|(of, _)| *of != owner);
+        groups
+    }
+
+    /// Applies an owner's notice. Returns true if this node must adopt the tenure.
+    pub(super) fn handle_notice(
+        &mut self,
+        links: &mut Links,
+        queries: &mut Queries,
+        from: LinkId,
+        group: &Group,
+        notice: Notice,
+    ) -> bool {
+        let was_witness = self.witnessed.remove(&(from, group.clone()));
+        if let Notice::Report { number, ended } = notice {
+            let status = self.groups.entry(group.clone()).or_default();
+            *status.tenures.get_or_insert(from, (number, ended)) = (number, ended);
+            self.review(links, queries, group);
+            return false;
+        }
+        if matches!(notice, Notice::Witness(_)) {
+            self.witnessed.insert((from, group.clone()));
+        }
+        let Some(status) = self.groups.get_mut(group).filter(|status| status.tenures.get(from).is_some())
+        else {
+            return was_witness && notice == Notice::Moved;
+        };
+        status.tenures.remove(from);
+        self.review(links, queries, group);
+        true
+    }
+
+    pub(super) fn handle_count(&mut self, links: &mut Links, group: &Group, id: u64, outcome: &Outcome) {
+        let Some(Stage::Counting { query, epoch }) = self.groups.get(group).map(|it| it.stage) else {
+            return;
+        };
+        let is_empty = outcome.count == 0 && outcome.missing.is_empty();
+        if query == id && (is_empty || links.breaks(Mutation::VacancyNotChecked)) {
+            self.set_stage(links, group, Stage::Empty { epoch });
+        } else if query == id {
+            self.set_stage(links, group, Stage::Due);
+        }
+    }
+
+    pub(super) fn handle_tick(&mut self, links: &mut Links, queries: &mut Queries) {
+        if links.reaches_all() {
+            std::mem::take(&mut self.due).iter().for_each(|group| self.count(links, queries, group));
+        }
+    }
+
+    /// Repeats `Occupied` for all groups, because a node that was cut off may have reported them as vacated.
+    pub(super) fn handle_repeat(&mut self, links: &mut Links) {
+        let occupied = self.groups.iter_mut().filter(|(_, status)| status.stage == Stage::Occupied);
+        let repeat = |(group, status): (&Group, &mut Status)| {
+            status.announced = false;
+            group.clone()
+        };
+        for group in occupied.map(repeat).collect::<Vec<_>>() {
+            self.set_stage(links, &group, Stage::Occupied);
+        }
+    }
+
+    /// Chooses the stage of a group whose tenures have changed.
+    pub(super) fn review(&mut self, links: &mut Links, queries: &mut Queries, group: &Group) {
+        let Some(Status { tenures, stage, announced, .. }) = self.groups.get_mut(group) else { return };
+        *announced &= *stage != Stage::Reported;
+        if tenures.is_empty() || tenures.values().any(|(_, ended)| !ended) {
+            self.settle(links, group);
+        } else if *stage == Stage::Occupied && self.vacancy_bytes >= links.settings.vacancy_bytes {
+            self.missed += 1;
+            links.effects.extend(self.stream.map(Effect::Wake));
+            self.settle(links, group);
+        } else {
+            self.count(links, queries, group);
+        }
+    }
+
+    fn count(&mut self, links: &mut Links, queries: &mut Queries, group: &Group) {
+        let mut stage = Stage::Due;
+        if links.reaches_all() {
+            let query = queries.start(links, group, Question::Count, Purpose::Vacancy);
+            stage = Stage::Counting { query, epoch: links.epoch };
+        }
+        self.set_stage(links, group, stage);
+    }
+
+    /// Releases the owners of the ended tenures, and forgets the group unless a tenure is running.
+    fn settle(&mut self, links: &mut Links, group: &Group) {
+        self.set_stage(links, group, Stage::Occupied);
+        let Some(status) = self.groups.get_mut(group) else { return };
+        let ended = status.tenures.iter().filter(|(_, (_, ended))| *ended).map(|(id, it)| (*id, it.0));
+        for (owner, number) in ended.collect::<Vec<_>>() {
+            status.tenures.remove(owner);
+            links.mark(owner, Topic::Settled(number), group);
+        }
+        if status.tenures.is_empty() {
+            if let Some(place) = status.place {
+                self.unread.remove(&place);
+            }
+            self.groups.remove(group);
+        }
+    }
+
+    fn set_stage(&mut self, links: &mut Links, group: &Group, stage: Stage) {
+        let Some(status) = self.groups.get_mut(group) else { return };
+        let bytes = |stage| if stage == Stage::Occupied { 0 } else { VACANCY_BYTES + group.as_bytes().len() };
+        self.vacancy_bytes = self.vacancy_bytes + bytes(stage) - bytes(status.stage);
+        status.stage = stage;
+        if stage == Stage::Due {
+            self.due.insert(group.clone());
+            links.effects.push(Effect::Tick);
+        } else {
+            self.due.remove(group);
+        }
+        if status.place.is_none() && (!status.announced || matches!(stage, Stage::Empty { .. })) {
+            self.unread.insert(*status.place.insert(links.next_number()), group.clone());
+            links.effects.extend(self.stream.map(Effect::Wake));
+        }
+    }
+}
+
+// The stream.
+impl Reporter {
+    /// Settles the group that was reported last, which the application has now handled.
+    pub(super) fn confirm(&mut self, links: &mut Links) {
+        let is_reported =
+            |group: &Group| self.groups.get(group).is_some_and(|it| it.stage == Stage::Reported);
+        if let Some(group) = self.reported.take().filter(is_reported) {
+            self.settle(links, &group);
+        }
+    }
+
+    pub(super) fn poll_event(&mut self, links: &mut Links, queries: &mut Queries) -> Option<GroupEvent> {
+        self.confirm(links);
+        if self.missed > 0 {
+            return Some(GroupEvent::Lagged { missed: std::mem::take(&mut self.missed) });
+        }
+        loop {
+            let (_, group) = self.unread.pop_first()?;
+            let Some(status) = self.groups.get_mut(&group) else { continue };
+            status.place = None;
+            match (std::mem::replace(&mut status.announced, true), status.stage) {
+                (false, stage) => {
+                    self.set_stage(links, &group, stage);
+                    return Some(GroupEvent::Occupied(group));
+                }
+                (true, Stage::Empty { epoch }) if epoch == links.epoch => {
+                    self.set_stage(links, &group, Stage::Reported);
+                    (self.reported, self.has_vacated) = (Some(group.clone()), true);
+                    return Some(GroupEvent::Vacated(group));
+                }
+                (true, Stage::Empty { .. }) => self.count(links, queries, &group),
+                (true, Stage::Occupied | Stage::Due | Stage::Counting { .. } | Stage::Reported) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The part of [`Node`] that needs the capability `RoomQueries`: it connects queries, tenures and the reporter.
+
+use std::time::Duration;
+
+use super::links::{LinkId, Topic};
+use super::message::{Notice, Question, Reply};
+use super::query::{Outcome, Purpose};
+use super::{Effect, Mutation, Node};
+use crate::presence::types::GroupEvent;
+use crate::types::{Group, NodeId};
+
+// Queries.
+impl Node {
+    /// Returns the peers that take part in presence and lack the capability, sorted.
+    pub(crate) fn outdated(&self) -> Vec<NodeId> {
+        let outdated = self.links.all.values().filter(|link| link.room_queries == Some(false));
+        let mut nodes: Vec<NodeId> = outdated.map(|link| link.peer.node.clone()).collect();
+        nodes.sort();
+        nodes
+    }
+
+    /// Starts a query and returns its number. The caller ends it with [`Node::take_outcome`].
+    pub(crate) fn query(&mut self, group: &Group, question: Question) -> u64 {
+        self.links.activate();
+        self.queries.start(&mut self.links, group, question, Purpose::Call)
+    }
+
+    /// Returns the query for the departed entries of a watcher's view, and starts it if the view is new. The watcher
+    /// must not be polled before it has ended.
+    pub(crate) fn recall(&mut self, group: &Group, delay: Duration) -> Option<u64> {
+        let view = self.replicas.get_mut(group)?.views.get_mut(&delay)?;
+        let question = Question::Departed { delay, after: "".into() };
+        let start = || self.queries.start(&mut self.links, group, question, Purpose::Recall(delay));
+        Some(*view.recall.get_or_insert_with(start))
+    }
+
+    pub(crate) fn is_asking(&self, query: u64) -> bool {
+        self.queries.open.contains_key(&query)
+    }
+
+    /// Makes a query ask every node instead of waiting for the directory.
+    pub(crate) fn ask_all(&mut self, query: u64) {
+        self.queries.skip_lookup(&mut self.links, query);
+    }
+
+    /// Ends a query without the replies that are outstanding.
+    pub(crate) fn finish_query(&mut self, query: u64) {
+        self.queries.finish(&mut self.links, query);
+        self.pass_on();
+    }
+
+    /// Cancels a query, or returns its outcome if it has ended.
+    pub(crate) fn take_outcome(&mut self, query: u64) -> Option<Outcome> {
+        self.queries.open.remove(&query);
+        self.outcomes.remove(&query)
+    }
+
+    /// Passes the results of an input from one role to the next.
+    pub(super) fn pass_on(&mut self) {
+        for (id, query) in std::mem::take(&mut self.queries.ended) {
+            let (group, outcome) = (&query.group, query.outcome);
+            match query.purpose {
+                Purpose::Call => {
+                    self.outcomes.insert(id, outcome);
+                    self.links.effects.push(Effect::Wake(id));
+                }
+                Purpose::Recall(delay) => {
+                    self.replica(group, |it, links| it.handle_recall(links, (delay, id), outcome.entries));
+                }
+                Purpose::Vacancy => self.reporter.handle_count(&mut self.links, group, id, &outcome),
+            }
+        }
+        for group in std::mem::take(&mut self.tenures.released) {
+            self.owner.wake(&mut self.links, &group);
+        }
+    }
+
+    /// Answers a peer's question with about `budget` bytes at most.
+    pub(super) fn reply(&self, group: &Group, question: Question, budget: usize) -> Reply {
+        match question {
+            Question::Nodes { placement, watchers } => {
+                Reply::Nodes(self.directory.nodes(&self.links, group, placement, watchers))
+            }
+            Question::Count => Reply::Count(self.owner.count(group) as u64),
+            Question::Key { key, after } => self.owner.page(&self.links, group, (&key, after), budget),
+            Question::Departed { delay, after } => {
+                let view = self.replicas.get(group).and_then(|replica| replica.views.get(&delay));
+                view.map_or(Reply::Count(0), |view| view.page(self.links.now, delay, &after, budget))
+            }
+        }
+    }
+}
+
+// Group events.
+impl Node {
+    /// Returns the groups in which this node has entries.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = &Group> {
+        self.owner.groups(self.links.breaks(Mutation::WatchedGroupListed))
+    }
+
+    /// Opens the stream of group events, unless it is open. Returns its number, and a query that ends when the peers
+    /// know of it.
+    pub(crate) fn listen(&mut self) -> Option<(u64, u64)> {
+        if self.reporter.stream.is_some() {
+            return None;
+        }
+        let stream = *self.reporter.stream.insert(self.links.next_number());
+        self.links.mark_all(Topic::Listening);
+        // A link keeps the order of its topics.
+        let query = self.query(&Group::from(""), Question::Count);
+        self.ask_all(query);
+        Some((stream, query))
+    }
+
+    pub(crate) fn unlisten(&mut self) {
+        self.reporter.confirm(&mut self.links);
+        if self.reporter.stream.take().is_some() {
+            self.links.mark_all(Topic::Listening);
+        }
+    }
+
+    /// Returns the next group event, and confirms the previous one. After `None`, an [`Effect::Wake`] announces the
+    /// next.
+    pub(crate) fn poll_group_event(&mut self) -> Option<GroupEvent> {
+        self.reporter.poll_event(&mut self.links, &mut self.queries)
+    }
+
+    /// Tells a new peer of this node's stream.
+    pub(super) fn greet(&mut self, to: LinkId) {
+        if self.reporter.stream.is_some() {
+            self.links.mark(to, Topic::Listening, &Group::from(""));
+        }
+        if self.reporter.has_vacated {
+            self.links.mark(to, Topic::Repeat, &Group::from(""));
+        }
+    }
+
+    pub(super) fn handle_listening(&mut self, from: LinkId, listens: bool) {
+        let listeners = &mut self.links.listeners;
+        let changed = if listens { listeners.insert(from) } else { listeners.remove(&from) };
+        if changed {
+            self.tenures.handle_listeners(&mut self.links);
+            self.owner.groups(false).for_each(|group| self.tenures.begin(&mut self.links, group, false));
+        }
+    }
+
+    pub(super) fn handle_notice(&mut self, from: LinkId, group: &Group, notice: Notice) {
+        if self.reporter.handle_notice(&mut self.links, &mut self.queries, from, group, notice) {
+            self.tenures.begin(&mut self.links, group, true);
+        }
+    }
+
+    /// Adopts the tenures of a peer that went down.
+    pub(super) fn adopt_from(&mut self, gone: LinkId) {
+        for group in self.reporter.take_tenures(gone) {
+            if !self.links.breaks(Mutation::TenureNotAdopted) {
+                self.tenures.begin(&mut self.links, &group, true);
+            }
+            // Through the local link, the group would be without a tenure for a moment, and be announced again.
+            match self.tenures.poll_notice(&self.links, self.links.me, &group) {
+                Some(notice @ Notice::Report { .. }) => self.handle_notice(self.links.me, &group, notice),
+                _ => self.reporter.review(&mut self.links, &mut self.queries, &group),
+            }
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The owner's side of group events: the *tenures* of this node, and their copies on other nodes.
+//!
+//! A tenure is the period in which a node has entries in a group. It is tracked only while some node *listens*,
+//! which means that it has a `GroupWatcher`. The owner sends it to the group's *reporter*, a listener chosen by
+//! rendezvous hashing, and keeps it until the reporter has settled its end.
+//!
+//! # Why one crash loses no event
+//!
+//! A tenure is on two nodes before `track` returns: on its owner and on its *witness*. The witness is the reporter,
+//! or the next listener if the owner is the reporter. If the reporter fails, the owner sends the tenure to the next
+//! one. If the owner fails, the witness *adopts* the tenure: it makes it an ended tenure of its own. A former
+//! reporter or witness also adopts a tenure that moves away, because the next one may not have it yet.
+
+use std::collections::BTreeMap;
+
+use super::links::{LinkId, Links, Topic};
+use super::message::{Message, Notice};
+use crate::types::Group;
+
+#[derive(Debug)]
+struct Tenure {
+    number: u64,
+    ended: bool,
+    /// The reporter and the witness.
+    keepers: [LinkId; 2],
+    /// True once a witness has acknowledged the tenure.
+    witnessed: bool,
+}
+
+impl Tenure {
+    fn send(&self, links: &mut Links, group: &Group) {
+        self.keepers.into_iter().for_each(|to| links.mark(to, Topic::Tenure, group));
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Tenures {
+    groups: BTreeMap<Group, Tenure>,
+    /// The groups whose `track` calls no longer wait for a witness. The node wakes them.
+    pub(super) released: Vec<Group>,
+}
+
+impl Tenures {
+    pub(super) fn len(&self) -> usize {
+        self.groups.len()
+    }
+
+    /// Returns the witness whose acknowledgement a `track` in `group` waits for.
+    pub(super) fn awaited(&self, group: &Group) -> Option<LinkId> {
+        self.groups.get(group).filter(|tenure| !tenure.witnessed).map(|tenure| tenure.keepers[1])
+    }
+
+    /// Starts a tenure, unless one is running. An `adopted` tenure has ended already.
+    pub(super) fn begin(&mut self, links: &mut Links, group: &Group, adopted: bool) {
+        if self.groups.get(group).is_some_and(|tenure| !tenure.ended) {
+            return;
+        }
+        let Some(keepers) = links.keepers(group) else { return };
+        let witnessed = adopted || keepers[1] == links.me;
+        // A new number, because the reporter may be settling the previous tenure.
+        let tenure = Tenure { number: links.next_number(), ended: adopted, keepers, witnessed };
+        tenure.send(links, group);
+        self.groups.insert(group.clone(), tenure);
+    }
+
+    pub(super) fn end(&mut self, links: &mut Links, group: &Group) {
+        if let Some(tenure) = self.groups.get_mut(group).filter(|tenure| !tenure.ended) {
+            tenure.ended = true;
+            links.mark(tenure.keepers[0], Topic::Tenure, group);
+        }
+    }
+
+    /// Moves the tenures whose keepers have changed, or drops all if no node listens.
+    pub(super) fn handle_listeners(&mut self, links: &mut Links) {
+        self.groups.retain(|group, tenure| {
+            let keepers = links.keepers(group);
+            if keepers != Some(tenure.keepers) {
+                tenure.send(links, group);
+                tenure.keepers = keepers.unwrap_or([links.me; 2]);
+                tenure.send(links, group);
+                if tenure.keepers[1] == links.me && !std::mem::replace(&mut tenure.witnessed, true) {
+                    self.released.push(group.clone());
+                }
+            }
+            keepers.is_some()
+        });
+    }
+
+    pub(super) fn handle_ack(&mut self, links: &mut Links, from: LinkId, messages: &[(Group, Message)]) {
+        for (group, message) in messages {
+            let Message::Tenure(Notice::Report { number, .. } | Notice::Witness(number)) = message else {
+                continue;
+            };
+            let is_awaited =
+                |it: &&mut Tenure| !it.witnessed && (it.keepers[1], it.number) == (from, *number);
+            if let Some(tenure) = self.groups.get_mut(group).filter(is_awaited) {
+                tenure.witnessed = true;
+                self.released.push(group.clone());
+                if tenure.keepers[0] == links.me {
+                    links.mark(links.me, Topic::Tenure, group);
+                }
+            }
+        }
+    }
+
+    pub(super) fn handle_settled(&mut self, links: &mut Links, from: LinkId, group: &Group, number: u64) {
+        // A former reporter may have relied on a tenure that has moved away and ended since.
+        let is_settled = |it: &&Tenure| it.ended && (it.keepers[0], it.number) == (from, number);
+        if let Some(tenure) = self.groups.get(group).filter(is_settled) {
+            // Also to the reporter, which may have received the tenure again meanwhile.
+            tenure.send(links, group);
+            self.groups.remove(group);
+        }
+    }
+
+    pub(super) fn poll_notice(&self, links: &Links, to: LinkId, group: &Group) -> Option<Notice> {
+        let Some(&Tenure { number, ended, keepers, witnessed }) = self.groups.get(group) else {
+            return Some(Notice::Gone);
+        };
+        if to == keepers[0] {
+            // Without a witness, a crash after the report of the first entry would lose the report of the last.
+            (witnessed || to != links.me).then_some(Notice::Report { number, ended })
+        } else if to == keepers[1] {
+            Some(Notice::Witness(number))
+        } else {
+            Some(Notice::Moved)
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The presence calls that need the capability `RoomQueries` on every peer.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+
+use futures_core::Stream;
+
+use super::api::{Presence, checked_key, until_settled};
+use super::driver::{command, poll, release, wait};
+use super::node::message::Question;
+use super::node::{Node, Outcome};
+use super::types::{Entry, EntryCount, GroupEvent, PresenceError, Snapshot};
+use crate::driver::Driver;
+use crate::muster::Muster;
+
+/// Waits for the end of `query`, and ends it after `rpc_timeout`. The node wakes the caller as `number`.
+pub(super) async fn until_answered(driver: &Driver, number: u64, query: u64) -> Result<(), PresenceError> {
+    // A silent directory must not hide the nodes that do answer.
+    for on_timeout in [Node::ask_all, Node::finish_query] {
+        if wait(driver, number, driver.config.rpc_timeout / 2, |node| !node.is_asking(query)).await? {
+            break;
+        }
+        command(driver, |node| on_timeout(node, query))?;
+    }
+    Ok(())
+}
+
+/// A query of the application. Dropping it cancels the query.
+struct OpenQuery<'a>(&'a Driver, u64);
+
+impl OpenQuery<'_> {
+    async fn outcome(self) -> Result<Outcome, PresenceError> {
+        until_answered(self.0, self.1, self.1).await?;
+        // Checked last, when the capabilities of the peers that were asked are known.
+        let (nodes, outcome) = command(self.0, |node| (node.outdated(), node.take_outcome(self.1)))?;
+        if nodes.is_empty() {
+            outcome.ok_or(PresenceError::Stopped)
+        } else {
+            Err(PresenceError::NeedsUpgrade { nodes })
+        }
+    }
+}
+
+impl Drop for OpenQuery<'_> {
+    fn drop(&mut self) {
+        release(self.0, self.1, |node| drop(node.take_outcome(self.1)));
+    }
+}
+
+impl Presence {
+    /// Returns the entries of one key on all nodes, and transfers no others. The key is online if there are any.
+    ///
+    /// # Errors
+    /// The same as [`Presence::count_entries`], and [`PresenceError::KeyLength`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn get(&self, key: impl AsRef<str>) -> Result<Snapshot, PresenceError> {
+        let outcome = self.ask(Question::Key { key: checked_key(key.as_ref())?, after: 0 }).await?;
+        let mut entries: Vec<Entry> = outcome.entries.into_iter().map(|(entry, _)| entry).collect();
+        entries.sort_by(|a, b| a.id().cmp(b.id()));
+        Ok(Snapshot { entries, missing: outcome.missing.into_iter().collect() })
+    }
+
+    /// Counts the group's entries on all nodes, without transferring them.
+    ///
+    /// # Errors
+    /// The same as [`Presence::watch`], and [`PresenceError::NeedsUpgrade`] while a peer runs release 0.1.1.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn count_entries(&self) -> Result<EntryCount, PresenceError> {
+        let Outcome { count, missing, .. } = self.ask(Question::Count).await?;
+        Ok(EntryCount {
+            entries: count.try_into().unwrap_or(usize::MAX),
+            missing: missing.into_iter().collect(),
+        })
+    }
+
+    async fn ask(&self, question: Question) -> Result<Outcome, PresenceError> {
+        let driver = self.settled_driver().await?;
+        OpenQuery(&driver, command(&driver, |node| node.query(&self.group, question))?).outcome().await
+    }
+}
+
+impl Muster {
+    /// Opens this node's stream of the groups that get their first presence entry or lose their last, anywhere in
+    /// the cluster.
+    ///
+    /// The nodes that have a stream share the groups, and each change is reported on one of them, at least once.
+    /// Open one on every node. The [guide](crate::guide::presence#group-events) has the guarantees.
+    ///
+    /// # Errors
+    /// Returns a [`PresenceError`] if this node already has a stream, if a peer runs release 0.1.1, if this node
+    /// is superseded or stopped, or if its initial discovery takes longer than `join_timeout`.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn watch_groups(&self) -> Result<GroupWatcher, PresenceError> {
+        let driver = self.driver();
+        until_settled(driver).await?;
+        let (number, query) = command(driver, Node::listen)?.ok_or(PresenceError::AlreadyWatching)?;
+        let watcher = GroupWatcher { driver: Arc::downgrade(driver), number };
+        OpenQuery(driver, query).outcome().await?;
+        Ok(watcher)
+    }
+}
+
+/// A stream of this node's share of the cluster's [`GroupEvent`]s. Created by [`Muster::watch_groups`].
+///
+/// A `Vacated` event counts as handled when the stream is polled again or dropped. If this node stops before that,
+/// another node repeats it. The stream ends when this node is stopped or superseded.
+#[must_use = "dropping the watcher passes its groups to other nodes"]
+pub struct GroupWatcher {
+    driver: Weak<Driver>,
+    number: u64,
+}
+
+impl GroupWatcher {
+    /// Waits for the next event. Returns `None` once this node is stopped or superseded.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: no event is lost if the future is dropped.
+    pub async fn recv(&mut self) -> Option<GroupEvent> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl Stream for GroupWatcher {
+    type Item = GroupEvent;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<GroupEvent>> {
+        let Some(driver) = self.driver.upgrade() else { return Poll::Ready(None) };
+        poll(&driver, self.number, context, Node::poll_group_event).map(Result::ok)
+    }
+}
+
+impl Drop for GroupWatcher {
+    fn drop(&mut self) {
+        if let Some(driver) = self.driver.upgrade() {
+            release(&driver, self.number, Node::unlisten);
+        }
+    }
+}
+
+impl fmt::Debug for GroupWatcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupWatcher").finish_non_exhaustive()
+    }
+}

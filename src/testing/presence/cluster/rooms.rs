@@ -1,0 +1,299 @@
+//! The steps and checks for leave delays, queries and group events.
+//!
+//! The schedule is divided into *periods*, each of which ends with a healed and quiescent cluster. Group events are
+//! checked per period, because their guarantees depend on the number of failures in it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::super::RoomStep;
+use super::super::oracle::{Observer, require};
+use super::{Cluster, group};
+use crate::presence::node::Node;
+use crate::presence::node::message::Question;
+use crate::presence::{EntryId, GroupEvent, PresenceEvent, Snapshot};
+use crate::testing::kit::Checked;
+use crate::testing::oracle::Violation;
+use crate::types::{Group, NodeId};
+
+pub(super) const DELAY: Duration = Duration::from_secs(1);
+
+/// A node's stream of group events.
+pub(super) struct Stream {
+    pub(super) number: u64,
+    /// The query for which `watch_groups` waits.
+    opening: Option<u64>,
+    pub(super) parked: bool,
+}
+
+#[derive(Default)]
+struct Period {
+    failures: usize,
+    /// True if a stream was opened or closed.
+    streams_changed: bool,
+    /// The nodes whose stream has been open throughout.
+    listeners: BTreeSet<usize>,
+    /// The entries that existed at the start.
+    initial: BTreeSet<EntryId>,
+    /// The pairs of nodes whose session has ended.
+    cut: BTreeSet<(usize, usize)>,
+    /// The groups that must be reported as vacated, unless they have entries at the end.
+    owed: BTreeSet<Group>,
+}
+
+#[derive(Default)]
+pub(super) struct Rooms {
+    /// The nodes below this index run release 0.1.1.
+    pub(super) old: usize,
+    pub(super) now: Duration,
+    /// The time at which each entry was removed, or its owner first lost a session.
+    pub(super) gone_at: BTreeMap<EntryId, Duration>,
+    /// The open queries, each with its key unless it is a count.
+    pub(super) queries: Vec<(Observer, Option<String>)>,
+    pub(super) streams: BTreeMap<usize, Stream>,
+    /// The nodes and groups that have had a watcher with a delay.
+    delayed: BTreeSet<(usize, Group)>,
+    /// The groups that are occupied according to the events.
+    announced: BTreeSet<Group>,
+    period: Period,
+}
+
+impl Rooms {
+    pub(super) fn new(old: usize) -> Self {
+        Self { old, ..Self::default() }
+    }
+
+    /// Notes that `group` has had a confirmed entry until now. After a failure, its owner may know of no stream.
+    pub(super) fn owe(&mut self, group: &Group) {
+        self.period.owed.extend((self.period.failures == 0).then(|| group.clone()));
+    }
+
+    pub(super) fn handle_failure(&mut self) {
+        self.period.failures += 1;
+    }
+
+    pub(super) fn handle_cut(&mut self, a: usize, b: usize) {
+        self.period.cut.extend([(a, b), (b, a)]);
+    }
+
+    pub(super) fn handle_restart(&mut self, at: usize) {
+        self.handle_failure();
+        self.queries.retain(|(observer, _)| observer.node != at);
+        self.streams.remove(&at);
+        self.period.listeners.remove(&at);
+    }
+}
+
+// Steps.
+impl Cluster {
+    pub(super) fn apply_room_step(&mut self, step: RoomStep) -> Checked {
+        match step {
+            RoomStep::Watch { node, .. } | RoomStep::Query { node, .. } | RoomStep::Listen(node)
+                if node < self.rooms.old => {}
+            RoomStep::Watch { node, group: index } => self.watch_with_delay(node, group(index)),
+            RoomStep::Query { node, group: index, key } => self.query(node, group(index), key),
+            RoomStep::Listen(node) => self.toggle_stream(node),
+            RoomStep::ReadEvent(node) => _ = self.read_group_event(node)?,
+            RoomStep::Wait(millis) => self.wait(Duration::from_millis(millis)),
+            RoomStep::EndPeriod => {
+                self.end_faults();
+                self.settle_sessions(true);
+                self.check_recall()?;
+                self.check_converged()?;
+                self.end_period()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn watch_with_delay(&mut self, node: usize, group: Group) {
+        self.rooms.delayed.insert((node, group.clone()));
+        self.watch(node, group, DELAY);
+    }
+
+    fn query(&mut self, node: usize, group: Group, key: Option<usize>) {
+        let key = key.map(|key| format!("k{key}"));
+        let question =
+            key.as_deref().map_or(Question::Count, |key| Question::Key { key: key.into(), after: 0 });
+        let number = self.input(node, |it| it.query(&group, question));
+        let mut observer = self.observer(node, group, number);
+        if let Some(at_start) = &mut observer.at_start {
+            at_start.retain(|_, live| key.as_ref().is_none_or(|key| *key == live.key));
+        }
+        observer.parked = true;
+        self.rooms.queries.push((observer, key));
+    }
+
+    fn toggle_stream(&mut self, node: usize) {
+        self.rooms.period.streams_changed = true;
+        self.rooms.period.listeners.remove(&node);
+        if let Some(stream) = self.rooms.streams.remove(&node) {
+            self.input(node, |it| stream.opening.and_then(|query| it.take_outcome(query)));
+            self.input(node, Node::unlisten);
+        } else if let Some((number, query)) = self.input(node, Node::listen) {
+            self.rooms.streams.insert(node, Stream { number, opening: Some(query), parked: false });
+        }
+    }
+
+    pub(super) fn close_streams(&mut self) {
+        self.rooms
+            .streams
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|it| self.toggle_stream(it));
+    }
+
+    pub(super) fn wait(&mut self, time: Duration) {
+        self.rooms.now += time;
+        for at in 0..self.hosts.len() {
+            if self.hosts[at].deadline.is_some_and(|due| due <= self.rooms.now) {
+                self.hosts[at].deadline = self.input(at, |node| node.next_deadline());
+            }
+        }
+    }
+}
+
+// Checks.
+impl Cluster {
+    /// Checks the outcome of each query that has ended.
+    pub(super) fn read_queries(&mut self) -> Checked {
+        while let Some(index) = self.rooms.queries.iter().position(|(observer, _)| !observer.parked) {
+            let (mut observer, key) = self.rooms.queries.remove(index);
+            let outcome = self.input(observer.node, |it| it.take_outcome(observer.number));
+            require(outcome.is_some(), "query ends", || format!("{observer:?} was woken early"))?;
+            let outcome = outcome.unwrap_or_default();
+            let mut entries: Vec<_> = outcome.entries.into_iter().map(|(entry, _)| entry).collect();
+            entries.sort_by(|a, b| a.id().cmp(b.id()));
+            let snapshot = Snapshot { entries, missing: outcome.missing.into_iter().collect() };
+            self.report.queries += 1;
+            if let Some(key) = key {
+                let is_exact = snapshot.entries.iter().all(|entry| entry.key() == key);
+                require(is_exact, "entries of one key", || format!("{snapshot:?} for {key}"))?;
+                observer.observe(&self.truth, PresenceEvent::Snapshot(snapshot))?;
+            } else {
+                let added = self.tracked.len() - observer.tracked_before.len();
+                observer.check_count(&self.truth, outcome.count as usize, added, &snapshot.missing)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the next event of a node's stream. Returns false if there is none.
+    fn read_group_event(&mut self, node: usize) -> Result<bool, Violation> {
+        let is_open = |it: &&mut Stream| {
+            !it.parked && !it.opening.is_some_and(|it| self.hosts[node].node.is_asking(it))
+        };
+        let Some(stream) = self.rooms.streams.get_mut(&node).filter(is_open) else { return Ok(false) };
+        stream.parked = true;
+        if let Some(query) = stream.opening.take() {
+            self.input(node, |it| it.take_outcome(query));
+        }
+        let Some(event) = self.input(node, Node::poll_group_event) else { return Ok(false) };
+        self.rooms.streams.entry(node).and_modify(|stream| stream.parked = false);
+        self.report.group_events += 1;
+        let Rooms { announced, period, .. } = &mut self.rooms;
+        let describe = || format!("n{node} reported {event:?}");
+        let is_change = match &event {
+            GroupEvent::Occupied(group) => announced.insert(group.clone()),
+            GroupEvent::Vacated(group) => {
+                let mut initial = period.initial.iter().filter_map(|id| self.truth.get(id));
+                let in_use =
+                    initial.any(|live| live.group == *group && !period.cut.contains(&(node, live.node)));
+                require(!in_use, "no false vacancy", describe)?;
+                period.owed.remove(group);
+                // While a group moves between streams, their events have no order.
+                period.streams_changed || announced.remove(group)
+            }
+            GroupEvent::Lagged { .. } => return require(false, "no lag", describe).map(|()| false),
+        };
+        require(is_change || period.failures > 0 || period.streams_changed, "reported once", describe)?;
+        Ok(true)
+    }
+
+    /// Reads all group events of a healed cluster, checks that none is lacking, and starts the next period.
+    pub(super) fn end_period(&mut self) -> Checked {
+        let mut idle_rounds = 0;
+        for _ in 0..1_000 {
+            self.run()?;
+            idle_rounds += 1;
+            for node in 0..self.hosts.len() {
+                while self.read_group_event(node)? {
+                    idle_rounds = 0;
+                }
+                self.tick(node);
+            }
+            if idle_rounds == 3 {
+                break;
+            }
+        }
+        require(idle_rounds == 3, "quiescence", || "the group events do not stop".into())?;
+        let occupied: BTreeSet<Group> = self.truth.values().map(|live| live.group.clone()).collect();
+        let Rooms { announced, period, old, .. } = &self.rooms;
+        if *old == 0 && period.failures <= 1 && !period.listeners.is_empty() {
+            let lost: Vec<&Group> = period.owed.difference(&occupied).collect();
+            require(lost.is_empty(), "vacancy reported", || format!("{lost:?} are empty"))?;
+            let lost: Vec<&Group> = occupied.difference(announced).collect();
+            require(lost.is_empty(), "first entry reported", || format!("{lost:?} have entries"))?;
+        }
+        self.rooms.announced.clone_from(&occupied);
+        self.rooms.period = Period {
+            // An old node's entries keep every stream from reporting, so its periods never settle.
+            failures: self.rooms.old,
+            listeners: self.rooms.streams.keys().copied().collect(),
+            initial: self.truth.keys().cloned().collect(),
+            owed: occupied,
+            ..Period::default()
+        };
+        Ok(())
+    }
+
+    /// Checks that a node's first watcher with a delay sees the keys that such a watcher on another node sees.
+    fn check_recall(&mut self) -> Checked {
+        self.run()?;
+        let Some(index) = self.observers.iter().position(|it| !it.delay.is_zero()) else { return Ok(()) };
+        let group = self.observers[index].group.clone();
+        let is_new = |node: &usize| !self.rooms.delayed.contains(&(*node, group.clone()));
+        let Some(node) = (self.rooms.old..self.hosts.len()).find(is_new) else { return Ok(()) };
+        self.watch_with_delay(node, group);
+        self.run()?;
+        self.read(index)?;
+        let keys = |it: &Observer| it.entries.values().map(|it| it.key().to_owned()).collect::<BTreeSet<_>>();
+        let (earlier, later) =
+            (keys(&self.observers[index]), self.observers.last().map(keys).unwrap_or_default());
+        require(later.is_superset(&earlier), "delay survives a move", || {
+            format!("n{node} has {later:?}, not {earlier:?}")
+        })
+    }
+
+    /// Checks each node's own groups, and that its results name exactly the nodes that only its peers reach.
+    pub(super) fn check_nodes(&mut self) -> Checked {
+        let (new, group) = (self.rooms.old..self.hosts.len(), group(0));
+        for node in new.clone() {
+            let own = self.truth.values().filter(|live| live.node == node).map(|live| &live.group);
+            let is_exact = self.hosts[node].node.groups().eq(own.collect::<BTreeSet<_>>());
+            require(is_exact, "local groups", || {
+                format!("n{node} lists other groups than its entries have")
+            })?;
+
+            let via_peer =
+                |far: &usize| new.clone().any(|it| self.is_intact(node, it) && self.is_intact(it, *far));
+            let far = (0..self.hosts.len()).filter(|far| !self.is_intact(node, *far)).filter(via_peer);
+            let expected: BTreeSet<NodeId> = far.map(|far| self.hosts[far].peer.node.clone()).collect();
+            let watcher = self.input(node, |it| it.watch(&group, Duration::ZERO));
+            let query = self.input(node, |it| it.query(&group, Question::Count));
+            self.run()?;
+            let listed =
+                self.hosts[node].node.count(&group, watcher).map(|it| it.missing).unwrap_or_default();
+            let mut counted = self.input(node, |it| it.take_outcome(query)).unwrap_or_default().missing;
+            self.input(node, |it| it.unwatch(&group, watcher));
+            let outdated = self.hosts[node].node.outdated();
+            counted.retain(|it| !outdated.contains(it));
+            require(listed.iter().eq(&expected) && counted == expected, "unreached nodes named", || {
+                format!("n{node} names {listed:?} and {counted:?} instead of {expected:?}")
+            })?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,129 @@
+//! The streams of groups that get their first entry or lose their last.
+
+use futures_util::FutureExt;
+use muster_router::presence::{GroupEvent, GroupWatcher};
+
+use super::faults::{DETECTION, network_with_pings, rooms, track_in_all};
+use super::*;
+
+async fn listen(nodes: &[&Muster]) -> Vec<GroupWatcher> {
+    futures_util::future::try_join_all(nodes.iter().map(|node| node.watch_groups())).await.unwrap()
+}
+
+/// Reads all streams for `time`. Returns the events of each group: `+` for occupied and `-` for vacated.
+async fn events(streams: &mut [GroupWatcher], time: Duration) -> BTreeMap<String, String> {
+    let mut all = BTreeMap::<String, String>::new();
+    let mut merged = futures_util::stream::select_all(streams).take_until(Box::pin(tokio::time::sleep(time)));
+    while let Some(event) = merged.next().await {
+        let (group, sign) = match event {
+            GroupEvent::Occupied(group) => (group, '+'),
+            GroupEvent::Vacated(group) => (group, '-'),
+            other => panic!("{other:?}"),
+        };
+        all.entry(group.to_string()).or_default().push(sign);
+    }
+    all
+}
+
+fn in_all_rooms(signs: &str) -> BTreeMap<String, String> {
+    rooms().map(|room| (room, signs.to_owned())).collect()
+}
+
+#[track_caller]
+fn assert_all_end_with(events: &BTreeMap<String, String>, sign: char) {
+    assert!(events.len() == rooms().count() && events.values().all(|it| it.ends_with(sign)), "{events:?}");
+}
+
+// Catches: a report per node instead of per cluster, a move that counts as a vacancy, a short visit that is not
+// reported, and a group that is assigned to a node without a stream.
+#[tokio::test(start_paused = true)]
+async fn each_change_is_reported_once_on_one_node() {
+    let [a, b, c] = cluster(&Network::new(), ["a", "b", "c"]).await;
+    let mut streams = listen(&[&a, &b]).await;
+    assert_eq!(a.watch_groups().await.unwrap_err(), PresenceError::AlreadyWatching);
+    let mut guards = track_in_all(&a, "ada").await;
+    assert_eq!(events(&mut streams, MOMENT).await, in_all_rooms("+"));
+    for node in [&b, &c, &a] {
+        guards = track_in_all(node, "ada").await;
+        assert_eq!(events(&mut streams, MOMENT).await, BTreeMap::new());
+    }
+    drop(guards);
+    assert_eq!(events(&mut streams, MOMENT).await, in_all_rooms("-"));
+    drop(track_in_all(&c, "bob").await);
+    assert_eq!(events(&mut streams, DETECTION).await, in_all_rooms("+-"));
+    a.shutdown().await;
+    assert_eq!(streams[0].recv().await, None);
+}
+
+// Catches: a lost report when the entry's node is also the group's reporter, or crashes as `track` returns.
+#[tokio::test(start_paused = true)]
+async fn a_crash_of_the_entrys_node_is_reported() {
+    let network = network_with_pings(1);
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let mut streams = listen(&[&a, &b, &c]).await;
+    network.rule("*", "*", Fault::Delay(MOMENT..MOMENT * 2));
+    let _ada = track_in_all(&a, "ada").await;
+    network.crash("a");
+    assert_eq!(events(&mut streams[1..], DETECTION).await, in_all_rooms("+-"));
+}
+
+// Catches: a report that is lost with a reporter whose application had not finished handling it.
+#[tokio::test(start_paused = true)]
+async fn another_node_repeats_the_reports_of_a_crashed_reporter() {
+    let network = network_with_pings(1);
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let mut streams = listen(&[&b, &c]).await;
+    let ada = track_in_all(&a, "ada").await;
+    events(&mut streams, MOMENT).await;
+    drop(ada);
+    advance_time(MOMENT).await;
+    assert!(matches!(streams[0].recv().now_or_never(), Some(Some(GroupEvent::Vacated(_)))));
+    advance_time(MOMENT).await;
+    network.crash("b");
+    assert_all_end_with(&events(&mut streams[1..], DETECTION).await, '-');
+}
+
+// Catches: an occupied group that is reported as vacated because its reporter changes or cannot reach its owner,
+// and one that stays so after a split.
+#[tokio::test(start_paused = true)]
+async fn only_a_split_vacates_a_group_with_entries_and_the_heal_corrects_it() {
+    let network = network_with_pings(1);
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let _ada = track_in_all(&a, "ada").await;
+    let mut streams = listen(&[&a, &b, &c]).await;
+    let no_vacancy =
+        |events: BTreeMap<String, String>| assert!(!events.values().any(|it| it.contains('-')), "{events:?}");
+    assert_all_end_with(&events(&mut streams, MOMENT).await, '+');
+    let d = start(&network, "d").await;
+    streams.push(d.watch_groups().await.unwrap());
+    no_vacancy(events(&mut streams, DETECTION).await);
+    d.shutdown().await;
+    network.cut("a", "c");
+    no_vacancy(events(&mut streams, DETECTION).await);
+
+    network.cut("a", "b");
+    events(&mut streams[..1], DETECTION).await;
+    assert_all_end_with(&events(&mut streams[1..], DETECTION).await, '-');
+    network.heal_all();
+    assert_all_end_with(&events(&mut streams, DETECTION).await, '+');
+}
+
+// Catches: unbounded memory behind a stream that is not read, and reports that are dropped silently.
+#[tokio::test(start_paused = true)]
+async fn a_stream_that_falls_64_mib_behind_is_told() {
+    const NAME_LEN: usize = u16::MAX as usize;
+    let config = muster_router::Config::default().max_group_len(NAME_LEN);
+    let a =
+        Muster::builder("rooms").transport(Network::new().node("a")).config(config).start().await.unwrap();
+    let mut stream = a.watch_groups().await.unwrap();
+    for room in 0..1_030u32 {
+        let mut name = vec![0; NAME_LEN];
+        name[..4].copy_from_slice(&room.to_be_bytes());
+        drop(a.track(name, "ada", "").await.unwrap());
+    }
+    advance_time(MOMENT).await;
+    let Some(GroupEvent::Lagged { missed, .. }) = stream.recv().await else { panic!("no report of the lag") };
+    let rest = std::iter::from_fn(|| stream.recv().now_or_never().flatten());
+    let vacated = rest.filter(|event| matches!(event, GroupEvent::Vacated(_))).count();
+    assert!(vacated > 1_000 && vacated as u64 + missed == 1_030, "{vacated} and {missed}");
+}
