@@ -14,7 +14,7 @@ use crate::support::{cluster, node_id};
 async fn a_walk_yields_each_group_once_and_in_order() {
     let nodes = cluster(&Network::new(), ["a", "b", "c"]).await;
     let (mut guards, mut expected) = (Vec::new(), BTreeSet::new());
-    for room in 0..140 {
+    for room in 0..175 {
         let group = Group::from(format!("{room:03}{}", "x".repeat(700 + room * 7 % 300)));
         for (node, _) in
             nodes.iter().zip([1, 2, 7]).filter(|(_, every)| (room + 1) % every == 0 && room % 5 != *every)
@@ -35,7 +35,7 @@ async fn a_walk_yields_each_group_once_and_in_order() {
         }
     }
     assert!(pages >= 3 && walked.iter().eq(&expected), "{pages} pages with {} groups", walked.len());
-    assert_eq!(nodes[2].local_groups().len(), 140 / 7);
+    assert_eq!(nodes[2].local_groups().len(), 175 / 7);
 }
 
 // Catches: a page that looks complete without a silent node, and an empty page from a stopped one.

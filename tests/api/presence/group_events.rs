@@ -110,6 +110,7 @@ async fn only_a_split_vacates_a_group_with_entries_and_the_heal_corrects_it() {
 
 // Catches: unbounded memory behind a stream that is not read, and reports that are dropped silently.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "hashes 64 MiB of names; run by `.ci/soak presence`")]
 async fn a_stream_that_falls_64_mib_behind_is_told() {
     const NAME_LEN: usize = u16::MAX as usize;
     let config = muster_router::Config::default().max_group_len(NAME_LEN);
