@@ -61,13 +61,16 @@ impl Cursor {
         Self { position, trail: Vec::new(), optional_through: 0, rules }
     }
 
-    pub(super) fn new(start: Start, tag: Tag, extent: &Extent, rules: Rules) -> Self {
+    pub(super) fn new(start: Start, tag: Tag, page: &LogPage, rules: Rules) -> Self {
         let count = match start {
             Start::After(position) => return Self::after(position, rules),
             Start::Now => 0,
             Start::Last(count) => count as u64,
         };
-        let mark = extent.mark_near(extent.last.saturating_sub(count));
+        let (extent, removed) = (&page.extent, page.edits().into_iter().flat_map(|edits| &edits.removed));
+        // Each removed message after the start moves it back by one.
+        let back = |start: u64, removed: &u64| start.saturating_sub(u64::from(*removed > start));
+        let mark = extent.mark_near(removed.rfold(extent.last.saturating_sub(count), back));
         Self { optional_through: extent.last, ..Self::after(Position { tag, mark }, rules) }
     }
 
@@ -79,23 +82,28 @@ impl Cursor {
         self.position.mark
     }
 
-    /// Moves to the message that follows the cursor.
-    pub(super) fn advance(&mut self, mark: Mark, Content { payload, former }: Content) -> HistoryEvent {
+    /// Moves to the message that follows the cursor, and returns it unless it has been removed.
+    pub(super) fn advance(&mut self, mark: Mark, content: Content) -> Option<HistoryEvent> {
         self.move_to(mark);
+        let Content { payload, former, is_removed: false } = content else { return None };
         self.optional_through = 0;
         let former = former.map(|mark| Position { mark, ..self.position });
-        HistoryEvent::Message(HistoryMessage { position: self.position, former, payload })
+        Some(HistoryEvent::Message(HistoryMessage { position: self.position, former, payload }))
     }
 
     /// Returns the next item, or `None` if `page` has no more for this cursor.
     pub(super) fn next_in(&mut self, page: &LogPage) -> Option<HistoryEvent> {
-        let (cause, silent) = match judge(page, self.mark()) {
-            Verdict::Message(mark, payload) => {
-                return Some(
-                    self.advance(mark, Content { payload: payload.clone(), former: page.former(mark) }),
-                );
+        let mut verdict = judge(page, self.mark());
+        while let Verdict::Message(mark, payload) = verdict
+            && mark != self.mark()
+        {
+            if let Some(event) = self.advance(mark, Content::in_page(page, mark, payload)) {
+                return Some(event);
             }
-            Verdict::End | Verdict::Elsewhere => return None,
+            verdict = judge(page, mark);
+        }
+        let (cause, silent) = match verdict {
+            Verdict::Message(..) | Verdict::End | Verdict::Elsewhere => return None,
             Verdict::Trimmed(mark) if mark == self.mark() => return None,
             Verdict::Trimmed(mark) => {
                 self.move_to(mark);

@@ -44,7 +44,7 @@ pub enum HistoryError {
         group: Group,
     },
     /// Another process has taken over this node's name.
-    #[error("nothing was published: a newer process has taken over this node's name")]
+    #[error("nothing was changed: a newer process has taken over this node's name")]
     Superseded,
     /// This node could not join the group.
     #[error(transparent)]
@@ -70,7 +70,7 @@ impl HistoryError {
         }
     }
 
-    /// Returns whether a failed publish has appended its message.
+    /// Returns whether a failed publish, removal or clear has taken effect.
     pub fn applied(&self) -> Applied {
         if let Self::Cache(error) = self { error.applied() } else { Applied::No }
     }

@@ -12,7 +12,8 @@ use super::Position;
 pub enum Start {
     /// After the newest message.
     Now,
-    /// At the last `n` messages, or as many as are retained.
+    /// At the last `n` messages, or as many as are retained. Removed messages do not count, unless more than 256
+    /// of them are in that range.
     Last(usize),
     /// After the message at this position.
     After(Position),
@@ -21,7 +22,7 @@ pub enum Start {
 /// An item of a [`HistorySubscription`](super::HistorySubscription).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HistoryEvent {
-    /// The message that directly follows the previous item.
+    /// The message that directly follows the previous item, apart from removed ones.
     Message(HistoryMessage),
     /// The stream cannot continue from the previous item, and continues elsewhere.
     Reset(Reset),
@@ -98,8 +99,8 @@ impl Reset {
 pub enum ResetCause {
     /// The next messages have been trimmed, have expired or were evicted. The stream skips them.
     Trimmed,
-    /// The previous position is not in the history: its epoch lost after a network split, or the group's data
-    /// was lost or evicted. The stream goes back to the last position that it knows to have survived, or else
+    /// The previous position is not in the history: its epoch lost after a network split, or the group was
+    /// cleared, lost or evicted. The stream goes back to the last position that it knows to have survived, or else
     /// to the oldest retained message. The messages of a losing epoch come again, behind those of the winner.
     Lost,
 }
@@ -113,16 +114,17 @@ impl fmt::Display for ResetCause {
     }
 }
 
-/// The result of [`History::read`](super::History::read).
+/// The result of [`History::read`](super::History::read) and [`History::read_before`](super::History::read_before).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HistoryPage {
-    /// Set if `messages` do not directly follow the requested position.
+    /// Set if `messages` do not directly follow the requested position. In a page before a position, set if that
+    /// position is lost or the messages before the page are gone.
     pub reset: Option<Reset>,
-    /// Consecutive messages, oldest first.
+    /// Consecutive messages without the removed ones, oldest first.
     pub messages: Vec<HistoryMessage>,
-    /// The position after which to read or subscribe next.
+    /// The position from which to continue in the same direction.
     pub next: Position,
-    /// True if the group continues after `next`.
+    /// True if the group continues beyond `next` in that direction.
     pub has_more: bool,
 }

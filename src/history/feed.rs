@@ -12,6 +12,8 @@
 //! * The feed raises no reset. If the log does not continue the window, the window restarts, and each
 //!   subscriber learns its own fate from a page.
 //! * A page counts against a mark only if its read began after the mark was known here.
+//! * The feed holds every buffered message, and drops them all when a page shows a new edit. From the notice of
+//!   an edit until that page, it serves no subscriber that has yet to pass the edited offset.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,6 +37,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) enum Next {
     Message(Mark, Content),
+    /// The subscriber gets this page until it calls [`Feed::forget`].
     Page(Arc<LogPage>),
     /// The subscriber will be woken.
     Wait,
@@ -62,7 +65,7 @@ pub(super) struct Feed {
     /// Batches that do not follow the window yet, by the offset before them.
     early: BTreeMap<u64, Batch>,
     early_bytes: usize,
-    /// By subscriber: those that have read everything, those that need a page, and pages not yet collected.
+    /// By subscriber: those that have read everything, those that need a page, and the pages being read.
     idle: BTreeMap<u64, Waker>,
     requests: BTreeMap<u64, Request>,
     answers: BTreeMap<u64, Arc<LogPage>>,
@@ -77,6 +80,12 @@ pub(super) struct Feed {
     last_read_was_check: bool,
     /// Requests are served in ascending order from this offset, so that none starves.
     sweep: u64,
+    /// The stamp of the log's last edit, according to the last page.
+    stamp: u64,
+    /// The last offset that notices have reported as edited since the last page's read began, and since the
+    /// current one did.
+    edited: u64,
+    edited_in_read: u64,
     max_age: Duration,
     rules: Rules,
     closed: bool,
@@ -106,8 +115,12 @@ impl Feed {
 
     /// Returns the next step of the subscriber `id`, whose cursor is at `mark`.
     pub(super) fn poll(&mut self, id: u64, mark: Mark, waker: &Waker) -> Next {
-        if let Some(page) = self.answers.remove(&id) {
-            return Next::Page(page);
+        if mark.offset < self.edited {
+            self.idle.insert(id, waker.clone());
+            return if self.closed { Next::Closed } else { Next::Wait };
+        }
+        if let Some(page) = self.answers.get(&id) {
+            return Next::Page(page.clone());
         }
         if let Some((mark, content)) = self.window.as_ref().and_then(|window| window.after(mark)) {
             self.requests.remove(&id);
@@ -157,6 +170,11 @@ impl Feed {
             Notice::Batch(batch) if self.early_bytes < WINDOW_BYTES && !batch.payloads.is_empty() => batch,
             Notice::Batch(batch) if self.end() == Some(batch.previous) => batch,
             Notice::Batch(_) | Notice::Check => return self.disturb(now),
+            Notice::Edited { through } => {
+                (self.edited, self.edited_in_read) =
+                    (self.edited.max(through), self.edited_in_read.max(through));
+                return self.disturb(now);
+            }
         };
         let before = self.end();
         self.early_bytes += batch_cost(&batch);
@@ -198,7 +216,7 @@ impl Feed {
                 for (index, payload) in batch.payloads.iter().enumerate().skip(known) {
                     window.push(
                         batch.mark_after(index + 1),
-                        Content { payload: payload.clone(), former: None },
+                        Content { payload: payload.clone(), former: None, is_removed: false },
                         now,
                     );
                 }
@@ -237,7 +255,7 @@ impl Feed {
         if now < self.poll_timeout(needs_extent) {
             return None;
         }
-        self.end_at_read = self.end();
+        (self.end_at_read, self.edited_in_read) = (self.end(), 0);
         self.requests.values_mut().for_each(|request| request.precedes_read = true);
         let wanted = self.requests.values().map(|request| request.mark.next());
         let wanted = wanted.min_by_key(|offset| offset.wrapping_sub(self.sweep));
@@ -264,6 +282,7 @@ impl Feed {
 
     pub(super) fn handle_page(&mut self, page: &Arc<LogPage>, now: Duration) {
         let before = self.end();
+        self.drop_edited(page, now);
         self.extend_window(page, now);
         if self.head.replace(page.extent.end()) != self.head {
             self.wake_idle();
@@ -288,6 +307,25 @@ impl Feed {
         });
     }
 
+    /// Drops the buffers if the log has been edited since they were filled.
+    fn drop_edited(&mut self, page: &LogPage, now: Duration) {
+        let stamp = page.edits().map_or(0, |edits| edits.stamp);
+        let is_new = std::mem::replace(&mut self.stamp, stamp) != stamp;
+        let was_announced = std::mem::replace(&mut self.edited, self.edited_in_read) > 0;
+        if !is_new && !was_announced {
+            return;
+        }
+        self.wake_idle();
+        if self.end() != self.end_at_read {
+            // The window may be newer than the page, at whose end it restarts.
+            self.disturb(now);
+        }
+        if !self.rules.breaks(Mutation::KeepBuffers) {
+            self.window = None;
+            self.answers.clear();
+        }
+    }
+
     fn extend_window(&mut self, page: &LogPage, now: Duration) {
         let unmoved = self.end() == self.end_at_read;
         let window = self.window.get_or_insert_with(|| Window::new(page.extent.end()));
@@ -300,7 +338,7 @@ impl Feed {
         while let Verdict::Message(mark, payload) = judge(page, window.end())
             && mark != window.end()
         {
-            window.push(mark, Content { payload: payload.clone(), former: page.former(mark) }, now);
+            window.push(mark, Content::in_page(page, mark, payload), now);
         }
     }
 }

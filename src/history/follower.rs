@@ -17,7 +17,7 @@ use super::feed::{Feed, Next};
 use super::notice::Notice;
 use super::shared::Shared;
 use crate::cache::CacheError;
-use crate::cache::operation::log::{Extent, LogPage, Mark};
+use crate::cache::operation::log::{LogPage, Mark};
 use crate::delivery::{ClosedReason, Received};
 use crate::muster::Subscription;
 use crate::sync::Mutex;
@@ -26,7 +26,7 @@ use crate::types::Group;
 /// The most notices that are handled before the subscribers are woken.
 const NOTICES_PER_TURN: usize = 8;
 
-type ExtentSender = oneshot::Sender<Result<Arc<Extent>, HistoryError>>;
+type ExtentSender = oneshot::Sender<Result<Arc<LogPage>, HistoryError>>;
 type Read = Pin<Box<dyn Future<Output = Result<LogPage, CacheError>> + Send>>;
 
 /// The subscribers' handle to the task, which ends when the last one is dropped.
@@ -73,6 +73,15 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
     follower
 }
 
+/// Passes a notice to the follower of `group`, if there is one.
+pub(super) fn notify(shared: &Shared, group: &Group, notice: Notice) {
+    let follower = shared.followers.lock().get(group).cloned();
+    if let Some(follower) = follower.as_ref().and_then(Weak::upgrade) {
+        follower.0.update(|state| state.feed.handle_notice(notice, shared.driver.now()));
+        follower.0.work.notify_one();
+    }
+}
+
 impl Follower {
     pub(super) fn group(&self) -> &Group {
         &self.0.group
@@ -89,8 +98,8 @@ impl Follower {
         state.feed.is_following()
     }
 
-    /// Returns the extent of the log, from a read that begins after this call.
-    pub(super) async fn extent(&self) -> Result<Arc<Extent>, HistoryError> {
+    /// Returns a page for its extent and edits, from a read that begins after this call.
+    pub(super) async fn extent(&self) -> Result<Arc<LogPage>, HistoryError> {
         let (sender, receiver) = oneshot::channel();
         self.0.update(|state| state.joining.extend((!state.feed.is_closed()).then_some(sender)));
         self.0.work.notify_one();
@@ -220,7 +229,7 @@ impl Task {
                     state.feed.expire(now);
                     state.feed.handle_page(&page, now);
                 });
-                Ok(Arc::new(page.extent.clone()))
+                Ok(page)
             }
             Err(CacheError::Stopped | CacheError::Interrupted) => return Err(CacheError::Stopped.into()),
             Err(error) => {

@@ -11,7 +11,8 @@ use crate::transport::memory::Network;
 fn notices() {
     let batch = Batch { previous: Mark { epoch: 300, offset: 2 }, epoch: 3, payloads: vec!["p".into()] };
     let notices = [Notice::Check, Notice::Batch(batch)];
-    assert_covers::<Notice>(&notices, &[]);
+    assert_covers::<Notice>(&notices, &["Edited"]);
+    assert_eq!(Notice::Edited { through: 3 }.encode(), [2, 3][..]);
     check("history-notice", &notices, |notice| notice.encode().into(), Notice::decode);
 }
 

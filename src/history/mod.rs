@@ -23,9 +23,10 @@
 
 // `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
 // one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
-// `sweeper` starts the merges.
+// `sweeper` starts the merges. `edits` removes messages, and `pages` reads backwards.
 mod config;
 mod cursor;
+mod edits;
 mod error;
 mod event;
 mod extension;
@@ -36,6 +37,7 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod golden;
 mod notice;
+mod pages;
 mod position;
 mod publisher;
 pub(crate) mod rules;
@@ -50,7 +52,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::cache::operation::log::Edit;
 use crate::cache::{CacheError, CacheNotReady, CacheStats};
+use crate::driver::random_seed;
 use crate::muster::Muster;
 use crate::types::Group;
 
@@ -225,7 +229,7 @@ impl History {
         let tag = self.0.check(&group, start)?;
         let from = if let Start::After(position) = start { position.mark.next() } else { u64::MAX };
         let mut page = self.0.read(&group, from).await?;
-        let mut cursor = Cursor::new(start, tag, &page.extent, self.0.config.rules);
+        let mut cursor = Cursor::new(start, tag, &page, self.0.config.rules);
         let (mut reset, mut messages, mut next) = (None, Vec::new(), cursor.position());
         // Messages that arrive meanwhile are left to the next call, so the retention limits bound the result.
         let last = page.extent.last;
@@ -243,6 +247,69 @@ impl History {
             next = cursor.position();
         }
         Ok(HistoryPage { reset, messages, next, has_more: next.mark != page.extent.end() })
+    }
+
+    /// Reads up to `limit` messages of `group` that directly precede the one at `position`, oldest first.
+    ///
+    /// To scroll back, pass the position of the oldest message shown, and then each page's
+    /// [`next`](HistoryPage::next) while it [`has_more`](HistoryPage::has_more). New messages do not shift the pages.
+    ///
+    /// The last page has a [`Trimmed`](ResetCause::Trimmed) reset unless it reaches the group's first message. A
+    /// position that is not in the history gives an empty page with a [`Lost`](ResetCause::Lost) reset.
+    ///
+    /// # Errors
+    /// The same as [`History::read`].
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: it changes no message.
+    pub async fn read_before(
+        &self,
+        group: impl Into<Group>,
+        position: Position,
+        limit: usize,
+    ) -> Result<HistoryPage, HistoryError> {
+        let group = group.into();
+        self.0.check(&group, Start::After(position))?;
+        Ok(pages::read_before(&self.0, &group, position, limit).await?)
+    }
+
+    /// Removes the message at `position` from the replicas and from the buffers of all subscribers.
+    ///
+    /// Readers skip it without a reset, and those that have already received it are not told. `position` can also
+    /// be one that the message had before a network split healed. See the [guide](crate::guide::history#removing-messages).
+    ///
+    /// Returns `true` if the message is removed, by this call or an earlier one, and `false` if the group does not
+    /// hold it. If another side of a split holds it, it is removed there at the heal in both cases.
+    ///
+    /// # Errors
+    /// * [`HistoryError::Name`] or [`HistoryError::ForeignPosition`] if an argument is invalid.
+    /// * [`HistoryError::Cache`] with [`CacheError::NeedsUpgrade`], which names the nodes, while a node of release
+    ///   0.1.1 has the history open.
+    /// * [`HistoryError::Cache`] or [`HistoryError::Superseded`], as for [`History::publish`].
+    ///
+    /// # Cancel safety
+    /// After its first poll, the removal continues in the background. It is safe to repeat.
+    pub async fn remove(&self, group: impl Into<Group>, position: Position) -> Result<bool, HistoryError> {
+        let group = group.into();
+        self.0.check(&group, Start::After(position))?;
+        edits::apply(&self.0, group, Edit::Remove(position.mark)).await
+    }
+
+    /// Removes all messages of `group`, whose offsets then start again at 1.
+    ///
+    /// Every subscriber, and every reader that resumes from an earlier position, gets a
+    /// [`Lost`](ResetCause::Lost) reset and then the later messages. Idempotency keys stay in use.
+    ///
+    /// # Errors
+    /// The same as [`History::remove`].
+    ///
+    /// # Cancel safety
+    /// After its first poll, the call continues in the background. Repeating it also removes the messages that were
+    /// published in between.
+    pub async fn clear(&self, group: impl Into<Group>) -> Result<(), HistoryError> {
+        let group = group.into();
+        self.0.check(&group, Start::Now)?;
+        edits::apply(&self.0, group, Edit::Clear(random_seed())).await.map(drop)
     }
 }
 

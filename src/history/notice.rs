@@ -13,6 +13,10 @@ pub(super) enum Notice {
     /// for a broadcast.
     Check,
     Batch(Batch),
+    /// A message up to this offset has been removed. Release 0.1.1 reads it as `Check`.
+    Edited {
+        through: u64,
+    },
 }
 
 /// Committed messages of one epoch, which directly follow `previous`.

@@ -39,7 +39,7 @@ pub struct Position {
 
 impl Position {
     /// Returns the number of the message in its group, counted from 1. A subscription yields consecutive
-    /// offsets, except across a [`Reset`](super::Reset).
+    /// offsets, except across a [`Reset`](super::Reset) or a removed message.
     pub fn offset(&self) -> u64 {
         self.mark.offset
     }

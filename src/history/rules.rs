@@ -19,6 +19,10 @@ pub enum Mutation {
     SilentTrim,
     /// A subscriber leaves a lost epoch without a reset.
     SilentLoss,
+    /// Subscribers' buffers keep a removed message.
+    KeepBuffers,
+    /// A page before a position includes the message at that position.
+    OverlappingPages,
 }
 
 rules!(pub(crate) struct Rules for Mutation);

@@ -118,14 +118,14 @@ impl Shared {
             };
             in_doubt |= error.applied() != Applied::No || error == CacheError::Busy;
             if !error.is_retryable() || self.driver.now() + 2 * RETRY_DELAY > deadline {
-                let is_append = matches!(command.action, Action::Append(_));
+                let is_write = !matches!(command.action, Action::Read(_));
                 return Err(match error {
-                    CacheError::Interrupted if !is_append => CacheError::Stopped,
-                    CacheError::Stopped if is_append && in_doubt => CacheError::Interrupted,
-                    error if (error.applied() != Applied::No) == (is_append && in_doubt) => error,
-                    _ => CacheError::Timeout {
-                        applied: if is_append { Applied::Unknown } else { Applied::No },
-                    },
+                    CacheError::Interrupted if !is_write => CacheError::Stopped,
+                    CacheError::Stopped if is_write && in_doubt => CacheError::Interrupted,
+                    error if (error.applied() != Applied::No) == (is_write && in_doubt) => error,
+                    _ => {
+                        CacheError::Timeout { applied: if is_write { Applied::Unknown } else { Applied::No } }
+                    }
                 });
             }
             if let Action::Append(append) = &mut command.action

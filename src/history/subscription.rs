@@ -12,10 +12,10 @@ use super::cursor::Cursor;
 use super::feed::Next;
 use super::follower::Follower;
 use super::{HistoryEvent, Position};
-use crate::cache::operation::log::LogPage;
 use crate::types::Group;
 
 /// A [`Stream`] of one group's messages in order, without a hole or a duplicate between resets.
+/// It skips [removed](super::History::remove) messages.
 ///
 /// Created by [`History::subscribe`](super::History::subscribe). While the group is unreachable, the stream
 /// waits. A slow reader delays no publisher and holds at most one page, of 256 KiB or one message. It gets a
@@ -24,24 +24,24 @@ pub struct HistorySubscription {
     follower: Arc<Follower>,
     id: u64,
     cursor: Cursor,
-    page: Option<Arc<LogPage>>,
 }
 
 impl HistorySubscription {
     pub(super) fn new(follower: Arc<Follower>, cursor: Cursor) -> Self {
-        Self { id: follower.new_id(), follower, cursor, page: None }
+        Self { id: follower.new_id(), follower, cursor }
     }
 
     /// Receives the next message or reset. Returns `None` once the scope has stopped or this node is
     /// superseded; resume from [`HistorySubscription::position`] on another node.
     ///
     /// # Cancel safety
-    /// This method is cancel safe: if the future is dropped before it completes, the position has not moved.
+    /// This method is cancel safe: if the future is dropped before it completes, no item is lost.
     pub async fn recv(&mut self) -> Option<HistoryEvent> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// Returns the position from which to resume: that of the last item, or the start before the first.
+    /// Returns the position from which to resume: that of the last item or of a removed message after it, or
+    /// else the start.
     pub fn position(&self) -> Position {
         self.cursor.position()
     }
@@ -56,17 +56,19 @@ impl Stream for HistorySubscription {
     type Item = HistoryEvent;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<HistoryEvent>> {
-        let Self { follower, id, cursor, page } = self.get_mut();
+        let Self { follower, id, cursor } = self.get_mut();
         loop {
-            if let Some(event) = page.as_ref().and_then(|page| cursor.next_in(page)) {
-                return Poll::Ready(Some(event));
-            }
-            *page = None;
-            match follower.poll(*id, cursor.mark(), context.waker()) {
-                Next::Message(mark, content) => return Poll::Ready(Some(cursor.advance(mark, content))),
-                Next::Page(new) => *page = Some(new),
+            let event = match follower.poll(*id, cursor.mark(), context.waker()) {
+                Next::Message(mark, content) => cursor.advance(mark, content),
+                Next::Page(page) => cursor.next_in(&page).or_else(|| {
+                    follower.forget(*id);
+                    None
+                }),
                 Next::Wait | Next::WaitForRead => return Poll::Pending,
                 Next::Closed => return Poll::Ready(None),
+            };
+            if event.is_some() {
+                return Poll::Ready(event);
             }
         }
     }

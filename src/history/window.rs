@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache::operation::log::Mark;
+use crate::cache::operation::log::{LogPage, Mark};
 
 /// The size limit of a window. It keeps its newest message in any case.
 pub(super) const WINDOW_BYTES: usize = 1 << 20;
@@ -23,6 +23,13 @@ pub(super) struct Content {
     pub(super) payload: Bytes,
     /// The first mark of a message that a merge has appended again.
     pub(super) former: Option<Mark>,
+    pub(super) is_removed: bool,
+}
+
+impl Content {
+    pub(super) fn in_page(page: &LogPage, mark: Mark, payload: &Bytes) -> Self {
+        Self { payload: payload.clone(), former: page.former(mark), is_removed: page.is_removed(mark) }
+    }
 }
 
 #[derive(Debug)]

@@ -28,14 +28,15 @@ impl MergeMutation {
     }
 }
 
-/// Replaces a report of this release's capabilities with one of a node that does not merge histories, as in
+/// Replaces a report of this release's capabilities with one of a node that does not merge or edit histories, as in
 /// release 0.1.1. Returns any other frame unchanged.
 #[must_use]
 pub fn hide_split_capability(mut frame: Frame) -> Frame {
     if let Ok(bits) = <[u8; 8]>::try_from(&*frame.body)
         && frame.body == Capabilities::current().encode()
     {
-        let bits = u64::from_le_bytes(bits) & !(1 << Capability::CacheSplits as u32);
+        let bits = u64::from_le_bytes(bits)
+            & !(1 << Capability::CacheSplits as u32 | 1 << Capability::HistoryEdits as u32);
         frame.body = Bytes::copy_from_slice(&bits.to_le_bytes());
     }
     frame

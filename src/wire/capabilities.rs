@@ -45,6 +45,8 @@ pub(crate) enum Capability {
     CacheSplits = 12,
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,
+    /// The node removes a history's messages, clears its groups, and skips removed messages.
+    HistoryEdits = 16,
     /// The node lists its groups. If it takes part in presence, it also answers presence queries and takes part in
     /// group events.
     RoomQueries = 17,
@@ -53,7 +55,7 @@ pub(crate) enum Capability {
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 13] = [
+const ALL: [(Capability, &str); 15] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -66,6 +68,7 @@ const ALL: [(Capability, &str); 13] = [
     (Capability::Presence, "presence"),
     (Capability::KeepsOrder, "keeps-order"),
     (Capability::CacheSplits, "cache-splits"),
+    (Capability::HistoryEdits, "history-edits"),
     (Capability::RoomQueries, "room-queries"),
     (Capability::GroupLists, "group-lists"),
 ];
@@ -135,10 +138,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 94, 2, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 94, 7, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","room-queries"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","history-edits","room-queries","group-lists"]"#
         );
     }
 

@@ -1,5 +1,6 @@
 //! Message history through its public API. Seeded faults are in `tests/simulator/history.rs`.
 
+mod edits;
 mod faults;
 mod splits;
 

@@ -17,7 +17,7 @@ use world::{Scenario, run};
 
 fn sweep(scenario: Scenario, test: &str) {
     let first = number("SIM_SEED").unwrap_or(1);
-    let (mut published, mut received, mut resets, mut moved) = (0, 0, 0, 0);
+    let (mut published, mut received, mut resets, mut moved, mut removed) = (0, 0, 0, 0, 0);
     for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
         let report = run(scenario, seed, &|config| config).unwrap_or_else(|failure| {
             panic!(
@@ -29,9 +29,13 @@ fn sweep(scenario: Scenario, test: &str) {
         received += report.received;
         resets += report.resets;
         moved += report.moved;
+        removed += report.removed;
     }
-    println!("{scenario:?}: {published} published, {received} received, {resets} resets, {moved} moved");
-    assert!(published > 0 && received > published);
+    println!(
+        "{scenario:?}: {published} published, {received} received, {resets} resets, {moved} moved, {removed} removed"
+    );
+    assert!(published > 0 && received > published - removed);
+    assert_eq!(removed > 0, scenario.has_edits());
 }
 
 // Catches: delivering in the order of arrival; a reset without a cause.
@@ -88,6 +92,19 @@ fn a_crash_during_the_merge_loses_no_message() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn with_an_old_node_losses_are_counted() {
     sweep(Scenario::MixedReleases, "with_an_old_node");
+}
+
+// Catches: a reset or a buffered message after a removal; a page that repeats or skips a message.
+#[test]
+fn removals_through_crashes_cause_no_reset() {
+    sweep(Scenario::EditsInCrashes, "removals_through");
+}
+
+// Catches: a removed or cleared message that returns through a merge; a later message that a clear takes.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn edits_on_any_side_of_a_split_last() {
+    sweep(Scenario::EditsInSplits, "edits_on_any_side");
 }
 
 fn is_caught(mutation: Mutation, scenario: Scenario, by: &[&str]) {
@@ -147,18 +164,37 @@ mod mutations {
         is_caught(Mutation::SilentLoss, Scenario::Chaos, &["hole", "order"]);
     }
 
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn keep_buffers() {
+        is_caught(Mutation::KeepBuffers, Scenario::EditsInCrashes, &["buffered"]);
+    }
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn overlapping_pages() {
+        is_caught(Mutation::OverlappingPages, Scenario::EditsInCrashes, &["page"]);
+    }
+
     macro_rules! merge_mutations {
-        ($($test:ident: $mutation:ident by $by:expr,)*) => {$(
+        ($scenario:ident, $($test:ident: $mutation:ident by $by:expr,)*) => {$(
             #[test]
             #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
             fn $test() {
                 let mutation = MergeMutation::$mutation;
-                search(mutation, &|config| mutation.apply(config), Scenario::Splits, &$by);
+                search(mutation, &|config| mutation.apply(config), Scenario::$scenario, &$by);
             }
         )*};
     }
 
     merge_mutations! {
+        EditsInSplits,
+        ignore_removals: IgnoreRemovals by ["returned"],
+        ignore_clears: IgnoreClears by ["returned"],
+    }
+
+    merge_mutations! {
+        Splits,
         discard_loser: DiscardLoser by ["lost", "missed"],
         ignore_origins: IgnoreOrigins by ["duplicate"],
         ignore_keys: IgnoreKeys by ["duplicate"],

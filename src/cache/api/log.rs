@@ -11,8 +11,9 @@ use tokio::sync::Notify;
 use super::Cache;
 use crate::cache::operation::log::{LogCommand, Tally, forked_logs};
 use crate::cache::operation::{Outcome, WriteCommand};
-use crate::cache::{CacheError, PartitionId, Version};
+use crate::cache::{Applied, CacheError, PartitionId, Version};
 use crate::types::Group;
+use crate::wire::capabilities::Capability;
 
 impl Cache {
     /// Runs a command on a log, and decodes its result. Returns `None` if the log must be merged first.
@@ -25,8 +26,14 @@ impl Cache {
     ) -> Result<Option<T>, CacheError> {
         self.until_deadline(deadline)?.require_new_format("history").await?;
         let (cache, partition) = (self.until_deadline(deadline)?, command.partition(self.config()));
-        let log = command.log.clone();
-        let reply = cache.call(partition, WriteCommand::Log(Box::new(command))).await?;
+        let (log, is_edit) = (command.log.clone(), command.is_edit());
+        let check = || if is_edit { self.require_edits(partition) } else { Ok(()) };
+        check()?;
+        let reply = match cache.call(partition, WriteCommand::Log(Box::new(command))).await {
+            // The primary may have refused because of an old node that was not known here yet.
+            Err(error) if error.applied() == Applied::No => return check().and(Err(error)),
+            result => result?,
+        };
         if let Some(tally) = LogCommand::tally(&reply.outcome) {
             self.record_tally(&log.into(), tally);
         }
@@ -34,6 +41,15 @@ impl Cache {
             Outcome::Nothing => Ok(None),
             outcome => LogCommand::result(&outcome).map(Some).ok_or_else(|| self.unexpected_response()),
         }
+    }
+
+    fn require_edits(&self, partition: PartitionId) -> Result<(), CacheError> {
+        let lacking = self.hosted.inspect(partition, |node| node.support(Capability::HistoryEdits).lacking);
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let nodes = lacking.into_iter().map(|peer| peer.node).collect();
+        Err(CacheError::NeedsUpgrade { feature: "removing messages (history-edits)".into(), nodes })
     }
 
     fn record_tally(&self, group: &Group, Tally { reappended, lost }: Tally) {

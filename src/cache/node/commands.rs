@@ -73,6 +73,9 @@ impl CacheNode {
         {
             return self.peers.has(peer, Capability::CacheSplits) == Some(true);
         }
+        if matches!(command, Command::Write(WriteCommand::Log(log)) if log.is_edit()) {
+            return self.peers.has(peer, Capability::HistoryEdits) == Some(true);
+        }
         command.is_basic()
             || (self.peers.has(peer, Capability::CacheCommands))
                 .is_some_and(|upgraded| upgraded || command.new_feature().is_none())
@@ -105,7 +108,9 @@ impl CacheNode {
         // A guess that a peer is old would discard the other side's messages.
         let support = self.support(Capability::CacheSplits);
         log.keeps_both = support.is_unanimous();
-        let knows_rule = log.keeps_both || !support.lacking.is_empty();
+        log.knows_edits = log.keeps_both && self.support(Capability::HistoryEdits).is_unanimous();
+        let knows_rule =
+            if log.is_edit() { log.knows_edits } else { log.keeps_both || !support.lacking.is_empty() };
         if !has_streams || !knows_rule || replica.awaits_position() || replica.is_merging() {
             return Err(CacheError::NotActive { partition: self.partition_at(index) });
         }

@@ -8,6 +8,9 @@
 //! | idempotency key, without and with the epoch | the mark of its message | `key_ttl` |
 //! | writer | the number and the result of its last append | [`WRITER_TTL`] |
 //! | writer, after a merge | the marks of its last append | [`WRITER_TTL`] |
+//! | removal, by its mark | the origin of its message | twice `max_age` |
+//! | clear, by its epoch | this lifetime, which dates the clear | `max_age` plus [`HEAD_TTL`] |
+//! | a flag that a merge has left copies of messages | | `max_age` |
 //! | head, by the partition's epoch | the [`Extent`] | `max_age` plus [`HEAD_TTL`], or until it is replaced |
 //!
 //! A [pinned] copy of a message, a head or a writer's record is one that no later write replaces.
@@ -26,6 +29,7 @@
 //! * **Keys are reused**, so a busy log leaves no trail of tombstones.
 
 mod append;
+mod edit;
 mod extent;
 #[cfg(all(feature = "testing", feature = "history"))]
 pub(crate) mod fuzz;
@@ -55,6 +59,7 @@ use crate::cache::term::{Record, Term, TermError};
 use crate::cache::version::Epoch;
 
 use append::Tail;
+pub(crate) use edit::Edits;
 use extent::Segment;
 pub(crate) use extent::{Extent, Mark};
 use head::Head;
@@ -82,7 +87,7 @@ const SUPERSEDED_EPOCHS: usize = 8;
 
 /// A command on one log. The first binding of its outcome is the result, and a second one is a [`Tally`].
 ///
-/// The outcome of a read or an append is [`Outcome::Nothing`] while the log awaits an [`Action::Merge`].
+/// The outcome of any other action is [`Outcome::Nothing`] while the log awaits an [`Action::Merge`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct LogCommand {
     pub(crate) log: Bytes,
@@ -106,6 +111,9 @@ pub(crate) struct LogCommand {
     /// True if every participant keeps both sides' messages after a split. The primary sets this too.
     #[serde(skip)]
     pub(crate) keeps_both: bool,
+    /// True if every participant also knows [`Action::Edit`] and its tombstones. The primary sets this too.
+    #[serde(skip)]
+    pub(crate) knows_edits: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -115,6 +123,17 @@ pub(crate) enum Action {
     Append(Append),
     /// Executes one step of a merge. The result is `true` if it was the last. Release 0.1.1 does not know it.
     Merge(Retention),
+    /// The result is the last offset that the edit affects, or 0. Needs the capability `HistoryEdits`.
+    Edit(Edit, Retention),
+}
+
+/// A change to the stored messages. Repeating it has no further effect.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Edit {
+    /// Removes the message that has or has had this mark.
+    Remove(Mark),
+    /// Starts the log again in this epoch, which the caller chooses at random.
+    Clear(u64),
 }
 
 /// Appends messages, once however often it is executed. A writer has one append per log in flight.
@@ -154,14 +173,30 @@ pub(crate) struct LogPage {
     pub(crate) from: u64,
     /// The offset of the first payload.
     pub(crate) start: u64,
+    /// That of a removed message is empty.
     pub(crate) payloads: Vec<Bytes>,
+    pub(crate) extras: Trailer<Extras>,
+}
+
+/// The part of a page that release 0.1.1 does not know.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Extras {
     /// By offset, the first mark of each message that a merge has appended again.
-    pub(crate) formers: Trailer<BTreeMap<u64, Mark>>,
+    formers: BTreeMap<u64, Mark>,
+    edits: Trailer<Edits>,
 }
 
 impl LogPage {
     pub(crate) fn former(&self, mark: Mark) -> Option<Mark> {
-        self.formers.0.as_ref()?.get(&mark.offset).copied()
+        self.extras.0.as_ref()?.formers.get(&mark.offset).copied()
+    }
+
+    pub(crate) fn edits(&self) -> Option<&Edits> {
+        self.extras.0.as_ref()?.edits.0.as_ref()
+    }
+
+    pub(crate) fn is_removed(&self, mark: Mark) -> bool {
+        self.edits().is_some_and(|edits| edits.removed.contains(&mark.offset))
     }
 }
 
@@ -174,12 +209,33 @@ pub(crate) struct Tally {
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
+    /// A tombstone has [`Stored::REMOVED`] set, so that release 0.1.1 never finds it.
     offset: u64,
     /// The payload bytes of all earlier messages.
     bytes_before: u64,
     payload: Bytes,
     /// Absent if a node of release 0.1.1 took part.
     origin: Trailer<Origin>,
+}
+
+impl Stored {
+    const REMOVED: u64 = 1 << 63;
+
+    fn offset(&self) -> u64 {
+        self.offset & !Self::REMOVED
+    }
+
+    fn is_removed(&self) -> bool {
+        self.offset & Self::REMOVED != 0
+    }
+
+    fn into_tombstone(self) -> Self {
+        Self { offset: self.offset | Self::REMOVED, payload: Bytes::new(), ..self }
+    }
+
+    fn lifetime(&self, retention: Retention) -> Duration {
+        self.origin.0.as_ref().map_or(retention.max_age, |origin| origin.lifetime)
+    }
 }
 
 /// The identity of a message, which is the same in every log that has it.
@@ -192,8 +248,8 @@ struct Origin {
     key: Option<Bytes>,
     /// The first mark of a message that a merge has appended again.
     former: Option<Mark>,
-    /// The time by which merges have postponed its expiry.
-    extension: Duration,
+    /// The time from its first append to its deadline, which a merge can postpone.
+    lifetime: Duration,
 }
 
 /// By index, the marks that the messages of a writer's append have after a merge.
@@ -219,12 +275,16 @@ enum Slot<'a> {
     Writer(u64),
     Head(Option<&'a Epoch>),
     Moved(u64),
+    Removal(Mark),
+    Clear(u64),
+    Merged,
 }
 
 impl Slot<'_> {
-    /// The numbers of two variants in the encoding.
+    /// The numbers of three variants in the encoding.
     const MESSAGE: u32 = 0;
     const WRITER: u32 = 2;
+    const REMOVAL: u32 = 5;
 
     fn key(&self, log: &Bytes) -> Term {
         encode(&(matches!(self, Slot::Head(_)), log, self))
@@ -281,7 +341,12 @@ impl LogCommand {
             in_minority: None,
             stands_alone: false,
             keeps_both: false,
+            knows_edits: false,
         }
+    }
+
+    pub(crate) fn is_edit(&self) -> bool {
+        matches!(self.action, Action::Edit(..))
     }
 
     /// Decodes the result of a command.
@@ -322,6 +387,7 @@ impl LogCommand {
             Action::Read(from) => planner.read(*from)?.as_ref().map(encode),
             Action::Append(append) => planner.append(append)?.as_ref().map(encode),
             Action::Merge(retention) => Some(encode(&planner.merge(*retention))),
+            Action::Edit(edit, retention) => planner.edit(*edit, *retention).as_ref().map(encode),
         };
         let tally = (planner.tally != Tally::default()).then(|| encode(&planner.tally));
         let row = result.map(|result| std::iter::once(result).chain(tally).collect());
@@ -347,6 +413,21 @@ impl<'a> Planner<'a> {
 
     fn merges(&self) -> bool {
         self.command.keeps_both && !self.rules.breaks(MergeMutation::DiscardLoser)
+    }
+
+    /// Returns `true` if one of several heads has messages or edits that the winner must take over.
+    fn awaits_merge(&self, heads: &Heads) -> bool {
+        let is_edited = || heads.winner.as_ref().is_some_and(|head| self.is_edited(head));
+        self.merges() && (!heads.losers.is_empty() || (heads.keys.len() > 1 && is_edited()))
+    }
+
+    fn is_edited(&self, head: &Head) -> bool {
+        self.command.knows_edits && head.edits().is_some()
+    }
+
+    /// Returns the time since a record was first written.
+    fn age(&self, deadline: Duration, lifetime: Duration) -> Duration {
+        self.now.saturating_add(lifetime).saturating_sub(deadline)
     }
 
     fn key(&self, slot: &Slot<'_>) -> Term {
@@ -377,12 +458,14 @@ impl<'a> Planner<'a> {
         self.message_until(extent, offset).map(|(stored, _)| stored)
     }
 
-    /// Returns a message and its deadline.
+    /// Returns a message or a tombstone, and its deadline.
     fn message_until(&self, extent: &Extent, offset: u64) -> Option<(Stored, Duration)> {
         let segment = extent.segment_at(offset)?;
         let key = self.key(&Slot::message(segment, offset));
-        let at = |key: &Term| self.get_until::<Stored>(key).filter(|(stored, _)| stored.offset == offset);
-        at(&key).or_else(|| at(&pinned(&key, Mark { epoch: segment.epoch, offset })))
+        let at = |key: &Term| self.get_until::<Stored>(key).filter(|(stored, _)| stored.offset() == offset);
+        let found = at(&key).or_else(|| at(&pinned(&key, Mark { epoch: segment.epoch, offset })));
+        // An old reader would take a tombstone for an empty message.
+        found.filter(|(stored, _)| self.command.knows_edits || !stored.is_removed())
     }
 
     /// Returns an identifier for the epoch that starts at `offset`. The partition's epoch and sequence number
@@ -400,8 +483,16 @@ impl<'a> Planner<'a> {
         let records = self.records_with_prefix(encode(&(true, &self.command.log)));
         let keys: Vec<Term> = records.filter_map(|record| record.get(0).cloned()).collect();
         // Unlike the scan, a lookup protects a head from eviction.
-        let mut losers = keys.iter().filter_map(|key| Some(self.get_until(key)?.0)).collect();
-        Heads { winner: Head::take_winner(&mut losers, self.command.keeps_both), losers, keys }
+        let mut losers: Vec<Head> = keys.iter().filter_map(|key| Some(self.get_until(key)?.0)).collect();
+        let is_edited = losers.iter().any(|head| self.is_edited(head));
+        let clear_age = |head: &Head| self.clear_age(head).filter(|_| is_edited);
+        let mut winner = Head::take_winner(&mut losers, self.command.keeps_both, clear_age);
+        if let Some(winner) = winner.as_mut().filter(|_| is_edited) {
+            // The winner counts as edited from now on, and the lookup protects the record of its clear.
+            winner.edits_mut();
+            self.clear_age(winner);
+        }
+        Heads { winner, losers, keys }
     }
 
     /// Prepares the winner for changes by this primary.
@@ -432,36 +523,41 @@ impl<'a> Planner<'a> {
 impl Planner<'_> {
     /// Returns `None` if the log must be merged first.
     fn read(&mut self, from: u64) -> Result<Option<LogPage>, CacheError> {
-        let Heads { winner: head, losers, .. } = self.heads();
+        let heads = self.heads();
         // The majority may have continued the log, or dropped its last append. Until this side has appended,
         // waiting spares its readers a reset.
-        let is_ours = head.as_ref().is_some_and(|head| head.written_in == self.command.serving);
+        let is_ours = heads.winner.as_ref().is_some_and(|head| head.written_in == self.command.serving);
         if let Some(partition) = self.command.in_minority.filter(|_| !is_ours && !self.command.stands_alone) {
             return Err(CacheError::NotActive { partition });
         }
-        if !losers.is_empty() && self.merges() {
+        if self.awaits_merge(&heads) {
             return Ok(None);
         }
         // An empty head gives the reader a mark, with which it notices if the log is lost.
-        let Head { extent, .. } = head.unwrap_or_else(|| {
+        let head = heads.winner.unwrap_or_else(|| {
             let head = self.empty_head();
             self.put(&Slot::Head(None), &head, HEAD_TTL);
             head
         });
+        let (mut edits, extent) = (head.edits().cloned(), head.extent);
         let from = from.min(extent.end().next());
         let start = self.skip_missing(&extent, from.max(extent.first));
         let (mut payloads, mut formers, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
         for offset in (start..=extent.last).take(BATCH_LEN) {
-            let Some(Stored { payload, origin, .. }) = self.message(&extent, offset) else { break };
-            bytes += payload.len();
+            let Some(stored) = self.message(&extent, offset) else { break };
+            bytes += stored.payload.len();
             if bytes > BATCH_BYTES && !payloads.is_empty() {
                 break;
             }
-            payloads.push(payload);
-            formers.extend(origin.0.and_then(|origin| Some((offset, origin.former?))));
+            if stored.is_removed() {
+                edits.get_or_insert_default().removed.insert(offset);
+            }
+            payloads.push(stored.payload);
+            formers.extend(stored.origin.0.and_then(|origin| Some((offset, origin.former?))));
         }
-        let formers = Trailer((!formers.is_empty()).then_some(formers));
-        Ok(Some(LogPage { extent, from, start, payloads, formers }))
+        let extras =
+            (!formers.is_empty() || edits.is_some()).then_some(Extras { formers, edits: Trailer(edits) });
+        Ok(Some(LogPage { extent, from, start, payloads, extras: Trailer(extras) }))
     }
 
     /// Returns `from` if its message exists, and otherwise the offset that ends the hole. The search is

@@ -89,7 +89,7 @@ impl Harness {
     fn end_read(&mut self, succeeds: bool) {
         match self.read.take() {
             Some(page) if succeeds => {
-                let start = || Cursor::new(Start::Now, Tag::of("", "", b""), &page.extent, Rules::all());
+                let start = || Cursor::new(Start::Now, Tag::of("", "", b""), &page, Rules::all());
                 self.cursor.get_or_insert_with(start);
                 self.feed.expire(self.now);
                 self.feed.handle_page(&Arc::new(page), self.now);
@@ -102,24 +102,17 @@ impl Harness {
     /// Lets the subscriber take all that it can, and begins a read if one is due.
     fn poll(&mut self) {
         self.feed.take_wakers();
-        let mut page: Option<Arc<LogPage>> = None;
         while let Some(cursor) = &mut self.cursor {
             let before = cursor.mark();
-            let event = match page.as_ref().and_then(|page| cursor.next_in(page)) {
-                Some(event) => event,
-                None => {
-                    page = None;
-                    match self.feed.poll(1, cursor.mark(), Waker::noop()) {
-                        Next::Message(mark, content) => cursor.advance(mark, content),
-                        Next::Page(new) => {
-                            page = Some(new);
-                            continue;
-                        }
-                        Next::Wait | Next::WaitForRead | Next::Closed => break,
-                    }
-                }
+            let event = match self.feed.poll(1, before, Waker::noop()) {
+                Next::Message(mark, content) => cursor.advance(mark, content),
+                Next::Page(page) => cursor.next_in(&page).or_else(|| {
+                    self.feed.forget(1);
+                    None
+                }),
+                Next::Wait | Next::WaitForRead | Next::Closed => break,
             };
-            if let HistoryEvent::Message(message) = event {
+            if let Some(HistoryEvent::Message(message)) = event {
                 let (mark, payload) = (message.position.mark, message.payload);
                 assert_eq!(mark.offset, before.offset + 1, "a hole or a duplicate without a reset");
                 assert!(
@@ -133,7 +126,7 @@ impl Harness {
                 let (extent, from) = (self.log.clone(), from.min(self.log.last + 1));
                 let start = from.max(extent.first);
                 let payloads = (start..=extent.last).take(PAGE_LEN).map(|_| STORED).collect();
-                LogPage { extent, from, start, payloads, formers: Trailer(None) }
+                LogPage { extent, from, start, payloads, extras: Trailer(None) }
             });
         }
     }

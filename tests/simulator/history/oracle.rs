@@ -33,6 +33,13 @@ pub(super) struct Ledger {
     /// The payloads whose publish reported that nothing was appended.
     pub(super) refused: HashSet<Bytes>,
     pub(super) clients: Vec<Client>,
+    /// The payloads that a removal or a clear may have taken, and those that it must have.
+    pub(super) may_be_removed: HashSet<Bytes>,
+    pub(super) removed: HashSet<Bytes>,
+    /// The messages that a subscriber has received after their removal.
+    pub(super) received_late: Vec<HistoryMessage>,
+    /// The messages that consecutive pages have returned before a position.
+    pub(super) scrolls: Vec<(Vec<HistoryMessage>, Position)>,
 }
 
 /// What a run may do to its clients.
@@ -48,6 +55,8 @@ pub(super) enum Allowed {
 /// The relations that all observers must agree on.
 #[derive(Default)]
 struct Facts {
+    /// A reader may skip these payloads.
+    may_be_removed: HashSet<Bytes>,
     payloads: HashMap<Position, Bytes>,
     predecessors: HashMap<Position, Position>,
 }
@@ -67,6 +76,26 @@ impl Facts {
         positions.try_for_each(|position| self.name(position, message.payload()))
     }
 
+    /// Checks that a reader may go from `at` directly to `position`.
+    fn step(&mut self, at: Position, position: Position) -> Result<(), String> {
+        if position.offset() == at.offset() + 1 {
+            return match self.predecessors.insert(position, at).filter(|other| *other != at) {
+                Some(other) => Err(format!("order: {position:?} follows both {at:?} and {other:?}")),
+                None => Ok(()),
+            };
+        }
+        let skipped = at.offset() + 1..position.offset();
+        let is_missed = |(other, payload): (&Position, &Bytes)| {
+            other.epoch() == position.epoch()
+                && skipped.contains(&other.offset())
+                && !self.may_be_removed.contains(payload)
+        };
+        match self.may_be_removed.is_empty() || skipped.is_empty() || self.payloads.iter().any(is_missed) {
+            true => Err(format!("hole: {position:?} follows {at:?}")),
+            false => Ok(()),
+        }
+    }
+
     /// Checks one client's stream, and returns the messages that it holds in the end.
     fn follow(&mut self, client: &Client) -> Result<HashMap<Bytes, Position>, String> {
         let (mut at, mut held) = (client.start, HashMap::<Bytes, Position>::new());
@@ -74,13 +103,8 @@ impl Facts {
             let position = event.position();
             match event {
                 HistoryEvent::Message(message) => {
-                    if position.offset() != at.offset() + 1 {
-                        return Err(format!("hole: {position:?} follows {at:?}"));
-                    }
+                    self.step(at, position)?;
                     self.see(message)?;
-                    if let Some(other) = self.predecessors.insert(position, at).filter(|other| *other != at) {
-                        return Err(format!("order: {position:?} follows both {at:?} and {other:?}"));
-                    }
                     if let Some(first) = held.insert(message.payload().clone(), position) {
                         return Err(format!(
                             "duplicate: {:?} at {first:?} and {position:?}",
@@ -89,7 +113,9 @@ impl Facts {
                     }
                 }
                 HistoryEvent::Reset(reset) if reset.cause() == ResetCause::Lost => {
-                    let is_known = held.values().any(|held| *held == position);
+                    // The position may be that of a removed message. Runs with edits trim nothing.
+                    let is_known =
+                        !self.may_be_removed.is_empty() || held.values().any(|held| *held == position);
                     held.retain(|_, held| is_known && held.offset() <= position.offset());
                 }
                 HistoryEvent::Reset(_) if position.offset() <= at.offset() => {
@@ -112,16 +138,20 @@ impl Ledger {
         end: Position,
         allowed: Allowed,
     ) -> Result<(), String> {
-        let mut facts = Facts::default();
+        let mut facts = Facts { may_be_removed: self.may_be_removed.clone(), ..Facts::default() };
         self.acknowledged.iter().try_for_each(|(position, payload)| facts.name(*position, payload))?;
         stored.iter().try_for_each(|message| facts.see(message))?;
+        self.check_edits(&mut facts, stored)?;
         let held: Vec<_> =
             self.clients.iter().map(|client| facts.follow(client)).collect::<Result<_, _>>()?;
         if let Some(payload) = facts.payloads.values().find(|payload| self.refused.contains(*payload)) {
             return Err(format!("refused: {payload:?} was appended"));
         }
         for (client, held) in self.clients.iter().zip(held) {
-            if client.position() != end {
+            // A client gets no item for the removed messages at the end.
+            let last_stored = stored.last().map_or(0, |message| message.position().offset());
+            let is_past_stored = (last_stored..end.offset()).contains(&client.position().offset());
+            if client.position() != end && (self.may_be_removed.is_empty() || !is_past_stored) {
                 return Err(format!("stuck: at {:?}, but the end is {end:?}", client.position()));
             }
             if let Some(reset) = client.resets().next().filter(|_| allowed == Allowed::Nothing) {
@@ -135,13 +165,34 @@ impl Ledger {
             }
             // Retention excuses nothing for a client that has followed the log from its start.
             let has_followed = allowed != Allowed::Losses && client.resets().next().is_none();
-            if let Some(missed) =
-                self.acknowledged.iter().find(|it| has_followed && !held.contains_key(&it.1))
-            {
+            if let Some(missed) = self.kept().find(|it| has_followed && !held.contains_key(&it.1)) {
                 return Err(format!("missed: {missed:?}"));
             }
         }
         self.check_stored(stored, allowed)
+    }
+
+    /// Returns the acknowledged messages that no edit may have taken.
+    fn kept(&self) -> impl Iterator<Item = &(Position, Bytes)> {
+        self.acknowledged.iter().filter(|(_, payload)| !self.may_be_removed.contains(payload))
+    }
+
+    /// Checks that removed messages stay away, and that pages neither repeat nor skip a message.
+    fn check_edits(&self, facts: &mut Facts, stored: &[HistoryMessage]) -> Result<(), String> {
+        if let Some(message) = stored.iter().find(|message| self.removed.contains(message.payload())) {
+            return Err(format!("returned: {message:?}"));
+        }
+        if let Some(message) = self.received_late.first() {
+            return Err(format!("buffered: {message:?} was received after its removal"));
+        }
+        for (messages, anchor) in &self.scrolls {
+            let positions = messages.iter().map(HistoryMessage::position).chain([*anchor]);
+            for (message, next) in messages.iter().zip(positions.skip(1)) {
+                facts.see(message)?;
+                facts.step(message.position(), next).map_err(|error| format!("page: {error}"))?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that each acknowledged message is stored once, and each moved one marked and in its order.
@@ -157,8 +208,9 @@ impl Ledger {
                 return Err(format!("order: {message:?} has moved behind a later message"));
             }
         }
-        let is_trimmed = stored.first().is_some_and(|first| first.position().offset() > 1);
-        for (position, payload) in &self.acknowledged {
+        let is_trimmed = self.may_be_removed.is_empty()
+            && stored.first().is_some_and(|first| first.position().offset() > 1);
+        for (position, payload) in self.kept() {
             let Some(message) = by_payload.get(payload) else {
                 match allowed == Allowed::Losses || (allowed == Allowed::Moves && is_trimmed) {
                     true => continue,

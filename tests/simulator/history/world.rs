@@ -1,16 +1,19 @@
 //! A cluster with publishers and reconnecting subscribers, and the faults of each scenario.
 
+mod edits;
 mod splits;
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::fmt;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use muster_router::Muster;
 use muster_router::cache::{Applied, CacheStats};
-use muster_router::history::{History, HistoryConfig, Start};
+use muster_router::history::{History, HistoryConfig, HistoryEvent, Position, Start};
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -46,11 +49,19 @@ pub(super) enum Scenario {
     CrashInMerge,
     /// Like `Splits`, but one node applies the rule of release 0.1.1.
     MixedReleases,
+    /// Like `Crashes`, while clients remove messages and scroll back.
+    EditsInCrashes,
+    /// Like `Splits` with full retention, while clients also clear a group.
+    EditsInSplits,
 }
 
 impl Scenario {
     fn is_about_splits(self) -> bool {
-        matches!(self, Self::Splits | Self::CrashInMerge | Self::MixedReleases)
+        matches!(self, Self::Splits | Self::CrashInMerge | Self::MixedReleases | Self::EditsInSplits)
+    }
+
+    pub(super) fn has_edits(self) -> bool {
+        matches!(self, Self::EditsInCrashes | Self::EditsInSplits)
     }
 }
 
@@ -59,6 +70,7 @@ pub(super) struct Report {
     pub(super) received: usize,
     pub(super) resets: usize,
     pub(super) moved: usize,
+    pub(super) removed: usize,
 }
 
 pub(super) struct Failure {
@@ -108,6 +120,12 @@ struct World {
     /// Every history that was opened, for its counters.
     opened: RefCell<Vec<History>>,
     errors: RefCell<Vec<String>>,
+    /// By payload, the time from the first attempt to publish it until the end of the last.
+    publishes: RefCell<HashMap<Bytes, Range<Duration>>>,
+    /// The group and the time of each clear that may have been applied, and whether it was acknowledged.
+    clears: RefCell<Vec<(usize, Range<Duration>, bool)>>,
+    /// By node and payload, the start of each removal that has found its message.
+    removed_on: RefCell<HashMap<(usize, Bytes), Duration>>,
     /// The faults and the results of the publishes, for the report of a failure.
     log: RefCell<Vec<String>>,
     began: Instant,
@@ -123,12 +141,12 @@ pub(super) fn run(
     LocalSet::new().block_on(&runtime, async {
         let mut dice = Dice(Xoshiro256PlusPlus::seed_from_u64(seed));
         let size = match scenario {
-            Scenario::Splits | Scenario::MixedReleases => 2 + dice.below(4),
+            Scenario::Splits | Scenario::MixedReleases | Scenario::EditsInSplits => 2 + dice.below(4),
             Scenario::CrashInMerge => 4 + dice.below(2),
             _ => 3 + dice.below(3),
         };
         let retains_few = (scenario == Scenario::Chaos && seed.is_multiple_of(2))
-            || (scenario.is_about_splits() && seed.is_multiple_of(4));
+            || (scenario.is_about_splits() && !scenario.has_edits() && seed.is_multiple_of(4));
         let is_slow = scenario.is_about_splits() && seed.is_multiple_of(3);
         let config = HistoryConfig::new("sim")
             .replicas(2 + dice.below(2))
@@ -148,6 +166,9 @@ pub(super) fn run(
             may_lose: Cell::new(false),
             opened: RefCell::default(),
             errors: RefCell::default(),
+            publishes: RefCell::default(),
+            clears: RefCell::default(),
+            removed_on: RefCell::default(),
             began: Instant::now(),
         });
         let result = world.play(&mut dice, 1 + seed.saturating_sub(1) % 3).await;
@@ -170,8 +191,10 @@ impl World {
             }
         }
         let count = if self.scenario.is_about_splits() { self.size() * GROUPS.len() } else { 6 };
-        let publishers: Vec<_> =
+        let mut publishers: Vec<_> =
             (0..count).map(|id| spawn_local(self.clone().publisher(id, dice.fork()))).collect();
+        let moderators = (0..self.size()).filter(|_| self.scenario.has_edits());
+        publishers.extend(moderators.map(|node| spawn_local(self.clone().moderator(node, dice.fork()))));
         for round in 1..=rounds {
             sleep(dice.millis(1500)).await;
             self.inject(dice, round == rounds).await?;
@@ -187,7 +210,8 @@ impl World {
     }
 
     async fn verdict(&self) -> Result<Report, String> {
-        let mut report = Report { published: 0, received: 0, resets: 0, moved: 0 };
+        let mut report = Report { published: 0, received: 0, resets: 0, moved: 0, removed: 0 };
+        self.account_for_clears();
         let merged = self.count(|stats| stats.messages_reappended);
         let history = self.history(0).unwrap();
         for (group, ledger) in GROUPS.iter().zip(&self.ledgers) {
@@ -201,6 +225,7 @@ impl World {
             ledger
                 .check(&page.messages, page.next, self.allowed())
                 .map_err(|error| format!("{error} in {group}"))?;
+            report.removed += ledger.acknowledged.iter().filter(|it| ledger.removed.contains(&it.1)).count();
             report.published += ledger.acknowledged.len();
             report.received += ledger.clients.iter().map(|client| client.events.len()).sum::<usize>();
             report.resets += ledger.clients.iter().flat_map(Client::resets).count();
@@ -209,7 +234,10 @@ impl World {
         if self.count(|stats| stats.messages_reappended) != merged {
             return Err("unmerged: a group waited for a read".into());
         }
-        let must_succeed = matches!(self.scenario, Scenario::Calm | Scenario::Rolling | Scenario::Crashes);
+        let must_succeed = matches!(
+            self.scenario,
+            Scenario::Calm | Scenario::Rolling | Scenario::Crashes | Scenario::EditsInCrashes
+        );
         match self.errors.borrow().first().filter(|_| must_succeed) {
             Some(error) => Err(format!("failed: {error}")),
             None => Ok(report),
@@ -266,6 +294,11 @@ impl World {
                 let node = home.filter(|_| attempt == 0).map_or_else(|| dice.below(nodes), |(node, _)| node);
                 let Some((node, history)) = self.running_from(node) else { break };
                 let began = self.began.elapsed();
+                // Until the call returns, the message may still be appended at any time.
+                let span = |end| {
+                    self.publishes.borrow_mut().entry(payload.clone()).or_insert(began..end).end = end;
+                };
+                span(began + LIMIT);
                 let result = match style {
                     0 => history.publish_once(GROUPS[group], &payload, payload.clone()).await,
                     1 => {
@@ -281,6 +314,7 @@ impl World {
                     "{} {payload:?} on {} since {began:?}: {result:?}",
                     GROUPS[group], NAMES[node]
                 ));
+                span(self.began.elapsed());
                 let mut ledger = self.ledgers[group].borrow_mut();
                 let is_undisturbed = self.disturbed.get() + Duration::from_secs(4) < began;
                 ledger.appended_once.extend((style != 0 && is_undisturbed).then(|| payload.clone()));
@@ -305,11 +339,16 @@ impl World {
         loop {
             let position = self.ledgers[group].borrow().clients[number].position();
             let start = Start::After(position.to_string().parse().unwrap());
-            if let Some((_, history)) = self.running_from(node)
+            if let Some((home, history)) = self.running_from(node)
                 && let Ok(mut subscription) = history.subscribe(GROUPS[group], start).await
             {
                 while let Some(event) = subscription.recv().await {
+                    self.check_received(home, group, &event);
                     self.ledgers[group].borrow_mut().clients[number].events.push(event);
+                    if self.scenario.has_edits() && !self.quiet.get() && dice.below(20) == 0 {
+                        // Messages wait in the buffers meanwhile.
+                        sleep(dice.millis(3000)).await;
+                    }
                     if number % 2 == 1 && !self.quiet.get() && dice.below(20) == 0 {
                         sleep(dice.millis(4000)).await;
                         break;
@@ -352,10 +391,13 @@ impl World {
             let kind = match self.scenario {
                 Scenario::Calm => return Ok(()),
                 Scenario::Rolling => 0,
-                Scenario::Crashes => 1,
+                Scenario::Crashes | Scenario::EditsInCrashes => 1,
                 Scenario::Isolation | Scenario::IdleIsolation => 2 + dice.below(2),
                 Scenario::Chaos => dice.below(8),
-                Scenario::Splits | Scenario::CrashInMerge | Scenario::MixedReleases => {
+                Scenario::Splits
+                | Scenario::CrashInMerge
+                | Scenario::MixedReleases
+                | Scenario::EditsInSplits => {
                     return self.split_and_heal(dice, is_last).await;
                 }
             };

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::extent::Segment;
 use super::head::Head;
 use super::{
-    Append, Appended, Extent, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention, Slot, Stored,
-    Trailer, WRITER_TTL, pinned, put,
+    Append, Appended, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention, Slot, Stored, Trailer,
+    WRITER_TTL, pinned, put,
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::term::Term;
@@ -36,10 +36,11 @@ impl Tail {
 impl Planner<'_> {
     /// Returns `None` if the log must be merged first.
     pub(super) fn append(&mut self, append: &Append) -> Result<Option<Appended>, CacheError> {
-        let Heads { winner, losers, keys: mut obsolete } = self.heads();
-        if !losers.is_empty() && self.merges() {
+        let heads = self.heads();
+        if self.awaits_merge(&heads) {
             return Ok(None);
         }
+        let Heads { winner, losers, keys: mut obsolete } = heads;
         let mut head = winner.unwrap_or_else(|| self.empty_head());
         self.discard(&head, &losers);
         self.prepare(&mut head);
@@ -50,10 +51,10 @@ impl Planner<'_> {
         if last.as_ref().map(|last| last.0).max(moved.as_ref().map(|it| it.number)) > Some(append.number) {
             return Err(CacheError::Timeout { applied: Applied::Unknown });
         }
+        let has_moved = moved.as_ref().is_some_and(|moved| moved.number == append.number);
+        let is_done = |end| head.extent.may_contain(end) || (!has_moved && head.may_have_cleared(end));
         let result = match last {
-            Some((number, result)) if number == append.number && head.extent.may_contain(result.end) => {
-                result
-            }
+            Some((number, result)) if number == append.number && is_done(result.end) => result,
             last => {
                 let mut done =
                     moved.filter(|it| it.number == append.number).map(|it| it.marks).unwrap_or_default();
@@ -82,13 +83,20 @@ impl Planner<'_> {
         let (writer, number, retention) = (self.command.writer, append.number, append.retention);
         let (mut tail, mut keys) = (self.open_tail(head, retention), BTreeMap::new());
         for (index, (key, payload)) in append.messages.iter().enumerate() {
-            let known = |key| keys.get(key).copied().or_else(|| self.original(key, &head.extent));
+            let known = |key| keys.get(key).copied().or_else(|| self.original(key, head));
             if let Some(original) = duplicates.get(&index).copied().or_else(|| key.as_ref().and_then(known)) {
                 duplicates.insert(index, original);
                 continue;
             }
-            let origin = Origin { writer, number, index, key: key.clone(), ..Origin::default() };
-            self.push(head, &mut tail, payload.clone(), origin, self.now.saturating_add(retention.max_age));
+            let origin =
+                Origin { writer, number, index, key: key.clone(), former: None, lifetime: retention.max_age };
+            self.push(
+                head,
+                &mut tail,
+                Some(payload.clone()),
+                origin,
+                self.now.saturating_add(retention.max_age),
+            );
             if let Some(key) = key {
                 keys.insert(key, tail.end);
                 self.put_key(key, tail.end, self.now.saturating_add(retention.key_ttl));
@@ -126,20 +134,23 @@ impl Planner<'_> {
         Tail { segment, previous: end, end, bytes_before: head.total_bytes }
     }
 
+    /// Writes the next message, or a tombstone if there is no `payload`.
     pub(super) fn push(
         &mut self,
         head: &mut Head,
         tail: &mut Tail,
-        payload: Bytes,
+        payload: Option<Bytes>,
         origin: Origin,
         deadline: Duration,
     ) {
         tail.end = tail.next();
         let (offset, bytes_before) = (tail.end.offset, head.total_bytes);
+        let (is_removed, payload) = (payload.is_none(), payload.unwrap_or_default());
         head.total_bytes = bytes_before.saturating_add(payload.len() as u64);
         let origin = Trailer(self.command.keeps_both.then_some(origin));
         let key = self.key(&Slot::message(&tail.segment, offset));
-        self.writes.push(put(key, &Stored { offset, bytes_before, payload, origin }, deadline));
+        let stored = Stored { offset, bytes_before, payload, origin };
+        self.writes.push(put(key, &if is_removed { stored.into_tombstone() } else { stored }, deadline));
     }
 
     /// Adds the new messages to `head`, and trims the log.
@@ -161,11 +172,12 @@ impl Planner<'_> {
     }
 
     /// Returns the mark of the message that was appended with an idempotency key.
-    fn original(&self, key: &Bytes, extent: &Extent) -> Option<Mark> {
-        let latest: Mark = self.get(&Slot::Key(key, None))?;
+    fn original(&self, key: &Bytes, head: &Head) -> Option<Mark> {
+        let (extent, latest) = (&head.extent, self.get::<Mark>(&Slot::Key(key, None))?);
         // The losing side of a split may have used the key too.
         let by_epoch = extent.segments.iter().filter_map(|it| self.get(&Slot::Key(key, Some(it.epoch))));
-        std::iter::once(latest).chain(by_epoch).find(|mark| extent.may_contain(*mark))
+        let kept = std::iter::once(latest).chain(by_epoch).find(|mark| extent.may_contain(*mark));
+        kept.or_else(|| head.may_have_cleared(latest).then_some(latest))
     }
 
     /// Returns the last segment if this primary may extend it, and otherwise a new one.
@@ -207,6 +219,10 @@ impl Planner<'_> {
         let covering = extent.segments.iter().rposition(|segment| segment.first < extent.first);
         let trimmed: Vec<Mark> = extent.ends().take(covering.unwrap_or(0)).collect();
         extent.segments.drain(..trimmed.len());
+        if head.edits().is_some() {
+            let first = head.extent.first;
+            head.edits_mut().removed.retain(|offset| *offset >= first);
+        }
         // The other side of a split may still have these messages, and a merge must not bring them back.
         if !self.rules.breaks(MergeMutation::ForgetTrimmed) {
             trimmed.into_iter().for_each(|end| head.absorb(end));

@@ -65,9 +65,14 @@ impl Extent {
         self.segments.iter().zip(lasts).map(|(segment, offset)| Mark { epoch: segment.epoch, offset })
     }
 
+    /// Returns `true` if the log leads through `mark`.
+    pub(super) fn contains(&self, mark: Mark) -> bool {
+        self.last_shared(mark) == Some(mark)
+    }
+
     /// Returns `true` if the log leads through `mark`, or `mark` is so old that its epoch cannot be checked.
     pub(crate) fn may_contain(&self, mark: Mark) -> bool {
-        self.last_shared(mark) == Some(mark) || self.segment_at(mark.offset).is_none()
+        self.contains(mark) || self.segment_at(mark.offset).is_none()
     }
 
     /// Returns the last mark of this log that is in the epoch of `mark` and not after it.

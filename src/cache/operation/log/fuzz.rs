@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::edit::Removal;
 use super::merge::pin;
 use super::{Head, LogPage, Moved, Slot, Stored, Tally, decode, encode};
 use crate::cache::term::{Record, Term};
@@ -20,8 +21,14 @@ pub fn history_record(input: &[u8]) -> bool {
     for key in slots.iter().map(|slot| slot.key(&log)).chain([value.clone()]) {
         drop(pin(&Record::new([key, value.clone()]).with_deadline(Some(Duration::ZERO))));
     }
-    let types =
-        [survives::<Head>, survives::<Stored>, survives::<LogPage>, survives::<Moved>, survives::<Tally>];
+    let types = [
+        survives::<Head>,
+        survives::<Stored>,
+        survives::<LogPage>,
+        survives::<Moved>,
+        survives::<Tally>,
+        survives::<Removal>,
+    ];
     types.iter().filter(|survives| survives(&value)).count() > 0
 }
 

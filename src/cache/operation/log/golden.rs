@@ -52,12 +52,12 @@ fn commands_and_results() {
     let retention = Retention { max_messages: 2, max_bytes: 3, max_age, key_ttl };
     let messages = vec![(Some("k".into()), "p".into()), (None, "q".into())];
     let actions = [Action::Read(300), Action::Append(Append { number: 1, messages, retention })];
-    assert_covers::<Action>(&actions, &["Merge"]);
+    assert_covers::<Action>(&actions, &["Merge", "Edit"]);
     check_postcard("log-action", &actions);
     check_result("log-appended", appended());
     check_result(
         "log-page",
-        LogPage { extent: extent(), from: 5, start: 6, payloads: vec!["p".into()], formers: Trailer(None) },
+        LogPage { extent: extent(), from: 5, start: 6, payloads: vec!["p".into()], extras: Trailer(None) },
     );
 }
 

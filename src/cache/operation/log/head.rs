@@ -1,8 +1,11 @@
 //! The head of a log, and the choice among the heads that the sides of a network split have written.
 
+use std::cmp::Reverse;
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
-use super::{Extent, Mark, Trailer};
+use super::{Edits, Extent, Mark, Trailer};
 use crate::cache::version::Epoch;
 
 /// The most epochs that a head remembers outside its extent.
@@ -28,8 +31,9 @@ pub(super) struct Head {
 pub(super) struct Branch {
     /// True if the head was written outside the majority.
     pub(super) in_minority: bool,
-    /// The last mark of each epoch that this log has trimmed, or merged from another log. Oldest first.
+    /// The last mark of each epoch that this log has trimmed, cleared, or merged from another log. Oldest first.
     pub(super) absorbed: Vec<Mark>,
+    edits: Trailer<Edits>,
 }
 
 impl Head {
@@ -49,6 +53,25 @@ impl Head {
         self.branch.0.as_ref().map_or(&[], |branch| &branch.absorbed)
     }
 
+    pub(super) fn edits(&self) -> Option<&Edits> {
+        self.branch.0.as_ref()?.edits.0.as_ref()
+    }
+
+    pub(super) fn edits_mut(&mut self) -> &mut Edits {
+        self.branch.0.get_or_insert_default().edits.0.get_or_insert_default()
+    }
+
+    /// Returns the epoch that the latest clear has opened.
+    pub(super) fn clear(&self) -> Option<u64> {
+        self.edits()?.clear
+    }
+
+    /// Returns a mark that tells this head from the others of its log, for the key of a pinned copy.
+    pub(super) fn identity(&self) -> Mark {
+        let end = self.extent.end();
+        Mark { epoch: end.epoch ^ self.edits().map_or(0, |edits| edits.stamp), ..end }
+    }
+
     /// Returns the offset up to which this log has, or has had, the messages of `epoch`.
     pub(super) fn reach(&self, epoch: u64) -> Option<u64> {
         let marks = self.extent.ends().chain(self.absorbed().iter().copied());
@@ -60,6 +83,11 @@ impl Head {
         self.reach(mark.epoch) >= Some(mark.offset)
     }
 
+    /// Returns `true` if the log has been cleared, and has had the message at `mark`. A retry must not bring it back.
+    pub(super) fn may_have_cleared(&self, mark: Mark) -> bool {
+        self.clear().is_some() && self.covers(mark)
+    }
+
     /// Records that this log covers `mark`, whatever becomes of its extent.
     pub(super) fn absorb(&mut self, mark: Mark) {
         let offset = self.reach(mark.epoch).unwrap_or(0).max(mark.offset);
@@ -69,7 +97,7 @@ impl Head {
         absorbed.drain(..absorbed.len().saturating_sub(MAX_ABSORBED));
     }
 
-    /// Gives the head the lowest rank, so that it wins only against a log that it continues.
+    /// Gives the head the lowest rank, so that it wins only against a log that it continues or has cleared.
     pub(super) fn demote(&mut self) {
         (self.written_in, self.nodes, self.owns_segment) = (None, 0, false);
         self.branch.0.get_or_insert_default().in_minority = true;
@@ -77,14 +105,17 @@ impl Head {
 
     /// Removes the head that counts from `heads`, and leaves those with messages that it does not cover.
     ///
-    /// The majority's head wins. Release 0.1.1 knows only the number of nodes and the epoch, which otherwise
-    /// decide among several minorities.
-    pub(super) fn take_winner(heads: &mut Vec<Head>, keeps_both: bool) -> Option<Head> {
+    /// The head with the latest clear wins, and otherwise the majority's. Release 0.1.1 knows only the number of
+    /// nodes and the epoch, which otherwise decide among several minorities.
+    pub(super) fn take_winner(
+        heads: &mut Vec<Head>,
+        keeps_both: bool,
+        clear_age: impl Fn(&Head) -> Option<Duration>,
+    ) -> Option<Head> {
         let in_majority =
             |head: &Head| !(keeps_both && head.branch.0.as_ref().is_some_and(|branch| branch.in_minority));
-        heads.sort_by(|a, b| {
-            (in_majority(a), a.nodes, &a.written_in).cmp(&(in_majority(b), b.nodes, &b.written_in))
-        });
+        let rank = |head: &Head| (clear_age(head).map(Reverse), in_majority(head), head.nodes);
+        heads.sort_by(|a, b| (rank(a), &a.written_in).cmp(&(rank(b), &b.written_in)));
         let mut winner = heads.pop()?;
         // A side that has appended nothing of its own loses nothing by following the other.
         let continues =

@@ -39,26 +39,30 @@ const STEP_BYTES: u64 = 1 << 20;
 /// A step compares origins with this many of the winner's messages after the fork, and as many at its end.
 const SCAN_LEN: u64 = 8192;
 
-/// The origins of the winner's messages after the fork.
+/// The origins of a set of messages.
 #[derive(Default)]
-struct Known {
+pub(super) struct Known {
     /// By writer, number and index.
     marks: BTreeMap<(u64, u64, usize), Mark>,
-    /// Each idempotency key with the first deadline of its message.
+    /// Each idempotency key with the age of its message.
     keys: BTreeSet<(Bytes, Duration)>,
 }
 
 impl Known {
-    fn insert(&mut self, origin: &Origin, mark: Mark, deadline: Duration) {
+    pub(super) fn insert(&mut self, origin: &Origin, mark: Mark, age: Duration) {
         self.marks.insert((origin.writer, origin.number, origin.index), mark);
-        self.keys.extend(origin.key.clone().map(|key| (key, deadline.saturating_sub(origin.extension))));
+        self.keys.extend(origin.key.clone().map(|key| (key, age)));
     }
 
-    /// Returns `true` if a message with `key` expires, and so was published, within `window` of `deadline`.
-    fn has_key(&self, key: &Bytes, deadline: Duration, window: Duration) -> bool {
-        let earliest = deadline.saturating_sub(window).saturating_add(Duration::from_nanos(1));
-        let next = self.keys.range((key.clone(), earliest)..).next();
-        next.is_some_and(|(other, at)| other == key && *at < deadline.saturating_add(window))
+    pub(super) fn has_append(&self, origin: &Origin) -> bool {
+        self.marks.contains_key(&(origin.writer, origin.number, origin.index))
+    }
+
+    /// Returns `true` if a message with `key` was published within `window` of one that has this `age`.
+    pub(super) fn has_key(&self, key: &Bytes, age: Duration, window: Duration) -> bool {
+        let youngest = age.saturating_add(Duration::from_nanos(1)).saturating_sub(window);
+        let next = self.keys.range((key.clone(), youngest)..).next();
+        next.is_some_and(|(other, at)| other == key && *at < age.saturating_add(window))
     }
 }
 
@@ -70,10 +74,15 @@ fn first_unmerged(winner: &Head, loser: &Head) -> u64 {
 }
 
 impl Planner<'_> {
-    /// Executes one step. Returns `true` if no loser is left.
+    /// Executes one step. Returns `true` if it was the last.
     pub(super) fn merge(&mut self, retention: Retention) -> bool {
         let Heads { winner, mut losers, keys: mut obsolete } = self.heads();
         let Some(mut head) = winner.filter(|_| obsolete.len() > 1) else { return true };
+        let is_edited = self.merges() && self.is_edited(&head);
+        if is_edited && losers.is_empty() {
+            self.reconcile(head, obsolete, retention);
+            return true;
+        }
         let Some(loser) = losers.last().filter(|_| self.merges()) else {
             // Like a read, this must not replace the head.
             self.discard(&head, &losers);
@@ -88,11 +97,13 @@ impl Planner<'_> {
         };
         self.prepare(&mut head);
         self.move_messages(&mut head, loser, retention, &mut obsolete);
-        losers.retain(|loser| !head.covers(loser.extent.end()));
+        self.put(&Slot::Merged, &(), retention.max_age);
+        // An edited log keeps a second head until it has been reconciled.
+        losers.retain(|loser| is_edited || !head.covers(loser.extent.end()));
         // The new head may take the key of a loser, or delete it as that of an earlier epoch.
         for loser in &mut losers {
             loser.demote();
-            let key = pinned(&self.key(&Slot::Head(None)), loser.extent.end());
+            let key = pinned(&self.key(&Slot::Head(None)), loser.identity());
             obsolete.retain(|other| *other != key);
             self.writes.push(put(key, loser, self.now.saturating_add(HEAD_TTL)));
         }
@@ -123,13 +134,25 @@ impl Planner<'_> {
         let may_be_shared = shared.is_none() && head.extent.segment_at(0).is_none();
         let (batch, through) = self.next_batch(loser, first, retention);
         let missing = through.saturating_add(1).saturating_sub(first).saturating_sub(batch.len() as u64);
-        self.tally.lost = self.tally.lost.saturating_add(missing);
+        // The loser's messages from before a clear that it has not seen are dropped, and are no loss.
+        let clear_age = self.clear_age(head).filter(|_| loser.clear() != head.clear());
+        let is_cleared = |age| clear_age.is_some_and(|clear_age| age >= clear_age);
+        if !batch
+            .first()
+            .is_some_and(|(stored, until)| is_cleared(self.age(*until, stored.lifetime(retention))))
+        {
+            self.tally.lost = self.tally.lost.saturating_add(missing);
+        }
         let mut known = self.scan(&head.extent, shared.unwrap_or(0));
         let mut tail = self.open_tail(head, retention);
         let mut latest =
             self.message_until(&head.extent, head.extent.last).map_or(self.now, |(_, until)| until);
         for (stored, deadline) in batch {
-            let mark = loser.extent.mark_near(stored.offset);
+            let (mark, lifetime) = (loser.extent.mark_near(stored.offset()), stored.lifetime(retention));
+            let (age, is_removed) = (self.age(deadline, lifetime), stored.is_removed());
+            if is_cleared(age) {
+                continue;
+            }
             if stored.origin.0.is_none() && may_be_shared {
                 self.tally.lost = self.tally.lost.saturating_add(1);
                 continue;
@@ -140,16 +163,20 @@ impl Planner<'_> {
                 number: mark.offset,
                 ..Origin::default()
             });
-            let first_deadline = deadline.saturating_sub(origin.extension);
             if self.has_append(head, &known, &origin)
-                || self.has_key(head, &known, &origin, (mark, first_deadline), retention)
+                || self.has_key(head, &known, &origin, (mark, age), retention)
             {
                 continue;
             }
             latest = latest.max(deadline);
-            origin.extension = latest.saturating_sub(first_deadline);
-            known.insert(&origin, tail.next(), latest);
-            self.move_message(head, &mut tail, (mark, origin, stored.payload), latest);
+            origin.lifetime = lifetime.saturating_add(latest.saturating_sub(deadline));
+            known.insert(&origin, tail.next(), age);
+            self.move_message(
+                head,
+                &mut tail,
+                (mark, origin, (!is_removed).then_some(stored.payload)),
+                latest,
+            );
         }
         self.close_tail(head, &tail, retention, obsolete);
         self.record_appends(&known);
@@ -175,7 +202,7 @@ impl Planner<'_> {
         for (stored, deadline) in (start..=through).filter_map(|offset| self.message_until(extent, offset)) {
             bytes += stored.payload.len() as u64;
             if bytes > STEP_BYTES.min(retention.max_bytes) && !batch.is_empty() {
-                return (batch, stored.offset.saturating_sub(1));
+                return (batch, stored.offset().saturating_sub(1));
             }
             batch.push((stored, deadline));
         }
@@ -191,7 +218,7 @@ impl Planner<'_> {
             if let Some((Stored { origin: Trailer(Some(origin)), .. }, until)) =
                 self.message_until(extent, offset)
             {
-                known.insert(&origin, extent.mark_near(offset), until);
+                known.insert(&origin, extent.mark_near(offset), self.age(until, origin.lifetime));
             }
         }
         known
@@ -206,7 +233,7 @@ impl Planner<'_> {
             recorded.is_some_and(|(number, result)| number == origin.number && winner.covers(result.end))
         };
         !self.rules.breaks(MergeMutation::IgnoreOrigins)
-            && (known.marks.contains_key(&(origin.writer, origin.number, origin.index))
+            && (known.has_append(origin)
                 || origin.former.is_some_and(|former| winner.covers(former))
                 || self.records_with_prefix(self.key(&Slot::Writer(origin.writer))).any(is_recorded))
     }
@@ -217,7 +244,7 @@ impl Planner<'_> {
         winner: &Head,
         known: &Known,
         origin: &Origin,
-        (mark, deadline): (Mark, Duration),
+        (mark, age): (Mark, Duration),
         retention: Retention,
     ) -> bool {
         let Some(key) = origin.key.as_ref().filter(|_| !self.rules.breaks(MergeMutation::IgnoreKeys)) else {
@@ -226,7 +253,7 @@ impl Planner<'_> {
         // The records of a key outlive a trimmed message.
         let remembered = |epoch| self.get::<Mark>(&Slot::Key(key, Some(epoch)));
         let mut epochs = winner.extent.ends().chain(winner.absorbed().iter().copied());
-        known.has_key(key, deadline, retention.key_ttl)
+        known.has_key(key, age, retention.key_ttl)
             || (remembered(mark.epoch) == Some(mark)
                 && epochs.any(|end| remembered(end.epoch).is_some_and(|used| winner.covers(used))))
     }
@@ -236,7 +263,7 @@ impl Planner<'_> {
         &mut self,
         head: &mut Head,
         tail: &mut Tail,
-        (mark, origin, payload): (Mark, Origin, Bytes),
+        (mark, origin, payload): (Mark, Origin, Option<Bytes>),
         deadline: Duration,
     ) {
         if let Some(key) = &origin.key
@@ -287,7 +314,7 @@ pub(super) fn pin(record: &Record) -> Option<Write> {
         Slot::MESSAGE => {
             let (epoch, stored) = (postcard::from_bytes(rest).ok()?, decode::<Stored>(value)?);
             stored.origin.0.as_ref()?;
-            Some(put(pinned(key, Mark { epoch, offset: stored.offset }), &stored, deadline))
+            Some(put(pinned(key, Mark { epoch, offset: stored.offset() }), &stored, deadline))
         }
         Slot::WRITER => {
             let recorded = decode::<(u64, Appended)>(value)?;
@@ -296,7 +323,7 @@ pub(super) fn pin(record: &Record) -> Option<Write> {
         _ if is_head => {
             let mut head = decode::<Head>(value).filter(|head| head.branch.0.is_some())?;
             head.demote();
-            Some(put(pinned(&Slot::Head(None).key(&log), head.extent.end()), &head, deadline))
+            Some(put(pinned(&Slot::Head(None).key(&log), head.identity()), &head, deadline))
         }
         _ => None,
     }

@@ -24,6 +24,10 @@ pub enum MergeMutation {
     Unmarked,
     /// Only a read or a publish starts a merge.
     NoSweep,
+    /// A removal does not reach the copies of its message on other sides.
+    IgnoreRemovals,
+    /// A clear does not reach the messages of other sides.
+    IgnoreClears,
 }
 
 rules!(pub(crate) struct MergeRules for MergeMutation);

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// `None` encodes to no bytes. Release 0.1.1 ignores the bytes that follow the fields which it knows.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Trailer<T>(pub(crate) Option<T>);
 
 impl<T: Serialize> Serialize for Trailer<T> {

@@ -1,5 +1,7 @@
 //! Merges of the logs that several stores have continued.
 
+mod edits;
+
 use super::*;
 use crate::cache::store::MergePlan;
 
@@ -44,6 +46,7 @@ impl Side {
             nodes: 1,
             in_minority: self.in_minority.then_some(PartitionId::new(0)),
             keeps_both: self.keeps_both,
+            knows_edits: self.keeps_both,
             ..LogCommand::new("g".into(), writer, action)
         };
         command.plan(&self.primary.store, MergeRules::all(), self.now).unwrap()
@@ -104,7 +107,8 @@ impl Side {
             for (offset, payload) in (page.start..).zip(&page.payloads) {
                 let former =
                     page.former(page.extent.mark_near(offset)).map(|mark| format!("@{}", mark.offset));
-                texts.push(format!("{}{}", str::from_utf8(payload).unwrap(), former.unwrap_or_default()));
+                let text = format!("{}{}", str::from_utf8(payload).unwrap(), former.unwrap_or_default());
+                texts.extend((!page.is_removed(page.extent.mark_near(offset))).then_some(text));
                 from = offset + 1;
             }
         }
@@ -247,19 +251,19 @@ fn golden_bytes_of_the_extensions() {
             assert_eq!(again, if len == bytes.len() { &bytes } else { released });
         }
     }
-    let (mark, extension) = (Mark { epoch: 8, offset: 9 }, Duration::new(6, 7));
+    let (mark, lifetime) = (Mark { epoch: 8, offset: 9 }, Duration::new(6, 7));
     let origin =
-        Origin { writer: 3, number: 4, index: 5, key: Some("k".into()), former: Some(mark), extension };
+        Origin { writer: 3, number: 4, index: 5, key: Some("k".into()), former: Some(mark), lifetime };
     let stored = Stored { offset: 1, bytes_before: 2, payload: "p".into(), origin: Trailer(Some(origin)) };
     check(stored, &[1, 2, 1, b'p'], &[3, 4, 5, 1, 1, b'k', 1, 8, 9, 6, 7]);
     let mut head = Head::empty(7);
     head.demote();
     head.absorb(mark);
     check(head, &[1, 7, 0, 1, 1, 0, 0, 0, 0, 0, 0], &[1, 1, 8, 9]);
-    let formers = Trailer(Some([(4, mark)].into()));
-    let page = LogPage { extent: Extent::empty(7), from: 2, start: 3, payloads: Vec::new(), formers };
+    let extras = Trailer(Some(Extras { formers: [(4, mark)].into(), edits: Trailer(None) }));
+    let page = LogPage { extent: Extent::empty(7), from: 2, start: 3, payloads: Vec::new(), extras };
     check(page, &[1, 7, 0, 1, 1, 0, 2, 3, 0], &[1, 4, 8, 9]);
-    let retention = Retention { max_messages: 1, max_bytes: 3, max_age: extension, key_ttl: Duration::ZERO };
+    let retention = Retention { max_messages: 1, max_bytes: 3, max_age: lifetime, key_ttl: Duration::ZERO };
     check(Action::Merge(retention), &[], &[2, 1, 3, 6, 7, 0, 0]);
     check(Tally { reappended: 1, lost: 2 }, &[], &[1, 2]);
     check(Moved { number: 2, marks: [(3, mark)].into() }, &[], &[2, 1, 3, 8, 9]);

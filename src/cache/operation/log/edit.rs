@@ -1,0 +1,236 @@
+//! Removing one message from a log, and clearing a log.
+//!
+//! # Invariants
+//! * **A removed message keeps its offset**, its deadline and its [`Origin`], as a tombstone. Release 0.1.1 takes
+//!   that for a missing message, and so does this one while such a node takes part.
+//! * **A cleared log starts again** in a new epoch, so it leads through no earlier mark.
+//! * **Each edit writes a head with a new stamp.** A reader that sees another stamp drops its buffers.
+//! * **The latest clear wins a merge**, which then skips the other sides' earlier messages.
+//! * **A merge ends by applying the removals of all sides** to every copy of their messages. Until then the log
+//!   has several heads, and is not served.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::head::Head;
+use super::merge::Known;
+use super::{
+    Edit, HEAD_TTL, Heads, Mark, MergeMutation, Origin, Planner, Retention, Slot, Stored, Write, decode,
+    encode, put, split_into_entries,
+};
+use crate::cache::term::{Record, Term};
+
+/// The most offsets of removed messages in a head.
+const MAX_LISTED: usize = 256;
+
+/// The part of a head, or of a page, that only an edited log has.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Edits {
+    /// A number that changes with each edit.
+    pub(crate) stamp: u64,
+    /// The epoch that the latest clear has opened.
+    pub(super) clear: Option<u64>,
+    /// The offsets of the newest removed messages. A page adds those among its payloads.
+    pub(crate) removed: BTreeSet<u64>,
+}
+
+/// The record of a removal, for the copies of its message on other sides of a split.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Removal {
+    pub(super) mark: Mark,
+    /// Absent if this side did not have the message. Its lifetime ends with the deadline of this record.
+    pub(super) origin: Option<Origin>,
+}
+
+/// The record of a message, in the log or left over from a merge.
+struct Found {
+    key: Term,
+    mark: Mark,
+    stored: Stored,
+    deadline: Duration,
+    age: Duration,
+}
+
+/// The messages to remove, by each of their identities.
+#[derive(Default)]
+struct Targets {
+    marks: BTreeSet<(u64, u64)>,
+    origins: Known,
+}
+
+impl Targets {
+    fn insert(&mut self, mark: Mark, origin: Option<&Origin>, age: Duration) {
+        let marks = origin.and_then(|origin| origin.former).into_iter().chain([mark]);
+        self.marks.extend(marks.map(|mark| (mark.epoch, mark.offset)));
+        origin.inspect(|origin| self.origins.insert(origin, mark, age));
+    }
+
+    fn contains(&self, found: &Found, key_ttl: Duration) -> bool {
+        let has_mark = |mark: Mark| self.marks.contains(&(mark.epoch, mark.offset));
+        let has_origin = |origin: &Origin| {
+            origin.former.is_some_and(has_mark)
+                || self.origins.has_append(origin)
+                || origin.key.as_ref().is_some_and(|key| self.origins.has_key(key, found.age, key_ttl))
+        };
+        has_mark(found.mark) || found.stored.origin.0.as_ref().is_some_and(has_origin)
+    }
+}
+
+impl<'a> Planner<'a> {
+    /// Returns the last offset that the edit affects, or 0 if there is none. Returns `None` if the log must be
+    /// merged first.
+    pub(super) fn edit(&mut self, edit: Edit, retention: Retention) -> Option<u64> {
+        let heads = self.heads();
+        if self.awaits_merge(&heads) {
+            return None;
+        }
+        let Heads { winner, keys: obsolete, .. } = heads;
+        let mut head = winner.unwrap_or_else(|| self.empty_head());
+        self.prepare(&mut head);
+        let end = head.extent.end();
+        let through = match edit {
+            // The record of this removal would apply to a future message.
+            Edit::Remove(mark)
+                if head.owns_segment && mark.epoch == end.epoch && mark.offset > end.offset =>
+            {
+                return Some(0);
+            }
+            Edit::Remove(mark) => self.remove(&mut head, mark, retention),
+            Edit::Clear(epoch) if head.reach(epoch).is_some() => return Some(u64::MAX),
+            Edit::Clear(epoch) => {
+                head = self.clear(&head, epoch, retention);
+                u64::MAX
+            }
+        };
+        self.commit_edit(head, obsolete, retention);
+        Some(through)
+    }
+
+    /// Executes the last step of a merge, which applies the edits of all sides to the records of all sides.
+    pub(super) fn reconcile(&mut self, mut head: Head, obsolete: Vec<Term>, retention: Retention) {
+        self.prepare(&mut head);
+        let (all, mut targets) = (self.prefix(Slot::MESSAGE), Targets::default());
+        for record in self.records_with_prefix(self.prefix(Slot::REMOVAL)) {
+            if let Some(Removal { mark, origin }) = record.get(1).and_then(decode) {
+                let lifetime = origin.as_ref().map_or(Duration::ZERO, |origin| origin.lifetime);
+                targets.insert(
+                    mark,
+                    origin.as_ref(),
+                    self.age(record.deadline().unwrap_or_default(), lifetime),
+                );
+            }
+        }
+        let (clear_age, mut cleared) = (self.clear_age(&head), Vec::new());
+        for found in self.messages(&all, retention) {
+            if clear_age.is_some_and(|age| found.age >= age) && !head.extent.contains(found.mark) {
+                cleared.push(found.key);
+            } else if found.stored.is_removed() {
+                // The record of its removal may have been evicted.
+                targets.insert(found.mark, found.stored.origin.0.as_ref(), found.age);
+            }
+        }
+        if !self.rules.breaks(MergeMutation::IgnoreRemovals) {
+            self.erase(&mut head, &all, targets, retention);
+        }
+        self.delete(&cleared);
+        self.commit_edit(head, obsolete, retention);
+    }
+
+    /// Returns the time since the clear that `head` continues, if there was one.
+    pub(super) fn clear_age(&self, head: &Head) -> Option<Duration> {
+        let epoch = head.clear().filter(|_| !self.rules.breaks(MergeMutation::IgnoreClears))?;
+        let record = self.get_until(&self.key(&Slot::Clear(epoch)));
+        Some(record.map_or(Duration::MAX, |(lifetime, deadline)| self.age(deadline, lifetime)))
+    }
+
+    /// Returns the offset that the message has in `head`, or 0.
+    fn remove(&mut self, head: &mut Head, mark: Mark, retention: Retention) -> u64 {
+        // Only a merge puts a message under another key.
+        let has_one_key = head.extent.contains(mark) && self.get::<()>(&Slot::Merged).is_none();
+        let prefix = match head.extent.segment_at(mark.offset).filter(|_| has_one_key) {
+            Some(segment) => self.key(&Slot::message(segment, mark.offset)),
+            None => self.prefix(Slot::MESSAGE),
+        };
+        let mut targets = Targets::default();
+        targets.insert(mark, None, Duration::ZERO);
+        let found = self.messages(&prefix, retention).find(|it| targets.contains(it, retention.key_ttl));
+        if found.is_some() || self.get::<Removal>(&Slot::Removal(mark)).is_none() {
+            // A merge on another side can postpone the message's expiry by up to `max_age`.
+            let remaining = found.as_ref().map_or(Duration::ZERO, |it| it.deadline.saturating_sub(self.now));
+            let ttl = remaining.max(retention.max_age).saturating_add(retention.max_age);
+            let origin = found
+                .and_then(|it| Some(Origin { lifetime: it.age.saturating_add(ttl), ..it.stored.origin.0? }));
+            self.put(&Slot::Removal(mark), &Removal { mark, origin }, ttl);
+        }
+        self.erase(head, &prefix, targets, retention)
+    }
+
+    /// Replaces each copy of `targets` under `prefix` with a tombstone. Returns their last offset in `head`, or 0.
+    fn erase(&mut self, head: &mut Head, prefix: &Term, mut targets: Targets, retention: Retention) -> u64 {
+        // A copy that has a target's mark reveals the origin, which the other copies share.
+        for found in self.messages(prefix, retention) {
+            if targets.contains(&found, retention.key_ttl) {
+                targets.insert(found.mark, found.stored.origin.0.as_ref(), found.age);
+            }
+        }
+        let mut last = 0;
+        for found in self.messages(prefix, retention).filter(|it| targets.contains(it, retention.key_ttl)) {
+            if head.extent.contains(found.mark) && found.mark.offset >= head.extent.first {
+                last = last.max(found.mark.offset);
+                head.edits_mut().removed.insert(found.mark.offset);
+            }
+            if !found.stored.is_removed() {
+                self.writes.push(put(found.key, &found.stored.into_tombstone(), found.deadline));
+            }
+        }
+        last
+    }
+
+    /// Deletes all messages, and returns the head that replaces `old`.
+    fn clear(&mut self, old: &Head, epoch: u64, retention: Retention) -> Head {
+        // Before the head, because a repeated clear that finds the head does nothing.
+        let records = self.records_with_prefix(self.prefix(Slot::MESSAGE));
+        let keys = records.filter_map(|record| Some(record.decode_field(0)?.into_owned()));
+        let earlier = old.clear().map(|epoch| self.key(&Slot::Clear(epoch)));
+        self.delete(&keys.chain(earlier).collect::<Vec<_>>());
+        // Nodes translate a deadline to each other's clocks, which they cannot do for a time in the head.
+        let lifetime = retention.max_age.saturating_add(HEAD_TTL);
+        self.put(&Slot::Clear(epoch), &lifetime, lifetime);
+        let mut head = Head::empty(epoch);
+        head.edits_mut().clear = Some(epoch);
+        old.absorbed().iter().copied().chain(old.extent.ends()).for_each(|mark| head.absorb(mark));
+        head
+    }
+
+    fn commit_edit(&mut self, mut head: Head, obsolete: Vec<Term>, retention: Retention) {
+        let edits = head.edits_mut();
+        edits.stamp = self.new_epoch(u64::MAX);
+        while edits.removed.len() > MAX_LISTED {
+            edits.removed.pop_first();
+        }
+        self.replace_head(head, obsolete, retention.max_age);
+    }
+
+    fn delete(&mut self, keys: &[Term]) {
+        self.writes.extend(split_into_entries(keys, Term::encoded_len, Write::DeleteKeys));
+    }
+
+    /// Returns the start of the keys of one variant of [`Slot`].
+    fn prefix(&self, variant: u32) -> Term {
+        encode(&(false, &self.command.log, variant))
+    }
+
+    /// Returns the records of messages whose keys start with `prefix`.
+    fn messages(&self, prefix: &Term, retention: Retention) -> impl Iterator<Item = Found> + use<'a> {
+        let now = self.now;
+        self.records_with_prefix(prefix.clone()).filter_map(move |record: Record| {
+            let (key, deadline) = (record.get(0)?.clone(), record.deadline()?);
+            let (_, _, _, epoch) = decode::<(bool, bytes::Bytes, u32, u64)>(&key)?;
+            let stored = decode::<Stored>(record.get(1)?)?;
+            let age = now.saturating_add(stored.lifetime(retention)).saturating_sub(deadline);
+            Some(Found { key, mark: Mark { epoch, offset: stored.offset() }, stored, deadline, age })
+        })
+    }
+}

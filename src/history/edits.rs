@@ -1,0 +1,51 @@
+//! Removing a message and clearing a group, each followed by a notice to the group's subscribers.
+//!
+//! Invariant: a task, not the caller, makes the call and the broadcast. A cancelled call therefore never leaves
+//! an edit without its notice.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::notice::{Notice, broadcast};
+use super::shared::Shared;
+use super::{HistoryError, follower};
+use crate::cache::operation::log::{Action, Edit};
+use crate::cache::{Applied, CacheError};
+use crate::types::Group;
+
+/// How long the caller waits for the other nodes to receive the notice.
+const NOTICE_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns `true` if the edit has found its messages.
+pub(super) async fn apply(shared: &Arc<Shared>, group: Group, edit: Edit) -> Result<bool, HistoryError> {
+    if shared.driver.is_stopped() {
+        return Err(CacheError::Stopped.into());
+    }
+    if shared.driver.node.with_published(|published| published.superseded) {
+        return Err(HistoryError::Superseded);
+    }
+    let ((reply, result), (_running, ended)) = (oneshot::channel(), oneshot::channel::<()>());
+    let (driver, shared) = (&shared.driver, shared.clone());
+    driver.spawn_untracked(async move {
+        let _running = _running;
+        let result = shared.call::<u64>(&group, Action::Edit(edit, shared.config.retention())).await;
+        let notice = match &result {
+            Ok(through) => Some(Notice::Edited { through: *through }),
+            Err(error) => (error.applied() != Applied::No).then_some(Notice::Check),
+        };
+        // The broadcast reaches the local feed through its task, which may run after the caller.
+        notice.iter().for_each(|notice| follower::notify(&shared, &group, notice.clone()));
+        drop(reply.send(result));
+        if let Some(notice) = notice.filter(|_| !shared.driver.is_stopped()) {
+            // If this fails, the subscribers find the edit by their next check.
+            let sent = shared.driver.broadcast(broadcast(&shared.notice_group(&group), &notice.encode()));
+            drop(timeout(shared.config.timeout, sent).await);
+        }
+    });
+    let through = result.await.map_err(|_| CacheError::Interrupted)??;
+    drop(timeout(NOTICE_WAIT, ended).await);
+    Ok(through > 0)
+}
