@@ -27,13 +27,15 @@ pub(super) async fn apply(shared: &Arc<Shared>, group: Group, edit: Edit) -> Res
     if shared.driver.node.with_published(|published| published.superseded) {
         return Err(HistoryError::Superseded);
     }
-    let ((reply, result), (_running, ended)) = (oneshot::channel(), oneshot::channel::<()>());
+    let ((reply, result), (running, ended)) = (oneshot::channel(), oneshot::channel::<()>());
+    // A buffer may hold the message at the caller's offset even if the log does not.
+    let former = if let Edit::Remove(mark) = edit { mark.offset } else { 0 };
     let (driver, shared) = (&shared.driver, shared.clone());
     driver.spawn_untracked(async move {
-        let _running = _running;
+        let _running = running;
         let result = shared.call::<u64>(&group, Action::Edit(edit, shared.config.retention())).await;
         let notice = match &result {
-            Ok(through) => Some(Notice::Edited { through: *through }),
+            Ok(through) => Some(Notice::Edited { through: former.max(*through) }),
             Err(error) => (error.applied() != Applied::No).then_some(Notice::Check),
         };
         // The broadcast reaches the local feed through its task, which may run after the caller.

@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::head::Head;
@@ -20,7 +21,7 @@ use super::{
     Edit, HEAD_TTL, Heads, Mark, MergeMutation, Origin, Planner, Retention, Slot, Stored, Write, decode,
     encode, put, split_into_entries,
 };
-use crate::cache::term::{Record, Term};
+use crate::cache::term::Term;
 
 /// The most offsets of removed messages in a head.
 const MAX_LISTED: usize = 256;
@@ -225,9 +226,9 @@ impl<'a> Planner<'a> {
     /// Returns the records of messages whose keys start with `prefix`.
     fn messages(&self, prefix: &Term, retention: Retention) -> impl Iterator<Item = Found> + use<'a> {
         let now = self.now;
-        self.records_with_prefix(prefix.clone()).filter_map(move |record: Record| {
+        self.records_with_prefix(prefix.clone()).filter_map(move |record| {
             let (key, deadline) = (record.get(0)?.clone(), record.deadline()?);
-            let (_, _, _, epoch) = decode::<(bool, bytes::Bytes, u32, u64)>(&key)?;
+            let (_, _, _, epoch) = decode::<(bool, Bytes, u32, u64)>(&key)?;
             let stored = decode::<Stored>(record.get(1)?)?;
             let age = now.saturating_add(stored.lifetime(retention)).saturating_sub(deadline);
             Some(Found { key, mark: Mark { epoch, offset: stored.offset() }, stored, deadline, age })

@@ -260,7 +260,7 @@ fn golden_bytes_of_the_extensions() {
     head.demote();
     head.absorb(mark);
     check(head, &[1, 7, 0, 1, 1, 0, 0, 0, 0, 0, 0], &[1, 1, 8, 9]);
-    let extras = Trailer(Some(Extras { formers: [(4, mark)].into(), edits: Trailer(None) }));
+    let extras = Trailer(Some(read::Extras { formers: [(4, mark)].into(), edits: Trailer(None) }));
     let page = LogPage { extent: Extent::empty(7), from: 2, start: 3, payloads: Vec::new(), extras };
     check(page, &[1, 7, 0, 1, 1, 0, 2, 3, 0], &[1, 4, 8, 9]);
     let retention = Retention { max_messages: 1, max_bytes: 3, max_age: lifetime, key_ttl: Duration::ZERO };

@@ -76,7 +76,8 @@ fn a_trimmed_tombstone_still_covers_the_other_copy() {
     few.edit(Edit::Remove(last));
     let mut healed = many.heal(&few);
     healed.primary.max_messages = 10;
-    assert_eq!((healed.merged().as_str(), healed.stores("secret")), ("shared x@3 y@4", false));
+    // The minority has trimmed `shared`.
+    assert_eq!((healed.merged().as_str(), healed.stores("secret")), ("x@3 y@4", false));
 }
 
 // Catches: a clear that loses to the majority, misses the other side's earlier messages, or takes its later ones.
@@ -154,7 +155,7 @@ fn a_future_mark_removes_nothing() {
 /// A change here breaks rolling upgrades.
 #[test]
 fn golden_bytes_of_edits() {
-    let bytes = |term: Term| if let Term::Bytes(bytes) = term { bytes.to_vec() } else { Vec::new() };
+    let bytes = |term: Term| if let Term::Bytes(bytes) = &term { bytes.to_vec() } else { Vec::new() };
     let mark = Mark { epoch: 8, offset: 9 };
     let retention = Retention { max_messages: 1, max_bytes: 2, max_age: MINUTE, key_ttl: MINUTE };
     let actions = [Edit::Remove(mark), Edit::Clear(7)].map(|edit| Action::Edit(edit, retention));

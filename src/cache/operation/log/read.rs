@@ -1,0 +1,101 @@
+//! Reading a page of a log.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{BATCH_BYTES, BATCH_LEN, Edits, Extent, HEAD_TTL, Mark, Planner, Slot, Trailer};
+use crate::cache::error::CacheError;
+
+/// The result of a read.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct LogPage {
+    pub(crate) extent: Extent,
+    /// The offset at which the search began. The messages from here up to `start` are gone.
+    pub(crate) from: u64,
+    /// The offset of the first payload.
+    pub(crate) start: u64,
+    /// That of a removed message is empty.
+    pub(crate) payloads: Vec<Bytes>,
+    pub(crate) extras: Trailer<Extras>,
+}
+
+/// The part of a page that release 0.1.1 does not know.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Extras {
+    /// By offset, the first mark of each message that a merge has appended again.
+    pub(super) formers: BTreeMap<u64, Mark>,
+    pub(super) edits: Trailer<Edits>,
+}
+
+impl LogPage {
+    pub(crate) fn former(&self, mark: Mark) -> Option<Mark> {
+        self.extras.0.as_ref()?.formers.get(&mark.offset).copied()
+    }
+
+    pub(crate) fn edits(&self) -> Option<&Edits> {
+        self.extras.0.as_ref()?.edits.0.as_ref()
+    }
+
+    pub(crate) fn is_removed(&self, mark: Mark) -> bool {
+        self.edits().is_some_and(|edits| edits.removed.contains(&mark.offset))
+    }
+}
+
+impl Planner<'_> {
+    /// Returns `None` if the log must be merged first.
+    pub(super) fn read(&mut self, from: u64) -> Result<Option<LogPage>, CacheError> {
+        let heads = self.heads();
+        // The majority may have continued the log, or dropped its last append. Until this side has appended,
+        // waiting spares its readers a reset.
+        let is_ours = heads.winner.as_ref().is_some_and(|head| head.written_in == self.command.serving);
+        if let Some(partition) = self.command.in_minority.filter(|_| !is_ours && !self.command.stands_alone) {
+            return Err(CacheError::NotActive { partition });
+        }
+        if self.awaits_merge(&heads) {
+            return Ok(None);
+        }
+        // An empty head gives the reader a mark, with which it notices if the log is lost.
+        let head = heads.winner.unwrap_or_else(|| {
+            let head = self.empty_head();
+            self.put(&Slot::Head(None), &head, HEAD_TTL);
+            head
+        });
+        let (mut edits, extent) = (head.edits().cloned(), head.extent);
+        let from = from.min(extent.end().next());
+        let start = self.skip_missing(&extent, from.max(extent.first));
+        let (mut payloads, mut formers, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
+        for offset in (start..=extent.last).take(BATCH_LEN) {
+            let Some(stored) = self.message(&extent, offset) else { break };
+            bytes += stored.payload.len();
+            if bytes > BATCH_BYTES && !payloads.is_empty() {
+                break;
+            }
+            if stored.is_removed() {
+                edits.get_or_insert_default().removed.insert(offset);
+            }
+            payloads.push(stored.payload);
+            formers.extend(stored.origin.0.and_then(|origin| Some((offset, origin.former?))));
+        }
+        let extras =
+            (!formers.is_empty() || edits.is_some()).then_some(Extras { formers, edits: Trailer(edits) });
+        Ok(Some(LogPage { extent, from, start, payloads, extras: Trailer(extras) }))
+    }
+
+    /// Returns `from` if its message exists, and otherwise the offset that ends the hole. The search is
+    /// exponential, so it may take nearby holes for one.
+    pub(super) fn skip_missing(&self, extent: &Extent, from: u64) -> u64 {
+        let exists = |offset| offset > extent.last || self.message(extent, offset).is_some();
+        let (mut low, mut high, mut step) = (from, from, 1u64);
+        while !exists(high) && high < u64::MAX {
+            (low, high) = (high + 1, high.saturating_add(step).min(extent.end().next()));
+            step = step.saturating_mul(2);
+        }
+        while low < high {
+            let middle = low + (high - low) / 2;
+            if exists(middle) { high = middle } else { low = middle + 1 }
+        }
+        high
+    }
+}
