@@ -97,6 +97,7 @@ fn with_an_old_node_losses_are_counted() {
 
 // Catches: a reset or a buffered message after a removal; a page that repeats or skips a message.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn removals_through_crashes_cause_no_reset() {
     sweep(Scenario::EditsInCrashes, "removals_through");
 }
