@@ -33,9 +33,11 @@ fn check_frames(section: &str, lane: Lane, samples: &[Incoming]) {
 fn calls() {
     use Service::*;
     let services = [Members, Capabilities, Flood, Gaps, Status, Presence];
-    let released =
-        (0..=u8::MAX).filter_map(Service::of).filter(|service| ![Departures, Groups].contains(service));
-    assert_eq!((released.collect::<Vec<_>>(), Departures as u8, Groups as u8), (services.to_vec(), 6, 11));
+    let released = (0..=u8::MAX)
+        .filter_map(Service::of)
+        .filter(|service| ![Departures, Groups, Requests].contains(service));
+    assert_eq!(released.collect::<Vec<_>>(), services);
+    assert_eq!([Departures, Groups, Requests].map(|service| service as u8), [6, 11, 13]);
     let mut calls =
         services.map(|service| CallMessage::Request { call: 300, service: service as u8 }).to_vec();
     let reasons = [Declined::Busy, Declined::Unknown, Declined::Malformed];
