@@ -201,7 +201,7 @@ impl InboxHandle {
     /// Leaves all groups and refuses further joins. The stream yields the buffered items and then ends.
     pub fn close(&self) {
         self.0.mailbox.close(ClosedReason::Left);
-        let joined = std::mem::take(&mut *self.0.joined.lock());
+        let joined = Vec::from_iter(std::mem::take(&mut *self.0.joined.lock()));
         joined.iter().for_each(|joined| self.release(joined));
         self.0.driver.upgrade().inspect(|driver| driver.registry.remove_inbox(self.0.id.number));
     }

@@ -41,7 +41,7 @@ pub struct Options {
 impl Options {
     /// Returns the options for a run of the correct protocol.
     pub fn new(seed: u64) -> Self {
-        Self { seed, steps: 300, mutation: None, shrink: false, room_queries: seed % 2 == 0 }
+        Self { seed, steps: 300, mutation: None, shrink: false, room_queries: seed.is_multiple_of(2) }
     }
 }
 

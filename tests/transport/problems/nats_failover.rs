@@ -173,8 +173,8 @@ async fn a_reconnect_keeps_the_order_of_the_servers() {
     let b = build(node("b", urls.join(",")).options(options));
     let mut pair = Pair::start(&build(node("a", server.url())), &b).await;
     // Each fault causes a reconnect only if `b` uses that proxy.
-    let steps: [(usize, fn(&Proxy)); 6] = [
-        (0, Proxy::blip),
+    let steps = [
+        (0, Proxy::blip as fn(&Proxy)),
         (0, Proxy::blip),
         (0, Proxy::freeze),
         (1, Proxy::blip),
