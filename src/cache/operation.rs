@@ -21,6 +21,7 @@ use super::version::Version;
 
 mod atomic;
 mod command;
+mod load;
 #[cfg_attr(not(feature = "history"), allow(dead_code, reason = "the wire format has no features"))]
 pub(crate) mod log;
 mod page;
@@ -29,6 +30,7 @@ mod touch;
 
 pub(crate) use atomic::{CompareAndSet, Increment, check_table};
 pub(crate) use command::{Command, ReadCommand, WriteCommand};
+pub(crate) use load::{Fill, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd};
 pub(crate) use page::Page;
 pub(crate) use scope::Key;
 pub(crate) use touch::Touch;

@@ -22,7 +22,8 @@
 //! ```
 //!
 //! # Deletes
-//! A tombstone is kept until all owners have it and `tombstone_ttl` has elapsed ([`Store::purge`]).
+//! A tombstone is kept until all owners have it and `tombstone_ttl` has elapsed ([`Store::purge`]), or its
+//! space is needed.
 //! [`Store::purged_through`] records how far tombstones have been purged. A replica that was last in sync
 //! before that version may still hold deleted records. The store therefore remembers the keys of the tombstones
 //! that it purges while a node is missing, and a merge does not adopt those.
@@ -67,17 +68,21 @@ mod slot;
 mod stamp;
 #[cfg(test)]
 mod tests;
+mod uses;
 
 use eviction::Policy;
 pub use exchange::{Chunk, Cursor, Loser, MergePlan, SnapshotHeader};
 use expiry::Deadlines;
 use index::Slots;
 pub use ledger::Digest;
-use ledger::{Ledger, OVERHEAD};
+use ledger::Ledger;
+pub(crate) use ledger::OVERHEAD;
 use purge::PurgeQueue;
+pub(crate) use purge::TOMBSTONE_DIVISOR;
 use purged::PurgedKeys;
 use slot::Slot;
 use stamp::Epochs;
+pub(crate) use uses::KeyUse;
 
 /// A versioned fact about a partition. A store's contents depend only on the set of entries that it has
 /// absorbed, not on their order.

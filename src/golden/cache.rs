@@ -52,6 +52,7 @@ fn check_messages(samples: &[Message]) {
         Message::Command(_) => "command",
         Message::Clock(_) => "clock",
         Message::Evict(_) => "evict",
+        Message::Uses(_) => unreachable!("`cache::node::commands` has this one"),
     };
     check(section, samples, encode, decode);
 }
@@ -95,8 +96,9 @@ fn commands() {
         WriteCommand::Touch(Box::new(Touch { key: key(), ttl })),
         WriteCommand::Log(from_json(json!({ "log": "g", "writer": 7, "action": { "Read": 1 } }))),
     ];
-    assert_covers::<ReadCommand>(&reads, &[]);
-    assert_covers::<WriteCommand>(&writes, &[]);
+    // `cache::node::commands` has the commands of later releases.
+    assert_covers::<ReadCommand>(&reads, &["Lease"]);
+    assert_covers::<WriteCommand>(&writes, &["Fill"]);
     let forward = |command: Command| {
         let forward = json!({ "request": 300, "partition": 3, "command": command, "options": options(), "epoch": epoch() });
         Message::Command(from_json(forward))

@@ -45,6 +45,9 @@ pub(crate) enum Capability {
     CacheSplits = 12,
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,
+    /// As a primary, the node refuses a loaded record whose key was invalidated during the load, and tells waiting
+    /// nodes of failed loads. As a backup, it accepts reports of the keys in use.
+    CacheLoads = 15,
     /// The node removes a history's messages, clears its groups, and skips removed messages.
     HistoryEdits = 16,
     /// The node lists its groups. If it takes part in presence, it also answers presence queries and takes part in
@@ -55,7 +58,7 @@ pub(crate) enum Capability {
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 15] = [
+const ALL: [(Capability, &str); 16] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -68,6 +71,7 @@ const ALL: [(Capability, &str); 15] = [
     (Capability::Presence, "presence"),
     (Capability::KeepsOrder, "keeps-order"),
     (Capability::CacheSplits, "cache-splits"),
+    (Capability::CacheLoads, "cache-loads"),
     (Capability::HistoryEdits, "history-edits"),
     (Capability::RoomQueries, "room-queries"),
     (Capability::GroupLists, "group-lists"),
@@ -138,10 +142,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 94, 7, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 7, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","history-edits","room-queries","group-lists"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists"]"#
         );
     }
 

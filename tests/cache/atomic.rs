@@ -1,35 +1,16 @@
-//! Atomic operations, and loading a missing key once for the whole cluster.
+//! Atomic operations.
 
 use std::collections::{BTreeSet, HashSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, CallOptions, KeyValue, Record, Table};
+use muster_router::cache::{Applied, CacheConfig, CacheError, CallOptions, KeyValue, Record, Table};
 use muster_router::record;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::cluster::*;
 
 const MS: Duration = Duration::from_millis(1);
-
-/// The configurations in which an acknowledged write survives a crash.
-fn durable_configs() -> Vec<CacheConfig> {
-    let mut configs = vec![config().partitions(4)];
-    if cfg!(feature = "consensus") {
-        let strong = muster_router::cache::WriteMode::Strong;
-        configs.push(config().partitions(4).write_mode(strong).expected_nodes(Some(3)));
-    }
-    configs
-}
-
-/// Returns the name of the key's primary, and the handles of the other nodes.
-fn around(all: &[Cache], key: &str) -> (String, Vec<Cache>) {
-    let primary = primary_of(&all[0], key).unwrap();
-    (primary.clone(), all.iter().filter(|cache| name(cache) != primary).cloned().collect())
-}
 
 // Catches: repeating an increment at the next primary, and planning one before earlier writes are applied.
 #[tokio::test(start_paused = true)]
@@ -160,76 +141,4 @@ async fn atomic_operations_carry_and_keep_a_time_to_live() {
         (Ok(1), Ok(vec![record!["renewed", 2]]))
     );
     assert_eq!(brief.increment("counted", 1).await, Ok(1));
-}
-
-/// Starts a caller whose load counts itself, takes `time` and then returns `result`.
-fn spawn_load(
-    cache: &Cache,
-    loads: &Arc<AtomicUsize>,
-    time: Duration,
-    result: Result<i64, CacheError>,
-) -> JoinHandle<Result<Record, CacheError>> {
-    let (cache, loads) = (cache.clone(), loads.clone());
-    let load = move || async move {
-        loads.fetch_add(1, Ordering::Relaxed);
-        sleep(time).await;
-        Ok(record!["k", result?])
-    };
-    tokio::spawn(async move { cache.get_or_load("k", load).await })
-}
-
-// Catches: one load per node, and a lease that expires during a slow load.
-#[tokio::test(start_paused = true)]
-async fn a_thousand_callers_load_once() {
-    for config in durable_configs() {
-        let (network, _nodes, all) = three_nodes(&config).await;
-        add_latency(&network);
-        let (loads, start) = (Arc::default(), Instant::now());
-        let callers = (0..1000).map(|i| spawn_load(&all[i % 3], &loads, MS * 7000, Ok(i as i64)));
-        let results: BTreeSet<Record> =
-            join_all(callers).await.into_iter().map(|r| r.unwrap().unwrap()).collect();
-        assert_eq!((loads.load(Ordering::Relaxed), results.len()), (1, 1));
-        assert!(start.elapsed() < MS * 7200, "the waiters took turns: {:?}", start.elapsed());
-        all[0].get_key("k").await.unwrap();
-        assert_eq!((all[0].stats().hits, all[0].stats().misses), (1, 334));
-    }
-}
-
-// Catches: waiters that hang, or that all load, after the loader is gone; and waiting out a lease that its
-// holder could have released.
-#[tokio::test(start_paused = true)]
-async fn a_waiter_takes_over_from_a_failed_cancelled_or_crashed_loader() {
-    for (fault, within) in [("fails", 300), ("is cancelled", 300), ("crashes", 2500)] {
-        let (network, _nodes, all) = three_nodes(&config().replicas(3)).await;
-        let (_, others) = around(&all, "k");
-        let loads = Arc::default();
-        let time = if fault == "fails" { MS * 100 } else { MS * 600_000 };
-        let first = spawn_load(&others[0], &loads, time, Err(CacheError::Busy));
-        sleep(MS * 50).await;
-        let survives = |cache: &&Cache| fault != "crashes" || name(cache) != name(&others[0]);
-        let waiters = all.iter().filter(survives).cycle().take(30);
-        let waiters: Vec<_> = waiters.map(|cache| spawn_load(cache, &loads, MS * 10, Ok(7))).collect();
-        sleep(MS * 50).await;
-        let start = Instant::now();
-        match fault {
-            "fails" => assert_eq!(first.await.unwrap(), Err(CacheError::Busy)),
-            "is cancelled" => first.abort(),
-            _ => network.crash(&name(&others[0])),
-        }
-        for waiter in waiters {
-            assert_eq!(waiter.await.unwrap(), Ok(record!["k", 7]), "the loader {fault}");
-        }
-        assert_eq!(loads.load(Ordering::Relaxed), 2, "the loader {fault}");
-        assert!(start.elapsed() < MS * within, "the loader {fault}: {:?}", start.elapsed());
-    }
-}
-
-// Catches: a load that overwrites a newer put.
-#[tokio::test(start_paused = true)]
-async fn a_put_during_a_load_wins() {
-    let (_network, _nodes, all) = three_nodes(&config()).await;
-    let loader = spawn_load(&all[0], &Arc::default(), MS * 100, Ok(1));
-    sleep(MS * 50).await;
-    all[1].put(record!["k", 2]).await.unwrap();
-    assert_eq!(loader.await.unwrap(), Ok(record!["k", 2]));
 }

@@ -261,18 +261,12 @@ async fn a_full_partition_accepts_replacements_of_the_same_size() {
     assert!(too_large(
         cache.put_batch([of(2, 1900), of(2, 1900)]).await.map(drop).map_err(first_failure).unwrap_err()
     ));
-    // A delete frees capacity. Deletes of absent keys leave tombstones until the partition is full.
+    // A delete frees capacity. Deletes of absent keys leave tombstones, which the oldest ones make room for.
     assert!(cache.delete_key(1).await.unwrap() == 1);
-    let mut deletes = 0;
-    let full = loop {
-        match cache.delete_key(1000 + deletes).await {
-            Ok(removed) => assert_eq!(removed, 0),
-            Err(error) => break error,
-        }
-        deletes += 1;
-        assert!(deletes < 100, "tombstones grow without limit");
-    };
-    assert!(too_large(full));
+    for key in 1000..1100 {
+        assert_eq!(cache.delete_key(key).await, Ok(0));
+    }
+    assert!(cache.delete_keys(2000..2100).await.unwrap_err().to_string().contains("max_partition_bytes"));
     assert!(cache.status(cache.partition_of(1)).unwrap().bytes <= 3000);
 }
 

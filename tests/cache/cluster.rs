@@ -170,3 +170,19 @@ pub async fn assert_replicas_agree(all: &[Cache]) {
     })
     .await;
 }
+
+/// The configurations in which an acknowledged write survives a crash.
+pub fn durable_configs() -> Vec<CacheConfig> {
+    let mut configs = vec![config().partitions(4)];
+    if cfg!(feature = "consensus") {
+        let strong = muster_router::cache::WriteMode::Strong;
+        configs.push(config().partitions(4).write_mode(strong).expected_nodes(Some(3)));
+    }
+    configs
+}
+
+/// Returns the name of the key's primary, and the handles of the other nodes.
+pub fn around(all: &[Cache], key: &str) -> (String, Vec<Cache>) {
+    let primary = primary_of(&all[0], key).unwrap();
+    (primary.clone(), all.iter().filter(|cache| name(cache) != primary).cloned().collect())
+}

@@ -13,7 +13,9 @@ mod healing;
 mod history;
 #[cfg(feature = "consensus")]
 mod linearizable;
+mod loads;
 mod majority;
+mod memory;
 mod operations;
 mod splits;
 #[cfg(feature = "consensus")]

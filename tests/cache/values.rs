@@ -1,6 +1,7 @@
 //! The cache returns what was stored: key identity, typed values, own writes, and results of any size.
 
 use std::collections::BTreeSet;
+use std::fmt::Debug;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -11,6 +12,7 @@ use muster_router::cache::{
 use muster_router::transport::Lane;
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, pattern, record};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::*;
@@ -112,6 +114,40 @@ async fn a_value_that_round_trips_as_a_term_stays_one() {
     all[0].keyvalue("n").unwrap().put(&name, &names).await.unwrap();
     let found = all[1].get_by_match_object(Partition::All, pattern![("n", &name), ["x"]]).await;
     assert_eq!(found.unwrap(), [record![("n", &name), to_term(&names).unwrap()]]);
+}
+
+// Catches: a byte string where the type, which an old node reads in the same way, would not accept one.
+#[tokio::test(start_paused = true)]
+async fn a_sequence_of_bytes_is_stored_as_a_byte_string_if_its_type_reads_one() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Byte(u8);
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Body {
+        Text(String),
+        Raw(Vec<u8>),
+    }
+    async fn stored<V: Debug + PartialEq + Serialize + DeserializeOwned>(cache: &Cache, value: &V) -> Term {
+        let map = cache.keyvalue::<u8, V>("n").unwrap();
+        map.put(&1, value).await.unwrap();
+        assert_eq!(map.get(&1).await.unwrap().as_ref(), Some(value));
+        cache.get_key(("n", 1)).await.unwrap()[0].get(1).unwrap().clone()
+    }
+    let (_network, _nodes, all) = three_nodes(&config().partitions(4)).await;
+    let (cache, bytes) = (&all[0], vec![b'x'; 16]);
+    let (string, list) = (Term::Bytes(bytes.clone().into()), to_term(&bytes).unwrap());
+    assert_eq!(stored(cache, &bytes).await, string);
+    let nested = (vec![Some(bytes.clone())], serde_json::json!(1));
+    assert_eq!(stored(cache, &nested).await, Term::from((Term::List(vec![string]), 1)));
+    assert_eq!(stored(cache, &bytes[1..].to_vec()).await, to_term(&bytes[1..]).unwrap());
+    assert_eq!(stored(cache, &vec![u32::from(b'x'); 16]).await, list);
+    assert_eq!(stored(cache, &Vec::from_iter(bytes.iter().copied().map(Byte))).await, list);
+    assert_eq!(stored(cache, &Body::Raw(bytes.clone())).await, list);
+
+    // The list is what releases 0.1.0 and 0.1.1 have stored, and still is the term of a key.
+    cache.put(record![("old", list.clone()), list]).await.unwrap();
+    let old = cache.keyvalue::<Vec<u8>, Vec<u8>>("old").unwrap();
+    assert_eq!(old.compare_and_set(&bytes, Some(&bytes), None).await, Ok(true));
 }
 
 // Catches: an `Arity` error that depends on the other records of the key's partition.

@@ -25,8 +25,9 @@ fn config(partitions: u32) -> CacheConfig {
 fn a_replica_of_100_bytes_takes_at_most_one_and_a_half_times_as_much_as_in_redis() {
     let string = bytes_per_replica(&config(1), ENTRIES, text).0;
     let structure = bytes_per_replica(&config(1), ENTRIES, user).0;
-    println!("bytes per replica: string {string:.0}, struct {structure:.0}");
-    assert!(string.max(structure) <= 1.5 * REDIS_BYTES, "{string} and {structure}");
+    let bytes = bytes_per_replica(&config(1), ENTRIES, |id| vec![id as u8 | 0x80; 100]).0;
+    println!("bytes per replica: string {string:.0}, struct {structure:.0}, Vec<u8> {bytes:.0}");
+    assert!(string.max(structure).max(bytes) <= 1.5 * REDIS_BYTES, "{string}, {structure} and {bytes}");
 }
 
 // Catches: a limit on encoded bytes instead of heap; backups, logs or the tombstones of evictions not

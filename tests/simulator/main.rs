@@ -22,3 +22,5 @@ mod routing;
 mod runner;
 #[cfg(feature = "cache")]
 mod splits;
+#[cfg(feature = "cache")]
+mod upkeep;

@@ -268,7 +268,7 @@ impl Cache {
     }
 
     /// Ensures that all nodes can read what an atomic operation writes, and returns its time to live.
-    async fn prepare_atomic(&self) -> Result<Option<Duration>, CacheError> {
+    pub(super) async fn prepare_atomic(&self) -> Result<Option<Duration>, CacheError> {
         if scope::has_stored_form(self.config()) {
             self.require_new_format("an atomic operation").await?;
         }

@@ -2,64 +2,164 @@
 //!
 //! The callers on one node take turns, and the one whose turn it is competes with the other nodes for a lease
 //! at the key's primary. The holder renews the lease while it loads, and releases it however the load ends.
-//! The other nodes poll the primary, which answers with the record as soon as there is one.
+//! The other nodes poll the primary, which answers with the record as soon as there is one, and otherwise says how
+//! the last loads ended. `node::loads` decides whether a loaded record is stored.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::atomic::Swap;
+use tokio::time::Instant;
+
 use super::{Cache, CallOptions};
+use crate::cache::driver::{Audience, Caller};
 use crate::cache::node::LOAD_LEASE;
-use crate::cache::operation::{Key, ReadCommand, check_table};
-use crate::cache::{CacheError, Outcome, ReadMode, Record, Term};
+use crate::cache::operation::{
+    Command, CompareAndSet, Fill, Key, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd, ReadCommand,
+    WriteCommand, check_table,
+};
+use crate::cache::{Applied, CacheError, Outcome, ReadMode, Record, Reply, Term};
 use crate::driver::random_seed;
 
 /// The first and the longest interval at which a node asks for a lease that another node holds.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
+/// The error of a caller that has waited for failing loads.
+const GAVE_UP: CacheError = CacheError::Timeout { applied: Applied::No };
 
-/// One caller's claim to the lease of a key. Dropping it releases the lease.
-struct Lease<'a> {
-    /// A handle that reads from the primary.
-    cache: &'a Cache,
-    key: &'a Key,
-    holder: u64,
+/// The result of a loader.
+pub(super) struct Loaded {
+    pub(super) record: Record,
+    /// Names the feature for which the record needs the new data format.
+    pub(super) new_format: Option<&'static str>,
 }
 
-impl Lease<'_> {
-    async fn request(&self) -> Result<Outcome, CacheError> {
-        let acquire = ReadCommand::Acquire { key: Box::new(self.key.clone()), holder: self.holder };
-        let reply = self.cache.call_and_wait(self.key.partition(self.cache.config()), acquire.into());
-        Ok(reply.await?.outcome)
+impl From<Record> for Loaded {
+    fn from(record: Record) -> Self {
+        Self { record, new_format: None }
+    }
+}
+
+/// One caller's attempt to get a missing key. Dropping it releases the lease.
+struct Attempt<'a> {
+    /// A handle that reads from the primary.
+    cache: Cache,
+    key: &'a Key,
+    caller: &'a Caller,
+    holder: u64,
+    /// False once the partition has not answered. The load then runs without a lease, and is not stored.
+    is_available: bool,
+    /// The primary's last response; `Some` from the first request on.
+    lease: Option<LeaseStatus>,
+    end: LoadEnd,
+}
+
+impl Attempt<'_> {
+    fn request(&self, action: LeaseAction) -> impl Future<Output = Result<Reply, CacheError>> {
+        let request = LeaseRequest { key: self.key.clone(), holder: self.holder, action };
+        let command = ReadCommand::Lease(Box::new(request)).into();
+        self.cache.call_and_wait(self.key.partition(self.cache.config()), command)
     }
 
-    /// Waits until this caller holds the lease, or returns the record that another caller has loaded.
-    async fn acquire(&self) -> Result<Option<Record>, CacheError> {
+    /// Waits until this caller is to load, or returns the record that another caller has loaded.
+    async fn acquire(&mut self) -> Result<Option<Record>, CacheError> {
+        if let Some(record) = self.caller.shared(self.key) {
+            return Ok(Some(record));
+        }
         let mut interval = POLL_INTERVAL.0;
-        loop {
-            match self.request().await? {
-                Outcome::Written(_) => return Ok(None),
-                Outcome::Records(records) if records.is_empty() => tokio::time::sleep(interval).await,
-                Outcome::Records(mut records) => return Ok(records.pop()),
-                _ => return Err(self.cache.unexpected_response()),
+        while self.is_available {
+            let (audience, asked) = (self.caller.audience(), Instant::now());
+            self.lease.get_or_insert_default();
+            let status = match self.request(LeaseAction::Acquire).await.map(|reply| reply.outcome) {
+                Ok(Outcome::Records(mut records)) if !records.is_empty() => {
+                    self.lease = None;
+                    return Ok(records.pop().inspect(|record| self.caller.share(audience, self.key, record)));
+                }
+                Ok(outcome) => LeaseStatus::from_outcome(&outcome),
+                Err(error) if error.is_retryable() => {
+                    self.is_available = false;
+                    break;
+                }
+                Err(error) => return Err(error),
+            };
+            let status = *self.lease.insert(status.ok_or_else(|| self.cache.unexpected_response())?);
+            let time_of = |ago: Option<Duration>| asked.checked_sub(ago?);
+            time_of(status.failed_ago).into_iter().for_each(|at| self.caller.report_failure(at));
+            if status.granted || time_of(status.unstorable_ago) > Some(self.caller.arrived) {
+                break;
             }
+            tokio::time::sleep(interval).await;
             interval = (interval * 2).min(POLL_INTERVAL.1);
         }
+        Ok(None)
     }
 
     async fn renew(&self) -> Infallible {
         loop {
             tokio::time::sleep(LOAD_LEASE / 4).await;
             // A lost lease only risks a second load, so this one continues.
-            let _ = self.request().await;
+            if self.is_available {
+                let _ = self.request(LeaseAction::Renew).await;
+            }
         }
+    }
+
+    fn fill(&self, record: &Record, ttl: Option<Duration>) -> Command {
+        let swap = CompareAndSet { key: self.key.clone(), expected: None, new: Some(record.clone()), ttl };
+        WriteCommand::Fill(Box::new(Fill { swap, fence: self.lease.and_then(|lease| lease.fence) })).into()
+    }
+
+    /// Asks the primary to store a loaded record. Returns the key's record afterwards.
+    async fn store(&self, loaded: &Loaded) -> Result<Option<Record>, CacheError> {
+        let (config, record) = (self.cache.config(), &loaded.record);
+        let partition = self.key.partition(config);
+        self.fill(record, None).check(config, partition)?;
+        if !self.is_available {
+            return Err(CacheError::NotActive { partition });
+        }
+        if let Some(feature) = loaded.new_format {
+            self.cache.require_new_format(feature).await?;
+        }
+        let ttl = self.cache.prepare_atomic().await?;
+        match self.cache.call(partition, self.fill(record, ttl)).await?.outcome {
+            Outcome::Written(_) => Ok(Some(record.clone())),
+            Outcome::Records(mut records) => Ok(records.pop()),
+            _ => Err(self.cache.unexpected_response()),
+        }
+    }
+
+    /// Stores a loaded record if possible, and shares the result. `early` had arrived when the load began.
+    async fn finish(&self, loaded: Loaded, early: Audience) -> Result<(Record, LoadEnd), CacheError> {
+        let late = self.caller.audience();
+        let end = match self.store(&loaded).await {
+            Ok(Some(record)) => {
+                self.caller.share(late, self.key, &record);
+                return Ok((record, LoadEnd::Ordinary));
+            }
+            Ok(None) => LoadEnd::Ordinary,
+            // No state of the cache would accept this call.
+            Err(
+                error @ (CacheError::Config(_)
+                | CacheError::Term(_)
+                | CacheError::RecordTooShort { .. }
+                | CacheError::Arity { .. }),
+            ) => return Err(error),
+            Err(_) => LoadEnd::Unstorable,
+        };
+        self.cache.hosted.stats.loads_uncached.add(1);
+        self.caller.share(early, self.key, &loaded.record);
+        Ok((loaded.record, end))
     }
 }
 
-impl Drop for Lease<'_> {
+impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        // The request is sent at once, and its response is not needed. If it is lost, the lease expires.
-        let release = ReadCommand::Release { key: Box::new(self.key.clone()), holder: self.holder };
-        drop(self.cache.call_and_wait(self.key.partition(self.cache.config()), release.into()));
+        let end = if std::thread::panicking() && self.lease.is_some() { LoadEnd::Failed } else { self.end };
+        if end == LoadEnd::Failed {
+            self.caller.report_failure(Instant::now());
+        }
+        if self.lease.is_some() {
+            // The request is sent at once, and its response is not needed. If it is lost, the lease expires.
+            drop(self.request(LeaseAction::Release(end)));
+        }
     }
 }
 
@@ -67,17 +167,25 @@ impl Cache {
     /// Returns the record of `key`. If it has none, one caller in the cluster runs its `load` and stores the
     /// result, and the others wait for that. The key field must also be the partition field.
     ///
-    /// If the load fails, panics or is cancelled, one waiting caller runs its own `load` next. If the loading
-    /// node crashes, that happens within two seconds. A change of the key's primary or a network split can
-    /// cause a second load. A record that is put during the load wins over the loaded one; a delete does not
-    /// prevent it from being stored.
+    /// A write to the key during the load wins, from any node. After a put, the call returns the record that was put.
+    /// After a delete of any kind, it returns the loaded record without storing it, and the next call loads again. It
+    /// also returns the record without storing it if that is too large, the partition is unavailable or its owners
+    /// have changed. [`CacheStats::loads_uncached`](crate::cache::CacheStats::loads_uncached) counts these loads.
     ///
-    /// The timeout applies to each request to the cache, but neither to `load` nor to the wait for another
-    /// caller's load. `load` must not call this method for the same key, because it would wait for itself.
+    /// If the load fails, panics or is cancelled, one waiting caller runs its own `load` next. If the loading
+    /// node crashes, that happens within two seconds. The [guide](crate::guide::cache#loading-on-a-miss) has
+    /// all cases.
+    ///
+    /// The timeout applies to each request to the cache, and to the wait for other callers' loads from the first one
+    /// that fails. It never applies to `load`. `load` must not call this method for the same key, because it would
+    /// wait for itself.
     ///
     /// # Errors
-    /// Returns the error of this call's `load`, and the errors of [`Cache::get_key`] and
-    /// [`Cache::compare_and_set`].
+    /// * The error of this call's `load`.
+    /// * [`CacheError::Timeout`] if other callers' loads have failed and none has succeeded in time.
+    /// * The errors of [`Cache::get_key`] that are not [retryable](CacheError::is_retryable), and
+    ///   [`CacheError::NeedsUpgrade`] beside a node of release 0.1.0.
+    /// * The errors of [`Cache::compare_and_set`] for an invalid record, or one with another key.
     ///
     /// # Cancel safety
     /// This method is cancel safe. If the future is dropped while it loads, a waiting caller takes over.
@@ -109,48 +217,60 @@ impl Cache {
         self.get_or_load_in(self.writable_key(key.into(), partition_term.into())?, load).await
     }
 
-    pub(super) async fn get_or_load_in<E, F>(&self, key: Key, load: impl FnOnce() -> F) -> Result<Record, E>
+    pub(super) async fn get_or_load_in<L, E, F>(
+        &self,
+        key: Key,
+        load: impl FnOnce() -> F,
+    ) -> Result<Record, E>
     where
+        L: Into<Loaded>,
         E: From<CacheError>,
-        F: Future<Output = Result<Record, E>>,
+        F: Future<Output = Result<L, E>>,
     {
         check_table(self.config())?;
-        if let Some(record) = self.get_in(key.clone()).await?.pop() {
+        let is_available = match self.get_in(key.clone()).await.map(|mut found| found.pop()) {
+            Ok(Some(record)) => return Ok(record),
+            Ok(None) => true,
+            Err(error) if error.is_retryable() => false,
+            Err(error) => return Err(error.into()),
+        };
+        let (_, _, timeout) = self.options.resolve(self.config())?;
+        // Declared before the attempt, so that the next caller finds the lease released.
+        let (mut turn, flight) = self.hosted.loads.join(key.stable_hash());
+        let caller = Caller::new(flight);
+        let mut attempt = Attempt {
+            cache: self.with(CallOptions::new().read_mode(ReadMode::Primary)),
+            key: &key,
+            caller: &caller,
+            holder: random_seed(),
+            is_available,
+            lease: None,
+            end: LoadEnd::Ordinary,
+        };
+        let found = tokio::select! {
+            biased;
+            found = async { turn.wait().await; attempt.acquire().await } => found,
+            () = caller.overdue(timeout) => Err(GAVE_UP),
+        };
+        if let Some(record) = found? {
             return Ok(record);
         }
-        let primary = self.with(CallOptions::new().read_mode(ReadMode::Primary));
-        let turn = loop {
-            let turn = self.hosted.loads.wait(key.stable_hash()).await;
-            if !turn.is_superseded() {
-                break turn;
-            }
-            drop(turn);
-            if let Some(record) = primary.read_key(key.clone()).await?.pop() {
-                return Ok(record);
-            }
-        };
-        let lease = Lease { cache: &primary, key: &key, holder: random_seed() };
-        let result = match lease.acquire().await.transpose() {
-            Some(found_or_failed) => found_or_failed,
-            None => {
-                let work = async { Ok::<_, E>(self.store_loaded(&key, load().await?).await) };
-                tokio::select! {
-                    biased;
-                    stored = work => stored?,
-                    never = lease.renew() => match never {},
-                }
-            }
-        };
-        // The waiting callers now read concurrently: they find the record, or fail without a turn each.
-        turn.supersede_waiting();
-        Ok(result?)
-    }
-
-    /// Stores a loaded record unless the key has one by now, and returns the key's record.
-    async fn store_loaded(&self, key: &Key, record: Record) -> Result<Record, CacheError> {
-        match self.swap(key, None, Some(record.clone())).await? {
-            Swap::Found(Some(newer)) => Ok(newer),
-            Swap::Done | Swap::Found(None) => Ok(record),
+        // A load that began later could fail after the timeout.
+        if caller.first_failure().is_some_and(|at| at.elapsed() > timeout / 2) {
+            return Err(GAVE_UP.into());
         }
+        let work = async {
+            let early = caller.audience();
+            let loaded = load().await?.into();
+            let finished = attempt.finish(loaded, early).await;
+            Ok::<_, E>(finished?)
+        };
+        let result = tokio::select! {
+            biased;
+            result = work => result,
+            never = attempt.renew() => match never {},
+        };
+        attempt.end = result.as_ref().map_or(LoadEnd::Failed, |(_, end)| *end);
+        result.map(|(record, _)| record)
     }
 }

@@ -11,6 +11,7 @@
 //! while frames are sent, waiting callers are woken or user code runs.
 
 mod events;
+mod flight;
 mod health;
 mod outbound;
 mod shards;
@@ -39,6 +40,7 @@ use crate::wire::{CacheHead, WireError};
 
 pub use events::CacheEvents;
 pub(crate) use events::report_conflicts;
+pub(crate) use flight::{Audience, Caller};
 use outbound::Outbound;
 pub(crate) use shards::{Answer, HostedCache, Started};
 pub use stats::CacheStats;

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::PendingFlushes;
 use super::events::CacheHub;
+use super::flight::Flight;
 use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
 use super::turns::Turns;
@@ -53,7 +54,7 @@ pub(crate) struct HostedCache {
     /// The callers that wait to update a key.
     pub(crate) updates: Turns,
     /// The callers that wait to load a key.
-    pub(crate) loads: Turns,
+    pub(crate) loads: Turns<Flight>,
     /// The state of the history that this cache stores.
     #[cfg(feature = "history")]
     pub(crate) attached: Mutex<Option<std::sync::Weak<dyn std::any::Any + Send + Sync>>>,
@@ -82,6 +83,8 @@ struct ShardCell {
     due: AtomicU64,
     /// The shard's last [`CacheNode::memory_demand`].
     demand: AtomicU64,
+    /// Its last [`CacheNode::held_replicas`].
+    replicas: AtomicU64,
 }
 
 struct ShardState {
@@ -188,6 +191,9 @@ impl ShardState {
                             self.node.not_sent(&to, request, driver.now());
                             continue;
                         }
+                        if matches!(message, Message::Uses(_)) {
+                            continue;
+                        }
                         message.shed_read_result();
                     }
                     link.push(lane, &hosted.head, shard, &message);
@@ -260,7 +266,12 @@ impl HostedCache {
             let node = node.within(budget.clone(), max_message);
             let (links, waiters) = (BTreeMap::new(), IdMap::default());
             let state = ShardState { node, links, waiters, immediate_reads: 0, closed: false };
-            ShardCell { state: Mutex::new(state), due: AtomicU64::new(NEVER), demand: AtomicU64::new(0) }
+            ShardCell {
+                state: Mutex::new(state),
+                due: AtomicU64::new(NEVER),
+                demand: AtomicU64::new(0),
+                replicas: AtomicU64::new(0),
+            }
         };
         let cache = config.name.clone();
         // Encoding cannot fail for a validated cache name.

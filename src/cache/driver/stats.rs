@@ -93,6 +93,9 @@ counters! {
     /// Messages of a history that this node could not append again after a network split: they were trimmed,
     /// expired or evicted first, or a node of release 0.1.1 took part. Some may never have been acknowledged.
     messages_lost,
+    /// Loads on this node whose result `get_or_load` returned without storing it: the key was invalidated
+    /// meanwhile, the record did not fit, or the partition was unavailable.
+    loads_uncached,
     /// Events dropped because a reader or callback was too slow.
     events_missed,
     /// Panics caught in callbacks.

@@ -10,57 +10,52 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::sync::Mutex;
 
-/// The queues of callers, by a hash of their key. A collision only makes two keys share a queue.
+/// The queues of callers, by a hash of their key. A collision only makes two keys share a queue. The callers of a
+/// queue share one `S`.
 #[derive(Default)]
-pub(crate) struct Turns(Mutex<BTreeMap<u64, Queue>>);
+pub(crate) struct Turns<S = ()>(Mutex<BTreeMap<u64, Queue<S>>>);
 
-struct Queue {
+struct Queue<S> {
     turn: Arc<Semaphore>,
     callers: usize,
-    /// Counts the calls of [`Turn::supersede_waiting`].
-    generation: u64,
+    shared: Arc<S>,
 }
 
-/// A caller's turn, which passes to the next caller when it is dropped.
-pub(crate) struct Turn<'a> {
-    turns: &'a Turns,
+/// A caller's membership in a queue. Its turn passes to the next caller when it is dropped.
+pub(crate) struct Turn<'a, S = ()> {
+    turns: &'a Turns<S>,
     key: u64,
-    /// The queue's generation when the caller arrived.
-    generation: u64,
+    semaphore: Arc<Semaphore>,
     permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Turns {
+impl<S: Default> Turns<S> {
+    /// Joins the callers of `key`, and returns their shared state too.
+    pub(crate) fn join(&self, key: u64) -> (Turn<'_, S>, Arc<S>) {
+        let mut queues = self.0.lock();
+        let new = || Queue { turn: Arc::new(Semaphore::new(1)), callers: 0, shared: Arc::default() };
+        let queue = queues.entry(key).or_insert_with(new);
+        queue.callers += 1;
+        (Turn { turns: self, key, semaphore: queue.turn.clone(), permit: None }, queue.shared.clone())
+    }
+
     /// Waits for the turn of `key`. Dropping the future leaves the queue.
-    pub(crate) async fn wait(&self, key: u64) -> Turn<'_> {
-        let (semaphore, mut turn) = {
-            let mut queues = self.0.lock();
-            let new = || Queue { turn: Arc::new(Semaphore::new(1)), callers: 0, generation: 0 };
-            let queue = queues.entry(key).or_insert_with(new);
-            queue.callers += 1;
-            (queue.turn.clone(), Turn { turns: self, key, generation: queue.generation, permit: None })
-        };
-        // The semaphore is never closed.
-        turn.permit = semaphore.acquire_owned().await.ok();
+    pub(crate) async fn wait(&self, key: u64) -> Turn<'_, S> {
+        let (mut turn, _) = self.join(key);
+        turn.wait().await;
         turn
     }
 }
 
-impl Turn<'_> {
-    /// Tells the waiting callers that the work for which they queued is done.
-    pub(crate) fn supersede_waiting(&self) {
-        if let Some(queue) = self.turns.0.lock().get_mut(&self.key) {
-            queue.generation += 1;
-        }
-    }
-
-    /// Returns `true` if another caller has done the work while this one waited.
-    pub(crate) fn is_superseded(&self) -> bool {
-        self.turns.0.lock().get(&self.key).is_some_and(|queue| queue.generation != self.generation)
+impl<S> Turn<'_, S> {
+    /// Waits until it is this caller's turn. Must be called once.
+    pub(crate) async fn wait(&mut self) {
+        // The semaphore is never closed.
+        self.permit = self.semaphore.clone().acquire_owned().await.ok();
     }
 }
 
-impl Drop for Turn<'_> {
+impl<S> Drop for Turn<'_, S> {
     fn drop(&mut self) {
         drop(self.permit.take());
         let mut queues = self.turns.0.lock();

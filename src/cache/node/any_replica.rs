@@ -37,6 +37,17 @@ pub(super) enum AnyMessage {
     Strong(CopyMessage),
 }
 
+impl AnyMessage {
+    /// Returns `true` for the final chunk of a snapshot.
+    pub(super) fn ends_snapshot(&self) -> bool {
+        match self {
+            AnyMessage::Plain(message) => matches!(message, ReplicaMessage::SnapshotChunk { last: true, .. }),
+            #[cfg(feature = "consensus")]
+            AnyMessage::Strong(message) => matches!(message, CopyMessage::Piece { last: true, .. }),
+        }
+    }
+}
+
 /// An effect of either kind of replica. See [`ReplicaEffect`].
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum AnyEffect {
@@ -268,6 +279,14 @@ impl Replica {
 
     pub(super) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
         either!(self, replica => replica.plan_eviction(bytes))
+    }
+
+    pub(super) fn store_mut(&mut self) -> Option<&mut Store> {
+        match self {
+            Replica::Plain(replica) => Some(replica.store_mut()),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(replica) => replica.store_mut(),
+        }
     }
 
     pub(super) fn share_watermark(&mut self, context: InputContext<'_>) {

@@ -417,8 +417,8 @@ impl CacheNode {
             match self.covers_now(replica, &pending.options.at_least, now) {
                 None | Some((Coverage::Yes, _)) => {
                     let mut result = self.read_replica(replica, read);
-                    if let Ok(reply) = &mut result {
-                        self.load_leases.apply(read, &mut reply.outcome, now);
+                    if let (Ok(reply), Some(epoch)) = (&mut result, replica.serving()) {
+                        self.loads.handle_read(pending.partition, epoch, read, &mut reply.outcome, now);
                     }
                     self.finish(id, result);
                 }

@@ -82,7 +82,10 @@ impl CacheNode {
     }
 
     /// Sends a command to a peer that [understands](Self::understands) it.
-    pub(super) fn send_command(&mut self, to: Peer, forward: ForwardCommand) {
+    pub(super) fn send_command(&mut self, to: Peer, mut forward: ForwardCommand) {
+        if forward.command.uses_fences() && self.peers.has(&to, Capability::CacheLoads) != Some(true) {
+            forward.command = forward.command.without_fences();
+        }
         let lane = lane_for(forward.command.wire_len());
         let is_upgraded = || self.peers.has(&to, Capability::CacheCommands) == Some(true);
         if forward.is_lookup() || (!forward.command.is_basic() && is_upgraded()) {
@@ -97,7 +100,8 @@ impl CacheNode {
     /// # Errors
     /// [`CacheError::NotActive`] for a log command while the other side of a split may still have to be
     /// merged. A read would report that side's messages as lost, and an append would discard them.
-    pub(super) fn prepare_write(&self, index: usize, write: &mut WriteCommand) -> Result<(), CacheError> {
+    pub(super) fn prepare_write(&mut self, index: usize, write: &mut WriteCommand) -> Result<(), CacheError> {
+        self.fence_loads(self.partition_at(index), write);
         let (WriteCommand::Log(log), Some(replica)) = (write, self.replicas.get(index)) else {
             return Ok(());
         };

@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use super::super::Shard;
 use super::super::tests::{Net, SECOND, encode, peer, sent_by};
+use super::super::uses::Uses;
 use super::*;
 use crate::cache::config::{CacheConfig, ReadMode, WriteMode};
 use crate::cache::operation::{
-    CompareAndSet, Increment, Key, Operation, Outcome, Page, ReadCommand, ReadOp, WriteCommand, WriteOp,
-    scope,
+    CompareAndSet, Fill, Increment, Key, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd, Operation, Outcome,
+    Page, ReadCommand, ReadOp, WriteCommand, WriteOp, scope,
 };
 use crate::cache::pattern::RecordPattern;
-use crate::cache::term::Record;
+use crate::cache::term::{Record, Term};
+use crate::wire::capabilities::Capabilities;
 use crate::{pattern, record};
 
 fn config() -> CacheConfig {
@@ -191,8 +193,14 @@ fn golden_bytes_of_the_commands() {
     let key = || Key { key: 1.into(), scope: Some(2.into()) };
     let any = || RecordPattern::new(pattern![_]).unwrap();
     let swap = CompareAndSet { key: key(), expected: None, new: Some(record![3]), ttl: Some(SECOND) };
+    let lease = |action| ReadCommand::Lease(Box::new(LeaseRequest { key: key(), holder: 5, action })).into();
+    let fill = Fill { swap: swap.clone(), fence: Some(9) };
     let page = Page { pattern: any(), whole_records: true, after: None };
-    let samples: [(Command, &str); 8] = [
+    let samples: [(Command, &str); 12] = [
+        (lease(LeaseAction::Acquire), "0006020302010203040500"),
+        (lease(LeaseAction::Renew), "0006020302010203040501"),
+        (lease(LeaseAction::Release(LoadEnd::Unstorable)), "000602030201020304050202"),
+        (WriteCommand::Fill(Box::new(fill)).into(), "010602030201020304000104080103060101000109"),
         (ReadCommand::Get(Box::new(key())).into(), "000102030201020304"),
         (ReadCommand::Count(Some(any())).into(), "00020103130110"),
         (ReadCommand::Page(Box::new(page)).into(), "0003031301100100"),
@@ -219,6 +227,46 @@ fn golden_bytes_of_the_commands() {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, format!("600703{golden}01020009010800"));
         assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
+    }
+}
+
+/// A change here breaks rolling upgrades.
+#[test]
+fn golden_forms_of_a_lease_status_and_a_report_of_uses() {
+    let (failed_ago, unstorable_ago) = (Some(Duration::from_nanos(3)), None);
+    let status = LeaseStatus { granted: true, fence: Some(u64::MAX), failed_ago, unstorable_ago };
+    let outcome = Outcome::Bindings(vec![vec![true.into(), (-1).into(), 3.into(), Term::Nil]]);
+    assert_eq!((LeaseStatus::from_outcome(&outcome), status.to_outcome()), (Some(status), outcome));
+    let report = Message::Uses(Uses { partition: PartitionId::new(3), keys: vec![(1.into(), 18)] });
+    assert_eq!(encode(&report), [82, 3, 1, 2, 3, 2, 18]);
+    assert_eq!(Message::decode(&encode(&report)), Ok((report, &[][..])));
+}
+
+// Catches: a message that release 0.1.1 would skip, and a record that it stores under another primary's fence.
+#[test]
+fn a_node_of_release_0_1_1_gets_its_own_commands_for_a_load() {
+    let mut net = Net::of(1, &["a", "b"], &config().max_memory(Some(1 << 30)));
+    let (primary, backup) = net.roles();
+    for (at, of) in [(primary, backup), (backup, primary)] {
+        net.with(at, |node, now| node.handle_capabilities(&peer(of), Capabilities::decode(&[191, 78]), now));
+    }
+    let (key, before) = (|| Key { key: "k".into(), scope: None }, net.sent.len());
+    let lease = |holder| {
+        ReadCommand::Lease(Box::new(LeaseRequest { key: key(), holder, action: LeaseAction::Acquire }))
+    };
+    let fill = |fence| {
+        let swap = CompareAndSet { key: key(), expected: None, new: Some(record!["k", 1]), ttl: None };
+        WriteCommand::Fill(Box::new(Fill { swap, fence }))
+    };
+    assert_eq!(net.call(backup, lease(1)), Some(Ok(Outcome::Written(1))));
+    assert_eq!(net.call(backup, lease(2)), Some(Ok(Outcome::Records(vec![]))));
+    assert_eq!(net.call(backup, fill(Some(7))), Some(Ok(Outcome::Records(vec![]))));
+    assert_eq!(net.call(primary, fill(None)), Some(Ok(Outcome::Records(vec![]))));
+    assert_eq!(net.call(backup, fill(None)), Some(Ok(Outcome::Written(1))));
+    assert_eq!(net.call(backup, lease(2)), Some(Ok(Outcome::Records(vec![record!["k", 1]]))));
+    for (_, _, message) in &net.sent[before..] {
+        let is_fenced = matches!(message, Message::Command(forward) if forward.command.uses_fences());
+        assert!(!is_fenced && !matches!(message, Message::Uses(_)), "{message:?}");
     }
 }
 

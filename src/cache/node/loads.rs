@@ -1,53 +1,230 @@
-//! The leases under which one caller in the cluster loads a missing key.
+//! A primary's record of the keys that callers are loading.
 //!
-//! Leases only avoid duplicate work, so they are neither logged nor replicated. A new primary starts without
-//! any, and the holders' renewals restore them. A crashed holder's lease expires.
+//! * The *lease* lets one caller in the cluster load a key while the others wait. A crashed holder's lease expires.
+//! * The *fence* is a number that the primary draws when it creates a key's entry. It stores a loaded record only if
+//!   the entry still exists, with that fence and in the same epoch. Every write that may concern the key removes the
+//!   entry, whether or not the key has a record, and so does a merge.
+//!
+//! Entries are neither logged nor replicated. Losing one is always safe: the load's result is returned to its caller
+//! but not stored. A fence outlasts its lease, so that a loader that blocks its thread can still store its result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::cache::operation::{Outcome, ReadCommand};
+use super::CacheNode;
+use crate::cache::config::CacheConfig;
+use crate::cache::operation::{
+    Key, LeaseAction, LeaseStatus, LoadEnd, Outcome, ReadCommand, WriteCommand, WriteOp, scope,
+};
+use crate::cache::partition::PartitionId;
+use crate::cache::pattern::{Pattern, RecordPattern};
+use crate::cache::replica::Mutation;
+use crate::cache::term::Record;
+use crate::cache::version::Epoch;
 
-/// How long a lease lasts without a renewal.
+/// How long a lease lasts without a renewal, and how long an entry reports the end of a load.
 pub(crate) const LOAD_LEASE: Duration = Duration::from_secs(2);
-/// The most leases of one shard. Beyond it, a caller loads without excluding others.
-const MAX_LEASES: usize = 1 << 14;
+/// How long an entry outlasts the last renewal of its lease.
+const FENCE_LIFETIME: Duration = Duration::from_secs(600);
+/// The most bytes of one shard's entries. Beyond it, the entries that would expire first are dropped.
+const MAX_BYTES: usize = 4 << 20;
+/// The estimated bytes of an entry in addition to its key.
+const ENTRY_BYTES: usize = 384;
 
-/// The leases of one shard, by a hash of the key. A collision only delays a load.
-#[derive(Debug, Default)]
-pub(super) struct LoadLeases {
-    /// The holder and the expiry time of each lease.
-    held: BTreeMap<u64, (u64, Duration)>,
-    by_expiry: BTreeSet<(Duration, u64)>,
+/// A partition and the hash of a key. A collision only delays a load, or keeps it from being stored.
+type LoadId = (PartitionId, u64);
+
+#[derive(Debug)]
+struct Load {
+    key: Key,
+    epoch: Epoch,
+    fence: u64,
+    /// The holder of the lease, and its expiry time.
+    lease: Option<(u64, Duration)>,
+    failed_at: Option<Duration>,
+    unstorable_at: Option<Duration>,
+    expires: Duration,
 }
 
-impl LoadLeases {
-    /// Completes a read that the primary has executed: grants or ends a lease if `read` asks for that.
-    pub(super) fn apply(&mut self, read: &ReadCommand, outcome: &mut Outcome, now: Duration) {
-        let (ReadCommand::Acquire { key, holder } | ReadCommand::Release { key, holder }) = read else {
-            return;
-        };
-        while let Some((_, expired)) = self.by_expiry.first().copied().filter(|(until, _)| *until <= now) {
-            self.remove(expired);
-        }
-        let hash = key.stable_hash();
-        if self.held.get(&hash).is_some_and(|(other, _)| other != holder) {
-            return;
-        }
-        self.remove(hash);
-        if matches!(outcome, Outcome::Records(records) if records.is_empty()) {
-            *outcome = Outcome::Written(1);
-            if self.held.len() < MAX_LEASES {
-                let until = now.saturating_add(LOAD_LEASE);
-                self.held.insert(hash, (*holder, until));
-                self.by_expiry.insert((until, hash));
+impl Load {
+    fn bytes(&self) -> usize {
+        ENTRY_BYTES + self.key.wire_len()
+    }
+
+    fn is_held_by(&self, holder: u64) -> bool {
+        self.lease.is_some_and(|(held_by, _)| held_by == holder)
+    }
+
+    fn handle(&mut self, holder: u64, action: LeaseAction, now: Duration) {
+        let is_free = self.lease.is_none_or(|(_, until)| until <= now);
+        match action {
+            LeaseAction::Acquire if !is_free && !self.is_held_by(holder) => {}
+            LeaseAction::Renew if !self.is_held_by(holder) => {}
+            LeaseAction::Acquire | LeaseAction::Renew => {
+                self.lease = Some((holder, now.saturating_add(LOAD_LEASE)));
+                self.expires = now.saturating_add(FENCE_LIFETIME);
+            }
+            LeaseAction::Release(end) => {
+                match end {
+                    LoadEnd::Ordinary => {}
+                    LoadEnd::Failed => self.failed_at = Some(now),
+                    LoadEnd::Unstorable => self.unstorable_at = Some(now),
+                }
+                if self.is_held_by(holder) {
+                    let reported_since = self.failed_at.max(self.unstorable_at);
+                    self.expires = reported_since.map_or(now, |since| since.saturating_add(LOAD_LEASE));
+                    self.lease = None;
+                }
             }
         }
     }
 
-    fn remove(&mut self, hash: u64) {
-        if let Some((_, until)) = self.held.remove(&hash) {
-            self.by_expiry.remove(&(until, hash));
+    fn status(&self, holder: u64, now: Duration) -> LeaseStatus {
+        LeaseStatus {
+            granted: self.is_held_by(holder),
+            fence: Some(self.fence),
+            failed_ago: self.failed_at.map(|at| now.saturating_sub(at)),
+            unstorable_ago: self.unstorable_at.map(|at| now.saturating_sub(at)),
+        }
+    }
+}
+
+/// The loads of one shard's partitions.
+#[derive(Debug, Default)]
+pub(super) struct Loads {
+    entries: BTreeMap<LoadId, Load>,
+    by_expiry: BTreeSet<(Duration, LoadId)>,
+    bytes: usize,
+    /// The last fence. It starts at a random number, so that no other node's fence is valid here.
+    last_fence: u64,
+}
+
+impl Loads {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { last_fence: seed, ..Self::default() }
+    }
+
+    /// Completes a read that the primary of `epoch` has executed, if it is a request about a lease.
+    pub(super) fn handle_read(
+        &mut self,
+        partition: PartitionId,
+        epoch: &Epoch,
+        read: &ReadCommand,
+        outcome: &mut Outcome,
+        now: Duration,
+    ) {
+        let (key, holder, action) = match read {
+            ReadCommand::Lease(request) => (&request.key, request.holder, request.action),
+            ReadCommand::Acquire { key, holder } => (&**key, *holder, LeaseAction::Acquire),
+            ReadCommand::Release { key, holder } => {
+                (&**key, *holder, LeaseAction::Release(LoadEnd::Ordinary))
+            }
+            _ => return,
+        };
+        if matches!(outcome, Outcome::Records(records) if !records.is_empty()) {
+            return;
+        }
+        let id = (partition, key.stable_hash());
+        let mut load = match self.remove(id).filter(|load| load.epoch == *epoch && now < load.expires) {
+            Some(load) => load,
+            None if action == LeaseAction::Acquire => self.begin(key, epoch),
+            None => return,
+        };
+        load.handle(holder, action, now);
+        match read {
+            ReadCommand::Lease(_) if action == LeaseAction::Acquire => {
+                *outcome = load.status(holder, now).to_outcome();
+            }
+            ReadCommand::Acquire { .. } if load.is_held_by(holder) => *outcome = Outcome::Written(1),
+            _ => {}
+        }
+        self.bytes += load.bytes();
+        self.by_expiry.insert((load.expires, id));
+        self.entries.insert(id, load);
+        while let Some(&(_, id)) =
+            self.by_expiry.first().filter(|(at, _)| *at <= now || self.bytes > MAX_BYTES)
+        {
+            self.remove(id);
+        }
+    }
+
+    fn begin(&mut self, key: &Key, epoch: &Epoch) -> Load {
+        self.last_fence = self.last_fence.wrapping_add(1);
+        let (key, epoch, fence) = (key.clone(), epoch.clone(), self.last_fence);
+        Load { key, epoch, fence, lease: None, failed_at: None, unstorable_at: None, expires: Duration::ZERO }
+    }
+
+    fn remove(&mut self, id: LoadId) -> Option<Load> {
+        let load = self.entries.remove(&id)?;
+        self.by_expiry.remove(&(load.expires, id));
+        self.bytes -= load.bytes();
+        Some(load)
+    }
+
+    fn of(&self, partition: PartitionId) -> impl Iterator<Item = (&LoadId, &Load)> {
+        self.entries.range((partition, 0)..=(partition, u64::MAX))
+    }
+
+    /// Removes the entries of a partition whose key satisfies `concerns`.
+    pub(super) fn invalidate_if(&mut self, partition: PartitionId, concerns: impl Fn(&Key) -> bool) {
+        let concerned = self.of(partition).filter(|(_, load)| concerns(&load.key));
+        for id in concerned.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.remove(id);
+        }
+    }
+
+    /// Removes the entries of the keys that `write` may concern.
+    fn invalidate(&mut self, partition: PartitionId, write: &WriteCommand, config: &CacheConfig) {
+        if self.of(partition).next().is_none() {
+            return;
+        }
+        let mut invalidate = |hash: u64| drop(self.remove((partition, hash)));
+        match write {
+            WriteCommand::Basic(WriteOp::Put(_)) | WriteCommand::Increment(_) => {
+                let key_of = |record: &Record| Key::of(&scope::user_form(record.clone(), config), config);
+                write.added().iter().flat_map(key_of).for_each(|key| invalidate(key.stable_hash()));
+            }
+            WriteCommand::Basic(WriteOp::DeleteKeys(keys)) if config.key_field == config.partition_field => {
+                keys.iter().for_each(|key| invalidate(key.stable_hash()));
+            }
+            WriteCommand::Delete(keys) => keys.iter().for_each(|key| invalidate(key.stable_hash())),
+            WriteCommand::CompareAndSet(swap) => invalidate(swap.key.stable_hash()),
+            WriteCommand::Basic(WriteOp::DeleteMatch(pattern)) => {
+                // The other fields of the record are not known yet.
+                let field = |index: usize| pattern.fields().get(index).cloned().unwrap_or(Pattern::Any);
+                let pattern =
+                    RecordPattern::new([field(config.key_field), field(config.partition_field)]).ok();
+                self.invalidate_if(partition, |Key { key, scope }| {
+                    let identity = Record::new([key.clone(), scope.as_ref().unwrap_or(key).clone()]);
+                    pattern.as_ref().is_none_or(|pattern| pattern.fits(&identity))
+                });
+            }
+            WriteCommand::Basic(WriteOp::DeleteKeys(_) | WriteOp::DeleteAll) => {
+                self.invalidate_if(partition, |_| true);
+            }
+            // A touch with a short time to live is a delete too.
+            WriteCommand::Touch(touch) => invalidate(touch.key.stable_hash()),
+            WriteCommand::Log(_) | WriteCommand::Fill(_) => {}
+        }
+    }
+}
+
+impl CacheNode {
+    /// Passes a write that the local primary is about to execute by the running loads: invalidates those that it may
+    /// concern, or takes the record out of a `Fill` whose load has been invalidated.
+    pub(super) fn fence_loads(&mut self, partition: PartitionId, write: &mut WriteCommand) {
+        let WriteCommand::Fill(fill) = write else {
+            if !self.rules.breaks(Mutation::InvalidationIgnored) {
+                self.loads.invalidate(partition, write, &self.config);
+            }
+            return;
+        };
+        let epoch = self.replica(partition).and_then(|replica| replica.serving());
+        let load = self.loads.entries.get(&(partition, fill.swap.key.stable_hash()));
+        if !load.is_some_and(|it| {
+            (Some(it.fence), Some(&it.epoch), &it.key) == (fill.fence, epoch, &fill.swap.key)
+        }) {
+            fill.swap.new = None;
         }
     }
 }

@@ -67,6 +67,7 @@ impl CacheNode {
     pub(super) fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.members.up.remove(peer);
         self.clocks.remove(peer);
+        self.uses.forget_peer(peer);
         #[cfg(feature = "consensus")]
         self.strong_peer_down(peer, now);
         for index in 0..self.replicas.len() {

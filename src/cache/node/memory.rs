@@ -5,6 +5,8 @@
 //! size, so partitions that receive more data keep more.
 //!
 //! * **Only a primary evicts**, by an ordinary delete, so replicas stay equal. A backup asks its primary.
+//! * **No replica shrinks below a floor**, a part of its equal share of the limit. While some partitions cannot evict,
+//!   as during a transfer or a takeover, the others would otherwise give up even their keys in use.
 //! * **Tombstones and logs go first.** For [`PRESSURE`] after an eviction, the shard purges each tombstone as
 //!   soon as all owners have it, and keeps its logs short.
 //! * **Memory that is about to be freed is no demand**: those tombstones, and the records whose eviction has
@@ -18,6 +20,7 @@ use super::{CacheNode, Message};
 use crate::cache::config::{PARTITION_BYTES, WriteMode};
 use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
+use crate::cache::replica::OwnerState;
 use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
@@ -56,6 +59,8 @@ struct Requested {
 #[derive(Clone, Copy, Debug, Default)]
 struct Account {
     demand: u64,
+    /// True if the node has a replica, or is about to.
+    is_held: bool,
     /// Bytes that the replica has to give up, but that are less than a record.
     debt: u64,
     requested: Option<Requested>,
@@ -68,6 +73,8 @@ pub(super) struct Memory {
     accounts: Vec<Account>,
     /// The sum of the accounts' demands.
     demand: u64,
+    /// The number of accounts whose replica is held.
+    held: u64,
     /// The end of the pressure, if there is any.
     pressure_until: Option<Duration>,
     /// When the timer is due.
@@ -85,6 +92,11 @@ impl CacheNode {
     /// Returns the heap memory that the shard needs once its evictions in progress are complete.
     pub(crate) fn memory_demand(&self) -> u64 {
         self.memory.demand + self.overhead_bytes()
+    }
+
+    /// Returns the number of replicas that share the demand.
+    pub(crate) fn held_replicas(&self) -> u64 {
+        self.memory.held
     }
 
     /// Returns the number of keys that this shard's primaries have evicted.
@@ -112,6 +124,7 @@ impl CacheNode {
         if self.config.max_memory.is_none() && self.memory.accounts.is_empty() {
             return;
         }
+        self.uses.schedule(now);
         if under_pressure {
             self.input_replica(index, now, |replica, context| replica.reclaim(context));
         }
@@ -126,6 +139,9 @@ impl CacheNode {
             + if under_pressure && !store.spares_tombstones() { store.tombstone_heap_bytes() } else { 0 };
         let demand = replica.heap_bytes().saturating_sub(leaving);
         self.memory.demand = self.memory.demand - std::mem::replace(&mut account.demand, demand) + demand;
+        let is_held = replica.state() != OwnerState::Absent;
+        let was_held = std::mem::replace(&mut account.is_held, is_held);
+        self.memory.held = self.memory.held + u64::from(is_held) - u64::from(was_held);
     }
 
     fn begin_pressure(&mut self, now: Duration) {
@@ -134,9 +150,9 @@ impl CacheNode {
         self.memory.wake.get_or_insert(now.saturating_add(SWEEP_INTERVAL));
     }
 
-    /// Shrinks every replica by `fraction` of its size. Returns `false` if a further call could not free more
-    /// before other nodes have responded.
-    pub(crate) fn evict(&mut self, fraction: f64, now: Duration) -> bool {
+    /// Shrinks every replica by `fraction` of its size, but its records not below `floor` bytes. Returns `false` if a
+    /// further call could not free more before other nodes have responded.
+    pub(crate) fn evict(&mut self, fraction: f64, floor: u64, now: Duration) -> bool {
         if self.closed {
             return false;
         }
@@ -146,14 +162,14 @@ impl CacheNode {
         self.reply_caches.values_mut().for_each(|replies| replies.shrink(each));
         let mut progress = false;
         for index in 0..self.replicas.len() {
-            progress |= self.shrink_replica(index, fraction.max(MIN_FRACTION), now).is_some();
+            progress |= self.shrink_replica(index, fraction.max(MIN_FRACTION), floor, now).is_some();
         }
         self.settle(now);
         progress
     }
 
     /// Returns `None` if the replica has no records to give up, or its primary cannot evict them.
-    fn shrink_replica(&mut self, index: usize, fraction: f64, now: Duration) -> Option<()> {
+    fn shrink_replica(&mut self, index: usize, fraction: f64, floor: u64, now: Duration) -> Option<()> {
         let before = self.memory.accounts.get(index)?.demand;
         self.account_memory(index, now);
         let (replica, partition) = (self.replicas.get(index)?, self.partition_at(index));
@@ -164,13 +180,15 @@ impl CacheNode {
         };
         let account = self.memory.accounts.get_mut(index).filter(|it| can_evict && it.requested.is_none())?;
         let least = replica.store().mean_record_bytes()?;
+        let above_floor =
+            replica.store().record_heap_bytes().checked_sub(floor).filter(|bytes| *bytes > 0)?;
         account.debt +=
             account.demand.saturating_sub(before.saturating_sub((before as f64 * fraction) as u64));
         if account.debt < least {
             return Some(());
         }
         // Whole records, because the primary rounds up.
-        let bytes = (account.debt.min(MAX_EVICTION_BYTES) / least).max(1) * least;
+        let bytes = (account.debt.min(above_floor).min(MAX_EVICTION_BYTES) / least).max(1) * least;
         account.debt %= least;
         let (removals, until) = (replica.store().removals(), now.saturating_add(PRESSURE));
         account.requested = Some(Requested { bytes, removals, until });

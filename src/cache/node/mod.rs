@@ -44,6 +44,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use super::config::{CacheConfig, ReadMode, WriteMode};
 use super::error::CacheError;
 use super::id_map::IdMap;
@@ -84,6 +86,7 @@ pub mod strong;
 mod tagged;
 #[cfg(test)]
 mod tests;
+mod uses;
 
 pub use codec::CodecError;
 pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
@@ -140,7 +143,8 @@ pub struct CacheNode {
     forwarded_writes: IdMap<ForwardedWrite>,
     /// The deduplication state for forwarded writes, per origin.
     reply_caches: BTreeMap<Peer, ReplyCache>,
-    load_leases: loads::LoadLeases,
+    loads: loads::Loads,
+    uses: uses::UseReports,
     /// By replica index, the latest write that was started on this node, which `Local` reads must reflect.
     own_writes: Vec<Option<Version>>,
     clocks: clocks::Clocks,
@@ -197,7 +201,8 @@ impl CacheNode {
             ready: BTreeSet::new(),
             forwarded_writes: IdMap::default(),
             reply_caches: BTreeMap::new(),
-            load_leases: loads::LoadLeases::default(),
+            loads: loads::Loads::new(xxh3_64_with_seed(me.to_string().as_bytes(), seed ^ opened)),
+            uses: uses::UseReports::default(),
             own_writes: vec![None; count],
             clocks: clocks::Clocks::new(),
             expiry: expiry::Expiry::default(),
@@ -520,6 +525,7 @@ impl CacheNode {
         }
         self.handle_expiry_timeout(now);
         self.handle_memory_timeout(now);
+        self.handle_uses_timeout(now);
         #[cfg(feature = "consensus")]
         self.strong_timeout(now);
         if self.peers.handle_timeout(now) {
@@ -602,6 +608,9 @@ impl CacheNode {
             match effect {
                 AnyEffect::Send { to, lane, message } => {
                     let partition = self.partition_at(index);
+                    if message.ends_snapshot() {
+                        self.uses.forget_snapshot_receiver(index, &to);
+                    }
                     // Messages to a peer that is not up are dropped. The replica resynchronizes with the peer
                     // when it comes up.
                     if let Some(session) = self.peers.session_up(&to) {
@@ -634,7 +643,13 @@ impl CacheNode {
                 }
                 AnyEffect::Changed => {
                     self.changed = true;
-                    self.ready.extend(self.pending.waiting_for(self.partition_at(index)));
+                    let partition = self.partition_at(index);
+                    self.ready.extend(self.pending.waiting_for(partition));
+                    if self.replicas.get(index).is_some_and(Replica::is_merging) {
+                        // The other side may have invalidated any key.
+                        self.loads.invalidate_if(partition, |_| true);
+                    }
+                    self.report_uses_to_new_owners(index);
                 }
             }
         }
@@ -761,6 +776,6 @@ impl CacheNode {
         next = earliest(next, earliest(self.peers.next_wake(), self.stable.next_wake()));
         #[cfg(feature = "consensus")]
         let next = earliest(next, self.strong_wake());
-        earliest(next, earliest(self.expiry.wake, self.memory.wake))
+        earliest(next, earliest(self.expiry.wake, earliest(self.memory.wake, self.uses.wake)))
     }
 }

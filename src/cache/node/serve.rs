@@ -55,8 +55,9 @@ impl CacheNode {
             }
             Command::Read(read) => {
                 let mut result = self.serve_read(partition, &read, &options, epoch.as_ref(), now);
-                if let Ok(reply) = &mut result {
-                    self.load_leases.apply(&read, &mut reply.outcome, now);
+                let serving = self.replicas.get(index).and_then(|replica| replica.serving());
+                if let (Ok(reply), Some(epoch)) = (&mut result, serving) {
+                    self.loads.handle_read(partition, epoch, &read, &mut reply.outcome, now);
                 }
                 self.answer(from, request, attempt, result);
             }

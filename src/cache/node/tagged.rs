@@ -14,6 +14,7 @@ use super::clocks::ClockMessage;
 use super::codec::{self, CodecError, compact};
 use super::commands::ForwardCommand;
 use super::memory::Evict;
+use super::uses::Uses;
 use super::{CacheEffect, CacheMessage, CacheNode};
 use crate::cache::term::Reader;
 use crate::majority::Departures;
@@ -46,6 +47,7 @@ pub(crate) enum Message {
     Command(ForwardCommand),
     Clock(ClockMessage),
     Evict(Evict),
+    Uses(Uses),
 }
 
 impl From<CacheMessage> for Message {
@@ -66,6 +68,7 @@ impl Message {
             Message::Defunct(notice) => codec::write_tagged(DEFUNCT, notice, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
+            Message::Uses(report) => codec::write_tagged(Uses::TAG, report, out),
             Message::Command(forward) if compact::write_lookup(forward, out) => Ok(()),
             Message::Command(forward) => codec::write_tagged(ForwardCommand::TAG, forward, out),
         }
@@ -82,6 +85,7 @@ impl Message {
                 codec::read(rest).map(|(it, rest)| (Message::Clock(it), rest))
             }
             Some((&Evict::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Evict(it), rest)),
+            Some((&Uses::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Uses(it), rest)),
             Some((&ForwardCommand::TAG, rest)) => {
                 codec::read(rest).map(|(forward, rest)| (Message::Command(forward), rest))
             }
@@ -116,6 +120,7 @@ impl Message {
             Message::Inheritance(_) | Message::Defunct(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
             Message::Clock(_) | Message::Evict(_) => 0,
+            Message::Uses(report) => report.keys.iter().map(|(key, _)| key.encoded_len()).sum(),
         }
     }
 
@@ -181,6 +186,7 @@ impl CacheNode {
             Message::Defunct(notice) => self.handle_defunct(from, *notice, now),
             Message::Clock(clock) => self.handle_clock(from, clock, now),
             Message::Evict(request) => self.handle_evict(from, &request, now),
+            Message::Uses(report) => self.handle_uses(from, &report),
             Message::Command(forward) => self.handle_command(from, forward, now),
         }
     }

@@ -81,6 +81,11 @@ impl CompareAndSet {
         self.new.iter().try_for_each(|new| config.check_record(new))
     }
 
+    /// Returns the encoded size of the key and the records, in bytes.
+    pub(super) fn payload_len(&self) -> usize {
+        self.key.wire_len() + self.expected.iter().chain(&self.new).map(Record::encoded_len).sum::<usize>()
+    }
+
     pub(super) fn plan(&self, store: &Store, config: &CacheConfig, now: Duration) -> Plan {
         let previous = self.key.find(store, config).pop();
         let current = previous.clone().map(|record| scope::user_form(record, config));

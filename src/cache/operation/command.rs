@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
 use super::atomic::{CompareAndSet, Increment};
+use super::load::{Fill, LeaseAction, LeaseRequest};
 use super::log::LogCommand;
 use super::page::Page;
 use super::scope::{self, Key};
@@ -24,7 +25,7 @@ use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
 use crate::cache::partition::PartitionId;
 use crate::cache::pattern::RecordPattern;
-use crate::cache::store::{Store, Write};
+use crate::cache::store::{OVERHEAD, Store, Write};
 use crate::cache::term::{EncodedTerm, Record, Term};
 
 /// The estimated wire size of a command's numbers and tags, in bytes.
@@ -46,17 +47,18 @@ pub(crate) enum ReadCommand {
     /// Returns the number of matching records, or of all, as the only binding.
     Count(Option<RecordPattern>),
     Page(Box<Page>),
-    /// Returns the `Records` of a key. If there are none, the primary tries to give `holder` the lease to
-    /// load the key, or to renew it, and responds with `Written` if it did.
+    /// The [`LeaseAction::Acquire`] of release 0.1.1, which also renews. It responds with `Written` if `holder` has
+    /// the lease, and otherwise with the key's `Records`.
     Acquire {
         key: Box<Key>,
         holder: u64,
     },
-    /// Ends the lease of `holder`.
+    /// The [`LeaseAction::Release`] of release 0.1.1.
     Release {
         key: Box<Key>,
         holder: u64,
     },
+    Lease(Box<LeaseRequest>),
     /// [`ReadOp::Get`] with a valid key, and sent as that operation. Having no encoding of its own, this
     /// variant must stay last.
     #[serde(skip)]
@@ -73,6 +75,7 @@ pub(crate) enum WriteCommand {
     Increment(Box<Increment>),
     Touch(Box<Touch>),
     Log(Box<LogCommand>),
+    Fill(Box<Fill>),
 }
 
 /// The effect of a write on the current contents of a partition.
@@ -135,6 +138,7 @@ impl Command {
             Command::Read(
                 ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } | ReadCommand::Release { key, .. },
             ) => key.check(config, partition),
+            Command::Read(ReadCommand::Lease(request)) => request.key.check(config, partition),
             Command::Read(ReadCommand::Count(None)) => Ok(()),
             Command::Read(ReadCommand::Count(Some(pattern))) => Ok(config.check_pattern(pattern)?),
             Command::Read(ReadCommand::Page(page)) => Ok(config.check_pattern(&page.pattern)?),
@@ -147,6 +151,7 @@ impl Command {
             Command::Write(WriteCommand::Increment(increment)) => increment.check(config, partition),
             Command::Write(WriteCommand::Touch(touch)) => touch.check(config, partition),
             Command::Write(WriteCommand::Log(log)) => log.check(config, partition),
+            Command::Write(WriteCommand::Fill(fill)) => fill.swap.check(config, partition),
         }
     }
 
@@ -159,6 +164,8 @@ impl Command {
         match self {
             Command::Read(_)
             | Command::Write(WriteCommand::Delete(_) | WriteCommand::Touch(_) | WriteCommand::Log(_)) => true,
+            // Another primary does not know its fence.
+            Command::Write(WriteCommand::Fill(fill)) => fill.fence.is_some(),
             Command::Write(WriteCommand::Basic(write)) => write.is_idempotent(config),
             // A repeated comparison would fail against its own result, and report that nothing changed.
             Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => false,
@@ -173,6 +180,7 @@ impl Command {
             Command::Read(
                 ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } | ReadCommand::Release { key, .. },
             ) => key.wire_len(),
+            Command::Read(ReadCommand::Lease(request)) => request.key.wire_len(),
             Command::Read(ReadCommand::Count(pattern)) => pattern.as_ref().map_or(0, RecordPattern::wire_len),
             Command::Read(ReadCommand::Page(page)) => page.wire_len(),
             Command::Write(write) => write.wire_len(),
@@ -186,7 +194,10 @@ impl Command {
             | Command::Write(WriteCommand::Basic(_)) => None,
             Command::Read(ReadCommand::Count(_)) => Some("counting"),
             Command::Read(ReadCommand::Page(_)) => Some("streaming"),
-            Command::Read(ReadCommand::Acquire { .. } | ReadCommand::Release { .. }) => Some("get_or_load"),
+            Command::Read(
+                ReadCommand::Acquire { .. } | ReadCommand::Release { .. } | ReadCommand::Lease(_),
+            )
+            | Command::Write(WriteCommand::Fill(_)) => Some("get_or_load"),
             Command::Write(WriteCommand::Touch(_)) => Some("a time to live"),
             Command::Write(WriteCommand::Log(_)) => Some("history"),
             Command::Write(WriteCommand::Delete(_)) => Some("a delete by key and partition value"),
@@ -222,13 +233,15 @@ impl Command {
 impl ReadCommand {
     /// Executes the read against `store`.
     pub(crate) fn read(&self, store: &Store, config: &CacheConfig) -> Result<Outcome, CacheError> {
+        let records_of = |key: &Key| {
+            let found = key.find(store, config).into_iter();
+            Outcome::Records(found.map(|record| scope::user_form(record, config)).collect())
+        };
         Ok(match self {
             ReadCommand::Basic(read) => return scope::read(read, store, config),
             ReadCommand::Lookup(key) => Outcome::Records(store.lookup(key.bytes())),
-            ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } => {
-                let found = key.find(store, config).into_iter();
-                Outcome::Records(found.map(|record| scope::user_form(record, config)).collect())
-            }
+            ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } => records_of(key),
+            ReadCommand::Lease(request) if request.action == LeaseAction::Acquire => records_of(&request.key),
             ReadCommand::Count(pattern) => {
                 let count = match pattern {
                     Some(pattern) => scope::matches(pattern, store, config)?.len() as u64,
@@ -237,7 +250,7 @@ impl ReadCommand {
                 Outcome::Bindings(vec![vec![Term::Int(i64::try_from(count).unwrap_or(i64::MAX))]])
             }
             ReadCommand::Page(page) => return page.read(store, config),
-            ReadCommand::Release { .. } => Outcome::Nothing,
+            ReadCommand::Release { .. } | ReadCommand::Lease(_) => Outcome::Nothing,
         })
     }
 }
@@ -257,6 +270,7 @@ impl WriteCommand {
             WriteCommand::Increment(increment) => increment.plan(store, config, now),
             WriteCommand::Touch(touch) => Ok(touch.plan(store, config, now)),
             WriteCommand::Log(log) => log.plan(store, config.merge_rules, now),
+            WriteCommand::Fill(fill) => Ok(fill.plan(store, config, now)),
         }
     }
 
@@ -269,7 +283,8 @@ impl WriteCommand {
             | WriteCommand::CompareAndSet(_)
             | WriteCommand::Increment(_)
             | WriteCommand::Touch(_)
-            | WriteCommand::Log(_) => true,
+            | WriteCommand::Log(_)
+            | WriteCommand::Fill(_) => true,
         }
     }
 
@@ -281,8 +296,19 @@ impl WriteCommand {
             // Retention and eviction bound a log.
             WriteCommand::Log(_) => &[],
             WriteCommand::CompareAndSet(swap) => swap.new.as_slice(),
+            WriteCommand::Fill(fill) => fill.swap.new.as_slice(),
             WriteCommand::Increment(increment) => std::slice::from_ref(&increment.initial),
         }
+    }
+
+    /// Returns an upper bound on the bytes that [`Self::check_capacity`] charges.
+    pub(crate) fn max_growth(&self) -> u64 {
+        let entries = match self {
+            WriteCommand::Basic(WriteOp::DeleteKeys(keys)) => keys.len(),
+            WriteCommand::Delete(keys) => keys.len(),
+            _ => self.added().len(),
+        };
+        self.wire_len() as u64 + entries as u64 * (OVERHEAD + scope::STORED_FORM_BYTES)
     }
 
     /// Rejects a write that would grow the partition beyond `max_partition_bytes`. See
@@ -316,10 +342,8 @@ impl WriteCommand {
         match self {
             WriteCommand::Basic(write) => write.wire_len(),
             WriteCommand::Delete(keys) => keys.iter().map(Key::wire_len).sum(),
-            WriteCommand::CompareAndSet(swap) => {
-                let records = swap.expected.iter().chain(&swap.new);
-                FIXED_LEN + swap.key.wire_len() + records.map(Record::encoded_len).sum::<usize>()
-            }
+            WriteCommand::CompareAndSet(swap) => FIXED_LEN + swap.payload_len(),
+            WriteCommand::Fill(fill) => FIXED_LEN + fill.swap.payload_len(),
             WriteCommand::Increment(increment) => FIXED_LEN + increment.initial.encoded_len(),
             WriteCommand::Touch(touch) => FIXED_LEN + touch.key.wire_len(),
             WriteCommand::Log(log) => FIXED_LEN + log.wire_len(),

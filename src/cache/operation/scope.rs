@@ -27,6 +27,9 @@ use crate::cache::term::{Record, Term};
 /// The last element of a key in its stored form.
 const MARKER: &[u8] = b"\xffscope";
 
+/// An upper bound on the bytes that the stored form adds to a record or a key.
+pub(super) const STORED_FORM_BYTES: u64 = 16;
+
 type Writes = SmallVec<[Write; 1]>;
 
 /// The identity of the records that a lookup by key addresses.

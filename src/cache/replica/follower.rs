@@ -269,6 +269,7 @@ impl Replica {
         }
         if let Some(all_have) = all_have.filter(|_| own) {
             self.purge_through(&all_have, ctx);
+            self.make_room(0, ctx);
             self.log.evict_through(all_have.seq, Some(&epoch), ctx.config.max_log_bytes);
         }
         self.finish_snapshot();

@@ -338,6 +338,9 @@ impl Replica {
         ctx: Context<'_>,
     ) -> Result<Option<Reply>, CacheError> {
         self.check_write(mode, ctx)?;
+        if self.store.tombstones() > 0 {
+            self.make_room(op.max_growth(), ctx);
+        }
         op.check_capacity(&self.store, ctx.config)?;
         let plan = op.plan(&self.store, ctx.config, ctx.now)?;
         let mut removed = 0;

@@ -13,7 +13,8 @@
 //!   acknowledged every write and no write awaits its commit, and only then sends `HandOver`. The primary
 //!   steps down and promises the successor's epoch first, so a lost message cannot leave two primaries. If
 //!   the successor does not begin, this node takes over again by a normal inquiry.
-//! * **A tombstone is purged** only when every owner has it and it is older than `tombstone_ttl`.
+//! * **A tombstone is purged** only when every owner has it and it is older than `tombstone_ttl` or its space
+//!   is needed (see `upkeep`).
 
 use std::time::Duration;
 

@@ -74,6 +74,10 @@ mutations! {
         PurgedDeletesForgotten in SPLITS,
         /// With `require_majority`, a config becomes effective without witnesses.
         UnwitnessedConfig in SPLITS,
+        /// A primary stores a loaded record although its key was written or deleted during the load.
+        InvalidationIgnored in UPKEEP,
+        /// A full partition purges tombstones although the other side of a split needs them.
+        NeededTombstonesPurged in UPKEEP,
     }
 
     /// The mutations of `Async` and `Sync` that the cluster simulator detects.
@@ -84,6 +88,8 @@ mutations! {
     pub const STRONG;
     /// The mutations of the rules for network splits.
     pub const SPLITS;
+    /// The mutations of the rules for loads and for full partitions.
+    pub const UPKEEP;
 }
 
 rules!(#[derive(Hash)] pub struct Rules for Mutation);

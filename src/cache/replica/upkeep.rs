@@ -1,17 +1,21 @@
-//! A replica's part in expiry and in the memory limit. The shard decides when; see `node::expiry` and
-//! `node::memory`.
+//! A replica's part in expiry and in the limits on memory and partition size. The shard decides when to expire
+//! and to evict; see `node::expiry` and `node::memory`.
 
 use std::time::Duration;
 
 use super::stream::Phase;
-use super::{Context, Replica, Role};
+use super::{Context, Mutation, Replica, Role};
+use crate::cache::store::{Store, TOMBSTONE_DIVISOR};
 use crate::cache::term::Term;
+use crate::cache::version::Version;
 
 /// Under memory pressure, the log keeps writes that it has already sent only up to the store's size divided
 /// by this.
 const LOG_DIVISOR: u64 = 16;
 /// A primary's log above this size is evicted on an acknowledgement, instead of at the next write.
 const LARGE_LOG_BYTES: u64 = 32 << 10;
+/// Like [`TOMBSTONE_DIVISOR`], while a node that has been given up may still return.
+const GIVEN_UP_DIVISOR: u64 = 2;
 
 impl Replica {
     /// Estimates the heap memory of the data, the log and a partly received snapshot, in bytes.
@@ -37,19 +41,53 @@ impl Replica {
         keys
     }
 
+    /// Returns the data, for a change to its eviction marks.
+    pub(crate) fn store_mut(&mut self) -> &mut Store {
+        &mut self.store
+    }
+
+    /// Returns the last write that all owners are known to have.
+    fn all_have(&self, ctx: Context<'_>) -> Option<Version> {
+        match &self.role {
+            Role::Leading(_) => self.low_watermark(ctx).cloned(),
+            Role::Following(following) if following.incoming.is_none() => following.all_have.clone(),
+            Role::Following(_) | Role::Idle => None,
+        }
+    }
+
+    /// Purges tombstones before `tombstone_ttl` if they crowd the partition, or leave no room to grow by `growth` bytes.
+    ///
+    /// While a merge may be due, only a majority that has given the absent nodes up does so. Its deletes win the merge
+    /// without their tombstones; those of a minority would be undone.
+    pub(super) fn make_room(&mut self, growth: u64, ctx: Context<'_>) {
+        let members = ctx.members;
+        let may_merge = self.store.remembers_purges() || !members.missing.is_empty();
+        let divisor = if may_merge { GIVEN_UP_DIVISOR } else { TOMBSTONE_DIVISOR };
+        let max = ctx.config.max_partition_bytes;
+        let Some(budget) = self.store.exceeded_tombstone_budget(max, divisor, growth) else { return };
+        let has_outlasted = members.minority.is_none()
+            && members.all_rank_sides
+            && !members.missing.is_empty()
+            && (ctx.config.require_majority || members.missing.is_subset(&members.given_up))
+            && !matches!(&self.role, Role::Leading(leading) if leading.contest.open);
+        if (!may_merge || has_outlasted || ctx.rules.breaks(Mutation::NeededTombstonesPurged))
+            && let Some(all_have) = self.all_have(ctx)
+        {
+            self.store.purge_down_to(budget, &all_have);
+        }
+    }
+
     /// Frees the memory that holds no record: the tombstones that all owners have, whatever their age, and
     /// most of the log. A contested primary keeps its users' deletes for the merge, as far as they fit.
     pub(crate) fn reclaim(&mut self, ctx: Context<'_>) {
-        let (all_have, sent) = match &self.role {
+        let sent = match &self.role {
             Role::Leading(leading) => {
                 let open = leading.streams.values().filter(|stream| stream.phase == Phase::Open);
-                let sent = open.map(|stream| stream.last_sent.as_ref().map_or(0, |sent| sent.seq)).min();
-                (self.low_watermark(ctx).cloned(), sent)
+                open.map(|stream| stream.last_sent.as_ref().map_or(0, |sent| sent.seq)).min()
             }
-            Role::Following(following) if following.incoming.is_none() => (following.all_have.clone(), None),
-            Role::Following(_) | Role::Idle => (None, None),
+            Role::Following(_) | Role::Idle => None,
         };
-        if let Some(all_have) = all_have {
+        if let Some(all_have) = self.all_have(ctx) {
             let contested = matches!(&self.role, Role::Leading(leading) if leading.contest.open);
             if contested {
                 self.store.purge_evictions(&all_have);

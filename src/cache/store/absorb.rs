@@ -72,6 +72,7 @@ impl Store {
 
     fn put(&mut self, record: &Record, version: &Version) -> u64 {
         let Some(key) = encoded_field(record.encoded(), self.key_field) else { return 0 };
+        let slots_before = self.slots.len();
         let stored = if self.table.is_set() {
             let stamp = self.epochs.stamp(version);
             let slot = Slot::Live { record: record.encoded().clone(), stamp, deadline: record.expiry() };
@@ -82,7 +83,7 @@ impl Store {
         if let Some((id, _)) = stored {
             self.schedule(id, record);
             if let Some(policy) = &mut self.policy {
-                policy.record_put(id, self.slots.hash(key));
+                policy.record_put(id, self.slots.hash(key), self.slots.len() > slots_before);
             }
         }
         0

@@ -10,6 +10,9 @@
 //! new key is spared once, and sparing a key counts as much as evicting it, so that the node moves on to its
 //! other partitions.
 //!
+//! Only the primary sees the reads and visits the queues. It [reports](super::uses) the marks that have changed to its
+//! backups. There a key of the main queue stays in the small one, and moves when it reaches the end after a takeover.
+//!
 //! Invariant: a slot ID is in at most one queue, and exactly then marked as [`QUEUED`]. The ID of a deleted
 //! key stays queued until it reaches the end or is reused.
 
@@ -17,7 +20,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
 use super::Store;
-use super::index::{Renumbering, SlotId};
+use super::index::{Renumbering, SLOT_BYTES, SlotId};
 use super::ledger::OVERHEAD;
 use super::slot::Slot;
 use crate::cache::term::Term;
@@ -31,10 +34,14 @@ const BAG_BYTES: u64 = 1400;
 const IN_BAG_BYTES: u64 = 288;
 
 /// The bits of a mark that count uses.
-const USES: u8 = 3;
+pub(super) const USES: u8 = 3;
 const QUEUED: u8 = 4;
 /// The key has not reached the end of a queue since it was put.
 const FRESH: u8 = 8;
+/// The key belongs to the main queue.
+pub(super) const MAIN: u8 = 16;
+/// The backups have not been told the current `USES` and `MAIN`.
+pub(super) const UNREPORTED: u8 = 32;
 /// The most records of a sparse store.
 const SPARSE_RECORDS: u64 = 32;
 
@@ -69,6 +76,10 @@ pub(super) struct Policy {
     ghost: Vec<u16>,
     /// The victims of the last plan. They are queued again if their delete was not applied.
     planned: Vec<SlotId>,
+    /// Holds [`UNREPORTED`] if any mark may.
+    summary: Mark,
+    /// The slot at which the search for unreported marks continues.
+    report_hand: SlotId,
 }
 
 /// The fate of the key at the end of a queue.
@@ -87,13 +98,43 @@ impl Policy {
         self.marks.capacity() + 2 * self.ghost.capacity() + ids * size_of::<SlotId>()
     }
 
-    fn mark(&self, id: SlotId) -> u8 {
+    pub(super) fn mark(&self, id: SlotId) -> u8 {
         self.marks.get(id as usize).map_or(0, Mark::get)
     }
 
-    fn set_mark(&self, id: SlotId, mark: u8) {
+    pub(super) fn set_mark(&self, id: SlotId, mark: u8) {
         if let Some(held) = self.marks.get(id as usize) {
             held.set(mark);
+        }
+        if mark & UNREPORTED != 0 {
+            self.summary.set(UNREPORTED);
+        }
+    }
+
+    /// Passes each unreported mark to `report`, until that returns `false`. The next call continues there.
+    pub(super) fn drain_unreported(&mut self, mut report: impl FnMut(SlotId, u8) -> bool) {
+        if self.summary.get() == 0 {
+            return;
+        }
+        let end = self.marks.len() as SlotId;
+        let start = self.report_hand.min(end);
+        for id in (start..end).chain(0..start) {
+            let mark = self.mark(id);
+            if mark & UNREPORTED != 0 {
+                if !report(id, mark) {
+                    self.report_hand = id;
+                    return;
+                }
+                self.set_mark(id, mark & !UNREPORTED);
+            }
+        }
+        self.summary.set(0);
+    }
+
+    /// Makes the mark of every key in use unreported.
+    pub(super) fn repeat_reports(&self) {
+        for (id, mark) in (0..).zip(&self.marks).filter(|(_, mark)| mark.get() & (USES | MAIN) != 0) {
+            self.set_mark(id, mark.get() | UNREPORTED);
         }
     }
 
@@ -105,22 +146,29 @@ impl Policy {
     pub(super) fn record_use(&self, id: SlotId) {
         let mark = self.mark(id);
         if mark & USES < USES {
-            self.set_mark(id, mark + 1);
+            self.set_mark(id, (mark + 1) | UNREPORTED);
         }
     }
 
-    /// Records a put. Overwriting a queued key counts as a use.
-    pub(super) fn record_put(&mut self, id: SlotId, hash: u64) {
-        if self.mark(id) & QUEUED != 0 {
-            return self.record_use(id);
+    /// Records a put. Overwriting a queued key counts as a use, which every replica sees by itself.
+    pub(super) fn record_put(&mut self, id: SlotId, hash: u64, is_new_slot: bool) {
+        let mark = self.mark(id);
+        if mark & QUEUED != 0 {
+            // The mark of a reused ID is that of another key.
+            return self.set_mark(
+                id,
+                if is_new_slot { QUEUED | FRESH } else { mark + u8::from(mark & USES < USES) },
+            );
         }
         if self.marks.len() <= id as usize {
             self.marks.resize_with(id as usize + 1, Mark::default);
         }
-        self.set_mark(id, QUEUED | FRESH);
-        match self.ghost_of(hash).filter(|ghost| **ghost == fingerprint(hash)).map(std::mem::take) {
-            Some(_) => self.main.push_back(id),
-            None => self.small.push_back(id),
+        if self.ghost_of(hash).filter(|ghost| **ghost == fingerprint(hash)).map(std::mem::take).is_some() {
+            self.set_mark(id, QUEUED | FRESH | MAIN | UNREPORTED);
+            self.main.push_back(id);
+        } else {
+            self.set_mark(id, QUEUED | FRESH);
+            self.small.push_back(id);
         }
     }
 
@@ -155,9 +203,11 @@ impl Policy {
             if !has_records(id) {
                 continue;
             }
-            if mark & USES > 0 {
+            if from_small && mark & MAIN != 0 {
+                self.set_mark(id, mark);
+            } else if mark & USES > 0 {
                 let uses = if from_small { 0 } else { (mark & USES) - 1 };
-                self.set_mark(id, QUEUED | uses);
+                self.set_mark(id, QUEUED | MAIN | UNREPORTED | uses);
             } else if sparse && mark & FRESH != 0 {
                 self.set_mark(id, QUEUED);
             } else {
@@ -180,6 +230,14 @@ impl Store {
             + self.purged_keys.as_ref().map_or(0, |keys| keys.heap_bytes())
             + bags
             + indexes as u64
+    }
+
+    /// Returns the part of [`Store::heap_bytes`] that the records would take by themselves.
+    pub(crate) fn record_heap_bytes(&self) -> u64 {
+        let records = self.ledger.records;
+        let keys = records.min(self.slots.len() as u64);
+        let per_key = SLOT_BYTES as u64 + if self.table.is_set() { 0 } else { BAG_BYTES };
+        self.entries_heap_bytes(records, self.ledger.bytes) + keys * per_key
     }
 
     /// Returns the part of [`Store::heap_bytes`] that purging all tombstones certainly frees.
@@ -244,9 +302,9 @@ impl Store {
     }
 
     /// Starts tracking uses on a node without `max_memory`, which evicts on behalf of another owner.
-    fn start_policy(&self) -> Box<Policy> {
+    pub(super) fn start_policy(&self) -> Box<Policy> {
         let mut policy = Box::<Policy>::default();
-        self.slots.iter_from(None).for_each(|(id, _)| policy.record_put(id, 0));
+        self.slots.iter_from(None).for_each(|(id, _)| policy.record_put(id, 0, true));
         policy
     }
 }

@@ -20,6 +20,8 @@ pub(super) type SlotId = u32;
 const LEAF_LEN: usize = 256;
 /// The bytes of both indexes per slot, at their usual load.
 const INDEX_BYTES: usize = 16;
+/// The bytes of a slot in the slab and in the indexes.
+pub(super) const SLOT_BYTES: usize = size_of::<Option<Slot>>() + INDEX_BYTES;
 
 /// The records of one slot with their versions, unpacked so that they can be borrowed.
 type Unpacked = OnceLock<Box<[(Record, Version)]>>;
@@ -64,8 +66,7 @@ impl Slots {
 
     /// Estimates the heap memory of the slab and the indexes, without that to which the slots point.
     pub(super) fn heap_bytes(&self) -> usize {
-        self.slab.capacity() * (size_of::<Option<Slot>>() + INDEX_BYTES)
-            + self.free.capacity() * size_of::<SlotId>()
+        self.slab.capacity() * SLOT_BYTES + self.free.capacity() * size_of::<SlotId>()
     }
 
     pub(super) fn hash(&self, key: &[u8]) -> u64 {

@@ -9,7 +9,7 @@ use crate::cache::term::{Record, ScratchBuffer, Sink};
 use crate::cache::version::Version;
 
 /// The bytes that `max_partition_bytes` charges per record or tombstone in addition to its encoding.
-pub(super) const OVERHEAD: u64 = 128;
+pub(crate) const OVERHEAD: u64 = 128;
 
 /// An order-independent checksum of a store's records and their versions. Stores with equal digests hold
 /// equal records, except with a probability of about 2^-64.

@@ -18,6 +18,9 @@ pub(super) type BagTombstone = (Version, Option<Record>);
 /// The arrival time of an eviction's tombstone, whose age does not matter.
 const EVICTED: u64 = u64::MAX;
 
+/// Tombstones that no owner needs may take a partition's size limit divided by this.
+pub(crate) const TOMBSTONE_DIVISOR: u64 = 8;
+
 /// An entry of the purge queue. It becomes stale if its tombstone is overwritten.
 #[derive(Clone, Debug)]
 struct QueuedTombstone {
@@ -131,6 +134,30 @@ impl Store {
         self.purge_queue.shrink();
         self.compact();
         purged
+    }
+
+    /// Returns the bytes that tombstones may keep, if they take more. They get at most `max / divisor` of a partition
+    /// of `max` bytes, and nothing that the records need after growing by `growth`.
+    pub(crate) fn exceeded_tombstone_budget(&self, max: u64, divisor: u64, growth: u64) -> Option<u64> {
+        let budget = max.saturating_sub(self.ledger.bytes.saturating_add(growth)).min(max / divisor);
+        (self.ledger.tombstone_bytes > budget).then_some(budget)
+    }
+
+    /// Purges the oldest tombstones that every owner has, whatever their age, until the rest fit in `budget` bytes.
+    pub(crate) fn purge_down_to(&mut self, budget: u64, all_have: &Version) {
+        while self.ledger.tombstone_bytes > budget {
+            let Some(queued) = self.purge_queue.queue.pop_front() else { break };
+            if !queued.is_held(&self.slots) {
+                continue;
+            }
+            if queued.arrived > *all_have {
+                self.purge_queue.queue.push_front(queued);
+                break;
+            }
+            self.purge_one(queued);
+        }
+        self.purge_queue.shrink();
+        self.compact();
     }
 
     /// Marks the next write as an eviction.

@@ -44,6 +44,8 @@ pub(in crate::cache) struct Reading {
     /// Set if the type left it to the term to say what it holds, as untagged enums do. Only then can a term
     /// be mistaken for another value.
     pub(in crate::cache) guessed: Cell<bool>,
+    /// Set if it did so for a byte string.
+    pub(in crate::cache) guessed_bytes: Cell<bool>,
     /// Set if the type discarded a part of the term.
     pub(in crate::cache) ignored: Cell<bool>,
 }
@@ -140,6 +142,9 @@ impl<'de> de::Deserializer<'de> for TermDeserializer<'de> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, TermError> {
         let Some(reading) = self.context.reading else { return self.visit(visitor) };
         reading.guessed.set(true);
+        if let Term::Bytes(_) = self.term {
+            reading.guessed_bytes.set(true);
+        }
         let Term::Tuple(items) = self.term else { return self.visit(visitor) };
         match items.as_slice() {
             [Term::Str(name)] if reading.next_is_enum() => visitor.visit_borrowed_str(name),

@@ -1,5 +1,6 @@
 //! A serde `Serializer` that produces a [`Term`]. Its recursion is bounded by [`MAX_VALUE_DEPTH`].
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
@@ -11,6 +12,9 @@ use super::{MAX_TERM_DEPTH, Term, TermError, canonical, codec};
 /// The recursion limit for Rust values. It exceeds [`MAX_TERM_DEPTH`] because options and newtypes recurse
 /// without usually adding a level to the term.
 pub(super) const MAX_VALUE_DEPTH: usize = 2 * MAX_TERM_DEPTH;
+
+/// The shortest sequence of `u8` that [`to_compact_term`] converts to a byte string.
+const MIN_BYTE_STRING: usize = 16;
 
 /// Converts a serializable value into a [`Term`].
 ///
@@ -40,7 +44,25 @@ pub fn to_term<T: Serialize + ?Sized>(value: &T) -> Result<Term, TermError> {
 
 /// Like [`to_term`], for a term that may use only `levels` levels of nesting.
 pub(crate) fn to_term_within<T: Serialize + ?Sized>(value: &T, levels: usize) -> Result<Term, TermError> {
-    let term = value.serialize(Serializer(MAX_VALUE_DEPTH))?;
+    convert(value, levels, None)
+}
+
+/// Like [`to_term_within`], but a long sequence of `u8` becomes a byte string, which takes about a third of the space.
+/// Also returns `true` if there was one. Every release reads a byte string as a sequence, but not as every type of item.
+pub(crate) fn to_compact_term<T: Serialize + ?Sized>(
+    value: &T,
+    levels: usize,
+) -> Result<(Term, bool), TermError> {
+    let compaction = Compaction::default();
+    Ok((convert(value, levels, Some(&compaction))?, compaction.is_applied.get()))
+}
+
+fn convert<T: Serialize + ?Sized>(
+    value: &T,
+    levels: usize,
+    compaction: Option<&Compaction>,
+) -> Result<Term, TermError> {
+    let term = value.serialize(Serializer { depth_left: MAX_VALUE_DEPTH, compaction })?;
     // The serializer's own limit is looser than `MAX_TERM_DEPTH`, and nested options can add levels.
     term.check_within(levels)?;
     Ok(term)
@@ -67,20 +89,33 @@ impl ser::Error for TermError {
     }
 }
 
-/// Holds the remaining recursion budget.
+/// The observations of [`to_compact_term`].
+#[derive(Default)]
+struct Compaction {
+    /// Set by each `u8`, whose term does not differ from that of another integer.
+    saw_byte: Cell<bool>,
+    is_applied: Cell<bool>,
+}
+
 #[derive(Clone, Copy)]
-struct Serializer(usize);
+struct Serializer<'a> {
+    /// The remaining recursion budget.
+    depth_left: usize,
+    compaction: Option<&'a Compaction>,
+}
 
-impl Serializer {
+impl<'a> Serializer<'a> {
     fn deeper(self) -> Result<Self, TermError> {
-        self.0.checked_sub(1).map(Self).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })
+        let depth_left = self.depth_left.checked_sub(1).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
+        Ok(Self { depth_left, ..self })
     }
 
-    fn items(self, name: Option<&str>) -> Result<Items, TermError> {
-        Ok(Items { items: name.map(Term::from).into_iter().collect(), tuple: true, inner: self.deeper()? })
+    fn items(self, name: Option<&str>) -> Result<Items<'a>, TermError> {
+        let items = name.map(Term::from).into_iter().collect();
+        Ok(Items { items, bytes: Vec::new(), tuple: true, inner: self.deeper()? })
     }
 
-    fn fields(self, name: Option<&'static str>) -> Result<Fields, TermError> {
+    fn fields(self, name: Option<&'static str>) -> Result<Fields<'a>, TermError> {
         Ok(Fields { map: BTreeMap::new(), key: None, variant: name, inner: self.deeper()? })
     }
 }
@@ -97,20 +132,25 @@ macro_rules! ints {
     };
 }
 
-impl ser::Serializer for Serializer {
+impl<'a> ser::Serializer for Serializer<'a> {
     type Ok = Term;
     type Error = TermError;
-    type SerializeSeq = Items;
-    type SerializeTuple = Items;
-    type SerializeTupleStruct = Items;
-    type SerializeTupleVariant = Items;
-    type SerializeMap = Fields;
-    type SerializeStruct = Fields;
-    type SerializeStructVariant = Fields;
+    type SerializeSeq = Items<'a>;
+    type SerializeTuple = Items<'a>;
+    type SerializeTupleStruct = Items<'a>;
+    type SerializeTupleVariant = Items<'a>;
+    type SerializeMap = Fields<'a>;
+    type SerializeStruct = Fields<'a>;
+    type SerializeStructVariant = Fields<'a>;
 
     ints! {
         serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128,
-        serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128
+        serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128
+    }
+
+    fn serialize_u8(self, value: u8) -> Result<Term, TermError> {
+        self.compaction.iter().for_each(|compaction| compaction.saw_byte.set(true));
+        int(value)
     }
 
     fn serialize_bool(self, value: bool) -> Result<Term, TermError> {
@@ -187,15 +227,15 @@ impl ser::Serializer for Serializer {
         Ok(Term::Tuple(vec![variant.into(), value]))
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Items, TermError> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Items<'a>, TermError> {
         Ok(Items { tuple: false, ..self.items(None)? })
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Items, TermError> {
+    fn serialize_tuple(self, _: usize) -> Result<Items<'a>, TermError> {
         self.items(None)
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Items, TermError> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Items<'a>, TermError> {
         self.items(None)
     }
 
@@ -205,15 +245,15 @@ impl ser::Serializer for Serializer {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Items, TermError> {
+    ) -> Result<Items<'a>, TermError> {
         self.items(Some(variant))
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Fields, TermError> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Fields<'a>, TermError> {
         self.fields(None)
     }
 
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Fields, TermError> {
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Fields<'a>, TermError> {
         self.fields(None)
     }
 
@@ -223,32 +263,53 @@ impl ser::Serializer for Serializer {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Fields, TermError> {
+    ) -> Result<Fields<'a>, TermError> {
         self.fields(Some(variant))
     }
 }
 
 /// A list or tuple under construction.
-struct Items {
+struct Items<'a> {
     items: Vec<Term>,
+    /// The items of a list that may become a byte string. Empty unless `items` is.
+    bytes: Vec<u8>,
     tuple: bool,
-    inner: Serializer,
+    inner: Serializer<'a>,
 }
 
-impl Items {
+impl Items<'_> {
     fn push<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
-        self.items.push(value.serialize(self.inner)?);
+        let compaction = self.inner.compaction.filter(|_| !self.tuple && self.items.is_empty());
+        compaction.iter().for_each(|compaction| compaction.saw_byte.set(false));
+        let term = value.serialize(self.inner)?;
+        let is_byte = compaction.is_some_and(|compaction| compaction.saw_byte.get());
+        match term.as_int().filter(|_| is_byte).and_then(|int| u8::try_from(int).ok()) {
+            Some(byte) => self.bytes.push(byte),
+            None => {
+                self.expand_bytes();
+                self.items.push(term);
+            }
+        }
         Ok(())
     }
 
-    fn finish(self) -> Result<Term, TermError> {
+    fn expand_bytes(&mut self) {
+        self.items.extend(self.bytes.drain(..).map(|byte| Term::Int(byte.into())));
+    }
+
+    fn finish(mut self) -> Result<Term, TermError> {
+        if let Some(compaction) = self.inner.compaction.filter(|_| self.bytes.len() >= MIN_BYTE_STRING) {
+            compaction.is_applied.set(true);
+            return Ok(Term::Bytes(self.bytes.into()));
+        }
+        self.expand_bytes();
         Ok(if self.tuple { Term::Tuple(self.items) } else { Term::List(self.items) })
     }
 }
 
 macro_rules! items {
     ($($name:ident: $push:ident),*) => {
-        $(impl ser::$name for Items {
+        $(impl ser::$name for Items<'_> {
             type Ok = Term;
             type Error = TermError;
             fn $push<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
@@ -269,14 +330,14 @@ items! {
 }
 
 /// A map, struct or struct variant under construction.
-struct Fields {
+struct Fields<'a> {
     map: BTreeMap<Term, Term>,
     key: Option<Term>,
     variant: Option<&'static str>,
-    inner: Serializer,
+    inner: Serializer<'a>,
 }
 
-impl Fields {
+impl Fields<'_> {
     fn insert(&mut self, key: Term, value: Term) -> Result<(), TermError> {
         if self.map.contains_key(&key) {
             return Err(TermError::DuplicateKey { key: key.to_string() });
@@ -294,7 +355,7 @@ impl Fields {
     }
 }
 
-impl ser::SerializeMap for Fields {
+impl ser::SerializeMap for Fields<'_> {
     type Ok = Term;
     type Error = TermError;
 
@@ -318,7 +379,7 @@ impl ser::SerializeMap for Fields {
 
 macro_rules! fields {
     ($($name:ident),*) => {
-        $(impl ser::$name for Fields {
+        $(impl ser::$name for Fields<'_> {
             type Ok = Term;
             type Error = TermError;
             fn serialize_field<T: Serialize + ?Sized>(

@@ -148,6 +148,7 @@ fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::Hoste
     );
     let lookups = [("hit", stats.hits), ("miss", stats.misses)];
     table.by("muster_cache_lookups_total", "Reads of a key, by result.", "result", &lookups);
+    table.one("muster_cache_uncached_loads_total", "Loads returned but not stored.", stats.loads_uncached);
     let removals = [("evicted", stats.evictions), ("expired", stats.expirations)];
     table.by("muster_cache_removals_total", "Records that the cache removed by itself.", "cause", &removals);
     table.one("muster_cache_memory_bytes", "The heap that max_memory limits.", stats.memory_bytes);

@@ -286,7 +286,7 @@ impl CacheHarness {
                     self.node.handle_capabilities(&peer, Capabilities::default(), now)
                 }
                 30..=39 if self.node.may_switch_format("fuzz") == Ok(true) => self.node.switch_format(now),
-                40..=49 => _ = self.node.evict(0.5, now),
+                40..=49 => _ = self.node.evict(0.5, 0, now),
                 _ => {}
             },
         }

@@ -75,3 +75,18 @@ fn every_split_mutation_is_caught() {
         })
     });
 }
+
+#[test]
+fn every_upkeep_mutation_is_caught() {
+    catch_all("upkeep", Mutation::UPKEEP, |mutation| {
+        let run = match mutation {
+            Mutation::InvalidationIgnored => crate::upkeep::run_loads,
+            _ => crate::upkeep::run_full_split,
+        };
+        seeds(&[], mutation, 1, RUNS).find_map(|seed| {
+            let violation = run(seed, Rules::broken(mutation)).err()?;
+            run(seed, Rules::all()).expect("the seed passes without a mutation");
+            Some(format!("seed {seed}: {violation}").chars().take(110).collect())
+        })
+    });
+}

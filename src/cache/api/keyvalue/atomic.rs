@@ -5,6 +5,7 @@ use serde::de::DeserializeOwned;
 
 use super::{KeyValue, PACKED, is_packed_key};
 use crate::cache::api::atomic::Swap;
+use crate::cache::api::load::Loaded;
 use crate::cache::{CacheError, Record, Term};
 
 impl<K, V> KeyValue<K, V>
@@ -141,8 +142,8 @@ where
     /// result, and the others wait for that. See [`Cache::get_or_load`](crate::cache::Cache::get_or_load).
     ///
     /// # Errors
-    /// Returns the error of this call's `load`, and the errors of [`KeyValue::get`] and
-    /// [`KeyValue::put_if_absent`].
+    /// Returns the errors of [`Cache::get_or_load`](crate::cache::Cache::get_or_load), and [`CacheError::Term`] if
+    /// the key or the value cannot be converted.
     ///
     /// # Cancel safety
     /// This method is cancel safe. If the future is dropped while it loads, a waiting caller takes over.
@@ -170,7 +171,7 @@ where
         let term = key.key.clone();
         let load_record = || async move {
             let entry = self.entry(term, &load().await?).map_err(CacheError::from)?;
-            Ok::<Record, E>(Self::admit(&self.cache, entry).await?)
+            Ok::<_, E>(Loaded { record: entry.record, new_format: entry.packed.then_some(PACKED) })
         };
         let record = self.cache.get_or_load_in(key, load_record).await?;
         Ok(Self::value(&record)?)

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::shape::{MAX_DEPTH, shape};
 use crate::cache::term::de::Reading;
-use crate::cache::term::to_term_within;
+use crate::cache::term::{to_compact_term, to_term_within};
 use crate::cache::{MAX_TERM_DEPTH, Term, TermError, from_term, to_term};
 
 const TAG: &str = "muster/msgpack";
@@ -64,13 +64,23 @@ fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermError> {
     value.map_err(|error| TermError::Custom(error.to_string()))
 }
 
+/// Returns the term of a value, with byte strings for its sequences of `u8` if its type asks for sequences there.
+fn value_term<T: Serialize + DeserializeOwned>(value: &T) -> Result<Term, TermError> {
+    // The record takes one level.
+    let levels = MAX_TERM_DEPTH - 1;
+    let ((term, is_compacted), reading) = (to_compact_term(value, levels)?, Reading::default());
+    match is_compacted && (reading.read::<T>(&term).is_err() || reading.guessed_bytes.get()) {
+        true => to_term_within(value, levels),
+        false => Ok(term),
+    }
+}
+
 /// Encodes a value. One whose term is longer than `room` bytes is packed if that makes it fit.
 pub(crate) fn encode_value<T: Serialize + DeserializeOwned>(
     value: &T,
     room: usize,
 ) -> Result<Term, TermError> {
-    // The record takes one level.
-    let term = to_term_within(value, MAX_TERM_DEPTH - 1).ok().filter(|term| !is_packed(term));
+    let term = value_term(value).ok().filter(|term| !is_packed(term));
     let too_long = term.as_ref().is_some_and(|term| term.encoded_len() > room);
     let reading = Reading::default();
     let mut from_term = None;

@@ -214,10 +214,10 @@ fn an_ambiguous_value_is_refused() {
 
 #[test]
 fn a_term_that_is_too_long_is_packed_if_that_fits() {
-    let bytes = vec![200u8; 1000];
-    let packed = encode_value(&bytes, 1100).unwrap();
-    assert_eq!((is_packed(&packed), decode_value(&packed)), (true, Ok(bytes.clone())));
-    assert_eq!(encode_value(&bytes, 900), to_term(&bytes), "too large either way");
+    let numbers = vec![100u16; 1000];
+    let packed = encode_value(&numbers, 1100).unwrap();
+    assert_eq!((is_packed(&packed), decode_value(&packed)), (true, Ok(numbers.clone())));
+    assert_eq!(encode_value(&numbers, 900), to_term(&numbers), "too large either way");
     let set: BTreeSet<u8> = (0..100).collect();
     assert_eq!(decode_value(&encode_value(&set, 150).unwrap()), Ok(set));
     assert!(decode_value::<f64>(&encode_value(&f64::NAN, 100).unwrap()).unwrap().is_nan());

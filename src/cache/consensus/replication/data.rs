@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
-use crate::cache::store::{Entry, SnapshotHeader, Step, Store, Write};
+use crate::cache::store::{Entry, SnapshotHeader, Step, Store, TOMBSTONE_DIVISOR, Write};
 use crate::cache::version::{Epoch, Version};
 
 /// The maximum number of tombstones examined for purging with each applied write.
@@ -81,6 +81,18 @@ impl ReplicaData {
 
     pub(super) fn tail_bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Purges tombstones before `tombstone_ttl` if they crowd the partition, or leave no room to grow by `growth` bytes.
+    /// Every owner has logged each applied write, and no other replica is ever merged.
+    pub(super) fn make_room(&mut self, growth: u64, config: &CacheConfig) {
+        let budget =
+            self.store.exceeded_tombstone_budget(config.max_partition_bytes, TOMBSTONE_DIVISOR, growth);
+        if let Some(budget) = budget.filter(|_| self.whole)
+            && let Some(applied) = self.store.applied().cloned()
+        {
+            self.store.purge_down_to(budget, &applied);
+        }
     }
 
     pub(super) fn tail_len(&self) -> usize {
@@ -169,6 +181,7 @@ impl ReplicaData {
         };
         // Every owner has logged each applied write, so no replica that missed a delete can become primary.
         self.store.purge(now, config.tombstone_ttl, &version, PURGE_PER_WRITE);
+        self.make_room(0, config);
         self.plan_purge(config, now);
         Some((version, removed))
     }

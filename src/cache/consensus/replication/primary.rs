@@ -560,7 +560,7 @@ impl StrongReplica {
         ctx: StrongContext<'_>,
     ) -> Result<(), CacheError> {
         let (partition, op) = (self.id, op.into());
-        let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &self.data) else {
+        let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &mut self.data) else {
             return Err(CacheError::NotActive { partition });
         };
         if !lead.is_serving() {
@@ -572,6 +572,7 @@ impl StrongReplica {
         }
         let (pending_bytes, bytes) = (data.tail_bytes() + lead.queue.bytes, op_len(&op));
         let max = ctx.base.config.max_partition_bytes;
+        data.make_room(op.max_growth() + pending_bytes as u64, ctx.base.config);
         op.check_capacity(&data.store, ctx.base.config)?;
         if let records @ [_, ..] = op.added() {
             let given = data.store.bytes_after_put(records, max);

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::{StrongContext, StrongReplica};
+use crate::cache::store::Store;
 use crate::cache::term::Term;
 
 impl StrongReplica {
@@ -21,6 +22,11 @@ impl StrongReplica {
 
     pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
         self.data.as_mut().map(|data| data.store.plan_eviction(bytes)).unwrap_or_default()
+    }
+
+    /// Returns the data, for a change to its eviction marks.
+    pub(crate) fn store_mut(&mut self) -> Option<&mut Store> {
+        self.data.as_mut().map(|data| &mut data.store)
     }
 
     /// Purges all tombstones, whatever their age. Every owner has logged each applied write.

@@ -6,6 +6,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use super::{Effects, HostedCache, SHARDS, ShardCell};
+use crate::cache::config::PARTITION_BYTES;
 use crate::cache::node::CacheNode;
 use crate::driver::Driver;
 
@@ -18,6 +19,8 @@ const MAX_PASSES: usize = 64;
 pub(super) struct Eviction {
     /// The sum of the shards' demands, in bytes.
     demand: AtomicU64,
+    /// The sum of the shards' held replicas.
+    replicas: AtomicU64,
     /// The shard to visit next, modulo their number.
     hand: AtomicUsize,
     /// True while a thread evicts.
@@ -31,6 +34,12 @@ impl HostedCache {
             let demand = node.memory_demand();
             let change = demand.wrapping_sub(cell.demand.swap(demand, Ordering::Relaxed));
             self.eviction.demand.fetch_add(change, Ordering::Relaxed);
+            let replicas = node.held_replicas();
+            let before = cell.replicas.load(Ordering::Relaxed);
+            if replicas != before {
+                cell.replicas.store(replicas, Ordering::Relaxed);
+                self.eviction.replicas.fetch_add(replicas.wrapping_sub(before), Ordering::Relaxed);
+            }
         }
     }
 
@@ -40,20 +49,29 @@ impl HostedCache {
         (demand > max).then(|| (demand - max) as f64 / demand as f64)
     }
 
+    /// Returns the bytes of records that each replica may keep: 5/8 of an equal share of the memory beyond the fixed
+    /// cost. The rest is for logs, tombstones and replies, so a node with all replicas at the floor is within its limit.
+    fn floor(&self) -> u64 {
+        let fixed = u64::from(self.config.partitions) * PARTITION_BYTES;
+        let variable = self.config.max_memory.unwrap_or(0).saturating_sub(fixed);
+        variable / 8 * 5 / self.eviction.replicas.load(Ordering::Relaxed).max(1)
+    }
+
     /// Evicts until the node is within its limit, or has to wait for other nodes. The caller holds no lock.
     pub(super) fn enforce_max_memory(&self, driver: &Driver) {
         if self.excess().is_none() || self.eviction.running.swap(true, Ordering::Acquire) {
             return;
         }
         let (mut effects, mut idle, shards) = (Effects::default(), 0, usize::from(SHARDS));
+        let floor = self.floor();
         for _ in 0..MAX_PASSES * shards {
             let Some(fraction) = self.excess().filter(|_| idle < shards) else { break };
             let Some(cell) = self.cells().nth(self.eviction.hand.fetch_add(1, Ordering::Relaxed) % shards)
             else {
                 break;
             };
-            let progress =
-                self.step(driver, cell, &mut effects, |state| state.node.evict(fraction, driver.now()));
+            let progress = self
+                .step(driver, cell, &mut effects, |state| state.node.evict(fraction, floor, driver.now()));
             idle = if progress { 0 } else { idle + 1 };
         }
         // Still marked as running, because carrying out the effects calls this method again.

@@ -126,7 +126,7 @@ impl Cluster {
             }
             Step::Read(place, _, ReadKind::Get(key) | ReadKind::All(key), mode, _) => (place, key, Err(mode)),
             Step::Write(place, ..) if self.setup.config.max_memory.is_some() => {
-                return self.input(usize::from(place) % self.len(), |node, now| _ = node.evict(0.3, now));
+                return self.input(usize::from(place) % self.len(), |node, now| _ = node.evict(0.3, 0, now));
             }
             Step::Write(..) => return Ok(()),
             step => return self.apply(step),

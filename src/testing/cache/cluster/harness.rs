@@ -4,7 +4,10 @@
 //! invariants after every input, and its timing is [erratic](Setup::erratic).
 
 use super::*;
-use crate::cache::operation::{CompareAndSet, Increment, Key, WriteCommand};
+use crate::cache::operation::{
+    CompareAndSet, Fill, Increment, Key, LeaseAction, LeaseRequest, LeaseStatus, ReadCommand, WriteCommand,
+};
+use crate::cache::pattern::{Pattern, RecordPattern};
 
 /// An operation on one key, whose record is `[key, value]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,9 +24,20 @@ pub enum KeyOp {
     Swap(Option<i64>, Option<i64>),
     /// Adds to the value, which is 0 if there is no record.
     Increment(i64),
+    /// Deletes the record by a pattern, which leaves no tombstone if there is none.
+    DeleteMatch,
+    /// Asks for the lease to load the key, as this holder. [`KeyOp::fence_of`] reads the response.
+    BeginLoad(u64),
+    /// Stores a loaded value under this fence.
+    FinishLoad(i64, u64),
 }
 
 impl KeyOp {
+    /// Returns the fence in the response to [`KeyOp::BeginLoad`], or `None` if the key has a record.
+    pub fn fence_of(outcome: &Outcome) -> Option<u64> {
+        LeaseStatus::from_outcome(outcome)?.fence
+    }
+
     fn command(self, key: i64, config: &CacheConfig) -> Result<Command, CacheError> {
         let record = |value: i64| Record::new([Term::from(key), Term::from(value)]);
         Ok(match self {
@@ -39,6 +53,19 @@ impl KeyOp {
                 let range = (i64::MIN, i64::MAX);
                 let increment = Increment { initial: record(0), field: 1, delta, range, ttl: None };
                 WriteCommand::Increment(Box::new(increment)).into()
+            }
+            KeyOp::DeleteMatch => {
+                let pattern = RecordPattern::new([Pattern::Exact(key.into()), Pattern::Any])?;
+                Operation::Write(WriteOp::DeleteMatch(pattern)).into()
+            }
+            KeyOp::BeginLoad(holder) => {
+                let (key, action) = (Key::alone(key.into(), config)?, LeaseAction::Acquire);
+                ReadCommand::Lease(Box::new(LeaseRequest { key, holder, action })).into()
+            }
+            KeyOp::FinishLoad(value, fence) => {
+                let (key, new) = (Key::alone(key.into(), config)?, Some(record(value)));
+                let swap = CompareAndSet { key, expected: None, new, ttl: None };
+                WriteCommand::Fill(Box::new(Fill { swap, fence: Some(fence) })).into()
             }
         })
     }

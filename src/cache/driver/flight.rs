@@ -1,0 +1,86 @@
+//! The state that the callers on one node share while they wait to load the same key: results and failures.
+//!
+//! Invariant: a caller gets only a record that was current at some time after its arrival. An invalidation that
+//! precedes a call therefore always takes effect for it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::cache::Record;
+use crate::cache::operation::Key;
+use crate::sync::Mutex;
+
+/// The shared state of one key's callers.
+#[derive(Default)]
+pub(crate) struct Flight {
+    arrivals: AtomicU64,
+    /// The time of the latest failed load, on any node.
+    failed_at: watch::Sender<Option<Instant>>,
+    /// The latest result, with the callers that may use it.
+    result: Mutex<Option<(Audience, Key, Record)>>,
+}
+
+/// The callers that had arrived at some time, as their number.
+#[derive(Clone, Copy)]
+pub(crate) struct Audience(u64);
+
+/// One caller of a [`Flight`].
+pub(crate) struct Caller {
+    flight: Arc<Flight>,
+    number: u64,
+    pub(crate) arrived: Instant,
+    first_failure: OnceLock<Instant>,
+}
+
+impl Caller {
+    pub(crate) fn new(flight: Arc<Flight>) -> Self {
+        let number = flight.arrivals.fetch_add(1, Ordering::SeqCst);
+        Self { flight, number, arrived: Instant::now(), first_failure: OnceLock::new() }
+    }
+
+    /// Returns the callers that may use the result of a read or a load that begins now.
+    pub(crate) fn audience(&self) -> Audience {
+        Audience(self.flight.arrivals.load(Ordering::SeqCst))
+    }
+
+    pub(crate) fn share(&self, audience: Audience, key: &Key, record: &Record) {
+        *self.flight.result.lock() = Some((audience, key.clone(), record.clone()));
+    }
+
+    /// Returns the record that another caller has shared with this one.
+    pub(crate) fn shared(&self, key: &Key) -> Option<Record> {
+        let result = self.flight.result.lock();
+        let (audience, of, record) = result.as_ref()?;
+        (self.number < audience.0 && of == key).then(|| record.clone())
+    }
+
+    pub(crate) fn report_failure(&self, at: Instant) {
+        self.flight.failed_at.send_if_modified(|latest| {
+            let is_later = *latest < Some(at);
+            *latest = (*latest).max(Some(at));
+            is_later
+        });
+    }
+
+    /// Returns the time of the first failed load since this caller's arrival.
+    pub(crate) fn first_failure(&self) -> Option<Instant> {
+        let latest = self.flight.failed_at.borrow().filter(|at| *at > self.arrived)?;
+        Some(*self.first_failure.get_or_init(|| latest))
+    }
+
+    /// Completes `timeout` after the [first failure](Self::first_failure).
+    pub(crate) async fn overdue(&self, timeout: Duration) {
+        let mut failures = self.flight.failed_at.subscribe();
+        loop {
+            if let Some(at) = self.first_failure() {
+                return tokio::time::sleep_until(at + timeout).await;
+            }
+            // The flight holds the sender, so this cannot fail.
+            let _ = failures.changed().await;
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The commands of `get_or_load`: the lease under which a caller loads a key, and the write of its result.
+//!
+//! Release 0.1.1 has neither fences nor reports of failed loads. A primary of that release gets its own commands
+//! instead; see [`Command::without_fences`].
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+
+use super::command::Plan;
+use super::scope::{self, Key};
+use super::{Command, CompareAndSet, Outcome, ReadCommand, WriteCommand};
+use crate::cache::config::CacheConfig;
+use crate::cache::store::Store;
+use crate::cache::term::Term;
+
+/// A request about the lease to load `key`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct LeaseRequest {
+    pub(crate) key: Key,
+    pub(crate) holder: u64,
+    pub(crate) action: LeaseAction,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LeaseAction {
+    /// Returns the key's `Records`, or a [`LeaseStatus`] if it has none.
+    Acquire,
+    /// Extends the lease, unless the holder has lost it.
+    Renew,
+    Release(LoadEnd),
+}
+
+/// The end of a load, as far as it concerns the waiting callers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LoadEnd {
+    /// The record is stored, or the next load can store it.
+    Ordinary,
+    /// The loader returned an error or panicked.
+    Failed,
+    /// The cache did not accept the record, so waiting for another node's load is of no use.
+    Unstorable,
+}
+
+/// The response to an `Acquire` for a key without a record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LeaseStatus {
+    pub(crate) granted: bool,
+    /// The proof for a [`Fill`] that the key has not been invalidated since. `None` from release 0.1.1.
+    pub(crate) fence: Option<u64>,
+    /// The time since a load last ended as [`LoadEnd::Failed`].
+    pub(crate) failed_ago: Option<Duration>,
+    /// The time since a load last ended as [`LoadEnd::Unstorable`].
+    pub(crate) unstorable_ago: Option<Duration>,
+}
+
+impl LeaseStatus {
+    pub(crate) fn to_outcome(self) -> Outcome {
+        let nanos = |ago: Option<Duration>| ago.and_then(|ago| i64::try_from(ago.as_nanos()).ok());
+        let numbers = [self.fence.map(u64::cast_signed), nanos(self.failed_ago), nanos(self.unstorable_ago)];
+        let numbers = numbers.map(|number| number.map_or(Term::Nil, Term::Int));
+        Outcome::Bindings(vec![std::iter::once(Term::Bool(self.granted)).chain(numbers).collect()])
+    }
+
+    /// Reads the response of either release. Returns `None` for any other outcome.
+    pub(crate) fn from_outcome(outcome: &Outcome) -> Option<Self> {
+        let row = match outcome {
+            Outcome::Written(_) => return Some(Self { granted: true, ..Self::default() }),
+            Outcome::Records(records) if records.is_empty() => return Some(Self::default()),
+            Outcome::Bindings(rows) => rows.first()?,
+            Outcome::Records(_) | Outcome::Removed(_) | Outcome::Nothing => return None,
+        };
+        let [Term::Bool(granted), fence, failed, unstorable] = row.as_slice() else { return None };
+        let ago = |term: &Term| Some(Duration::from_nanos(term.as_int()?.try_into().ok()?));
+        let fence = fence.as_int().map(i64::cast_unsigned);
+        Some(Self { granted: *granted, fence, failed_ago: ago(failed), unstorable_ago: ago(unstorable) })
+    }
+}
+
+/// Stores a loaded record if its key has none and `fence` is still valid. The outcome is `Written`, or else the key's
+/// current `Records`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Fill {
+    /// Expects no record. The primary removes the new one if the fence is not valid.
+    pub(crate) swap: CompareAndSet,
+    pub(crate) fence: Option<u64>,
+}
+
+impl Fill {
+    pub(super) fn plan(&self, store: &Store, config: &CacheConfig, now: Duration) -> Plan {
+        if self.swap.new.is_some() {
+            return self.swap.plan(store, config, now);
+        }
+        let current = self.swap.key.find(store, config).into_iter().map(|it| scope::user_form(it, config));
+        Plan::new(SmallVec::new(), Some(Outcome::Records(current.collect())))
+    }
+}
+
+impl Command {
+    /// Returns `true` if release 0.1.1 does not know the command.
+    pub(crate) fn uses_fences(&self) -> bool {
+        matches!(self, Command::Read(ReadCommand::Lease(_)) | Command::Write(WriteCommand::Fill(_)))
+    }
+
+    /// Converts the command into the one that release 0.1.1 executes in its place.
+    pub(crate) fn without_fences(self) -> Self {
+        match self {
+            Command::Read(ReadCommand::Lease(request)) => {
+                let (key, holder) = (Box::new(request.key), request.holder);
+                Command::Read(match request.action {
+                    LeaseAction::Acquire | LeaseAction::Renew => ReadCommand::Acquire { key, holder },
+                    LeaseAction::Release(_) => ReadCommand::Release { key, holder },
+                })
+            }
+            Command::Write(WriteCommand::Fill(fill)) => match fill.fence {
+                None => WriteCommand::CompareAndSet(Box::new(fill.swap)).into(),
+                // Another primary has granted the lease, so nothing is stored.
+                Some(_) => ReadCommand::Get(Box::new(fill.swap.key)).into(),
+            },
+            other => other,
+        }
+    }
+}

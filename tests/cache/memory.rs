@@ -1,0 +1,148 @@
+//! What a full cache or partition keeps when its nodes change.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use muster_router::cache::{Cache, CacheConfig, CacheError, KeyValue, WriteMode};
+use muster_router::record;
+use tokio::time::sleep;
+
+use crate::cluster::*;
+use crate::support::{WATCHDOG, start};
+
+const MS: Duration = Duration::from_millis(1);
+
+/// A debug build runs a fifth of the keys, the puts and the memory.
+const SCALE: usize = if cfg!(debug_assertions) { 5 } else { 1 };
+const HOT: usize = 500 / SCALE;
+
+async fn count_hot(map: &KeyValue<usize, String>) -> Result<usize, CacheError> {
+    Ok(map.get_many(&Vec::from_iter(0..HOT)).await?.iter().flatten().count())
+}
+
+/// For one second, reads each key in use once and puts 2,000 other keys. Calls may fail during a fault.
+async fn traffic(cache: &Cache, next: &mut usize) {
+    let map: KeyValue<usize, String> = with_timeout(cache, MS * 100).keyvalue("n").unwrap();
+    let value = "x".repeat(100);
+    _ = count_hot(&map).await;
+    for _ in 0..10 {
+        let keys = Vec::from_iter(*next..*next + 200 / SCALE);
+        *next += 200 / SCALE;
+        _ = tokio::join!(map.put_many(keys.iter().map(|key| (key, &value))), sleep(MS * 100));
+    }
+}
+
+/// Returns how many of the keys that are only ever read outlast `fault` in a full cache.
+async fn keys_in_use_after(fault: &str, mode: WriteMode) -> usize {
+    let config = config()
+        .partitions(4)
+        .max_record_len(4 << 10)
+        .max_memory(Some((24 << 10) + (720 << 10) / SCALE as u64))
+        .write_mode(mode);
+    let config = config.expected_nodes((mode == WriteMode::Strong).then_some(3));
+    let (network, mut nodes, all) = three_nodes(&config).await;
+    let (map, mut next): (KeyValue<usize, String>, _) = (all[0].keyvalue("n").unwrap(), HOT);
+    let value = "x".repeat(100);
+    map.put_many(Vec::from_iter(0..HOT).iter().map(|key| (key, &value))).await.unwrap();
+    for _ in 0..3 {
+        traffic(&all[0], &mut next).await;
+    }
+    assert_eq!(count_hot(&map).await, Ok(HOT));
+    assert!(all.iter().map(|cache| cache.stats().evictions).sum::<u64>() > 0, "the cache is full");
+    let faults = async {
+        sleep(MS * 150).await;
+        match fault {
+            "restarts" => {
+                for (index, name) in [(1, "b"), (2, "c")] {
+                    nodes[index].graceful_shutdown(WATCHDOG).await.unwrap();
+                    nodes[index] = start(&network, name).await;
+                    ready(&[open(&nodes[index], &config).await, all[0].clone()]).await;
+                }
+            }
+            "crash" => {
+                network.crash("b");
+                settled(&[nodes[0].clone(), nodes[2].clone()], &[all[0].clone(), all[2].clone()]).await;
+            }
+            _ => {
+                split(&network, &nodes, &["a", "c"], &["b"]).await;
+                sleep(MS * 500).await;
+                heal(&network, &nodes, &all).await;
+            }
+        }
+    };
+    let is_over = Cell::new(false);
+    tokio::join!(faults.map(|()| is_over.set(true)), async {
+        while !is_over.get() {
+            traffic(&all[0], &mut next).await;
+        }
+        traffic(&all[0], &mut next).await;
+    });
+    count_hot(&map).await.unwrap()
+}
+
+// Catches: a new primary that does not know which keys its predecessor has served.
+#[tokio::test(start_paused = true)]
+async fn the_keys_in_use_outlast_a_change_of_primary() {
+    let mut kept = Vec::new();
+    for fault in ["restarts", "crash", "split"] {
+        kept.push((fault, keys_in_use_after(fault, WriteMode::Sync).await));
+    }
+    if cfg!(feature = "consensus") {
+        kept.push(("strong restarts", keys_in_use_after("restarts", WriteMode::Strong).await));
+    }
+    println!("of {HOT} keys in use: {kept:?}");
+    assert!(kept.iter().all(|(_, kept)| *kept >= 450 / SCALE), "{kept:?}");
+}
+
+const PARTITION_BYTES: u64 = 16 << 10;
+
+/// Puts and removes distinct keys whose tombstones take four times the partition's limit.
+async fn churn(cache: &Cache, first: i64) -> Result<(), CacheError> {
+    for first in (first..first + 500).step_by(10) {
+        cache.put_batch((first..first + 10).map(|key| record![key, "v"])).await?;
+        cache.delete_keys(first..first + 10).await?;
+        sleep(MS * 10).await;
+    }
+    Ok(())
+}
+
+fn small_partition() -> CacheConfig {
+    config().partitions(1).max_record_len(4 << 10).max_partition_bytes(PARTITION_BYTES)
+}
+
+// Catches: tombstones that fill an empty partition, on the primary or on a backup.
+#[tokio::test(start_paused = true)]
+async fn tombstones_make_way_for_records() {
+    let strong = cfg!(feature = "consensus").then_some(WriteMode::Strong);
+    for mode in [WriteMode::Async, WriteMode::Sync].into_iter().chain(strong) {
+        let config = small_partition().write_mode(mode).expected_nodes(Some(3));
+        let (_network, _nodes, all) = three_nodes(&config).await;
+        churn(&all[0], 0).await.unwrap();
+        for status in all.iter().flat_map(partitions) {
+            assert!(status.bytes <= PARTITION_BYTES, "{mode}: {status:?}");
+        }
+        sleep(MS * 500).await;
+        let fills_the_partition = (0..4).map(|i| user(i, &"x".repeat(3_900)));
+        assert_eq!(all[0].put_batch(fills_the_partition).await, Ok(4), "{mode}");
+    }
+}
+
+// Catches: freeing a tombstone that the other side of a split needs, and refusing puts for a node that never returns.
+#[tokio::test(start_paused = true)]
+async fn a_full_partition_undoes_no_delete_in_a_split() {
+    let (network, nodes, all) = three_nodes(&small_partition()).await;
+    let (primary, others) = around(&all, "k");
+    let lone = all.iter().find(|cache| name(cache) == primary).unwrap();
+    fill(lone, 2, "v").await;
+    sleep(MS * 500).await;
+    split(&network, &nodes, &[&primary], &[&name(&others[0]), &name(&others[1])]).await;
+    sleep(lone.config().loss_grace + MS * 1000).await;
+    assert_eq!((lone.delete_key("user:0").await, others[0].delete_key("user:1").await), (Ok(1), Ok(1)));
+    assert!(churn(lone, 0).await.unwrap_err().to_string().contains("max_partition_bytes"));
+    churn(&others[0], 1000).await.unwrap();
+    heal(&network, &nodes, &all).await;
+    assert_eq!(count_readable(&others[0], 2, "v").await, 0);
+    sleep(MS * 3000).await;
+    churn(lone, 2000).await.unwrap();
+}
