@@ -266,6 +266,7 @@ async fn a_full_partition_accepts_replacements_of_the_same_size() {
     for key in 1000..1100 {
         assert_eq!(cache.delete_key(key).await, Ok(0));
     }
+    cache.put(of(1, 1800)).await.unwrap();
     assert!(cache.delete_keys(2000..2100).await.unwrap_err().to_string().contains("max_partition_bytes"));
     assert!(cache.status(cache.partition_of(1)).unwrap().bytes <= 3000);
 }

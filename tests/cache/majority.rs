@@ -155,7 +155,8 @@ async fn a_full_cache_keeps_both_sides_deletes_and_new_keys() {
             let _ = (split.majority.get_key(key.as_str()).await, minority.get_key(key.as_str()).await);
         }
         assert!(split.all.iter().all(|cache| cache.stats().evictions > 0));
-        assert!(theirs.len() > 3 && count_readable(&split.majority, KEYS, "old").await >= theirs.len());
+        let readable = count_readable(&split.majority, KEYS, "old").await;
+        assert!(theirs.len() > 3 && readable >= theirs.len(), "{readable} readable, {theirs:?}");
         let new: Vec<usize> = split.held_by_minority(1000..1040).into_iter().chain(2000..2020).collect();
         for key in &new {
             let side = if *key < 2000 { &split.minority } else { &split.majority };

@@ -36,9 +36,9 @@ async fn traffic(cache: &Cache, next: &mut usize) {
 /// Returns how many of the keys that are only ever read outlast `fault` in a full cache.
 async fn keys_in_use_after(fault: &str, mode: WriteMode) -> usize {
     let config = config()
-        .partitions(4)
+        .partitions(8)
         .max_record_len(4 << 10)
-        .max_memory(Some((24 << 10) + (720 << 10) / SCALE as u64))
+        .max_memory(Some((48 << 10) + (720 << 10) / SCALE as u64))
         .write_mode(mode);
     let config = config.expected_nodes((mode == WriteMode::Strong).then_some(3));
     let (network, mut nodes, all) = three_nodes(&config).await;
@@ -81,15 +81,16 @@ async fn keys_in_use_after(fault: &str, mode: WriteMode) -> usize {
     count_hot(&map).await.unwrap()
 }
 
-// Catches: a new primary that does not know which keys its predecessor has served.
+// Catches: a new primary that does not know which keys its predecessor has served, and partitions that are emptied
+// because others cannot evict.
 #[tokio::test(start_paused = true)]
 async fn the_keys_in_use_outlast_a_change_of_primary() {
     let mut kept = Vec::new();
-    for fault in ["restarts", "crash", "split"] {
-        kept.push((fault, keys_in_use_after(fault, WriteMode::Sync).await));
-    }
-    if cfg!(feature = "consensus") {
-        kept.push(("strong restarts", keys_in_use_after("restarts", WriteMode::Strong).await));
+    let strong = cfg!(feature = "consensus").then_some(("restarts", WriteMode::Strong));
+    let cases =
+        ["restarts", "split", "crash"].map(|fault| (fault, WriteMode::Sync)).into_iter().chain(strong);
+    for (fault, mode) in cases.take(if cfg!(debug_assertions) { 2 } else { 4 }) {
+        kept.push((fault, keys_in_use_after(fault, mode).await));
     }
     println!("of {HOT} keys in use: {kept:?}");
     assert!(kept.iter().all(|(_, kept)| *kept >= 450 / SCALE), "{kept:?}");

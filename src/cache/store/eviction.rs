@@ -206,7 +206,8 @@ impl Policy {
             if from_small && mark & MAIN != 0 {
                 self.set_mark(id, mark);
             } else if mark & USES > 0 {
-                let uses = if from_small { 0 } else { (mark & USES) - 1 };
+                // A promoted key keeps its other uses, because a store that shrinks may visit it again at once.
+                let uses = (mark & USES) - 1;
                 self.set_mark(id, QUEUED | MAIN | UNREPORTED | uses);
             } else if sparse && mark & FRESH != 0 {
                 self.set_mark(id, QUEUED);
