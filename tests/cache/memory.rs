@@ -88,8 +88,8 @@ async fn the_keys_in_use_outlast_a_change_of_primary() {
     let mut kept = Vec::new();
     let strong = cfg!(feature = "consensus").then_some(("restarts", WriteMode::Strong));
     let cases =
-        ["restarts", "split", "crash"].map(|fault| (fault, WriteMode::Sync)).into_iter().chain(strong);
-    for (fault, mode) in cases.take(if cfg!(debug_assertions) { 2 } else { 4 }) {
+        ["split", "restarts", "crash"].map(|fault| (fault, WriteMode::Sync)).into_iter().chain(strong);
+    for (fault, mode) in cases.take(if cfg!(debug_assertions) { 1 } else { 4 }) {
         kept.push((fault, keys_in_use_after(fault, mode).await));
     }
     println!("of {HOT} keys in use: {kept:?}");

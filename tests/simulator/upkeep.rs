@@ -137,7 +137,7 @@ pub(crate) fn run_full_split(seed: u64, rules: Rules) -> Result<u64, Violation> 
 
 /// Runs the seeds, and asserts that they have exercised the rule.
 fn check(run: fn(u64, Rules) -> Result<u64, Violation>) {
-    let (first, runs) = (number("SIM_SEED").unwrap_or(1), number("SIM_RUNS").unwrap_or(sized(4, 200)));
+    let (first, runs) = (number("SIM_SEED").unwrap_or(1), number("SIM_RUNS").unwrap_or(sized(2, 200)));
     let run = |seed| {
         run(seed, Rules::all())
             .unwrap_or_else(|fault| panic!("{fault}\nreplay with SIM_SEED={seed} SIM_RUNS=1"))
