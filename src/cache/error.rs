@@ -300,6 +300,20 @@ pub enum CacheError {
         /// The version of the delete, or `None` if it spanned several partitions.
         version: Option<Version>,
     },
+    /// The consensus group of a `Strong` cache cannot decide, and the call needs it to. The cache continues by
+    /// itself once the cause is gone; see the [guide](crate::guide::cache#strong-mode).
+    #[error(
+        "the consensus group cannot decide: {reason}{}{}; nothing was changed",
+        if nodes.is_empty() { "" } else { ": " },
+        nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
+    )]
+    #[non_exhaustive]
+    NoConsensus {
+        /// A description of the cause.
+        reason: String,
+        /// The nodes that the group waits for, if this node knows them.
+        nodes: Vec<NodeId>,
+    },
     /// An option of the cache or of a single call is invalid. The cache was not opened, or the call was not
     /// executed.
     // Never serialized. Variants are encoded by position, so a skipped variant has to stay last.
@@ -317,20 +331,6 @@ pub enum CacheError {
         /// A description of the feature.
         feature: String,
         /// The nodes that lack it.
-        nodes: Vec<NodeId>,
-    },
-    /// The consensus group of a `Strong` cache cannot decide, and the call needs it to. The cache continues by
-    /// itself once the cause is gone; see the [guide](crate::guide::cache#strong-mode).
-    #[error(
-        "the consensus group cannot decide: {reason}{}{}; nothing was changed",
-        if nodes.is_empty() { "" } else { ": " },
-        nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
-    )]
-    #[non_exhaustive]
-    NoConsensus {
-        /// A description of the cause.
-        reason: String,
-        /// The nodes that the group waits for, if this node knows them.
         nodes: Vec<NodeId>,
     },
 }
