@@ -250,8 +250,8 @@ pub struct CacheConfig {
     /// Range: 100 ms to 7 days. Default: 10 s.
     #[serde(with = "input::duration")]
     pub loss_grace: Duration,
-    /// The minimum time for which a tombstone records a delete. A tombstone is also kept until all owners
-    /// have it.
+    /// The time for which a tombstone records a delete. A tombstone is also kept until all owners have it. A partition
+    /// that is short of space [purges earlier](crate::guide::cache#tombstones).
     ///
     /// A delete on the losing side of a network split is undone if its tombstone expires before the heal, so choose
     /// a value longer than the longest split that should be merged.
