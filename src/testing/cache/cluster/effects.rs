@@ -154,9 +154,9 @@ impl Cluster {
                 let survives = store.is_some_and(|it| it.lineage().surely_contains(it.applied(), &loser.by));
                 self.oracle.conflict(partition.get(), loser, survives)
             }
-            CacheEvent::DataLoss { partition, .. } => {
+            CacheEvent::DataLoss { partition, missing, .. } => {
                 self.loss_reported.insert(partition);
-                self.check_loss(place, partition)
+                self.check_loss(place, partition, &missing)
             }
             CacheEvent::Discarded { partition, owner, .. } => {
                 let at = (0..self.len()).find(|place| self.peer(*place) == owner);

@@ -62,14 +62,18 @@ impl Cluster {
     }
 
     /// Checks that the run's faults and the loss policy allow a reported loss.
-    pub(super) fn check_loss(&self, place: usize, partition: PartitionId) -> Checked {
+    pub(super) fn check_loss(&self, place: usize, partition: PartitionId, missing: &[Peer]) -> Checked {
         let (kind, setup) = (self.setup.kind, &self.setup);
+        let is_missing = |other: usize| self.is_open(other) && missing.contains(&self.peer(other));
+        let is_rescue = setup.config.continues_for_a_drain()
+            && (0..self.len()).any(|other| self.is_draining(other))
+            && !(0..self.len()).any(is_missing);
         // A `Strong` cache also continues when its consensus group is replaced.
         let by_itself = match setup.is_strong() {
             true => kind == Kind::Wild,
             false => {
                 kind != Kind::Whole
-                    && setup.config.continues_after_loss()
+                    && (setup.config.continues_after_loss() || is_rescue)
                     && !self.wants_released(place, partition)
             }
         };
