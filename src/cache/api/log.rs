@@ -9,10 +9,9 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 use super::Cache;
-use crate::cache::operation::log::{LogCommand, Tally, forked_logs};
+use crate::cache::operation::log::{LogCommand, forked_logs};
 use crate::cache::operation::{Outcome, WriteCommand};
 use crate::cache::{Applied, CacheError, PartitionId, Version};
-use crate::types::Group;
 use crate::wire::capabilities::Capability;
 
 impl Cache {
@@ -26,7 +25,7 @@ impl Cache {
     ) -> Result<Option<T>, CacheError> {
         self.until_deadline(deadline)?.require_new_format("history").await?;
         let (cache, partition) = (self.until_deadline(deadline)?, command.partition(self.config()));
-        let (log, is_edit) = (command.log.clone(), command.is_edit());
+        let is_edit = command.is_edit();
         let check = || if is_edit { self.require_edits(partition) } else { Ok(()) };
         check()?;
         let reply = match cache.call(partition, WriteCommand::Log(Box::new(command))).await {
@@ -34,9 +33,6 @@ impl Cache {
             Err(error) if error.applied() == Applied::No => return check().and(Err(error)),
             result => result?,
         };
-        if let Some(tally) = LogCommand::tally(&reply.outcome) {
-            self.record_tally(&log.into(), tally);
-        }
         match reply.outcome {
             Outcome::Nothing => Ok(None),
             outcome => LogCommand::result(&outcome).map(Some).ok_or_else(|| self.unexpected_response()),
@@ -50,20 +46,6 @@ impl Cache {
         }
         let nodes = lacking.into_iter().map(|peer| peer.node).collect();
         Err(CacheError::NeedsUpgrade { feature: "removing messages (history-edits)".into(), nodes })
-    }
-
-    fn record_tally(&self, group: &Group, Tally { reappended, lost }: Tally) {
-        self.hosted.stats.messages_reappended.add(reappended);
-        self.hosted.stats.messages_lost.add(lost);
-        if lost > 0 {
-            tracing::warn!(
-                cache = self.name(),
-                %group,
-                lost,
-                "history messages from the losing side of a network split are lost: they were trimmed, expired \
-                 or evicted before the merge, or a node of release 0.1.1 takes part"
-            );
-        }
     }
 
     /// Returns the last write of a partition and its logs that have several heads. Returns `None` if this node

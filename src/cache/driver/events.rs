@@ -157,6 +157,18 @@ impl CacheHub {
             stats.data_losses.add(1);
             tracing::warn!(%partition, ?missing, records, "a cache partition continues after losing owners");
         }
+        if let CacheEvent::LogMerged { group, reappended, lost } = &event {
+            stats.messages_reappended.add(*reappended);
+            stats.messages_lost.add(*lost);
+            if *lost > 0 {
+                tracing::warn!(
+                    %group,
+                    lost,
+                    "history messages from the losing side of a network split are lost: they were trimmed, expired \
+                     or evicted before the merge, or a node of release 0.1.1 takes part"
+                );
+            }
+        }
         let (events, callbacks) = {
             let mut readers = self.readers.lock();
             readers.callbacks.retain(|callback| !callback.is_closed());

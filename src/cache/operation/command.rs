@@ -16,7 +16,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::atomic::{CompareAndSet, Increment};
 use super::load::{Fill, LeaseAction, LeaseRequest};
-use super::log::LogCommand;
+use super::log::{LogCommand, Tally};
 use super::page::Page;
 use super::scope::{self, Key};
 use super::touch::Touch;
@@ -85,11 +85,14 @@ pub(crate) struct Plan {
     pub(crate) writes: SmallVec<[Write; 1]>,
     /// The result, or `None` for that of [`WriteCommand::outcome`].
     pub(crate) outcome: Option<Outcome>,
+    /// The primary reports this itself, because a response can be lost.
+    pub(crate) tally: Tally,
 }
 
 impl Plan {
     pub(super) fn new(writes: SmallVec<[Write; 1]>, outcome: Option<Outcome>) -> Self {
-        Self { writes: if writes.is_empty() { smallvec![Write::Nothing] } else { writes }, outcome }
+        let writes = if writes.is_empty() { smallvec![Write::Nothing] } else { writes };
+        Self { writes, outcome, tally: Tally::default() }
     }
 }
 

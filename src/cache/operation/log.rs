@@ -88,7 +88,7 @@ const HEAD_TTL: Duration = Duration::from_secs(7 * 86_400);
 /// The number of earlier epochs whose heads the first append in an epoch deletes. A takeover takes two or three.
 const SUPERSEDED_EPOCHS: usize = 8;
 
-/// A command on one log. The first binding of its outcome is the result, and a second one is a [`Tally`].
+/// A command on one log. The only binding of its outcome is the result.
 ///
 /// The outcome of any other action is [`Outcome::Nothing`] while the log awaits an [`Action::Merge`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -169,7 +169,7 @@ pub(crate) struct Appended {
 }
 
 /// What a command did with the messages of the losing side of a split.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) reappended: u64,
     pub(crate) lost: u64,
@@ -323,11 +323,6 @@ impl LogCommand {
         decode(rows.first()?.first()?)
     }
 
-    pub(crate) fn tally(outcome: &Outcome) -> Option<Tally> {
-        let Outcome::Bindings(rows) = outcome else { return None };
-        decode(rows.first()?.get(1)?)
-    }
-
     pub(crate) fn partition(&self, config: &CacheConfig) -> PartitionId {
         config.partition_of(&Term::Bytes(self.log.clone()))
     }
@@ -357,9 +352,8 @@ impl LogCommand {
             Action::Merge(retention) => Some(encode(&planner.merge(*retention))),
             Action::Edit(edit, retention) => planner.edit(*edit, *retention).as_ref().map(encode),
         };
-        let tally = (planner.tally != Tally::default()).then(|| encode(&planner.tally));
-        let row = result.map(|result| std::iter::once(result).chain(tally).collect());
-        Ok(Plan::new(planner.writes, Some(row.map_or(Outcome::Nothing, |row| Outcome::Bindings(vec![row])))))
+        let outcome = result.map_or(Outcome::Nothing, |result| Outcome::Bindings(vec![vec![result]]));
+        Ok(Plan { tally: planner.tally, ..Plan::new(planner.writes, Some(outcome)) })
     }
 }
 

@@ -106,6 +106,9 @@ pub enum CacheEvent {
         /// The number of records with which it continued; 0 if no replica was left.
         records: u64,
     },
+    /// A merge has moved or lost messages of a history. Only a history's own cache emits it.
+    #[doc(hidden)]
+    LogMerged { group: crate::types::Group, reappended: u64, lost: u64 },
 }
 
 /// An action for the replica's caller to execute, in the order of emission.

@@ -28,6 +28,7 @@ use super::waiters::{Waiter, Waiters};
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role, Rules};
 use crate::cache::config::WriteMode;
 use crate::cache::error::CacheError;
+use crate::cache::operation::log::Tally;
 use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::store::{Step, Store, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -346,6 +347,11 @@ impl Replica {
         let mut removed = 0;
         for write in plan.writes {
             removed += self.append(write, ctx)?;
+        }
+        if let (WriteCommand::Log(command), Tally { reappended, lost }) = (op, plan.tally)
+            && plan.tally != Tally::default()
+        {
+            self.emit(CacheEvent::LogMerged { group: command.log.clone().into(), reappended, lost });
         }
         let (outcome, version) = (plan.outcome.unwrap_or_else(|| op.outcome(removed)), self.end().cloned());
         let at_once = mode == WriteMode::Async || ctx.rules.breaks(Mutation::AckBeforeMajority);

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::edit::Removal;
 use super::merge::pin;
-use super::{Head, LogPage, Moved, Slot, Stored, Tally, decode, encode};
+use super::{Head, LogPage, Moved, Slot, Stored, decode, encode};
 use crate::cache::term::{Record, Term};
 
 /// Fuzzes the decoders of a log's records and results, with their optional trailers.
@@ -21,14 +21,8 @@ pub fn history_record(input: &[u8]) -> bool {
     for key in slots.iter().map(|slot| slot.key(&log)).chain([value.clone()]) {
         drop(pin(&Record::new([key, value.clone()]).with_deadline(Some(Duration::ZERO))));
     }
-    let types = [
-        survives::<Head>,
-        survives::<Stored>,
-        survives::<LogPage>,
-        survives::<Moved>,
-        survives::<Tally>,
-        survives::<Removal>,
-    ];
+    let types =
+        [survives::<Head>, survives::<Stored>, survives::<LogPage>, survives::<Moved>, survives::<Removal>];
     types.iter().filter(|survives| survives(&value)).count() > 0
 }
 

@@ -53,9 +53,8 @@ impl Side {
     }
 
     fn run<T: DeserializeOwned>(&mut self, writer: u64, action: Action) -> Option<T> {
-        let Plan { writes, outcome } = self.plan(writer, action);
+        let Plan { writes, outcome, tally } = self.plan(writer, action);
         self.primary.apply(&writes);
-        let tally = LogCommand::tally(outcome.as_ref()?).unwrap_or_default();
         self.tally = Tally {
             reappended: self.tally.reappended + tally.reappended,
             lost: self.tally.lost + tally.lost,
@@ -265,7 +264,6 @@ fn golden_bytes_of_the_extensions() {
     check(page, &[1, 7, 0, 1, 1, 0, 2, 3, 0], &[1, 4, 8, 9]);
     let retention = Retention { max_messages: 1, max_bytes: 3, max_age: lifetime, key_ttl: Duration::ZERO };
     check(Action::Merge(retention), &[], &[2, 1, 3, 6, 7, 0, 0]);
-    check(Tally { reappended: 1, lost: 2 }, &[], &[1, 2]);
     check(Moved { number: 2, marks: [(3, mark)].into() }, &[], &[2, 1, 3, 8, 9]);
     assert_eq!(
         pinned(&Slot::Moved(5).key(&"g".into()), mark),
