@@ -1,14 +1,21 @@
-//! Tests the chat example: a small run of its `--check`, trace replay, and command-line parsing.
+//! Tests the chat example: a small run of its `--check`, trace replay, slow clients, gaps and command-line parsing.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt;
+use tokio_tungstenite::tungstenite::Message as Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+
 use crate::check::deployment::Placement;
 use crate::check::scenario::{self, Plan, Report};
-use crate::check::{replay, rooms, trace};
+use crate::check::{client, replay, rooms, trace};
 use crate::cli::{self, Task};
-use crate::server::cluster::{Cluster, Ports};
+use crate::server::cluster::{Cluster, Ports, Stop};
+use crate::server::outbox::SEND_TIMEOUT;
+use crate::server::wire::BinaryItem;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
@@ -51,6 +58,76 @@ async fn nothing_is_lost_over_nats() {
     let report = scenario::run(&plan).await.unwrap();
     assert!(report.passed(), "{report}");
     assert_eq!(report.sent, 600);
+}
+
+async fn next_frame(stream: &mut client::Stream) -> Frame {
+    tokio::time::timeout(Duration::from_secs(30), stream.next()).await.unwrap().unwrap().unwrap()
+}
+
+/// Connects a binary client to the first node, and joins room 0.
+async fn binary_client(cluster: &Cluster) -> (client::Sink, client::Stream) {
+    let (mut sink, mut stream) = client::connect(cluster.addresses()[0].1).await.unwrap();
+    let mut join = BytesMut::new();
+    BinaryItem::Join { user: 1, room: 0 }.write(&mut join);
+    client::send(&mut sink, join.freeze()).await.unwrap();
+    while !next_frame(&mut stream).await.is_binary() {}
+    (sink, stream)
+}
+
+/// Broadcasts numbered messages of 512 KiB to room 0.
+async fn flood(cluster: &Cluster, count: u8) {
+    for number in 0..count {
+        cluster.first().unwrap().muster.broadcast("room:r0", vec![number; 512 << 10]).await.unwrap();
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_stops_reading_is_timed_out() {
+    let cluster = Cluster::start(1, Ports::Any).await.unwrap();
+    let _client = binary_client(&cluster).await;
+    // More than the socket's buffers hold, and less than the inbox.
+    flood(&cluster, 30).await;
+    tokio::time::pause();
+    for members in [1, 0] {
+        tokio::time::sleep(SEND_TIMEOUT * 3 / 4).await;
+        assert_eq!(cluster.first().unwrap().muster.local_member_count("room:r0"), members);
+    }
+}
+
+#[tokio::test]
+async fn an_overflow_closes_the_socket_without_a_hole() {
+    let cluster = Cluster::start(1, Ports::Any).await.unwrap();
+    let (_sink, mut stream) = binary_client(&cluster).await;
+    flood(&cluster, 120).await;
+    for number in 0.. {
+        match next_frame(&mut stream).await {
+            Frame::Close(close) => return assert_eq!(close.unwrap().code, CloseCode::Again),
+            frame => {
+                let item = BinaryItem::read(&mut frame.into_data()).unwrap();
+                assert!(matches!(item, BinaryItem::Deliver { payload, .. } if payload[0] == number));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn quiet_and_binary_users_are_told_of_a_gap() {
+    let cluster = Cluster::start(2, Ports::Any).await.unwrap();
+    let (mut sink, mut stream) = binary_client(&cluster).await;
+    client::send(&mut sink, r#"{"do":"join","re":1,"user":"ada","room":"lobby","quiet":true}"#)
+        .await
+        .unwrap();
+    assert_eq!(next_frame(&mut stream).await.into_data(), r#"[{"is":"ok","re":1}]"#);
+    cluster.stop_node("n2", Stop::Crash).await.unwrap();
+    let mut frames: Vec<Bytes> = Vec::new();
+    for _ in 0..2 {
+        frames.push(next_frame(&mut stream).await.into_data());
+    }
+    frames.sort();
+    let why = "gap: messages may be missing".into();
+    assert_eq!(BinaryItem::read(&mut frames[0]), Ok(BinaryItem::Failed { room: 0, why }));
+    assert_eq!(frames[1], r#"[{"is":"gap","room":"lobby","missed":0}]"#);
 }
 
 const TRACE: &str = "minute\troom\tevent\tuser\tbytes

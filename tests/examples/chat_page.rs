@@ -1,4 +1,5 @@
 //! Tests the chat page in a browser: messages reach a page on another node, also when nodes stop or crash.
+//! The same pages then refresh, scroll back and delete messages.
 //!
 //! Needs Chromium; without it the test is skipped with a printed reason, or fails if `MUSTER_REQUIRE_ALL=1`.
 //! `MUSTER_SHOTS=DIR` writes screenshots of the page at two widths, light and dark.
@@ -7,6 +8,7 @@
 
 use std::path::Path;
 
+use muster_router::history::Start;
 use serde_json::json;
 
 use crate::browser::Browser;
@@ -40,6 +42,15 @@ fn shows(text: &str) -> String {
         json!(text)
     )
 }
+
+/// The texts of the messages that a page shows.
+const LOG: &str = "[...document.querySelectorAll('#log .body')].map((it) => it.textContent)";
+
+/// Records every list of users that the page gets from now on, in `lists`.
+const RECORD_LISTS: &str = "window.lists = []; { const handle = handleEvent; handleEvent = (conn, event) => {
+    if (event.is === 'who') lists.push(event.people.map((person) => person.name).join());
+    handle(conn, event);
+} }";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_typed_on_node_1_appears_on_node_3() {
@@ -84,6 +95,10 @@ async fn a_message_typed_on_node_1_appears_on_node_3() {
     // n3 restarts, and Grace stops n1, which both now use. Both pages move while Ada sends a message.
     browser.act(&ada, "Start n3").await;
     browser.until(&grace, "document.querySelector('[data-node=n3] .pill')?.textContent === 'Ready'").await;
+    browser
+        .until(&grace, "document.querySelector('#people-list').textContent.includes('Grace (you)n1')")
+        .await;
+    browser.eval(&grace, RECORD_LISTS).await;
     browser.act(&grace, "Stop n1").await;
     browser.say(&ada, "I am still here").await;
     browser.until(&grace, &shows("I am still here")).await;
@@ -104,18 +119,73 @@ async fn a_message_typed_on_node_1_appears_on_node_3() {
     let mut logs = Vec::new();
     for page in [&ada, &grace, &late] {
         browser.until(page, "rooms.get('lobby').stored === 8").await;
-        logs.push(
-            browser
-                .eval(page, "[...document.querySelectorAll('#log .body')].map((it) => it.textContent)")
-                .await,
-        );
+        logs.push(browser.eval(page, LOG).await);
     }
     assert!(logs.iter().all(|log| *log == logs[0]), "{logs:?}");
+    refresh_scroll_and_delete(&mut browser, [&ada, &grace, &late]).await;
+    let stored =
+        cluster.first().unwrap().history.read("lobby", Start::Last(1000), 1000).await.unwrap().messages;
+    assert!(
+        stored.len() > 220
+            && !stored.iter().any(|it| String::from_utf8_lossy(it.payload()).contains("password"))
+    );
+    // Neither the moves nor the refresh showed anyone as offline.
+    browser.until(&grace, "lists.at(-1) === 'Ada,Grace,Linus'").await;
+    let lists: Vec<String> = serde_json::from_value(browser.eval(&grace, "lists").await).unwrap();
+    let mut since_linus = lists.iter().skip_while(|list| *list == "Ada,Grace");
+    assert!(since_linus.all(|list| list == "Ada,Grace,Linus"), "{lists:?}");
     if let Ok(folder) = std::env::var("MUSTER_SHOTS") {
         shots(&mut browser, &cluster, Path::new(&folder)).await;
     }
     drop(browser);
     cluster.shutdown().await;
+}
+
+/// Linus refreshes his page and scrolls back while Ada writes. Then he deletes messages while Ada is disconnected.
+async fn refresh_scroll_and_delete(browser: &mut Browser, [ada, grace, linus]: [&str; 3]) {
+    let secrets = ["my <i>password</i>", "my other password"];
+    for secret in secrets {
+        browser.say(linus, secret).await;
+    }
+    browser.until(ada, "rooms.get('lobby').stored === 10").await;
+    browser.eval(ada, "for (let n = 0; n < 210; n++) say(`<u>filler</u> ${n}`)").await;
+    browser.until(linus, "rooms.get('lobby').stored === 220").await;
+    browser.reload(linus).await;
+    browser.until(linus, &format!("link && {LOG}.length === 100")).await;
+
+    // A new message arrives before each page. Neither moves the line that Linus is reading.
+    for (text, count) in [("first", 201), ("second", 222)] {
+        browser.say(ada, text).await;
+        browser.until(linus, &shows(text)).await;
+        let top = "reading.getBoundingClientRect().bottom";
+        let scroll = format!("$('log').scrollTop = 0; window.reading = $('log').firstChild; {top}");
+        let before = browser.eval(linus, &scroll).await.as_f64().unwrap();
+        browser.until(linus, &format!("{LOG}.length === {count}")).await;
+        let after = browser.eval(linus, top).await.as_f64().unwrap();
+        assert!((before - after).abs() < 2.0, "the line moved from {before} to {after}");
+    }
+    browser.until(ada, "rooms.get('lobby').stored === 222").await;
+    let mut expected: Vec<String> = serde_json::from_value(browser.eval(ada, LOG).await).unwrap();
+    assert_eq!(browser.eval(linus, LOG).await, json!(expected));
+
+    // Linus can delete the messages that he sent before the refresh, and nobody else can.
+    assert_eq!(browser.eval(linus, "document.querySelectorAll('.delete').length").await, 2);
+    browser.eval(grace, "deleteMessage('lobby', rooms.get('lobby').lines[8].id)").await;
+    browser.until(grace, "$('banner').textContent.includes('only its sender')").await;
+    browser.eval(ada, "window.resume = reconnect; reconnect = () => {}; link.socket.close()").await;
+    browser.until(ada, "!link").await;
+    browser.eval(linus, "document.querySelectorAll('.delete').forEach((button) => button.click())").await;
+    expected.retain(|text| !secrets.contains(&text.as_str()));
+    let deleted = format!("JSON.stringify({LOG}) === JSON.stringify({})", json!(expected));
+    browser.until(linus, &deleted).await;
+    assert_eq!(browser.eval(ada, &shows(secrets[0])).await, true);
+    browser.eval(ada, "reconnect = resume; reconnect()").await;
+    for page in [ada, grace] {
+        browser.until(page, &deleted).await;
+    }
+    browser.reload(linus).await;
+    browser.until(linus, &format!("($('log').scrollTop = 0, {deleted})")).await;
+    assert_eq!(browser.eval(linus, "document.querySelector('#log i, #log u')").await, json!(null));
 }
 
 /// Writes screenshots of several page states for visual review, and checks that none overflows horizontally.

@@ -6,7 +6,7 @@
 //! * [`replay`] (`--check --replay`) sends a recorded [`trace`] at full speed and verifies every delivery.
 //! * [`playback`] (`--replay`) plays a trace at a chosen speed, so that it can be watched on the page.
 
-mod client;
+pub(crate) mod client;
 pub(crate) mod deployment;
 pub(crate) mod playback;
 #[cfg(feature = "tcp")]

@@ -1,8 +1,8 @@
 //! `--check --replay FILE`: replays a trace at full speed and verifies every delivery.
 //!
 //! Users are assigned to nodes by a hash of their name, and multiplexed over [`SOCKETS`] websockets per node
-//! with the binary protocol. A room always uses the same socket of a node. Each user in each room is a
-//! separate member.
+//! with the binary protocol. A room always uses the same socket of a node. The socket's inbox receives a
+//! message once, and the node names its recipients.
 //!
 //! Rooms run concurrently, and each room's events run in order, with up to [`WINDOW`] messages in flight. A
 //! barrier separates messages from joins and leaves. The recipients of a message are therefore exactly the

@@ -17,10 +17,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use muster_router::history::History;
 use muster_router::transport::Transport;
 use muster_router::transport::memory::Network;
-pub(crate) use muster_router::{
-    BroadcastId, Decision, Delivered, Membership, Message, Muster, Receipt, Route, ScopeState, Status,
-    Subscriber,
-};
+pub(crate) use muster_router::{Decision, Muster, Receipt, Route, ScopeState, Status};
 
 use super::Failure;
 
@@ -291,7 +288,7 @@ impl Cluster {
     }
 
     /// Returns the first running node.
-    #[cfg(feature = "tcp")]
+    #[cfg(any(feature = "tcp", test))]
     pub(crate) fn first(&self) -> Option<Arc<Node>> {
         self.running().into_iter().next()
     }
@@ -468,7 +465,7 @@ struct RoomInfo {
     name: String,
     /// The room's router according to the client's node, or `None` while that node floods.
     router: Option<String>,
-    /// The member count of each node that has members in the room.
+    /// The number of connections in the room, for each node that has any.
     holders: BTreeMap<Arc<str>, usize>,
     /// The holders in the router's table, including the router itself if it has members.
     table: Vec<String>,

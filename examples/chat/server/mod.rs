@@ -6,7 +6,7 @@
 //!                                     └ room: follows the presence and the history of a room
 //! ```
 //!
-//! A room is a group, a user in a room is a member, and a message is a broadcast. Each message is also
+//! A room is a group, a websocket has one inbox for all its rooms, and a message is a broadcast. Each message is also
 //! appended to the room's history, which gives all pages one order and the messages that they have missed. Start
 //! with [`session`] and [`room`], which make those calls, and [`cluster`], which starts and stops nodes.
 
@@ -14,7 +14,8 @@ pub(crate) mod cluster;
 mod http;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
-mod outbox;
+pub(crate) mod outbox;
+mod recipients;
 mod room;
 mod session;
 #[cfg(feature = "tcp")]

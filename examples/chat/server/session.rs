@@ -1,43 +1,44 @@
-//! Serves one websocket: executes its commands and owns the memberships of its users.
+//! Serves one websocket: executes its commands, and forwards the messages of its [`Inbox`].
 //!
-//! Commands start in arrival order and complete concurrently. Responses and deliveries go through the
-//! session's [`Outbox`]. When the session ends, its memberships are dropped, which leaves their groups.
+//! Commands start in arrival order and complete concurrently. The inbox is in each room in which the socket has a
+//! user, and leaves them all when the session ends. Messages wait there while the client is slow.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use axum::extract::ws::{Message as Frame, WebSocket};
+use axum::extract::ws::{CloseFrame, Message as Frame, WebSocket, close_code};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, SplitStream};
 use futures_util::{FutureExt, StreamExt};
 use muster_router::history::Position;
 use muster_router::presence::Tracked;
-use tokio::sync::OnceCell;
+use muster_router::{ClosedReason, Inbox, MailboxOptions, Overflow};
+use tokio::sync::{OnceCell, mpsc};
 
-use super::cluster::{Cluster, ClusterInfo, Decision, Membership, Node, Phase, Receipt, Stop};
-use super::outbox::{BinaryMember, Outbox, TextMember, discard_incoming};
-use super::room::Feed;
+use super::Failure;
+use super::cluster::{Cluster, ClusterInfo, Decision, Node, Phase, Receipt, Stop};
+use super::outbox::{self, Outbox};
+use super::recipients::{Key, Recipients};
+use super::room::{self, Feed};
 use super::wire::{
-    BinaryItem, ChatMessage, Command, Event, HistoryEntry, MAX_NAME, MAX_TEXT, NodeAddress, decision_name,
-    room_group,
+    BinaryItem, ChatMessage, Command, Deletion, Event, HistoryEntry, MAX_NAME, MAX_TEXT, Malformed,
+    NodeAddress, binary_room, decision_name, room_group,
 };
 
+/// The limits of a socket's inbox. A client that exceeds one is disconnected, then reconnects and reads the history.
+const INBOX_MESSAGES: usize = 65_536;
+const INBOX_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum number of `Older` and `Delete` commands in flight per socket. Each holds a page of the history.
+const MAX_READS: usize = 16;
 /// Maximum number of commands in flight per socket. At this limit the session stops reading (backpressure).
 const MAX_IN_FLIGHT: usize = 4096;
 /// Interval at which the cluster panel is checked for changes.
 const PANEL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a closing socket may take to flush its outbox and finish the closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Identifies a user in a room, in either protocol.
-#[derive(Clone, PartialEq, Eq, Hash)]
-enum Key {
-    Text { user: Arc<str>, room: Arc<str> },
-    Binary { user: u32, room: u32 },
-}
 
 enum MemberState {
     /// The join is in flight. `requests` holds the ids to acknowledge, and `left` is set if a leave has
@@ -46,14 +47,11 @@ enum MemberState {
         requests: Vec<u64>,
         left: bool,
     },
-    Joined(#[allow(dead_code, reason = "dropping it leaves the room")] Guards),
+    Joined(#[allow(dead_code, reason = "dropping it ends the presence and the feed")] Guards),
 }
 
-/// Keeps a user in a room. A quiet user has only the membership.
-struct Guards {
-    _membership: Membership,
-    _visible: Option<(Tracked, SharedFeed)>,
-}
+/// A user's presence entry and feed. Quiet and binary users have neither.
+type Guards = Option<(Tracked, SharedFeed)>;
 
 /// The feed of a room, which the first of a socket's users starts and the last one ends.
 type SharedFeed = Arc<OnceCell<Feed>>;
@@ -64,15 +62,20 @@ enum Completion {
     Sent { re: u64, result: Result<Receipt, String> },
     BinarySent { room: u32, number: u32, result: Result<Receipt, String> },
     Managed { re: u64, result: Result<(), String> },
+    Read { re: u64, response: Result<String, String> },
 }
 
 struct Session {
     node: Arc<Node>,
     cluster: Weak<Cluster>,
-    outbox: Arc<Outbox>,
+    inbox: Inbox,
+    recipients: Recipients,
+    outbox: Outbox,
     members: HashMap<Key, MemberState>,
     feeds: HashMap<Arc<str>, Weak<OnceCell<Feed>>>,
+    feed_events: mpsc::Sender<String>,
     in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
+    reads: usize,
     /// `Some` once the client has sent `Watch`, with the room that it named.
     watching: Option<Option<Arc<str>>>,
     /// The cluster state that was last sent.
@@ -83,77 +86,128 @@ struct Session {
 pub(crate) async fn run(socket: WebSocket, node: Arc<Node>, cluster: Weak<Cluster>) {
     let _guard = node.enter();
     let (sink, mut stream) = socket.split();
-    let outbox = Arc::new(Outbox::default());
+    let ((writer, frames), (feed_events, feeds)) = (mpsc::channel(1), mpsc::channel(1));
+    let mut writing = super::spawn(outbox::write(sink, frames));
+    let limits = MailboxOptions::default().capacity(INBOX_MESSAGES).max_bytes(INBOX_BYTES);
     let mut session = Session {
+        inbox: node.muster.inbox_with(limits.overflow(Overflow::Disconnect)),
         node,
         cluster,
-        outbox: outbox.clone(),
+        recipients: Recipients::default(),
+        outbox: Outbox::default(),
         members: HashMap::new(),
         feeds: HashMap::new(),
+        feed_events,
         in_flight: FuturesUnordered::new(),
+        reads: 0,
         watching: None,
         last_panel: None,
     };
     session.welcome();
-    let mut writer = super::spawn(async move { outbox.write_to(sink).await });
-    let crashed = tokio::select! {
-        crashed = session.serve(&mut stream) => crashed,
-        _ = &mut writer => false,
-    };
-    session.members.clear();
-    session.outbox.close();
-    if crashed {
-        writer.abort();
-    } else {
-        let rest = async {
-            if !writer.is_finished() {
-                let _ended = (&mut writer).await;
-            }
-            discard_incoming(stream).await;
-        };
-        if tokio::time::timeout(CLOSE_TIMEOUT, rest).await.is_err() {
-            writer.abort();
-        }
+    tokio::select! {
+        () = session.serve(&mut stream, feeds, &writer) => {}
+        _ = &mut writing => return,
     }
+    if *session.node.phase.borrow() != Phase::Crashed {
+        let close = async {
+            session.close(writer).await?;
+            // Read to the end, so that the closing handshake can complete.
+            while let Some(Ok(_)) = stream.next().await {}
+            (&mut writing).await.ok()
+        };
+        let _closed = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
+    }
+    writing.abort();
 }
 
 impl Session {
-    fn welcome(&self) {
+    fn welcome(&mut self) {
         let Some(cluster) = self.cluster.upgrade() else { return };
         let nodes =
             cluster.addresses().into_iter().map(|(name, address)| NodeAddress { name, port: address.port() });
         self.outbox.event(&Event::Welcome { node: &self.node.name, nodes: nodes.collect() });
     }
 
-    /// Runs the session's event loop. Returns `true` if the node crashed, and `false` for a graceful close.
-    async fn serve(&mut self, stream: &mut SplitStream<WebSocket>) -> bool {
+    /// Runs the session's event loop, until the client or the node ends it or the inbox closes.
+    async fn serve(
+        &mut self,
+        stream: &mut SplitStream<WebSocket>,
+        mut feeds: mpsc::Receiver<String>,
+        writer: &mpsc::Sender<Frame>,
+    ) {
         let mut phase = self.node.phase.subscribe();
         let mut panel_tick = tokio::time::interval(PANEL_INTERVAL);
         panel_tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // The phase may have changed since the connection was accepted.
         phase.mark_changed();
+        let mut incoming = None;
         loop {
-            tokio::select! {
-                frame = stream.next(), if self.in_flight.len() < MAX_IN_FLIGHT => match frame {
-                    Some(Ok(Frame::Text(text))) => self.text(&text),
-                    Some(Ok(Frame::Binary(frame))) => {
-                        if !self.binary(frame) {
-                            return false;
+            // A command waits until the inbox is empty. Otherwise an earlier message could miss a user who leaves,
+            // reach one who joins, or follow an `Echo`.
+            if self.forward() {
+                match incoming.take() {
+                    Some(Frame::Text(text)) => self.text(&text),
+                    Some(Frame::Binary(frame)) => {
+                        if self.binary(frame).is_err() {
+                            return self.failed(None, "malformed binary frame");
                         }
                     }
-                    Some(Ok(Frame::Ping(_) | Frame::Pong(_))) => {}
-                    Some(Ok(Frame::Close(_)) | Err(_)) | None => return false,
+                    Some(Frame::Close(_)) => return,
+                    Some(Frame::Ping(_) | Frame::Pong(_)) | None => {}
+                }
+            }
+            tokio::select! {
+                frame = stream.next(), if incoming.is_none() && self.in_flight.len() < MAX_IN_FLIGHT => match frame {
+                    Some(Ok(frame)) => incoming = Some(frame),
+                    Some(Err(_)) | None => return,
                 },
-                Some(done) = self.in_flight.next() => self.finish(done),
+                received = self.inbox.recv(), if !self.outbox.is_full() => match received {
+                    Some(received) => self.recipients.deliver(received, &mut self.outbox),
+                    None => return,
+                },
+                Some(event) = feeds.recv(), if !self.outbox.has_backlog() => self.outbox.encoded(&event),
+                Ok(permit) = writer.reserve(), if !self.outbox.is_empty() => {
+                    if let Some(frame) = self.outbox.pop() {
+                        permit.send(frame);
+                    }
+                }
+                Some(done) = self.in_flight.next() => {
+                    self.forward();
+                    self.finish(done);
+                }
                 _ = panel_tick.tick(), if self.watching.is_some() => self.update_panel(),
                 change = phase.changed() => match change.map(|()| *phase.borrow_and_update()) {
                     Ok(Phase::Stopping) => self.outbox.event(&Event::Going),
-                    Ok(Phase::Crashed) => return true,
-                    Ok(Phase::Closed) | Err(_) => return false,
+                    Ok(Phase::Crashed | Phase::Closed) | Err(_) => return,
                     Ok(Phase::Open) => {}
                 },
             }
         }
+    }
+
+    /// Moves messages and gaps from the inbox to the outbox. Returns `false` if the outbox is full.
+    fn forward(&mut self) -> bool {
+        while !self.outbox.is_full() {
+            let Some(received) = self.inbox.try_recv() else { return true };
+            self.recipients.deliver(received, &mut self.outbox);
+        }
+        false
+    }
+
+    /// Leaves all rooms, and writes the remaining output and the close frame. Returns `None` if the writer has ended.
+    async fn close(&mut self, writer: mpsc::Sender<Frame>) -> Option<()> {
+        let (code, reason) = match self.inbox.closed_reason() {
+            Some(ClosedReason::Overflow) => (close_code::AGAIN, "slow consumer: send queue overflowed"),
+            _ => (close_code::NORMAL, "bye"),
+        };
+        self.inbox.close();
+        self.members.clear();
+        loop {
+            self.forward();
+            let Some(frame) = self.outbox.pop() else { break };
+            writer.send(frame).await.ok()?;
+        }
+        writer.send(Frame::Close(Some(CloseFrame { code, reason: reason.into() }))).await.ok()
     }
 
     /// Starts an asynchronous command. The future is polled once immediately, so that the commands of a
@@ -167,7 +221,7 @@ impl Session {
         }
     }
 
-    fn failed(&self, re: Option<u64>, why: impl Into<String>) {
+    fn failed(&mut self, re: Option<u64>, why: impl Into<String>) {
         self.outbox.event(&Event::Failed { re, why: why.into() });
     }
 
@@ -195,6 +249,22 @@ impl Session {
             Command::Say { re, user, name, room, id, text } => {
                 self.say(re, room, ChatMessage { id, user, name, text, at: now() })
             }
+            Command::Older { re, room, before } => {
+                let node = self.node.clone();
+                self.read(re, async move { room::older(&node, re, &room, before).await });
+            }
+            Command::Delete { re, user, room, id } => {
+                if let Err(why) = check_names(&[("room", &room), ("user", &user), ("id", &id)]) {
+                    return self.failed(Some(re), why);
+                }
+                let node = self.node.clone();
+                self.read(re, async move {
+                    // A task, so that closing the socket cannot separate the removal from its notice.
+                    tokio::spawn(async move { room::delete(&node, &room, Deletion { id, user }).await })
+                        .await??;
+                    Ok(Event::Ok { re }.encode())
+                });
+            }
             Command::Watch { room } => {
                 self.watching = Some(room);
                 self.update_panel();
@@ -208,6 +278,15 @@ impl Session {
             }
             Command::Echo { re } => self.outbox.event(&Event::Ok { re }),
         }
+    }
+
+    /// Starts a command that reads the history and returns its encoded response.
+    fn read(&mut self, re: u64, work: impl Future<Output = Result<String, Failure>> + Send + 'static) {
+        if self.reads == MAX_READS {
+            return self.failed(Some(re), format!("{MAX_READS} reads and deletions are already in flight"));
+        }
+        self.reads += 1;
+        self.begin(async move { Completion::Read { re, response: work.await.map_err(error_text) } });
     }
 
     fn say(&mut self, re: u64, room: Arc<str>, said: ChatMessage) {
@@ -246,14 +325,12 @@ impl Session {
         after: Option<Position>,
     ) {
         let visible = name.map(|name| (name, self.feed(&room)));
-        let (node, outbox) = (self.node.clone(), self.outbox.clone());
+        let (node, events) = (self.node.clone(), self.feed_events.clone());
         self.join(Key::Text { user: user.clone(), room: room.clone() }, re, async move {
-            let member = TextMember { outbox: outbox.clone(), room: room.clone(), user: user.clone() };
-            let _membership = node.muster.join(room_group(&room), member).await?;
-            let Some((name, feed)) = visible else { return Ok(Guards { _membership, _visible: None }) };
+            let Some((name, feed)) = visible else { return Ok(None) };
             let tracked = node.muster.track(room_group(&room), &*user, &*name).await?;
-            feed.get_or_try_init(|| Feed::start(&node, room, after, outbox)).await?;
-            Ok(Guards { _membership, _visible: Some((tracked, feed)) })
+            feed.get_or_try_init(|| Feed::start(&node, room, after, events)).await?;
+            Ok(Some((tracked, feed)))
         });
     }
 
@@ -269,7 +346,7 @@ impl Session {
     /// Starts or stops a node in a separate task, which completes even if it stops this session's own node.
     fn manage<F>(&mut self, re: u64, work: impl FnOnce(Arc<Cluster>) -> F)
     where
-        F: Future<Output = Result<(), super::Failure>> + Send + 'static,
+        F: Future<Output = Result<(), Failure>> + Send + 'static,
     {
         let Some(cluster) = self.cluster.upgrade() else { return };
         let task = tokio::spawn(work(cluster).boxed());
@@ -282,11 +359,12 @@ impl Session {
         });
     }
 
+    /// Joins the room's group, and then runs `work`.
     fn join(
         &mut self,
         key: Key,
         re: u64,
-        work: impl Future<Output = Result<Guards, super::Failure>> + Send + 'static,
+        work: impl Future<Output = Result<Guards, Failure>> + Send + 'static,
     ) {
         match self.members.get_mut(&key) {
             Some(MemberState::Joined(_)) => self.joined(&key, re),
@@ -296,16 +374,22 @@ impl Session {
             }
             None => {
                 self.members.insert(key.clone(), MemberState::Joining { requests: vec![re], left: false });
+                self.recipients.insert(&key);
+                let (inbox, group) = (self.inbox.handle(), room_group(&key.room()));
+                let work = async move {
+                    inbox.join(group).await?;
+                    work.await
+                };
                 self.begin(async move { Completion::Joined { key, result: work.await.map_err(error_text) } });
             }
         }
     }
 
-    fn joined(&self, key: &Key, re: u64) {
+    fn joined(&mut self, key: &Key, re: u64) {
         match key {
             Key::Text { .. } => self.outbox.event(&Event::Ok { re }),
             Key::Binary { user, room } => {
-                self.outbox.push_binary(BinaryItem::Joined { user: *user, room: *room })
+                self.outbox.binary(&BinaryItem::Joined { user: *user, room: *room })
             }
         }
     }
@@ -313,8 +397,16 @@ impl Session {
     fn leave(&mut self, key: &Key) {
         match self.members.get_mut(key) {
             Some(MemberState::Joining { left, .. }) => *left = true,
-            Some(MemberState::Joined(_)) => drop(self.members.remove(key)),
+            Some(MemberState::Joined(_)) => self.remove(key),
             None => {}
+        }
+    }
+
+    /// Must not be called during the user's join, which could then add the group to the inbox afterwards.
+    fn remove(&mut self, key: &Key) {
+        self.members.remove(key);
+        if self.recipients.remove(key) {
+            self.inbox.leave(room_group(&key.room()));
         }
     }
 
@@ -331,10 +423,17 @@ impl Session {
             }
             Completion::BinarySent { room, number, result: Ok(receipt) } => {
                 let flooded = receipt.decision != Decision::Targeted;
-                self.outbox.push_binary(BinaryItem::Sent { room, number, flooded });
+                self.outbox.binary(&BinaryItem::Sent { room, number, flooded });
             }
             Completion::BinarySent { room, number, result: Err(why) } => {
-                self.outbox.push_binary(BinaryItem::Failed { room, why: format!("message {number}: {why}") });
+                self.outbox.binary(&BinaryItem::Failed { room, why: format!("message {number}: {why}") });
+            }
+            Completion::Read { re, response } => {
+                self.reads -= 1;
+                match response {
+                    Ok(response) => self.outbox.encoded(&response),
+                    Err(why) => self.failed(Some(re), why),
+                }
             }
             Completion::Managed { re, result: Ok(()) } => self.outbox.event(&Event::Ok { re }),
             Completion::Sent { re, result: Err(why) } | Completion::Managed { re, result: Err(why) } => {
@@ -345,10 +444,12 @@ impl Session {
 
     fn finish_join(&mut self, key: Key, result: Result<Guards, String>) {
         let Some(MemberState::Joining { requests, left }) = self.members.remove(&key) else { return };
+        // A leave that arrived during the join is already acknowledged.
+        if left || result.is_err() {
+            self.remove(&key);
+        }
         match result {
             Ok(guards) => {
-                // If a leave arrived during the join, it is already acknowledged, and dropping the guards
-                // carries it out.
                 if !left {
                     self.members.insert(key.clone(), MemberState::Joined(guards));
                 }
@@ -358,43 +459,37 @@ impl Session {
                 Key::Text { .. } => requests.iter().for_each(|re| self.failed(Some(*re), why.clone())),
                 Key::Binary { user, room } => {
                     self.outbox
-                        .push_binary(BinaryItem::Failed { room, why: format!("join of user {user}: {why}") });
+                        .binary(&BinaryItem::Failed { room, why: format!("join of user {user}: {why}") });
                 }
             },
         }
     }
 
-    /// Executes the commands of a binary frame. Returns `false` if the frame is malformed.
-    fn binary(&mut self, mut frame: Bytes) -> bool {
+    /// Executes the commands of a binary frame.
+    fn binary(&mut self, mut frame: Bytes) -> Result<(), Malformed> {
         while !frame.is_empty() {
-            match BinaryItem::read(&mut frame) {
-                Ok(BinaryItem::Join { user, room }) => {
-                    let member = BinaryMember { outbox: self.outbox.clone(), room, user };
-                    let muster = self.node.muster.clone();
-                    let group = binary_room_group(room);
-                    self.join(Key::Binary { user, room }, 0, async move {
-                        Ok(Guards { _membership: muster.join(group, member).await?, _visible: None })
-                    });
+            match BinaryItem::read(&mut frame)? {
+                BinaryItem::Join { user, room } => {
+                    self.join(Key::Binary { user, room }, 0, async { Ok(None) })
                 }
-                Ok(BinaryItem::Leave { user, room }) => {
+                BinaryItem::Leave { user, room } => {
                     self.leave(&Key::Binary { user, room });
-                    self.outbox.push_binary(BinaryItem::Left { user, room });
+                    self.outbox.binary(&BinaryItem::Left { user, room });
                 }
-                Ok(BinaryItem::Say { room, number, payload }) => {
+                BinaryItem::Say { room, number, payload } => {
                     let muster = self.node.muster.clone();
                     self.begin(async move {
-                        let result =
-                            muster.broadcast(binary_room_group(room), payload).await.map_err(error_text);
+                        let result = muster
+                            .broadcast(room_group(&binary_room(room)), payload)
+                            .await
+                            .map_err(error_text);
                         Completion::BinarySent { room, number, result }
                     });
                 }
-                Ok(_) | Err(_) => {
-                    self.failed(None, "malformed binary frame");
-                    return false;
-                }
+                _ => return Err(Malformed),
             }
         }
-        true
+        Ok(())
     }
 
     fn update_panel(&mut self) {
@@ -406,10 +501,6 @@ impl Session {
             self.last_panel = Some(picture);
         }
     }
-}
-
-fn binary_room_group(room: u32) -> String {
-    room_group(&format!("r{room}"))
 }
 
 fn error_text(error: impl std::fmt::Display) -> String {

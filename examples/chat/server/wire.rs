@@ -7,10 +7,11 @@
 //!
 //! Joins, leaves and deliveries name their users, so one socket can multiplex any number of users.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use muster_router::history::Position;
+use muster_router::history::{HistoryMessage, Position};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{ClusterInfo, Decision};
@@ -25,6 +26,16 @@ pub(crate) const MAX_FRAME: usize = 1024 * 1024;
 /// Returns the group that carries a room's messages.
 pub(crate) fn room_group(room: &str) -> String {
     format!("room:{room}")
+}
+
+/// The inverse of [`room_group`].
+pub(crate) fn group_room(group: &[u8]) -> Option<&str> {
+    std::str::from_utf8(group).ok()?.strip_prefix("room:")
+}
+
+/// Returns the name of a room of the binary protocol.
+pub(crate) fn binary_room(number: u32) -> String {
+    format!("r{number}")
 }
 
 /// A client request. `re` is a request id, which the response repeats.
@@ -58,6 +69,19 @@ pub(crate) enum Command {
         room: Arc<str>,
         id: Arc<str>,
         text: String,
+    },
+    /// Read the stored messages that precede `before`.
+    Older {
+        re: u64,
+        room: Arc<str>,
+        before: Position,
+    },
+    /// Delete a message of `user`; safe to repeat. The chat has no login, so it trusts `user`, as in `Say`.
+    Delete {
+        re: u64,
+        user: Arc<str>,
+        room: Arc<str>,
+        id: Arc<str>,
     },
     /// Subscribe to the cluster panel's state, including the routing of `room`.
     Watch {
@@ -104,14 +128,29 @@ pub(crate) enum Event<'a> {
     Said {
         room: &'a str,
         origin: &'a str,
-        to: &'a [Arc<str>],
+        to: &'a BTreeSet<Arc<str>>,
         said: &'a ChatMessage,
     },
-    /// The next messages of a room's history, in order, and the position after them.
+    /// `Said` events are missing here, or may be if `missed` is 0. `Past` still brings those messages, so only quiet
+    /// members need to act.
+    Gap {
+        room: &'a str,
+        missed: u64,
+    },
+    /// The next records of a room's history, in order, and the position after them.
     Past {
         room: &'a str,
-        said: Vec<HistoryEntry>,
+        #[serde(flatten)]
+        records: Records,
         position: Position,
+    },
+    /// The response to `Older`. `trimmed` is set if messages before these are no longer stored.
+    Older {
+        re: u64,
+        #[serde(flatten)]
+        records: Records,
+        more: bool,
+        trimmed: bool,
     },
     /// The history cannot continue from the last position, so messages may be missing.
     Reset {
@@ -176,6 +215,40 @@ pub(crate) struct HistoryEntry {
     pub(crate) said: ChatMessage,
 }
 
+/// The record in a room's history that tells clients to hide the message `id`, if `user` has sent it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Deletion {
+    pub(crate) id: Arc<str>,
+    pub(crate) user: Arc<str>,
+}
+
+/// Consecutive records of a room's history.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Records {
+    said: Vec<StoredMessage>,
+    deleted: Vec<Deletion>,
+    /// The position of the first record, from which `Older` continues.
+    first: Option<Position>,
+}
+
+#[derive(Debug, Serialize)]
+struct StoredMessage {
+    position: Position,
+    #[serde(flatten)]
+    entry: HistoryEntry,
+}
+
+impl Records {
+    pub(crate) fn push(&mut self, record: &HistoryMessage) {
+        let position = record.position();
+        self.first.get_or_insert(position);
+        match serde_json::from_slice(record.payload()) {
+            Ok(entry) => self.said.push(StoredMessage { position, entry }),
+            Err(_) => self.deleted.extend(serde_json::from_slice(record.payload()).ok()),
+        }
+    }
+}
+
 /// Returns the name of a routing decision, as sent to clients and shown on the page.
 pub(crate) fn decision_name(decision: Decision) -> &'static str {
     match decision {
@@ -187,7 +260,8 @@ pub(crate) fn decision_name(decision: Decision) -> &'static str {
 
 /// One item of a binary frame: a tag byte, then LEB128 integers and length-counted bytes.
 ///
-/// Clients send `Join`, `Leave` and `Say`. The server sends the other items.
+/// Clients send `Join`, `Leave` and `Say`. The server sends the other items. It reports a gap in a room's
+/// deliveries as `Failed`, with a reason that begins with `gap:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum BinaryItem {
     Join { user: u32, room: u32 },

@@ -1,7 +1,7 @@
 'use strict';
 // The chat's browser client. It keeps each outgoing message until a node acknowledges it, fails over to
 // another node when its own stops, and resends. It resumes each room from its last position in the history, and
-// drops duplicates by message id.
+// drops duplicates by message id. A refresh keeps the user and the rooms.
 
 const $ = (id) => document.getElementById(id);
 const make = (tag, cls, text) => {
@@ -12,11 +12,14 @@ const make = (tag, cls, text) => {
 };
 
 const MAX_LINES = 400; // messages kept per room
+const MAX_SCROLLED_LINES = 20000; // the same while the user reads older ones
 const CONNECT_TIMEOUT = 8000; // ms to wait for the welcome on a new connection
 
-const me = { user: crypto.randomUUID?.() ?? 'u' + Math.random().toString(36).slice(2), name: '', said: 0 };
-const rooms = new Map();   // name -> { lines, stored, position, ids, people, unread }
+const pageId = crypto.randomUUID?.() ?? 'u' + Math.random().toString(36).slice(2);
+const me = { user: pageId, name: '', said: 0 };
+const rooms = new Map();   // name -> the state that enterRoom creates
 const outbox = new Map();  // id -> { room, text, at, over }: unacknowledged messages
+const deletions = new Set(); // { room, id }: unacknowledged deletions
 let addresses = [];        // all nodes, { name, port }
 let current = null;        // name of the room that is shown
 let link = null;           // the active connection
@@ -93,6 +96,8 @@ function welcome(conn, event) {
 }
 
 function joinOver(conn, room) {
+  // The newest connection continues the history from here, so that two feeds never interleave.
+  if (conn === (next ?? link)) rooms.get(room).feed = conn;
   request(conn, { do: 'join', user: me.user, name: me.name, room, after: rooms.get(room)?.position }, (answer) => {
     if (answer.is === 'ok') {
       conn.joined.add(room);
@@ -116,8 +121,10 @@ function promoteIfReady(conn) {
   watch();
   // Resend unacknowledged messages under their original ids.
   for (const [id, item] of outbox) if (!item.over?.alive) send(id, item);
+  deletions.forEach(sendDeletion);
   if (old?.alive) retire(old);
   show();
+  loadOlder();
 }
 
 // Closes the old connection. Its pending messages get 700 ms to be acknowledged, and are then resent.
@@ -135,10 +142,11 @@ function watch() {
 
 function say(text) {
   me.said += 1;
-  const id = `${me.user}-${me.said}`;
+  const id = `${pageId}-${me.said}`;
   const item = { room: current, text, at: Date.now(), over: null };
   outbox.set(id, item);
-  add(current, { id, user: me.user, name: me.name, text, at: item.at, origin: link?.node ?? '', mine: true, waiting: true });
+  add(current, { id, user: me.user, name: me.name, text, at: item.at, origin: link?.node ?? '', waiting: true });
+  showLog(true);
   if (link) send(id, item);
   show();
 }
@@ -166,6 +174,43 @@ function markAcknowledged(room, id) {
   line.element?.classList.remove('waiting');
 }
 
+function deleteMessage(room, id) {
+  const deletion = { room, id };
+  deletions.add(deletion);
+  if (link) sendDeletion(deletion);
+}
+
+function sendDeletion(deletion) {
+  request(link, { do: 'delete', user: me.user, ...deletion }, (answer) => {
+    if (answer.is !== 'lost') deletions.delete(deletion);
+    if (answer.is === 'failed') notify(`Deleting the message failed: ${answer.why}`, '', 8000);
+  });
+}
+
+// Requests the page before the oldest message shown, if the user has scrolled near it.
+function loadOlder() {
+  const name = current;
+  const room = rooms.get(name);
+  if (!link || !room?.before || !room.more || room.loading?.alive || $('log').scrollTop > 200) return;
+  const before = room.before;
+  room.loading = link;
+  request(link, { do: 'older', room: name, before }, (page) => {
+    room.loading = null;
+    if (page.is !== 'older') { setTimeout(loadOlder, 1000); return; }
+    // After a reset or a trim, the page would no longer adjoin the lines.
+    if (room.before === before) {
+      Object.assign(room, { before: page.first ?? before, more: page.more, trimmed: page.trimmed });
+      page.deleted.forEach((deletion) => hide(room, deletion));
+      const older = page.said.filter((said) => !room.deleted.has(keyOf(said)));
+      dropLines(room, (line, index) => index >= room.stored && older.some((said) => said.id === line.id));
+      const fresh = older.filter((said) => !room.ids.has(said.id) && room.ids.add(said.id));
+      room.lines.unshift(...fresh);
+      room.stored += fresh.length;
+    }
+    showLog();
+  });
+}
+
 function handleEvent(conn, event) {
   const done = event.re != null && conn.waiting.get(event.re);
   if (done) {
@@ -173,23 +218,36 @@ function handleEvent(conn, event) {
     done(event);
     return;
   }
+  const room = rooms.get(event.room);
   switch (event.is) {
     case 'welcome': welcome(conn, event); break;
-    case 'said': add(event.room, { ...event.said, origin: event.origin }); break;
-    case 'past':
-      event.said.forEach((said) => add(event.room, { ...said, stored: true }));
-      if (rooms.has(event.room)) rooms.get(event.room).position = event.position;
+    case 'said':
+      add(event.room, { ...event.said, origin: event.origin });
+      if (event.room === current) showLog();
       break;
-    case 'reset': notify(`Some messages in #${event.room} may be missing (${event.cause}).`, '', 8000); break;
-    case 'who': {
-      const room = rooms.get(event.room);
+    case 'past':
+      if (room?.feed !== conn) break;
+      room.before ??= event.first;
+      event.said.forEach((said) => add(event.room, said));
+      event.deleted?.forEach((deletion) => hide(room, deletion));
+      room.position = event.position;
+      if (event.room === current) showLog();
+      break;
+    case 'reset':
+      if (room?.feed !== conn) break;
+      // The missing records may include deletions, and scrolling back must not skip a hole.
+      dropLines(room, (line) => !line.waiting);
+      Object.assign(room, { before: null, more: true, trimmed: false });
+      showLog();
+      notify(`Some messages in #${event.room} may be missing (${event.cause}).`, '', 8000);
+      break;
+    case 'who':
       if (room && (conn === link || !link?.joined.has(event.room) || link.going)) {
         room.people = event.people;
         if (event.room === current) showPeople();
         showTop();
       }
       break;
-    }
     case 'cluster': if (conn === link) { picture = event.picture; showCluster(); showTop(); } break;
     case 'going': move(conn); break;
   }
@@ -198,27 +256,41 @@ function handleEvent(conn, event) {
 // A room's lines are its stored messages in the history's order, then those that the history has yet to confirm.
 function add(name, said) {
   const room = rooms.get(name);
-  if (!room) return;
+  if (!room || room.deleted.has(keyOf(said))) return;
   const known = room.ids.has(said.id);
   if (known && said.user === me.user) markAcknowledged(name, said.id);
   const from = known ? room.lines.findIndex((line) => line.id === said.id) : -1;
-  if (known && (!said.stored || from < room.stored)) return;
-  const place = said.stored ? room.stored++ : room.lines.length;
-  if (place === from) return;
+  if (known && (!said.position || from < room.stored)) return;
+  const line = known ? Object.assign(room.lines.splice(from, 1)[0], { position: said.position }) : said;
   room.ids.add(said.id);
-  said.mine = said.user === me.user;
-  room.lines.splice(place, 0, known ? room.lines.splice(from, 1)[0] : said);
-  const last = place === room.lines.length - 1;
-  if (room.lines.length > MAX_LINES) {
-    room.lines.shift().element?.remove();
-    room.stored = Math.max(0, room.stored - 1);
+  room.lines.splice(said.position ? room.stored++ : room.lines.length, 0, line);
+  const excess = room.lines.length - (name === current && !atEnd() ? MAX_SCROLLED_LINES : MAX_LINES);
+  if (excess > 0) {
+    // One stored line stays, because scrolling back continues from its position.
+    const count = room.stored ? Math.min(excess, room.stored - 1) : excess;
+    dropLines(room, (_, index) => index < count);
+    if (room.stored) Object.assign(room, { before: room.lines[0].position, more: true, trimmed: false });
   }
-  if (name !== current) {
-    if (!known && !said.mine && room.position) room.unread += 1;
-    showRooms();
-    return;
+  if (name === current) return;
+  if (!known && said.user !== me.user && room.position) room.unread += 1;
+  showRooms();
+}
+
+function keyOf({ user, id }) { return JSON.stringify([user, id]); }
+
+// The deletion is remembered, because a broadcast or an older page may still bring its message.
+function hide(room, deletion) {
+  room.deleted.add(keyOf(deletion));
+  dropLines(room, (line) => line.id === deletion.id && line.user === deletion.user);
+}
+
+function dropLines(room, matches) {
+  const dropped = new Set(room.lines.filter(matches));
+  for (const line of dropped) {
+    room.ids.delete(line.id);
+    if (line.position) room.stored -= 1;
   }
-  if (last) appendLine(room.lines.at(-2), said); else showLog();
+  room.lines = room.lines.filter((line) => !dropped.has(line));
 }
 
 // ---- rooms ----------------------------------------------------------------------------------------
@@ -227,7 +299,11 @@ function enterRoom(name) {
   name = name.trim().replace(/^#+/, '').trim();
   if (!name) return;
   if (!rooms.has(name)) {
-    rooms.set(name, { lines: [], stored: 0, position: undefined, ids: new Set(), people: [], unread: 0 });
+    rooms.set(name, {
+      lines: [], stored: 0, ids: new Set(), deleted: new Set(), people: [], unread: 0,
+      position: undefined, feed: null, // the newest record, and the connection that brings the next ones
+      before: null, more: true, trimmed: false, loading: null, // the oldest record, and the state of scrolling back
+    });
     for (const conn of [link, next]) if (conn?.alive && conn.node) joinOver(conn, name);
   }
   selectRoom(name);
@@ -241,6 +317,7 @@ function leaveRoom(name) {
   }
   if (next) promoteIfReady(next);
   if (current === name) selectRoom([...rooms.keys()][0] ?? null);
+  saveSession();
   show();
 }
 
@@ -249,8 +326,14 @@ function selectRoom(name) {
   if (name) rooms.get(name).unread = 0;
   closeDrawers();
   watch();
+  saveSession();
   show();
-  showLog();
+  showLog(true);
+}
+
+function saveSession() {
+  const session = { user: me.user, name: me.name, names: [...rooms.keys()], shown: current };
+  try { sessionStorage.setItem('session', JSON.stringify(session)); } catch { /* storage may be disabled */ }
 }
 
 // ---- rendering ------------------------------------------------------------------------------------
@@ -268,13 +351,8 @@ function avatar(user, name) {
   return node;
 }
 
-function appendLine(before, said) {
-  const log = $('log');
-  const low = log.scrollHeight - log.scrollTop - log.clientHeight < 80;
-  const line = make('li', 'line');
-  said.element = line;
-  if (before && before.user === said.user && before.origin === said.origin && said.at - before.at < 120000) line.classList.add('more');
-  if (said.mine) line.classList.add('mine');
+function makeLine(said) {
+  const line = make('li', said.user === me.user ? 'line mine' : 'line');
   if (said.waiting) line.classList.add('waiting');
   const from = make('div', 'from');
   const name = make('b', '', said.name || 'anonymous');
@@ -286,20 +364,45 @@ function appendLine(before, said) {
   const body = make('p', 'body', said.text);
   body.dir = 'auto';
   line.append(avatar(said.user, said.name || '?'), from, body);
-  log.append(line);
-  $('empty').hidden = true;
-  if (low || said.mine) log.scrollTop = log.scrollHeight;
-  else $('newest').hidden = false;
+  if (said.user === me.user) {
+    const button = make('button', 'delete', 'Delete');
+    button.type = 'button';
+    button.onclick = () => deleteMessage(current, said.id);
+    line.append(button);
+  }
+  return line;
 }
 
-function showLog() {
+function atEnd() { return $('log').scrollHeight - $('log').scrollTop - $('log').clientHeight < 80; }
+
+const trimmedNote = make('li', 'note', 'Older messages are no longer stored.');
+
+// Updates the log in place. It follows the newest message, unless the user is reading older ones.
+function showLog(toEnd = atEnd()) {
   const log = $('log');
-  log.replaceChildren();
-  const lines = rooms.get(current)?.lines ?? [];
-  lines.forEach((said, index) => appendLine(lines[index - 1], said));
+  const room = rooms.get(current);
+  const lines = room?.lines ?? [];
+  const anchor = toEnd ? null : lines.find(({ element }) => element?.offsetTop >= log.scrollTop)?.element;
+  const offset = anchor?.offsetTop - log.scrollTop;
+  if (lines.length && !lines.at(-1).element) $('newest').hidden = false;
+  const wanted = new Set(room?.trimmed ? [trimmedNote] : []);
+  lines.forEach((said, index) => {
+    const before = lines[index - 1];
+    said.element ??= makeLine(said);
+    said.element.classList.toggle('more', before?.user === said.user && before.origin === said.origin && said.at - before.at < 120000);
+    wanted.add(said.element);
+  });
+  for (const element of [...log.children]) if (!wanted.has(element)) element.remove();
+  let place = log.firstChild;
+  for (const element of wanted) {
+    if (element === place) place = place.nextSibling; else log.insertBefore(element, place);
+  }
   $('empty').hidden = lines.length > 0;
-  log.scrollTop = log.scrollHeight;
-  $('newest').hidden = true;
+  if (toEnd) {
+    log.scrollTop = log.scrollHeight;
+    $('newest').hidden = true;
+  } else if (anchor) log.scrollTop = anchor.offsetTop - offset;
+  loadOlder();
 }
 
 function showRooms() {
@@ -521,14 +624,18 @@ $('enter').onsubmit = (event) => {
   me.name = $('name').value.trim();
   if (!me.name || !$('first').value.trim()) { $('login-note').textContent = 'Enter a name and a room.'; return; }
   try { localStorage.setItem('name', me.name); } catch { /* storage may be disabled */ }
+  start($('first').value.split(','));
+};
+
+function start(names, shown) {
   $('login').hidden = true;
   $('app').hidden = false;
-  for (const room of $('first').value.split(',')) enterRoom(room);
-  selectRoom([...rooms.keys()][0] ?? null);
+  for (const room of names) enterRoom(room);
+  selectRoom(shown ?? [...rooms.keys()][0] ?? null);
   connect(home);
   show();
   $('text').focus();
-};
+}
 
 $('add-room').onsubmit = (event) => {
   event.preventDefault();
@@ -556,14 +663,21 @@ $('text').onkeydown = (event) => {
   if (event.key === 'Enter' && !event.shiftKey && !event.isComposing) { event.preventDefault(); $('say').requestSubmit(); }
 };
 $('newest').onclick = () => { $('log').scrollTop = $('log').scrollHeight; $('newest').hidden = true; };
-let atEnd = true;
+let following = true;
 $('log').onscroll = () => {
-  const log = $('log');
-  atEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
-  if (atEnd) $('newest').hidden = true;
+  following = atEnd();
+  if (following) $('newest').hidden = true;
+  loadOlder();
 };
 // Keep the newest message visible when a banner, the on-screen keyboard or a rotation resizes the log.
-new ResizeObserver(() => { if (atEnd) $('log').scrollTop = $('log').scrollHeight; }).observe($('log'));
+new ResizeObserver(() => { if (following) $('log').scrollTop = $('log').scrollHeight; }).observe($('log'));
 
 try { $('name').value = localStorage.getItem('name') ?? ''; } catch { /* storage may be disabled */ }
 $('name').focus();
+
+let session = null;
+try { session = JSON.parse(sessionStorage.getItem('session')); } catch { /* storage may be disabled */ }
+if (session) {
+  Object.assign(me, { user: session.user, name: session.name });
+  start(session.names, session.shown);
+}
