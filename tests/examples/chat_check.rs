@@ -101,14 +101,17 @@ async fn an_overflow_closes_the_socket_without_a_hole() {
     let (_sink, mut stream) = binary_client(&cluster).await;
     flood(&cluster, 120).await;
     for number in 0.. {
-        match next_frame(&mut stream).await {
-            Frame::Close(close) => return assert_eq!(close.unwrap().code, CloseCode::Again),
-            frame => {
-                let item = BinaryItem::read(&mut frame.into_data()).unwrap();
-                assert!(matches!(item, BinaryItem::Deliver { payload, .. } if payload[0] == number));
+        match BinaryItem::read(&mut next_frame(&mut stream).await.into_data()).unwrap() {
+            BinaryItem::Deliver { payload, .. } => assert_eq!(payload[0], number),
+            last => {
+                assert_eq!(last, BinaryItem::Failed { room: 0, why: "gap: messages are missing".into() });
+                break;
             }
         }
     }
+    assert!(
+        matches!(next_frame(&mut stream).await, Frame::Close(Some(close)) if close.code == CloseCode::Again)
+    );
 }
 
 #[tokio::test]

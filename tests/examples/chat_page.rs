@@ -134,6 +134,9 @@ async fn a_message_typed_on_node_1_appears_on_node_3() {
     let lists: Vec<String> = serde_json::from_value(browser.eval(&grace, "lists").await).unwrap();
     let mut since_linus = lists.iter().skip_while(|list| *list == "Ada,Grace");
     assert!(since_linus.all(|list| list == "Ada,Grace,Linus"), "{lists:?}");
+    // A reset may have skipped a deletion, so the page drops its messages.
+    cluster.first().unwrap().history.clear("lobby").await.unwrap();
+    browser.until(&grace, &format!("{LOG}.length === 0")).await;
     if let Ok(folder) = std::env::var("MUSTER_SHOTS") {
         shots(&mut browser, &cluster, Path::new(&folder)).await;
     }

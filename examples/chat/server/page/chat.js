@@ -383,7 +383,9 @@ function showLog(toEnd = atEnd()) {
   const room = rooms.get(current);
   const lines = room?.lines ?? [];
   const anchor = toEnd ? null : lines.find(({ element }) => element?.offsetTop >= log.scrollTop)?.element;
-  const offset = anchor?.offsetTop - log.scrollTop;
+  // Measured at the bottom, because a line loses its heading when an older one of the same user arrives.
+  const bottom = () => anchor.offsetTop + anchor.offsetHeight;
+  const offset = anchor && bottom() - log.scrollTop;
   if (lines.length && !lines.at(-1).element) $('newest').hidden = false;
   const wanted = new Set(room?.trimmed ? [trimmedNote] : []);
   lines.forEach((said, index) => {
@@ -401,7 +403,7 @@ function showLog(toEnd = atEnd()) {
   if (toEnd) {
     log.scrollTop = log.scrollHeight;
     $('newest').hidden = true;
-  } else if (anchor) log.scrollTop = anchor.offsetTop - offset;
+  } else if (anchor) log.scrollTop = bottom() - offset;
   loadOlder();
 }
 
