@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use muster_router::history::Start;
+use muster_router::history::{History, Start};
 use serde_json::json;
 
 use crate::browser::Browser;
@@ -122,9 +122,9 @@ async fn a_message_typed_on_node_1_appears_on_node_3() {
         logs.push(browser.eval(page, LOG).await);
     }
     assert!(logs.iter().all(|log| *log == logs[0]), "{logs:?}");
-    refresh_scroll_and_delete(&mut browser, [&ada, &grace, &late]).await;
-    let stored =
-        cluster.first().unwrap().history.read("lobby", Start::Last(1000), 1000).await.unwrap().messages;
+    let history = cluster.first().unwrap().history.clone();
+    refresh_scroll_and_delete(&mut browser, &history, [&ada, &grace, &late]).await;
+    let stored = history.read("lobby", Start::Last(1000), 1000).await.unwrap().messages;
     assert!(
         stored.len() > 220
             && !stored.iter().any(|it| String::from_utf8_lossy(it.payload()).contains("password"))
@@ -135,7 +135,7 @@ async fn a_message_typed_on_node_1_appears_on_node_3() {
     let mut since_linus = lists.iter().skip_while(|list| *list == "Ada,Grace");
     assert!(since_linus.all(|list| list == "Ada,Grace,Linus"), "{lists:?}");
     // A reset may have skipped a deletion, so the page drops its messages.
-    cluster.first().unwrap().history.clear("lobby").await.unwrap();
+    history.clear("lobby").await.unwrap();
     browser.until(&grace, &format!("{LOG}.length === 0")).await;
     if let Ok(folder) = std::env::var("MUSTER_SHOTS") {
         shots(&mut browser, &cluster, Path::new(&folder)).await;
@@ -145,13 +145,18 @@ async fn a_message_typed_on_node_1_appears_on_node_3() {
 }
 
 /// Linus refreshes his page and scrolls back while Ada writes. Then he deletes messages while Ada is disconnected.
-async fn refresh_scroll_and_delete(browser: &mut Browser, [ada, grace, linus]: [&str; 3]) {
+async fn refresh_scroll_and_delete(browser: &mut Browser, history: &History, [ada, grace, linus]: [&str; 3]) {
     let secrets = ["my <i>password</i>", "my other password"];
     for secret in secrets {
         browser.say(linus, secret).await;
     }
     browser.until(ada, "rooms.get('lobby').stored === 10").await;
-    browser.eval(ada, "for (let n = 0; n < 210; n++) say(`<u>filler</u> ${n}`)").await;
+    let filler = |number| {
+        let (id, text) = (format!("filler-{number}"), format!("<u>filler</u> {number}"));
+        let entry = json!({ "origin": "n2", "id": id, "user": "bot", "name": "Bot", "text": text, "at": 0 });
+        history.publish("lobby", entry.to_string())
+    };
+    futures_util::future::try_join_all((0..210).map(filler)).await.unwrap();
     browser.until(linus, "rooms.get('lobby').stored === 220").await;
     browser.reload(linus).await;
     browser.until(linus, &format!("link && {LOG}.length === 100")).await;
