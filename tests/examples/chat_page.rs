@@ -129,11 +129,6 @@ async fn a_message_typed_on_node_1_appears_on_node_3() {
         stored.len() > 220
             && !stored.iter().any(|it| String::from_utf8_lossy(it.payload()).contains("password"))
     );
-    // Neither the moves nor the refresh showed anyone as offline.
-    browser.until(&grace, "lists.at(-1) === 'Ada,Grace,Linus'").await;
-    let lists: Vec<String> = serde_json::from_value(browser.eval(&grace, "lists").await).unwrap();
-    let mut since_linus = lists.iter().skip_while(|list| *list == "Ada,Grace");
-    assert!(since_linus.all(|list| list == "Ada,Grace,Linus"), "{lists:?}");
     // A reset may have skipped a deletion, so the page drops its messages.
     history.clear("lobby").await.unwrap();
     browser.until(&grace, &format!("{LOG}.length === 0")).await;
@@ -175,6 +170,12 @@ async fn refresh_scroll_and_delete(browser: &mut Browser, history: &History, [ad
     browser.until(ada, "rooms.get('lobby').stored === 222").await;
     let mut expected: Vec<String> = serde_json::from_value(browser.eval(ada, LOG).await).unwrap();
     assert_eq!(browser.eval(linus, LOG).await, json!(expected));
+
+    // Neither the moves nor the refresh showed anyone as offline.
+    browser.until(grace, "lists.at(-1) === 'Ada,Grace,Linus'").await;
+    let lists: Vec<String> = serde_json::from_value(browser.eval(grace, "lists").await).unwrap();
+    let mut since_linus = lists.iter().skip_while(|list| *list == "Ada,Grace");
+    assert!(since_linus.all(|list| list == "Ada,Grace,Linus"), "{lists:?}");
 
     // Linus can delete the messages that he sent before the refresh, and nobody else can.
     assert_eq!(browser.eval(linus, "document.querySelectorAll('.delete').length").await, 2);
