@@ -1,7 +1,7 @@
 //! [`Inbox`]: one member with one mailbox, in any number of groups.
 
 use std::borrow::Borrow;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::future::poll_fn;
 use std::hash::{Hash, Hasher};
@@ -66,9 +66,19 @@ struct Shared {
     driver: Weak<Driver>,
     id: MemberId,
     mailbox: Arc<Mailbox>,
-    /// Each entry stands for one guard of its membership. Its lock comes before the registry's and the mailbox's.
-    joined: Mutex<HashSet<Joined>>,
+    /// This lock comes before a call's, the registry's and the mailbox's.
+    groups: Mutex<Groups>,
 }
+
+#[derive(Default)]
+struct Groups {
+    /// Each entry stands for one guard of its membership.
+    joined: HashSet<Joined>,
+    calls: Vec<Weak<Call>>,
+}
+
+/// The groups of a join in progress that have not been left since, with the guards that it has so far.
+type Call = Mutex<HashMap<Group, Option<Membership>>>;
 
 /// A membership, keyed by its group. The handle takes a third of the space of a name.
 struct Joined(Member);
@@ -108,7 +118,7 @@ impl Muster {
         if !driver.registry.add_inbox(id.number, &mailbox) {
             mailbox.close(if driver.is_stopped() { ClosedReason::Stopped } else { ClosedReason::Superseded });
         }
-        let shared = Shared { driver: Arc::downgrade(driver), id, mailbox, joined: Mutex::default() };
+        let shared = Shared { driver: Arc::downgrade(driver), id, mailbox, groups: Mutex::default() };
         Inbox(InboxHandle(Arc::new(shared)))
     }
 }
@@ -166,15 +176,20 @@ impl InboxHandle {
     }
 
     /// Leaves `group` at once. Returns `false` if the inbox was not in it. Buffered messages remain readable.
+    ///
+    /// This also undoes a join of `group` that is still in progress, whose call goes on with its other groups.
     pub fn leave(&self, group: impl AsRef<[u8]>) -> bool {
-        let left = {
-            let mut joined = self.0.joined.lock();
+        let (left, calls) = {
+            let Groups { joined, calls } = &mut *self.0.groups.lock();
             if joined.len() < joined.capacity() / 8 {
                 joined.shrink_to_fit();
             }
-            joined.take(group.as_ref())
+            let calls = calls.iter().filter_map(Weak::upgrade);
+            let calls: Vec<_> =
+                calls.map(|call| (call.clone(), call.lock().remove(group.as_ref()))).collect();
+            (joined.take(group.as_ref()), calls)
         };
-        left.map(|left| self.release(&left)).is_some()
+        left.map(|left| self.release(&left)).is_some() || calls.iter().any(|(_, guard)| guard.is_some())
     }
 
     /// Leaves each of `groups`, like [`InboxHandle::leave`].
@@ -185,7 +200,7 @@ impl InboxHandle {
     /// Returns the groups that the inbox has joined, sorted. A closed inbox has none.
     pub fn groups(&self) -> Vec<Group> {
         let mut groups: Vec<Group> = match self.0.mailbox.closed() {
-            None => self.0.joined.lock().iter().map(|joined| joined.0.group().clone()).collect(),
+            None => self.0.groups.lock().joined.iter().map(|joined| joined.0.group().clone()).collect(),
             Some(_) => Vec::new(),
         };
         groups.sort_unstable();
@@ -201,7 +216,7 @@ impl InboxHandle {
     /// Leaves all groups and refuses further joins. The stream yields the buffered items and then ends.
     pub fn close(&self) {
         self.0.mailbox.close(ClosedReason::Left);
-        let joined = Vec::from_iter(std::mem::take(&mut *self.0.joined.lock()));
+        let joined = Vec::from_iter(std::mem::take(&mut self.0.groups.lock().joined));
         joined.iter().for_each(|joined| self.release(joined));
         self.0.driver.upgrade().inspect(|driver| driver.registry.remove_inbox(self.0.id.number));
     }
@@ -222,13 +237,23 @@ impl InboxHandle {
             self.0.driver.upgrade().filter(|driver| !driver.is_stopped()).ok_or(JoinError::Stopped)?;
         groups.iter().try_for_each(|group| group.check(driver.config.max_group_len))?;
         self.check_open(&driver)?;
-        let mut guards = Vec::with_capacity(groups.len());
+        let call = Arc::new(Call::new(groups.iter().map(|group| (group.clone(), None)).collect()));
+        {
+            let calls = &mut self.0.groups.lock().calls;
+            calls.retain(|call| call.strong_count() > 0);
+            calls.push(Arc::downgrade(&call));
+        }
+        // Returns a guard that is not needed, so that it is dropped outside the lock.
+        let keep = |guard: Membership| match call.lock().get_mut(guard.group()) {
+            Some(slot) => slot.replace(guard),
+            None => Some(guard),
+        };
         for chunk in groups.chunks(CONCURRENT_JOINS) {
             let mut joins: Vec<_> = chunk.iter().map(|group| Box::pin(self.guard(&driver, group))).collect();
             poll_fn(|context| {
                 let mut outcome = Ok(());
                 joins.retain_mut(|join| match join.as_mut().poll(context) {
-                    Poll::Ready(Ok(guard)) => (guards.push(guard), false).1,
+                    Poll::Ready(Ok(guard)) => (drop(keep(guard)), false).1,
                     Poll::Ready(Err(error)) => (outcome = Err(error), false).1,
                     Poll::Pending => true,
                 });
@@ -237,9 +262,11 @@ impl InboxHandle {
             .await?;
         }
         // Under the lock, so that `close` either finds these entries or has closed the mailbox before.
-        let mut joined = self.0.joined.lock();
+        let Groups { joined, calls } = &mut *self.0.groups.lock();
+        calls.retain(|other| other.strong_count() > 0 && other.as_ptr() != Arc::as_ptr(&call));
+        calls.shrink_to_fit();
         self.check_open(&driver)?;
-        for guard in &mut guards {
+        for guard in call.lock().values_mut().flatten() {
             let member = driver.registry.member(guard.group(), self.0.id.number);
             if member.is_some_and(|member| joined.insert(Joined(member))) {
                 guard.forget();
@@ -290,7 +317,7 @@ impl Drop for Inbox {
 
 impl fmt::Debug for InboxHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let groups = self.0.joined.lock().len();
+        let groups = self.0.groups.lock().joined.len();
         f.debug_struct("Inbox")
             .field("id", self.id())
             .field("groups", &groups)
