@@ -61,7 +61,7 @@ impl Gap {
 
     /// Returns the gap for a message that a mailbox has dropped.
     pub(super) fn dropped(message: &Message) -> Self {
-        Self { group: Some(message.group().clone()), ..Self::known(GapCause::Overflow, None, 1) }
+        Self { group: message.sole_group().cloned(), ..Self::known(GapCause::Overflow, None, 1) }
     }
 
     /// Marks the gap as that of a sweep. The numbers of sweeps begin at 1 and ascend.
@@ -82,8 +82,8 @@ impl Gap {
 
     /// Returns the group whose messages are affected, or `None` if the gap concerns all groups of the member.
     ///
-    /// A lost peer concerns all groups. So does the gap that results if more than 64 groups of an
-    /// [`Inbox`](crate::Inbox) have unread gaps in one place.
+    /// A lost peer concerns all groups. So does a broadcast to several groups that a full mailbox has dropped, and the
+    /// gap that results if more than 64 groups of an [`Inbox`](crate::Inbox) have unread gaps in one place.
     pub fn group(&self) -> Option<&Group> {
         self.group.as_ref()
     }

@@ -32,8 +32,11 @@ impl Joint {
     ) -> (Vec<Message>, Arc<Self>) {
         let (groups, headers) = group_list::split(headers);
         let held = groups.filter(|group| node.holds(group.as_bytes()));
-        let messages: Vec<_> =
+        let mut messages: Vec<_> =
             held.map(|group| Message::new(group, payload.clone(), id.clone(), headers.to_vec())).collect();
+        if messages.len() > 1 {
+            messages.iter_mut().for_each(Message::set_joint);
+        }
         let (jobs, unfinished) = (messages.len(), AtomicUsize::new(messages.len()));
         (messages, Arc::new(Self { reached: Mutex::default(), jobs, unfinished }))
     }

@@ -36,6 +36,8 @@ struct Shared {
     headers: Vec<(String, Bytes)>,
     /// The bytes of the payload and the headers.
     size: usize,
+    /// The broadcast also addresses other groups that this node holds.
+    is_joint: bool,
 }
 
 /// Returns the bytes of a broadcast's payload, header names and header values.
@@ -54,7 +56,20 @@ impl Message {
     ) -> Self {
         let payload = payload.into();
         let size = content_size(&payload, &headers);
-        Self { shared: Arc::new(Shared { group: group.into(), payload, id, headers, size }), gap: 0 }
+        let shared = Shared { group: group.into(), payload, id, headers, size, is_joint: false };
+        Self { shared: Arc::new(shared), gap: 0 }
+    }
+
+    /// Marks a new message as one that stands for several groups.
+    pub(super) fn set_joint(&mut self) {
+        if let Some(shared) = Arc::get_mut(&mut self.shared) {
+            shared.is_joint = true;
+        }
+    }
+
+    /// Returns the group, unless the message stands for several.
+    pub(super) fn sole_group(&self) -> Option<&Group> {
+        (!self.shared.is_joint).then_some(&self.shared.group)
     }
 
     /// Turns this message into another one of the same batch. Reuses the allocation if no member has kept it.

@@ -26,7 +26,7 @@ impl Muster {
     /// A member that is in several of the groups, such as an [`Inbox`](crate::Inbox), receives the message in one of
     /// them, which [`Message::group`](crate::Message::group) names. The message follows this caller's earlier
     /// broadcasts to that group, and precedes those that it makes to any of the groups after the call. If it is lost,
-    /// each group has a gap.
+    /// each group has a gap, or one gap concerns all.
     ///
     /// With two or more groups, the broadcast bypasses the routers: every node gets one copy with the list of groups,
     /// and the receipt says [`Decision::Flooded`]. An empty list sends nothing.

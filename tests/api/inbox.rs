@@ -76,6 +76,41 @@ async fn a_bulk_join_takes_one_round_trip_and_is_undone_whole() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leave_undoes_a_join_in_progress() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    network.rule("*", "*", Fault::Delay(20 * MILLISECOND..21 * MILLISECOND));
+    let [near, far, kept] =
+        [("a", "near"), ("b", "far"), ("b", "kept")].map(|it| group_routed_by(&a, it.0, it.1));
+    let mut inbox = a.inbox();
+    let leave = async {
+        sleep(MILLISECOND).await;
+        assert!(inbox.leave(&near) && inbox.leave(&far) && !inbox.leave(&near));
+        assert_eq!(a.local_member_count(&near), 0);
+    };
+    tokio::join!(inbox.join_all([&near, &far, &kept]), leave).0.unwrap();
+    for group in [&near, &far, &kept] {
+        b.broadcast(group, "x").await.unwrap();
+    }
+    assert_eq!((read(&mut inbox), inbox.groups()), (vec![format!("{kept}:x")], vec![Group::from(&kept)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_broadcast_to_several_groups_is_a_gap_for_all() {
+    let a = start(&Network::new(), "a").await;
+    for (overflow, expected) in
+        [(Overflow::DropNewest, ["x:first", "*-1"]), (Overflow::DropOldest, ["*-1", "x:second"])]
+    {
+        let mut inbox = a.inbox_with(MailboxOptions::default().capacity(1).overflow(overflow));
+        inbox.join_all(["x", "y"]).await.unwrap();
+        for payload in ["first", "second"] {
+            a.broadcast_to_groups(["x", "y"], payload, BroadcastOptions::default()).await.unwrap();
+        }
+        assert_eq!(read(&mut inbox), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_inbox_without_groups_ends_with_its_scope() {
     let a = start(&Network::new(), "a").await;
     let mut inbox = a.inbox();
