@@ -49,16 +49,16 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
         until_at_rest(cluster, all)?;
         cluster.apply(Step::Time(3000 + timeout_ms as u16))?;
     }
-    cluster.check_at_rest()?;
+    check_between_messages(cluster)?;
     cluster.account()?;
     probe(cluster, &mut random)?;
-    cluster.check_at_rest()?;
+    check_between_messages(cluster)?;
 
     // A tombstone expires once every owner has it and its time to live has passed.
     let ttl = cluster.setup().config.tombstone_ttl;
     if ttl < Duration::from_secs(30) {
         cluster.run_for(2 * ttl + Duration::from_secs(10))?;
-        cluster.check_at_rest()?;
+        check_between_messages(cluster)?;
         let (tombstones, kept) = cluster.leftovers();
         // A cluster with too few nodes to write purges nothing.
         if tombstones > 0 && cluster.may_write() {
@@ -69,6 +69,18 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
         }
     }
     Ok(took)
+}
+
+/// Checks the cluster once no message is in flight. A timer can begin an epoch long after the last fault: a primary
+/// skips ahead when the grace period of an absent node ends.
+fn check_between_messages(cluster: &mut Cluster) -> Result<(), Violation> {
+    for _ in 0..100 {
+        if cluster.links_are_empty() {
+            break;
+        }
+        cluster.apply(Step::Time(1))?;
+    }
+    cluster.check_at_rest()
 }
 
 /// Advances time until the cluster is at rest, and returns how long that took. With `all`, restarts every

@@ -205,7 +205,7 @@ impl Cluster {
     }
 
     /// Ignores links to stopped nodes, whose frames are never delivered.
-    fn links_are_empty(&self) -> bool {
+    pub(in crate::testing::cache) fn links_are_empty(&self) -> bool {
         let running = |(a, b): &(usize, usize)| self.slots[*a].running && self.slots[*b].running;
         self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.is_idle())
     }
