@@ -27,7 +27,7 @@ const fn ms(millis: usize) -> Duration {
 pub(crate) fn run_loads(seed: u64, rules: Rules) -> Result<u64, Violation> {
     let mut random = Random::new(seed);
     let mut config = CacheConfig::new("c").partitions(2);
-    if cfg!(feature = "consensus") && seed % 2 == 0 {
+    if cfg!(feature = "consensus") && seed.is_multiple_of(2) {
         config = config.write_mode(WriteMode::Strong).expected_nodes(Some(3));
     }
     let mut cluster = Harness::new(4, config, rules, seed)?;
@@ -139,8 +139,9 @@ pub(crate) fn run_full_split(seed: u64, rules: Rules) -> Result<u64, Violation> 
 fn check(run: fn(u64, Rules) -> Result<u64, Violation>) {
     let (first, runs) = (number("SIM_SEED").unwrap_or(1), number("SIM_RUNS").unwrap_or(sized(2, 200)));
     let run = |seed| {
-        run(seed, Rules::all())
-            .unwrap_or_else(|fault| panic!("{fault}\nreplay with SIM_SEED={seed} SIM_RUNS=1"))
+        let outcome = run(seed, Rules::all()).map_err(|fault| fault.to_string());
+        assert!(outcome.is_ok(), "{outcome:?}\nreplay with SIM_SEED={seed} SIM_RUNS=1");
+        outcome.unwrap_or(0)
     };
     let exercised: u64 = (first..first + runs).map(run).sum();
     assert!(exercised >= runs, "{exercised} in {runs} runs");

@@ -505,11 +505,9 @@ impl Storm {
             87 if faulty && self.net.channels[a][b].dying => self.down(a, b),
             88 | 89 => self.up(a, b),
             90 | 91 if faulty && self.net.channels[a][b].connected && !self.net.channels[a][b].suspect => {
-                self.net.channels[a][b].suspect = true;
                 self.net.channels[a][b].blocked = self.random.one_in(2);
                 self.net.channels[b][a].blocked = self.net.channels[b][a].connected && self.random.one_in(2);
-                let peer = self.net.peer(b);
-                self.step(a, |relay, out| relay.handle_peer_suspect(&peer, out));
+                self.suspect(a, b);
             }
             92..95 if faulty => self.resume(a, b),
             95 if faulty => {
@@ -551,6 +549,12 @@ impl Storm {
             _ if a != b => self.deliver(a, b),
             _ => {}
         }
+    }
+
+    fn suspect(&mut self, a: usize, b: usize) {
+        self.net.channels[a][b].suspect = true;
+        let peer = self.net.peer(b);
+        self.step(a, |relay, out| relay.handle_peer_suspect(&peer, out));
     }
 
     fn resume(&mut self, a: usize, b: usize) {
@@ -677,13 +681,21 @@ fn random_faults_cause_no_loss_duplicate_or_leak() {
     println!("{begun} broadcasts in {seeds} storms, {batched} batched deliveries");
 }
 
-/// Runs without faults but with varying link delays. Membership changes only between the traffic phases.
-fn run_calm(seed: u64, rules: Rules) {
+/// Runs without faults but with varying link delays. Membership changes only between the traffic phases. With
+/// `suspicions`, the router briefly suspects other nodes, whose links keep working.
+fn run_calm(seed: u64, rules: Rules, suspicions: bool) {
     let nodes = 3 + (seed / 8 % 2) as usize;
     let mut storm = Storm::new(seed, nodes, rules);
     (storm.net.capacity, storm.fixed_router) = (usize::MAX, Some(0));
     for _ in 0..3 {
-        (0..500).for_each(|_| storm.calm_step());
+        for step in 0..500 {
+            let other = 1 + step / 20 % (nodes - 1);
+            match step % 20 {
+                0 if suspicions => storm.suspect(0, other),
+                10 if suspicions => storm.resume(0, other),
+                _ => storm.calm_step(),
+            }
+        }
         storm.quiesce();
         (0..nodes).for_each(|n| storm.join_or_leave(n));
     }
@@ -691,7 +703,12 @@ fn run_calm(seed: u64, rules: Rules) {
 
 #[test]
 fn order_is_preserved_without_faults() {
-    (0..300).for_each(|seed| run_calm(seed, Rules::all()));
+    (0..300).for_each(|seed| run_calm(seed, Rules::all(), false));
+}
+
+#[test]
+fn order_is_preserved_while_the_router_suspects_holders() {
+    (0..50).for_each(|seed| run_calm(seed, Rules::all(), true));
 }
 
 /// Mutation test: the storm must detect each relay mutation, by the property that it is expected to violate.
@@ -715,7 +732,8 @@ fn random_faults_detect_every_relay_mutation() {
     ] {
         let found = (0..300).any(|seed| {
             let storm = || match mutation {
-                Mutation::HotOvertakes => run_calm(seed, Rules::broken(mutation)),
+                Mutation::HotOvertakes => run_calm(seed, Rules::broken(mutation), false),
+                Mutation::ForwardOvertakesResend => run_calm(seed, Rules::broken(mutation), true),
                 _ => drop(run(seed, Rules::broken(mutation))),
             };
             let Err(why) = std::panic::catch_unwind(storm) else { return false };

@@ -319,28 +319,21 @@ fn tombstones_expire() {
     let ttl = Duration::from_secs(20);
     let config = CacheConfig::new("c").max_partition_bytes(100_000).tombstone_ttl(ttl);
     let mut net = Net::new(2, 2, config);
-    let mut ticket = 0;
-    let full = loop {
-        ticket += 2;
-        let key = ticket as i64;
-        if let Err(error) = net.write(ticket, &put(key)) {
-            break error;
-        }
-        net.write(ticket + 1, &WriteOp::DeleteKeys(vec![key.into()])).unwrap();
-        assert!(ticket < 10_000);
-    };
-    assert!(matches!(full, CacheError::TooLarge { .. }), "{full}");
+    // These tombstones would fill the partition several times, so the oldest make way.
+    for key in 0..5_000 {
+        net.write(2 * key as u64 + 2, &put(key)).unwrap();
+        net.write(2 * key as u64 + 3, &WriteOp::DeleteKeys(vec![key.into()])).unwrap();
+    }
     let held = |net: &Net| [0, 1].map(|node| net.copy(node).store().tombstones());
     let many = held(&net);
-    assert!(many[0] > 100 && many[0] == many[1], "{many:?}");
+    assert!(many.iter().all(|held| (100..2_000).contains(held)), "{many:?}");
     assert!(net.copy(0).store().is_empty());
     net.wait(19_000);
-    assert_eq!(held(&net), many, "no tombstone is purged before its TTL");
-    assert_eq!(net.write(1, &put(ticket as i64)), Err(full));
+    assert_eq!(held(&net), many, "a tombstone that fits is kept for its TTL");
     // Every owner purges, without any write.
     net.wait(8_000);
     assert_eq!(held(&net), [0, 0]);
-    net.write(1, &put(ticket as i64)).unwrap();
+    net.write(1, &put(0)).unwrap();
     assert!(net.nodes.values().all(|copy| copy.poll_timeout().is_none_or(|at| at > net.now + ttl)), "idle");
 }
 
