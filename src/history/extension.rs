@@ -1,16 +1,20 @@
-//! The part that a scope's histories take in its life cycle: their sweepers, and the publishes that a drain
+//! The part that a scope's histories take in its life cycle: their sweepers and handlers, and the publishes that a drain
 //! waits for.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::sync::{Arc, Weak};
 
 use tokio::task::AbortHandle;
 
 use super::shared::Shared;
-use super::sweeper;
+use super::{checker, sweeper};
+use crate::cache::Cache;
 use crate::cache::operation::log::MergeMutation;
 use crate::driver::Driver;
 use crate::driver::extension::{Extension, HandOver};
+use crate::muster::Muster;
+use crate::requests::Handler;
 use crate::sync::Mutex;
 
 /// A publish holds one from its first poll until it has finished.
@@ -20,6 +24,7 @@ pub(super) type Accepted = Arc<()>;
 pub(crate) struct Histories {
     /// By the name of the history.
     sweepers: Mutex<BTreeMap<String, AbortHandle>>,
+    handlers: Mutex<Vec<Handler>>,
     /// Shared by the publishes since the last call of `drain`, which therefore does not wait for later ones.
     accepted: Mutex<Accepted>,
     before_drain: Mutex<Vec<Weak<()>>>,
@@ -28,6 +33,13 @@ pub(crate) struct Histories {
 impl Histories {
     pub(super) fn accept(&self) -> Accepted {
         self.accepted.lock().clone()
+    }
+
+    /// Answers the queries about the history in `cache`, unless that has begun already.
+    pub(super) fn serve(&self, muster: &Muster, cache: &Cache) {
+        let (name, cache) = (cache.name(), cache.clone());
+        let handler = muster.serve(name, move |request| ready(checker::answer(&cache, &request.payload)));
+        self.handlers.lock().extend(handler);
     }
 
     /// Starts the sweeper of a history, in place of one with earlier options.

@@ -4,8 +4,9 @@
 //! at a time, and its page goes to every subscriber that it serves.
 //!
 //! The feed *checks* the log, by reading on from the end of the window,
-//! * when a hole has been open for [`REORDER_WAIT`], and
-//! * after a [disturbance](Feed::disturb), and then at growing intervals up to [`MAX_INTERVAL`]. The repeats
+//! * when a hole has been open for [`REORDER_WAIT`],
+//! * when a [round](super::rounds) finds that the log differs, and
+//! * after a [disturbance](Feed::disturb) of its own, and then at growing intervals below [`MAX_INTERVAL`]. The repeats
 //!   find an append that was still in flight, and the result of a merge.
 //!
 //! # Invariants
@@ -29,9 +30,10 @@ use crate::cache::operation::log::{LogPage, Mark};
 /// How long the notices of several publishers get to arrive in order.
 const REORDER_WAIT: Duration = Duration::from_millis(20);
 /// The interval between the first two checks after a disturbance, and the pause after a failed read.
-const MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval between checks in an undisturbed cluster, and the time that a message stays in the window.
-const MAX_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between rounds in an undisturbed cluster, and the time that a message stays in the window.
+pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(30);
+const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The next step of a subscriber.
 #[derive(Debug)]
@@ -105,6 +107,11 @@ impl Feed {
         self.window.as_ref().map(Window::end)
     }
 
+    /// Returns the identity that the log's head has if the feed has missed nothing.
+    pub(super) fn identity(&self) -> Option<Mark> {
+        self.end().map(|end| end.with_stamp(self.stamp))
+    }
+
     pub(super) fn is_closed(&self) -> bool {
         self.closed
     }
@@ -160,9 +167,14 @@ impl Feed {
 // Inputs.
 impl Feed {
     /// Schedules checks, because notices may be missing or the log may have been replaced.
-    pub(super) fn disturb(&mut self, now: Duration) {
-        self.check_at = self.check_at.min(now);
+    fn disturb(&mut self, now: Duration) {
+        self.check(now);
         self.interval = MIN_INTERVAL;
+    }
+
+    /// Schedules one check.
+    pub(super) fn check(&mut self, now: Duration) {
+        self.check_at = self.check_at.min(now);
     }
 
     pub(super) fn handle_notice(&mut self, notice: Notice, now: Duration) {
@@ -240,7 +252,7 @@ impl Feed {
 impl Feed {
     fn next_check(&self) -> Duration {
         let enabled = self.window.is_none() || !self.rules.breaks(Mutation::NoCheck);
-        let check_at = if enabled { self.check_at } else { Duration::from_secs(u32::MAX.into()) };
+        let check_at = if enabled { self.check_at } else { NEVER };
         self.hole_until.map_or(check_at, |hole_until| hole_until.min(check_at))
     }
 
@@ -266,7 +278,7 @@ impl Feed {
             return wanted;
         }
         if self.check_at <= now {
-            self.check_at = now + self.interval;
+            self.check_at = if self.interval < MAX_INTERVAL { now + self.interval } else { NEVER };
             self.interval = (self.interval * 4).min(MAX_INTERVAL);
         }
         // These batches are committed, so the page covers them unless they are from another log.

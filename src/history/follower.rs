@@ -1,23 +1,26 @@
 //! The task that drives the [`Feed`] of one group while it has subscribers on this node.
 //!
 //! The task joins the group before its first read, so each later append reaches it as a notice or a gap. A
-//! publisher that shuts down in order between append and broadcast raises no gap, but it changes the view.
+//! publisher that shuts down in order between append and broadcast raises no gap, but it changes the view. The
+//! [`Checker`] handles that, and the possible gaps, for all groups together.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep_until;
 
 use super::HistoryError;
+use super::checker::Checker;
 use super::feed::{Feed, Next};
 use super::notice::Notice;
 use super::shared::Shared;
-use crate::cache::CacheError;
 use crate::cache::operation::log::{LogPage, Mark};
+use crate::cache::{CacheError, PartitionId};
 use crate::delivery::{ClosedReason, Received};
 use crate::muster::Subscription;
 use crate::sync::Mutex;
@@ -30,11 +33,13 @@ type ExtentSender = oneshot::Sender<Result<Arc<LogPage>, HistoryError>>;
 type Read = Pin<Box<dyn Future<Output = Result<LogPage, CacheError>> + Send>>;
 
 /// The subscribers' handle to the task, which ends when the last one is dropped.
-pub(super) struct Follower(Arc<Inner>);
+pub(super) struct Follower(Arc<Followed>, #[allow(dead_code, reason = "the last one ends it")] Arc<Checker>);
 
-struct Inner {
+/// The state of a followed group.
+pub(super) struct Followed {
     shared: Arc<Shared>,
-    group: Group,
+    pub(super) group: Group,
+    pub(super) partition: PartitionId,
     state: Mutex<State>,
     /// Wakes the task.
     work: Notify,
@@ -59,14 +64,15 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
         return follower.clone();
     }
     let feed = Feed::new(shared.config.max_age, shared.config.rules);
-    let inner = Arc::new(Inner {
+    let inner = Arc::new(Followed {
         shared: shared.clone(),
         group: group.clone(),
+        partition: shared.partition_of(group),
         state: Mutex::new(State { feed, joining: Vec::new(), error: CacheError::Stopped.into() }),
         work: Notify::new(),
         abandoned: AtomicBool::new(false),
     });
-    let follower = Arc::new(Follower(inner.clone()));
+    let follower = Arc::new(Follower(inner.clone(), shared.checker()));
     followers.insert(group.clone(), Arc::downgrade(&follower));
     drop(followers);
     shared.driver.spawn_untracked(Task { inner, read: None, joining: Vec::new() }.run());
@@ -77,7 +83,7 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
 pub(super) fn notify(shared: &Shared, group: &Group, notice: Notice) {
     let follower = shared.followers.lock().get(group).cloned();
     if let Some(follower) = follower.as_ref().and_then(Weak::upgrade) {
-        follower.0.update(|state| state.feed.handle_notice(notice, shared.driver.now()));
+        follower.0.take_input(|feed| feed.handle_notice(notice, shared.driver.now()));
         follower.0.work.notify_one();
     }
 }
@@ -85,6 +91,10 @@ pub(super) fn notify(shared: &Shared, group: &Group, notice: Notice) {
 impl Follower {
     pub(super) fn group(&self) -> &Group {
         &self.0.group
+    }
+
+    pub(super) fn followed(&self) -> Arc<Followed> {
+        self.0.clone()
     }
 
     pub(super) fn new_id(&self) -> u64 {
@@ -130,7 +140,27 @@ impl Drop for Follower {
     }
 }
 
-impl Inner {
+impl Followed {
+    pub(super) fn identity(&self) -> Option<Mark> {
+        self.state.lock().feed.identity()
+    }
+
+    pub(super) fn expire(&self, now: Duration) {
+        self.state.lock().feed.expire(now);
+    }
+
+    /// Makes the feed read its log once.
+    pub(super) fn check(&self) {
+        self.state.lock().feed.check(self.shared.driver.now());
+        self.work.notify_one();
+    }
+
+    /// Passes notices or a page to the feed.
+    fn take_input(&self, input: impl FnOnce(&mut Feed)) {
+        self.update(|state| input(&mut state.feed));
+        self.shared.signals.note_change(self.partition);
+    }
+
     /// Changes the state, and then wakes subscribers without the lock.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
@@ -143,7 +173,7 @@ impl Inner {
 }
 
 struct Task {
-    inner: Arc<Inner>,
+    inner: Arc<Followed>,
     read: Option<Read>,
     /// The new subscribers that `read` answers.
     joining: Vec<ExtentSender>,
@@ -160,8 +190,6 @@ impl Task {
         let inner = self.inner.clone();
         let driver = &inner.shared.driver;
         let mut inbox = Subscription::internal(driver, inner.shared.notice_group(&inner.group)).await?;
-        let mut scope = driver.state.subscribe();
-        let mut view = scope.borrow_and_update().view_hash;
         let mut timer = pin!(sleep_until(driver.started_at()));
         while !inner.abandoned.load(Ordering::Acquire) {
             self.begin_read();
@@ -175,11 +203,6 @@ impl Task {
             tokio::select! {
                 biased;
                 result = read => self.end_read(result)?,
-                Ok(()) = scope.changed() => {
-                    if std::mem::replace(&mut view, scope.borrow_and_update().view_hash) != view {
-                        inner.update(|state| state.feed.disturb(driver.now()));
-                    }
-                }
                 received = inbox.recv_or_gap() => match received {
                     Some(received) => self.receive(received, &mut inbox),
                     None if inbox.closed_reason() == Some(ClosedReason::Superseded) => {
@@ -198,13 +221,16 @@ impl Task {
         let now = self.inner.shared.driver.now();
         let queued = std::iter::from_fn(|| inbox.try_recv_or_gap());
         let notices: Vec<Notice> = (std::iter::once(first).chain(queued).take(NOTICES_PER_TURN))
-            .map(|received| match received {
-                Received::Message(message) => Notice::decode(message.payload()),
-                Received::Gap(_) => Notice::Check,
+            .filter_map(|received| match received {
+                Received::Message(message) => Some(Notice::decode(message.payload())),
+                Received::Gap(gap) if gap.is_known() => Some(Notice::Check),
+                Received::Gap(_) => (self.inner.shared.signals.disturb(), None).1,
             })
             .collect();
-        self.inner
-            .update(|state| notices.into_iter().for_each(|notice| state.feed.handle_notice(notice, now)));
+        if !notices.is_empty() {
+            self.inner
+                .take_input(|feed| notices.into_iter().for_each(|notice| feed.handle_notice(notice, now)));
+        }
     }
 
     fn begin_read(&mut self) {
@@ -225,9 +251,9 @@ impl Task {
         let extent = match result {
             Ok(page) => {
                 let page = Arc::new(page);
-                self.inner.update(|state| {
-                    state.feed.expire(now);
-                    state.feed.handle_page(&page, now);
+                self.inner.take_input(|feed| {
+                    feed.expire(now);
+                    feed.handle_page(&page, now);
                 });
                 Ok(page)
             }

@@ -1,8 +1,10 @@
-//! Golden bytes of notices, a position, and the names on which all nodes must agree. See [`crate::golden`].
+//! Golden bytes of notices, queries, a position, and the names on which all nodes must agree. See [`crate::golden`].
 
 use super::notice::{Batch, Notice};
+use super::rounds::Query;
 use super::{Position, Start};
 use crate::Muster;
+use crate::cache::PartitionId;
 use crate::cache::operation::log::Mark;
 use crate::golden::{assert_covers, check, check_postcard};
 use crate::transport::memory::Network;
@@ -14,6 +16,13 @@ fn notices() {
     assert_covers::<Notice>(&notices, &["Edited"]);
     assert_eq!(Notice::Edited { through: 3 }.encode(), [2, 3][..]);
     check("history-notice", &notices, |notice| notice.encode().into(), Notice::decode);
+}
+
+#[test]
+fn queries() {
+    let compare = Query::Compare(PartitionId::new(7), vec![("g".into(), Mark { epoch: 300, offset: 2 })]);
+    let encoded = [Query::Versions, compare].map(|query| postcard::to_stdvec(&query).unwrap());
+    assert_eq!(encoded, [&[0][..], &[1, 7, 1, 1, b'g', 0xac, 2, 2]]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,7 +23,9 @@
 
 // `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
 // one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
-// `sweeper` starts the merges. `edits` removes messages, and `pages` reads backwards.
+// `sweeper` starts the merges. `checker` finds the feeds that have missed something, `edits` removes
+// messages, and `pages` reads backwards.
+mod checker;
 mod config;
 mod cursor;
 mod edits;
@@ -40,6 +42,7 @@ mod notice;
 mod pages;
 mod position;
 mod publisher;
+mod rounds;
 pub(crate) mod rules;
 mod shared;
 mod subscription;
@@ -100,6 +103,7 @@ impl Muster {
         if let Some(histories) = self.driver().extension::<Histories>().filter(|_| Arc::ptr_eq(&shared, &new))
         {
             histories.start_sweeper(&shared);
+            histories.serve(self, &cache);
         }
         match shared.config.retention_difference(&config) {
             None => Ok(History(shared)),

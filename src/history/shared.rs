@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
+use super::checker::{Checker, Signals};
 use super::follower::Follower;
 use super::notice::{Notice, broadcast};
 use super::position::Tag;
@@ -15,7 +16,7 @@ use super::publisher::Queues;
 use super::rules::Mutation;
 use super::{HistoryConfig, HistoryError, Start};
 use crate::cache::operation::log::{Action, LogCommand, LogPage};
-use crate::cache::{Applied, Cache, CacheError};
+use crate::cache::{Applied, Cache, CacheError, PartitionId};
 use crate::driver::{Driver, random_seed};
 use crate::sync::Mutex;
 use crate::types::Group;
@@ -31,6 +32,8 @@ pub(super) struct Shared {
     pub(super) config: HistoryConfig,
     pub(super) queues: Queues,
     pub(super) followers: Mutex<HashMap<Group, Weak<Follower>>>,
+    pub(super) signals: Signals,
+    checker: Mutex<Weak<Checker>>,
     writer: u64,
     numbers: AtomicU64,
 }
@@ -38,7 +41,23 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(driver: Arc<Driver>, cache: Cache, config: HistoryConfig) -> Self {
         let (queues, followers) = (Queues::new(), Mutex::new(HashMap::new()));
-        Self { driver, cache, config, queues, followers, writer: random_seed(), numbers: AtomicU64::new(1) }
+        let (signals, checker) = (Signals::default(), Mutex::default());
+        let (writer, numbers) = (random_seed(), AtomicU64::new(1));
+        Self { driver, cache, config, queues, followers, signals, checker, writer, numbers }
+    }
+
+    /// Returns the checker, and starts one if there is none.
+    pub(super) fn checker(self: &Arc<Self>) -> Arc<Checker> {
+        let mut known = self.checker.lock();
+        known.upgrade().unwrap_or_else(|| {
+            let checker = Arc::new(Checker::start(self));
+            *known = Arc::downgrade(&checker);
+            checker
+        })
+    }
+
+    pub(super) fn partition_of(&self, group: &Group) -> PartitionId {
+        self.command(group, Action::Read(0)).partition(self.cache.config())
     }
 
     /// Returns a number above all earlier ones.

@@ -131,6 +131,18 @@ impl Outgoing {
     }
 }
 
+/// [`Muster::request`], for a layer that must not keep the scope running.
+pub(crate) async fn ask(
+    driver: &Arc<Driver>,
+    node: NodeId,
+    handler: String,
+    payload: &[u8],
+    timeout: Duration,
+) -> Result<Bytes, RequestError> {
+    let request = Outgoing::new(driver, Address { handler, group: None }, payload, timeout)?;
+    request.ask(node.clone()).await?.ok_or(RequestError::BadReply { node })
+}
+
 impl Muster {
     /// Sends `payload` to the [handler](crate::requests) `handler` on `node`, and waits up to `timeout` for its reply.
     ///
@@ -149,9 +161,7 @@ impl Muster {
         payload: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, RequestError> {
-        let (node, address) = (NodeId::new(node.as_ref())?, Address { handler: handler.into(), group: None });
-        let request = Outgoing::new(self.driver(), address, &payload.into(), timeout)?;
-        request.ask(node.clone()).await?.ok_or(RequestError::BadReply { node })
+        ask(self.driver(), NodeId::new(node.as_ref())?, handler.into(), &payload.into(), timeout).await
     }
 
     /// Sends `payload` to the [handler](crate::requests) `handler` on every node that has a member of `group`.

@@ -40,6 +40,8 @@ mod handlers;
 pub(crate) mod wire;
 
 pub use call::Replies;
+#[cfg(feature = "history")]
+pub(crate) use call::ask;
 pub use error::{RequestError, ServeError};
 pub(crate) use handlers::Handlers;
 pub use handlers::{Handler, Request};

@@ -46,7 +46,7 @@ pub use requests::request;
 #[cfg(feature = "history")]
 pub use crate::cache::operation::log::fuzz::history_record;
 #[cfg(feature = "history")]
-pub use crate::history::fuzz::{history_notice, history_position};
+pub use crate::history::fuzz::{history_notice, history_position, history_query};
 #[cfg(feature = "nats-no-provider")]
 pub use crate::transport::nats::fuzz::nats_envelope;
 #[cfg(feature = "tcp-no-provider")]

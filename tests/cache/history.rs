@@ -2,6 +2,7 @@
 
 mod edits;
 mod faults;
+mod quiet;
 mod splits;
 
 use std::ops::Range;
@@ -245,7 +246,7 @@ async fn callers_share_appends_and_subscribers_share_checks() {
     join_all(subscriptions.iter_mut().map(items)).await;
     assert_eq!((calls(&a), calls(&b)), (1, 1));
     assert!(timeout(60 * SECOND, subscriptions[0].recv()).await.is_err());
-    assert_eq!(calls(&b), 3);
+    assert_eq!(calls(&b), 1);
 }
 
 // Catches: a read for each subscriber, which overloads the cache.

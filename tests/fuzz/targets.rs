@@ -21,6 +21,7 @@ targets! {
     #[cfg(feature = "cache")] cache_msgpack, 20_000, fuzz::cache_msgpack;
     #[cfg(feature = "history")] history_position, 5_000, fuzz::history_position;
     #[cfg(feature = "history")] history_notice, 20_000, fuzz::history_notice;
+    #[cfg(feature = "history")] history_query, 5_000, fuzz::history_query;
     #[cfg(feature = "history")] history_record, 20_000, fuzz::history_record;
     #[cfg(feature = "presence")] presence_batch, 10_000, fuzz::presence_batch;
     #[cfg(feature = "consensus")] cache_strong, 5_000, fuzz::cache_strong;

@@ -7,11 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Cache;
-use crate::cache::operation::log::{LogCommand, forked_logs};
+use crate::cache::node::CacheNode;
+use crate::cache::operation::log::{LogCommand, Mark, forked_logs, head_identity};
 use crate::cache::operation::{Outcome, WriteCommand};
 use crate::cache::{Applied, CacheError, PartitionId, Version};
+use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
 impl Cache {
@@ -39,8 +42,13 @@ impl Cache {
         }
     }
 
+    /// Returns the participants of release 0.1.1.
+    pub(crate) fn lacking_edits(&self, partition: PartitionId) -> Vec<Peer> {
+        self.hosted.inspect(partition, |node| node.support(Capability::HistoryEdits).lacking)
+    }
+
     fn require_edits(&self, partition: PartitionId) -> Result<(), CacheError> {
-        let lacking = self.hosted.inspect(partition, |node| node.support(Capability::HistoryEdits).lacking);
+        let lacking = self.lacking_edits(partition);
         if lacking.is_empty() {
             return Ok(());
         }
@@ -59,6 +67,31 @@ impl Cache {
             let store = node.served_store(partition)?;
             let version = store.applied().filter(|version| Some(*version) != unless_at)?;
             Some((version.clone(), forked_logs(store)))
+        })
+    }
+
+    /// Returns each partition that this node serves, with a hash of the version of its last write.
+    pub(crate) fn served_versions(&self) -> Vec<(PartitionId, u64)> {
+        let version = |partition| {
+            let applied =
+                |node: &CacheNode| postcard::to_stdvec(&node.served_store(partition)?.applied()).ok();
+            Some((partition, xxh3_64(&self.hosted.inspect(partition, applied)?)))
+        };
+        PartitionId::all(self.config().partitions).filter_map(version).collect()
+    }
+
+    /// Returns the indices of the logs whose head has another identity, if this node serves `partition`.
+    pub(crate) fn differing_logs(
+        &self,
+        partition: PartitionId,
+        logs: &[(Bytes, Mark)],
+    ) -> Option<Vec<usize>> {
+        self.check_partition(partition).ok()?;
+        self.hosted.inspect(partition, |node| {
+            let store = node.served_store(partition)?;
+            let differing =
+                logs.iter().enumerate().filter(|(_, (log, known))| head_identity(store, log) != Some(*known));
+            Some(differing.map(|(index, _)| index).collect())
         })
     }
 

@@ -298,6 +298,14 @@ pub(crate) fn forked_logs(store: &Store) -> Vec<Bytes> {
     forked
 }
 
+/// Returns the [identity](Mark::with_stamp) of a log's head, if it has exactly one. Protects that from eviction.
+#[cfg(feature = "history")]
+pub(crate) fn head_identity(store: &Store, log: &Bytes) -> Option<Mark> {
+    let command = LogCommand::new(log.clone(), 0, Action::Read(0));
+    let heads = Planner::new(&command, store, MergeRules::default(), Duration::ZERO).heads();
+    heads.winner.filter(|_| heads.keys.len() == 1).map(|head| head.identity())
+}
+
 impl LogCommand {
     pub(crate) fn new(log: Bytes, writer: u64, action: Action) -> Self {
         Self {

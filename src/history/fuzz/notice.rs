@@ -55,6 +55,9 @@ pub fn history_notice(mut input: &[u8]) -> bool {
     let recovered = (0..harness.log.last + 8).any(|_| {
         harness.now += Duration::from_secs(60);
         harness.end_read(true);
+        if harness.feed.identity() != Some(harness.log.end()) {
+            harness.feed.check(harness.now);
+        }
         harness.poll();
         harness.cursor.as_ref().is_some_and(|cursor| cursor.mark() == harness.log.end())
     });

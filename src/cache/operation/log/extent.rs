@@ -14,6 +14,11 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
+    /// Returns the identity of a log that ends here, and whose last edit has this stamp.
+    pub(crate) fn with_stamp(self, stamp: u64) -> Self {
+        Self { epoch: self.epoch ^ stamp, ..self }
+    }
+
     /// Returns the offset of the following message.
     pub(crate) fn next(self) -> u64 {
         self.offset.saturating_add(1)

@@ -68,8 +68,7 @@ impl Head {
 
     /// Returns a mark that tells this head from the others of its log, for the key of a pinned copy.
     pub(super) fn identity(&self) -> Mark {
-        let end = self.extent.end();
-        Mark { epoch: end.epoch ^ self.edits().map_or(0, |edits| edits.stamp), ..end }
+        self.extent.end().with_stamp(self.edits().map_or(0, |edits| edits.stamp))
     }
 
     /// Returns the offset up to which this log has, or has had, the messages of `epoch`.
