@@ -5,7 +5,8 @@
 //! checks every event. Then the faults end, and every watcher must equal the truth, first with the links that
 //! are still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
 //!
-//! Half of the seeds add leave delays, queries and group events, sometimes beside a node of release 0.1.1.
+//! Half of the seeds add leave delays, queries and group events, sometimes beside a node of release 0.1.1. A group's
+//! last event must match its entries, also while one link stays cut.
 
 mod cluster;
 mod oracle;
@@ -146,8 +147,10 @@ enum RoomStep {
     ReadEvent(usize),
     /// Lets this many milliseconds pass.
     Wait(u64),
-    /// Ends all faults, and checks the quiescent cluster.
-    EndPeriod,
+    /// Ends all faults, and checks the quiescent cluster. With `keeps_cut`, one broken link heals only after a check.
+    EndPeriod {
+        keeps_cut: bool,
+    },
 }
 
 fn draw_room_step(random: &mut Random, nodes: usize, groups: usize) -> Step {
@@ -158,7 +161,7 @@ fn draw_room_step(random: &mut Random, nodes: usize, groups: usize) -> Step {
         37..42 => RoomStep::Listen(node),
         42..75 => RoomStep::ReadEvent(node),
         75..92 => RoomStep::Wait(nth as u64 * 10),
-        _ => RoomStep::EndPeriod,
+        _ => RoomStep::EndPeriod { keeps_cut: nth % 2 == 0 },
     })
 }
 

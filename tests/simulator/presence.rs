@@ -41,6 +41,12 @@ fn a_new_watcher_subscribes_to_the_links_that_are_already_direct() {
     assert!(run(&Options::new(1_798_263_505)).is_ok());
 }
 
+// Catches: a reporter that does not repeat `Occupied` for a group that was empty when a split healed.
+#[test]
+fn a_group_that_fills_as_a_split_heals_is_reported() {
+    assert!(run(&Options::new(1_798_323_716)).is_ok());
+}
+
 /// Returns the seed at which the search starts: one that is known to catch a rare mutation, to save time.
 fn first_seed(mutation: Mutation) -> u64 {
     match mutation {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::message::{Batch, Message, Question, peer_len};
+use super::message::{Batch, Message, Question, Rank, peer_len};
 use super::{Effect, Mutation, Settings};
 use crate::types::{Group, NodeId, Peer};
 
@@ -56,7 +56,7 @@ struct PeerLists {
     /// The peer's list, and its placement at the time.
     theirs: Option<(Placement, Vec<Peer>)>,
     /// The nodes in that list to which this node has no link.
-    unreached: Vec<NodeId>,
+    unreached: Vec<Peer>,
 }
 
 /// One session with a peer.
@@ -104,10 +104,10 @@ pub(super) struct Links {
     pub(super) placement: Placement,
     pub(super) effects: Vec<Effect>,
     pub(super) me: LinkId,
-    /// Grows whenever the placement or a peer's promise changes.
+    /// Grows whenever the placement, a peer's promise or a rank changes.
     pub(super) epoch: u64,
     /// The nodes that have a stream of group events.
-    pub(super) listeners: BTreeSet<LinkId>,
+    pub(super) listeners: BTreeMap<LinkId, Rank>,
     pub(super) now: Duration,
     /// The next deadline of each replica that has one.
     pub(super) timers: BTreeSet<(Duration, Group)>,
@@ -126,7 +126,7 @@ impl Links {
             effects: Vec::new(),
             me: link_id(&me),
             epoch: 0,
-            listeners: BTreeSet::new(),
+            listeners: BTreeMap::new(),
             now: Duration::ZERO,
             timers: BTreeSet::new(),
             active: false,
@@ -163,12 +163,24 @@ impl Links {
 
     /// Returns the reporter and the witness of this node's tenure in `group`, or `None` if no node listens.
     pub(super) fn keepers(&self, group: &Group) -> Option<[LinkId; 2]> {
-        self.listeners.first()?;
-        let reporter = best(group, self.listeners.iter().copied());
-        if reporter != self.me || self.listeners.len() == 1 || self.breaks(Mutation::NoWitness) {
+        let listeners = || self.listeners.iter().map(|(id, rank)| (*id, *rank));
+        let reporter = best_listener(group, listeners())?;
+        if reporter != self.me || self.breaks(Mutation::NoWitness) {
             return Some([reporter; 2]);
         }
-        Some([reporter, best(group, self.listeners.iter().copied().filter(|id| *id != self.me))])
+        Some([
+            reporter,
+            best_listener(group, listeners().filter(|(id, _)| *id != self.me)).unwrap_or(reporter),
+        ])
+    }
+
+    pub(super) fn rank(&self, id: LinkId) -> Rank {
+        self.listeners.get(&id).copied().unwrap_or(Rank::Closed)
+    }
+
+    /// True if `other`, at full rank, would report `group` rather than this node.
+    pub(super) fn yields_to(&self, other: LinkId, group: &Group) -> bool {
+        best_listener(group, [(self.me, self.rank(self.me)), (other, Rank::Full)].into_iter()) == Some(other)
     }
 
     /// Returns the directory of `group` after the link `changed` was added or removed.
@@ -244,6 +256,8 @@ impl Links {
             }
             self.epoch += 1;
             self.effects.push(Effect::Tick);
+            // If the placements agreed only between two ticks, no tick sends the list of peers.
+            self.effects.extend(link.is_direct().then_some(Effect::Transmit(from)));
         }
     }
 
@@ -288,7 +302,12 @@ impl Links {
 
     /// Returns the nodes that a peer is connected to and this node is not.
     pub(super) fn unreached(&self) -> impl Iterator<Item = NodeId> {
-        self.all.values().flat_map(|link| &link.lists.unreached).cloned()
+        self.all.values().flat_map(|link| &link.lists.unreached).map(|peer| peer.node.clone())
+    }
+
+    /// Returns the nodes that have been unreached for longer than the nodes need to agree on a join or a failure.
+    pub(super) fn cut_off(&self) -> impl Iterator<Item = LinkId> {
+        self.all.values().filter(|link| link.is_direct()).flat_map(|link| &link.lists.unreached).map(link_id)
     }
 
     /// False if some node is known to be out of reach of every query.
@@ -310,7 +329,7 @@ impl Links {
         let is_replaced = |old: &Peer| {
             self.all.values().any(|it| it.peer.node == old.node && it.peer.incarnation > old.incarnation)
         };
-        let unreached = unreached.filter(|peer| !is_replaced(peer)).map(|peer| peer.node.clone()).collect();
+        let unreached = unreached.filter(|peer| !is_replaced(peer)).cloned().collect();
         if let Some(link) = self.all.get_mut(&id) {
             link.lists.unreached = unreached;
         }
@@ -354,10 +373,10 @@ impl Links {
         }
     }
 
-    /// Queues a topic that has no group for every node.
-    pub(super) fn mark_all(&mut self, topic: Topic) {
-        let all: Vec<LinkId> = self.all.keys().copied().collect();
-        all.into_iter().for_each(|to| self.mark(to, topic, &Group::from("")));
+    /// Queues a topic that has no group for every other node.
+    pub(super) fn mark_peers(&mut self, topic: Topic) {
+        let peers: Vec<LinkId> = self.all.keys().copied().filter(|id| *id != self.me).collect();
+        peers.into_iter().for_each(|to| self.mark(to, topic, &Group::from("")));
     }
 
     pub(super) fn pop(&mut self, to: LinkId) -> Option<(Topic, Group)> {
@@ -386,10 +405,19 @@ impl Links {
     }
 }
 
-/// Returns the candidate with the highest score for `group`. The score is part of the wire format.
-fn best(group: &Group, candidates: impl Iterator<Item = LinkId>) -> LinkId {
+/// Returns the score of each node for `group`. It is part of the wire format.
+fn scores(group: &Group) -> impl Fn(&LinkId) -> u64 {
     let hash = xxh3_64(group.as_bytes());
-    candidates.max_by_key(|id| xxh3_64_with_seed(&id.to_le_bytes(), hash)).unwrap_or_default()
+    move |id| xxh3_64_with_seed(&id.to_le_bytes(), hash)
+}
+
+fn best(group: &Group, candidates: impl Iterator<Item = LinkId>) -> LinkId {
+    candidates.max_by_key(scores(group)).unwrap_or_default()
+}
+
+fn best_listener(group: &Group, candidates: impl Iterator<Item = (LinkId, Rank)>) -> Option<LinkId> {
+    let score = scores(group);
+    candidates.max_by_key(|(id, rank)| (*rank, score(id))).map(|(id, _)| id)
 }
 
 #[cfg(test)]

@@ -62,14 +62,24 @@ pub(crate) enum Message {
     /// A question of the sender's query with this number.
     Ask(u64, Question),
     Reply(u64, Reply),
-    /// Whether the sender has a stream of group events. Has no group.
-    Listening(bool),
+    /// The sender's rank as a reporter. Has no group.
+    Listening(Rank),
     /// Owner to reporter or witness: the sender's tenure.
     Tenure(Notice),
     /// Reporter to owner: the end of the tenure with this number needs no further report.
     Settled(u64),
-    /// The sender reported groups as vacated before this session, perhaps during a split. Has no group.
+    /// The sender reported groups as vacated before it knew the receiver's present rank. Has no group.
     Repeat,
+}
+
+/// A node's fitness to report group events. The nodes of the highest rank share the groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Rank {
+    /// The node has no stream.
+    Closed,
+    /// The node has a stream, and cannot count because it does not reach a node that its peers reach.
+    CutOff,
+    Full,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +92,9 @@ pub(crate) enum Question {
     Key { key: Arc<str>, after: u64 },
     /// The departed entries of the receiver's view with this delay whose keys sort after `after`.
     Departed { delay: Duration, after: Arc<str> },
+    /// The entries in the receiver's replica that sort after this owner and number, without those of the owners in
+    /// `except`. Once none is left, the same as `Departed` from the start.
+    Recall { delay: Duration, except: Vec<LinkId>, after: (LinkId, u64) },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,13 +116,19 @@ impl Reply {
         budget: usize,
         next: impl FnOnce(&Found) -> Question,
     ) -> Self {
+        let entries = Self::fill(&mut found, budget);
+        let next = entries.last().filter(|_| found.next().is_some()).map(next);
+        Self::Entries { entries, next }
+    }
+
+    /// Takes the entries of one page.
+    pub(super) fn fill(found: &mut impl Iterator<Item = Found>, budget: usize) -> Vec<Found> {
         let (mut entries, mut bytes) = (Vec::new(), 0);
         while let Some(entry) = (bytes < budget).then(|| found.next()).flatten() {
             bytes += entry.max_len();
             entries.push(entry);
         }
-        let next = entries.last().filter(|_| found.next().is_some()).map(next);
-        Self::Entries { entries, next }
+        entries
     }
 }
 
@@ -118,12 +137,12 @@ impl Reply {
 pub(crate) struct Found {
     pub(crate) id: EntryId,
     pub(crate) record: Record,
-    /// The rest of a departed entry's leave delay.
-    pub(crate) remaining: Duration,
+    /// The rest of the leave delay, if the entry has departed.
+    pub(crate) remaining: Option<Duration>,
 }
 
 impl Found {
-    pub(super) fn new(entry: Entry, remaining: Duration) -> Self {
+    pub(super) fn new(entry: Entry, remaining: Option<Duration>) -> Self {
         Self { id: entry.id().clone(), record: entry.record, remaining }
     }
 
@@ -166,11 +185,11 @@ pub(crate) struct Answer {
 
 /// Bounds the encoding of a message or a change, apart from its variable-length fields.
 pub(super) const OVERHEAD_BYTES: usize = 48;
+const ID_BYTES: usize = 10;
 
 impl Message {
     /// Returns an upper bound on the encoded length.
     pub(super) fn max_len(&self) -> usize {
-        const ID_BYTES: usize = 10;
         let variable = match self {
             Self::Owners { owners, answer } => {
                 let unpromised = answer.as_ref().and_then(|answer| answer.unpromised.as_ref());
@@ -196,6 +215,7 @@ impl Question {
     fn max_len(&self) -> usize {
         match self {
             Self::Key { key, .. } | Self::Departed { after: key, .. } => key.len(),
+            Self::Recall { except, .. } => (except.len() + 2) * ID_BYTES,
             Self::Nodes { .. } | Self::Count => 0,
         }
     }
@@ -219,9 +239,9 @@ mod tests {
     #[test]
     fn golden_bytes_of_room_queries() {
         let (owner, second) = (crate::golden::peer("a"), Duration::new(1, 2));
-        let found = Found::new(Entry::new(&owner, 3, Record::new("k".into(), [7].into())), second);
+        let found = Found::new(Entry::new(&owner, 3, Record::new("k".into(), [7].into())), Some(second));
         let page = Reply::Entries { entries: vec![found], next: Some(Question::Count) };
-        let samples: [(Message, &[u8]); 15] = [
+        let samples: [(Message, &[u8]); 18] = [
             (Message::Peers(1, vec![owner]), b"\x08\x01\x01\x01a\xac\x02"),
             (Message::Ask(5, Question::Nodes { placement: 2, watchers: true }), b"\x09\x05\x00\x02\x01"),
             (Message::Ask(5, Question::Count), b"\x09\x05\x01"),
@@ -230,10 +250,16 @@ mod tests {
                 Message::Ask(5, Question::Departed { delay: second, after: "k".into() }),
                 b"\x09\x05\x03\x01\x02\x01k",
             ),
+            (
+                Message::Ask(5, Question::Recall { delay: second, except: vec![4], after: (6, 3) }),
+                b"\x09\x05\x04\x01\x02\x01\x04\x06\x03",
+            ),
             (Message::Reply(5, Reply::Nodes(Some(vec![4]))), b"\x0a\x05\x00\x01\x01\x04"),
             (Message::Reply(5, Reply::Count(6)), b"\x0a\x05\x01\x06"),
-            (Message::Reply(5, page), b"\x0a\x05\x02\x01\x01a\xac\x02\x03\x01k\x01\x07\x01\x02\x01\x01"),
-            (Message::Listening(true), b"\x0b\x01"),
+            (Message::Reply(5, page), b"\x0a\x05\x02\x01\x01a\xac\x02\x03\x01k\x01\x07\x01\x01\x02\x01\x01"),
+            (Message::Listening(Rank::Closed), b"\x0b\x00"),
+            (Message::Listening(Rank::CutOff), b"\x0b\x01"),
+            (Message::Listening(Rank::Full), b"\x0b\x02"),
             (Message::Tenure(Notice::Report { number: 3, ended: true }), b"\x0c\x00\x03\x01"),
             (Message::Tenure(Notice::Witness(3)), b"\x0c\x01\x03"),
             (Message::Tenure(Notice::Moved), b"\x0c\x02"),

@@ -57,7 +57,7 @@ use std::time::Duration;
 use self::directory::Directory;
 pub(crate) use self::links::{LinkId, link_id};
 use self::links::{Links, Topic};
-use self::message::{Batch, Message};
+use self::message::{Batch, Message, Rank};
 use self::owner::Owner;
 pub(crate) use self::query::Outcome;
 use self::query::Queries;
@@ -287,7 +287,9 @@ impl Node {
         }
         self.link_changed(id);
         self.queries.handle_link_down(&mut self.links, id, report.then_some(&peer.node));
-        self.handle_listening(id, false);
+        if self.links.rank(id) != Rank::Closed {
+            self.handle_rank(id, Rank::Closed);
+        }
         self.adopt_from(id);
         self.pass_on();
     }
@@ -310,6 +312,7 @@ impl Node {
             self.replicas.values_mut().for_each(|replica| replica.reconcile(&mut self.links, id));
         }
         self.reporter.handle_tick(&mut self.links, &mut self.queries);
+        self.pass_on();
     }
 
     /// Applies a batch, unless it is a retransmission. The caller acknowledges it in both cases.
@@ -355,10 +358,10 @@ impl Node {
                 links.mark(from, Topic::Reply(*id), group);
             }
             Message::Reply(id, reply) => self.queries.handle_reply(links, from, *id, reply),
-            Message::Listening(listens) => self.handle_listening(from, *listens),
+            Message::Listening(rank) => self.handle_rank(from, *rank),
             Message::Tenure(notice) => self.handle_notice(from, group, *notice),
             Message::Settled(number) => self.tenures.handle_settled(links, from, group, *number),
-            Message::Repeat => self.reporter.handle_repeat(links),
+            Message::Repeat => self.reporter.repeat(links, |_, _| true),
         }
     }
 
@@ -431,7 +434,7 @@ impl Node {
                 let question = links.all.get_mut(&to)?.questions.remove(&id)?;
                 Some(Message::Reply(id, self.reply(group, question, budget)))
             }
-            Topic::Listening => Some(Message::Listening(self.reporter.stream.is_some())),
+            Topic::Listening => Some(Message::Listening(links.rank(links.me))),
             Topic::Tenure => self.tenures.poll_notice(links, to, group).map(Message::Tenure),
             Topic::Settled(number) => Some(Message::Settled(number)),
             Topic::Repeat => Some(Message::Repeat),

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::time::Duration;
 
 use super::link_map::LinkMap;
 use super::links::{Link, LinkId, Links, Topic};
@@ -79,8 +78,7 @@ impl Owner {
             return Reply::Count(0);
         };
         let matching = owned.entries.range((Excluded(after), Unbounded)).filter(|(_, it)| &*it.key == key);
-        let found = matching
-            .map(|(number, it)| Found::new(Entry::new(&me.peer, *number, it.clone()), Duration::ZERO));
+        let found = matching.map(|(number, it)| Found::new(Entry::new(&me.peer, *number, it.clone()), None));
         Reply::page(found, budget, |last| Question::Key { key: key.into(), after: last.id.number })
     }
 

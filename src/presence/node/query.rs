@@ -28,8 +28,8 @@ pub(super) enum Purpose {
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
     pub(crate) count: u64,
-    /// Each entry, with the rest of its leave delay.
-    pub(crate) entries: Vec<(Entry, Duration)>,
+    /// Each entry, with the rest of its leave delay if it has departed.
+    pub(crate) entries: Vec<(Entry, Option<Duration>)>,
     pub(crate) missing: BTreeSet<NodeId>,
 }
 

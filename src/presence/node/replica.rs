@@ -6,6 +6,8 @@
 //! Each new watcher starts a *round*, numbered by its id: a lookup at the directory, then a confirmation from
 //! every node that may have entries. A later round also completes the earlier ones, so rounds share messages.
 
+mod recall;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -206,7 +208,7 @@ impl Replica {
         }
         if let Some(view) = self.views.get(&delay).filter(|_| !links.breaks(Mutation::SnapshotOmitsDeparted))
         {
-            entries.extend(view.departed().cloned());
+            entries.extend(view.entries().cloned());
             entries.sort_by(|a, b| a.id().cmp(b.id()));
         }
         Some(PresenceEvent::Snapshot(Snapshot { entries, missing: missing.into_iter().collect() }))
@@ -215,24 +217,6 @@ impl Replica {
 
 // Leave delays.
 impl Replica {
-    /// Adds the departed entries of other nodes to a new view, whose watchers have not taken a snapshot yet.
-    pub(super) fn handle_recall(
-        &mut self,
-        links: &mut Links,
-        (delay, query): (Duration, u64),
-        mut entries: Vec<(Entry, Duration)>,
-    ) {
-        let Some(view) = self.views.get_mut(&delay).filter(|view| view.recall == Some(query)) else { return };
-        entries.retain(|(entry, _)| {
-            !self.keys.contains_key(entry.key()) && !links.breaks(Mutation::DepartedNotRecalled)
-        });
-        // The latest departure of a key counts.
-        entries.sort_by_key(|(_, remaining)| std::cmp::Reverse(*remaining));
-        entries.into_iter().for_each(|(entry, remaining)| view.hold(links, entry, remaining.min(delay)));
-        links.effects.extend(self.readers.keys().map(|watcher| Effect::Wake(*watcher)));
-        self.arm(links);
-    }
-
     /// Reports the leaves that are due, and ends the views that have had no watcher for their delay.
     pub(super) fn handle_timeout(&mut self, links: &mut Links) {
         self.views.retain(|_, view| view.watchers > 0 || view.idle_until > links.now);
@@ -303,7 +287,7 @@ impl Replica {
             if !source.is_awaited() {
                 source.synced = self.looked_up;
             }
-            source.wanted = answer.round;
+            source.wanted = source.wanted.max(answer.round);
             links.mark(*id, Topic::Subscription, &self.group);
         }
         self.looked_up = answer.round;
@@ -322,7 +306,11 @@ impl Replica {
         if let Some(round) = synced {
             (source.synced, source.loaded) = (source.synced.max(round), true);
         }
+        let is_confirmed = synced.is_some() && !source.is_awaited();
         changes.iter().for_each(|(number, record)| self.apply(links, from, *number, record.clone()));
+        if is_confirmed {
+            self.drop_unconfirmed(links, from);
+        }
         self.reconcile(links, from);
         self.advance(links);
     }
@@ -342,6 +330,7 @@ impl Replica {
             self.apply(links, gone, number, None);
         }
         self.sources.remove(gone);
+        self.drop_unconfirmed(links, gone);
     }
 
     /// Moves the watch if the directory has changed. The subscriptions stay, so that no entry flickers.

@@ -10,6 +10,15 @@
 //!
 //! Tenures move between reporters one by one, so their absence proves nothing. A group is therefore reported as
 //! vacated only after a count that every node has answered. Events are derived from the state when they are read.
+//!
+//! # Why the last event is true
+//!
+//! A listener that cannot count has a lower [`Rank`](super::message::Rank), so even with a link down all owners end
+//! up with the same reporter. Until then, a former reporter may yield a late event.
+//!
+//! * After a late `Occupied`, it adopts the tenure, so the new reporter counts again.
+//! * It yields `Vacated` only while it is the reporter in its own view. That ends when its own rank falls or when it
+//!   learns that another's has risen. The new reporter hears of either afterwards, and repeats `Occupied`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,6 +55,8 @@ struct Status {
     stage: Stage,
     /// True once the stream has yielded `Occupied`.
     announced: bool,
+    /// True if another node may have reported the group as vacated since then.
+    contested: bool,
     /// The group's key in `unread`.
     place: Option<u64>,
 }
@@ -66,6 +77,11 @@ pub(super) struct Reporter {
     reported: Option<Group>,
     vacancy_bytes: usize,
     missed: u64,
+}
+
+/// True if this node is the group's reporter, and knows of no node that a count would miss.
+fn may_vacate(links: &Links, group: &Group) -> bool {
+    links.reaches_all() && links.keepers(group).is_some_and(|[reporter, _]| reporter == links.me)
 }
 
 // Inputs.
@@ -136,16 +152,14 @@ impl Reporter {
         }
     }
 
-    /// Repeats `Occupied` for all groups, because a node that was cut off may have reported them as vacated.
-    pub(super) fn handle_repeat(&mut self, links: &mut Links) {
-        let occupied = self.groups.iter_mut().filter(|(_, status)| status.stage == Stage::Occupied);
-        let repeat = |(group, status): (&Group, &mut Status)| {
-            status.announced = false;
-            group.clone()
-        };
-        for group in occupied.map(repeat).collect::<Vec<_>>() {
-            self.set_stage(links, &group, Stage::Occupied);
+    /// Repeats `Occupied` for the groups that another node may have reported as vacated, once they have entries.
+    pub(super) fn repeat(&mut self, links: &mut Links, is_contested: impl Fn(&Links, &Group) -> bool) {
+        let mut occupied = Vec::new();
+        for (group, status) in self.groups.iter_mut().filter(|(group, _)| is_contested(links, group)) {
+            status.contested = !links.breaks(Mutation::OccupiedNotRepeated);
+            occupied.extend((status.stage == Stage::Occupied).then(|| group.clone()));
         }
+        occupied.iter().for_each(|group| self.set_stage(links, group, Stage::Occupied));
     }
 
     /// Chooses the stage of a group whose tenures have changed.
@@ -165,7 +179,7 @@ impl Reporter {
 
     fn count(&mut self, links: &mut Links, queries: &mut Queries, group: &Group) {
         let mut stage = Stage::Due;
-        if links.reaches_all() {
+        if may_vacate(links, group) {
             let query = queries.start(links, group, Question::Count, Purpose::Vacancy);
             stage = Stage::Counting { query, epoch: links.epoch };
         }
@@ -194,6 +208,7 @@ impl Reporter {
         let bytes = |stage| if stage == Stage::Occupied { 0 } else { VACANCY_BYTES + group.as_bytes().len() };
         self.vacancy_bytes = self.vacancy_bytes + bytes(stage) - bytes(status.stage);
         status.stage = stage;
+        status.announced &= !(status.contested && stage == Stage::Occupied);
         if stage == Stage::Due {
             self.due.insert(group.clone());
             links.effects.push(Effect::Tick);
@@ -229,10 +244,11 @@ impl Reporter {
             status.place = None;
             match (std::mem::replace(&mut status.announced, true), status.stage) {
                 (false, stage) => {
+                    status.contested = false;
                     self.set_stage(links, &group, stage);
                     return Some(GroupEvent::Occupied(group));
                 }
-                (true, Stage::Empty { epoch }) if epoch == links.epoch => {
+                (true, Stage::Empty { epoch }) if epoch == links.epoch && may_vacate(links, &group) => {
                     self.set_stage(links, &group, Stage::Reported);
                     (self.reported, self.has_vacated) = (Some(group.clone()), true);
                     return Some(GroupEvent::Vacated(group));

@@ -1,9 +1,10 @@
 //! The part of [`Node`] that needs the capability `RoomQueries`: it connects queries, tenures and the reporter.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::links::{LinkId, Topic};
-use super::message::{Notice, Question, Reply};
+use super::message::{Notice, Question, Rank, Reply};
 use super::query::{Outcome, Purpose};
 use super::{Effect, Mutation, Node};
 use crate::presence::types::GroupEvent;
@@ -28,10 +29,14 @@ impl Node {
     /// Returns the query for the departed entries of a watcher's view, and starts it if the view is new. The watcher
     /// must not be polled before it has ended.
     pub(crate) fn recall(&mut self, group: &Group, delay: Duration) -> Option<u64> {
-        let view = self.replicas.get_mut(group)?.views.get_mut(&delay)?;
-        let question = Question::Departed { delay, after: "".into() };
-        let start = || self.queries.start(&mut self.links, group, question, Purpose::Recall(delay));
-        Some(*view.recall.get_or_insert_with(start))
+        let replica = self.replicas.get_mut(group)?;
+        if let Some(query) = replica.views.get(&delay)?.recall {
+            return Some(query);
+        }
+        let except = BTreeSet::from_iter(replica.loaded().chain(self.links.cut_off())).into_iter().collect();
+        let question = Question::Recall { delay, except, after: (0, 0) };
+        let query = self.queries.start(&mut self.links, group, question, Purpose::Recall(delay));
+        Some(*replica.views.get_mut(&delay)?.recall.insert(query))
     }
 
     pub(crate) fn is_asking(&self, query: u64) -> bool {
@@ -57,6 +62,7 @@ impl Node {
 
     /// Passes the results of an input from one role to the next.
     pub(super) fn pass_on(&mut self) {
+        self.update_rank();
         for (id, query) in std::mem::take(&mut self.queries.ended) {
             let (group, outcome) = (&query.group, query.outcome);
             match query.purpose {
@@ -87,6 +93,12 @@ impl Node {
                 let view = self.replicas.get(group).and_then(|replica| replica.views.get(&delay));
                 view.map_or(Reply::Count(0), |view| view.page(self.links.now, delay, &after, budget))
             }
+            Question::Recall { delay, except, after } => {
+                let page = self.replicas.get(group).and_then(|it| it.page(delay, except, after, budget));
+                page.unwrap_or_else(|| {
+                    self.reply(group, Question::Departed { delay, after: "".into() }, budget)
+                })
+            }
         }
     }
 }
@@ -105,7 +117,7 @@ impl Node {
             return None;
         }
         let stream = *self.reporter.stream.insert(self.links.next_number());
-        self.links.mark_all(Topic::Listening);
+        self.pass_on();
         // A link keeps the order of its topics.
         let query = self.query(&Group::from(""), Question::Count);
         self.ask_all(query);
@@ -114,9 +126,8 @@ impl Node {
 
     pub(crate) fn unlisten(&mut self) {
         self.reporter.confirm(&mut self.links);
-        if self.reporter.stream.take().is_some() {
-            self.links.mark_all(Topic::Listening);
-        }
+        self.reporter.stream = None;
+        self.pass_on();
     }
 
     /// Returns the next group event, and confirms the previous one. After `None`, an [`Effect::Wake`] announces the
@@ -130,15 +141,37 @@ impl Node {
         if self.reporter.stream.is_some() {
             self.links.mark(to, Topic::Listening, &Group::from(""));
         }
-        if self.reporter.has_vacated {
-            self.links.mark(to, Topic::Repeat, &Group::from(""));
+    }
+
+    /// Applies a change of this node's rank before any peer hears of it, so that no `Vacated` follows the message.
+    fn update_rank(&mut self) {
+        let is_cut_off =
+            || self.links.cut_off().next().is_some() && !self.links.breaks(Mutation::CutOffReporterKept);
+        let rank = match self.reporter.stream {
+            None => Rank::Closed,
+            Some(_) if is_cut_off() => Rank::CutOff,
+            Some(_) => Rank::Full,
+        };
+        if rank != self.links.rank(self.links.me) {
+            self.links.mark_peers(Topic::Listening);
+            self.handle_rank(self.links.me, rank);
         }
     }
 
-    pub(super) fn handle_listening(&mut self, from: LinkId, listens: bool) {
+    pub(super) fn handle_rank(&mut self, from: LinkId, rank: Rank) {
         let listeners = &mut self.links.listeners;
-        let changed = if listens { listeners.insert(from) } else { listeners.remove(&from) };
-        if changed {
+        let before =
+            if rank == Rank::Closed { listeners.remove(&from) } else { listeners.insert(from, rank) };
+        let before = before.unwrap_or(Rank::Closed);
+        if rank > before && from != self.links.me && self.reporter.has_vacated {
+            self.links.mark(from, Topic::Repeat, &Group::from(""));
+        }
+        // Also without a change, because a rise and a fall coalesce.
+        if rank < Rank::Full {
+            self.reporter.repeat(&mut self.links, |links, group| links.yields_to(from, group));
+        }
+        if rank != before {
+            self.links.epoch += 1;
             self.tenures.handle_listeners(&mut self.links);
             self.owner.groups(false).for_each(|group| self.tenures.begin(&mut self.links, group, false));
         }

@@ -61,6 +61,12 @@ mutations! {
         TenureNotAdopted,
         /// A group is reported as vacated whatever its count.
         VacancyNotChecked,
+        /// A reporter does not correct the `Vacated` of a former one.
+        OccupiedNotRepeated,
+        /// A listener that cannot reach some node keeps its groups.
+        CutOffReporterKept,
+        /// A new view ignores the entries of a silent owner that other nodes still have.
+        SilentOwnerNotRecalled,
     }
 
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]

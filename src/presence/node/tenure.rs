@@ -1,8 +1,8 @@
 //! The owner's side of group events: the *tenures* of this node, and their copies on other nodes.
 //!
 //! A tenure is the period in which a node has entries in a group. It is tracked only while some node *listens*,
-//! which means that it has a `GroupWatcher`. The owner sends it to the group's *reporter*, a listener chosen by
-//! rendezvous hashing, and keeps it until the reporter has settled its end.
+//! which means that it has a `GroupWatcher`. The owner sends it to the group's *reporter*, chosen by rendezvous
+//! hashing among the listeners of the highest rank, and keeps it until the reporter has settled its end.
 //!
 //! # Why one crash loses no event
 //!

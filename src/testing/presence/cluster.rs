@@ -126,6 +126,9 @@ impl Cluster {
         let id = EntryId { owner: self.hosts[node].peer.clone(), number };
         let confirmed = self.hosts[node].node.is_visible(&group);
         self.tracked.insert(id.clone());
+        if (0..self.hosts.len()).any(|other| !self.is_intact(node, other)) {
+            self.rooms.gone_at.insert(id.clone(), self.rooms.now);
+        }
         self.truth.insert(id, Live { node, group, key, version: 1, confirmed });
     }
 
@@ -310,15 +313,15 @@ impl Cluster {
         }
     }
 
-    /// Tells both ends of each session its state. With `heal`, also replaces the broken sessions.
-    fn settle_sessions(&mut self, heal: bool) {
+    /// Tells both ends of each session its state. Also replaces the broken sessions that `heals` selects.
+    fn settle_sessions(&mut self, heals: impl Fn((usize, usize)) -> bool) {
         for (a, b) in self.mesh.pairs() {
             let broken = self.mesh.link(a, b).0.broken;
             if broken {
                 self.disconnect(a, b);
                 self.disconnect(b, a);
             }
-            if heal || !broken {
+            if heals((a, b)) || !broken {
                 self.connect(a, b);
                 self.connect(b, a);
             }
@@ -434,7 +437,7 @@ impl Cluster {
                 }
                 self.disconnect(a, b);
             }
-            Step::Heal => self.settle_sessions(true),
+            Step::Heal => self.settle_sessions(|_| true),
             Step::Suspect(a, b) => {
                 let suspects = !self.side(a, b).suspects;
                 self.suspect(a, b, suspects);
@@ -454,10 +457,13 @@ impl Simulation for Cluster {
         self.apply(step)
     }
 
-    fn converge(&mut self, _seed: u64) -> Result<Duration, Violation> {
+    fn converge(&mut self, seed: u64) -> Result<Duration, Violation> {
         self.end_faults();
         for heal in [false, true] {
-            self.settle_sessions(heal);
+            if heal && seed % 4 == 2 {
+                self.check_lasting_cut()?;
+            }
+            self.settle_sessions(|_| heal);
             self.check_converged()?;
             self.check_nodes()?;
         }

@@ -169,3 +169,40 @@ async fn beyond_16_mib_the_oldest_leaves_are_reported_early() {
     advance_time(DELAY + MOMENT).await;
     assert_eq!(screen.read(&mut watcher), 2_100);
 }
+
+// Catches: a first snapshot without the users of a node that has failed and is not yet down everywhere, and such a
+// user who is reported as offline early, twice or never.
+#[tokio::test(start_paused = true)]
+async fn a_watcher_that_opens_just_after_a_failure_has_the_failed_nodes_users() {
+    for (freezes, wait) in [(false, MOMENT), (true, MOMENT), (true, RECONNECT * 3)] {
+        let network = network_with_pings(1);
+        let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+        // More than one page.
+        let _users = track_many(&a, "room", 20, &[7; MAX_META_LEN]).await;
+        let _old = watch(&b, DETECTION * 2).await;
+        if freezes {
+            network.freeze("a")
+        } else {
+            network.crash("a")
+        }
+        advance_time(wait).await;
+        let (mut watcher, mut screen) = (watch(&c, DETECTION * 2).await, Screen::default());
+        assert_eq!((screen.read(&mut watcher), screen.online.len()), (0, 20));
+        advance_time(DETECTION).await;
+        let _back = track_many(&c, "room", 19, b"").await;
+        assert_eq!(screen.read(&mut watcher), 0);
+        advance_time(DETECTION * 3).await;
+        assert_eq!((screen.read(&mut watcher), screen.online.len()), (1, 19));
+    }
+}
+
+// Catches: a new watcher that shows the users behind a link that has long been down, only to report them as offline.
+#[tokio::test(start_paused = true)]
+async fn a_watcher_that_opens_long_after_a_cut_omits_the_users_behind_it() {
+    let network = network_with_pings(1);
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let (_ada, _old) = (a.track("room", "ada", "").await.unwrap(), watch(&b, DELAY).await);
+    network.cut("a", "c");
+    advance_time(DETECTION * 2).await;
+    assert_eq!(next(&mut watch(&c, DELAY).await).await, "[]");
+}

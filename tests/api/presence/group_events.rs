@@ -108,6 +108,23 @@ async fn only_a_split_vacates_a_group_with_entries_and_the_heal_corrects_it() {
     assert_all_end_with(&events(&mut streams, DETECTION).await, '+');
 }
 
+// Catches: a group with two reporters while a link is down, one of which does not correct the other's `Vacated`, and
+// an empty group that waits for the link.
+#[tokio::test(start_paused = true)]
+async fn the_events_follow_the_entries_while_one_link_stays_down() {
+    let network = network_with_pings(1);
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let mut streams = listen(&[&a, &b, &c]).await;
+    network.cut("a", "c");
+    events(&mut streams, DETECTION * 2).await;
+    for node in [&a, &c, &b, &a] {
+        let guards = track_in_all(node, "ada").await;
+        assert_eq!(events(&mut streams, MOMENT).await, in_all_rooms("+"));
+        drop(guards);
+        assert_eq!(events(&mut streams, MOMENT).await, in_all_rooms("-"));
+    }
+}
+
 // Catches: unbounded memory behind a stream that is not read, and reports that are dropped silently.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "hashes 64 MiB of names; run by `.ci/soak presence`")]

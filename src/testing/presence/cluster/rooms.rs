@@ -29,6 +29,11 @@ pub(super) struct Stream {
 #[derive(Default)]
 struct Period {
     failures: usize,
+    restarts: usize,
+    /// The node that reported each group's last event.
+    reporters: BTreeMap<Group, usize>,
+    /// The groups whose last event came from a node that crashed while groups were moving between streams.
+    orphaned: BTreeSet<Group>,
     /// True if a stream was opened or closed.
     streams_changed: bool,
     /// The nodes whose stream has been open throughout.
@@ -46,7 +51,7 @@ pub(super) struct Rooms {
     /// The nodes below this index run release 0.1.1.
     pub(super) old: usize,
     pub(super) now: Duration,
-    /// The time at which each entry was removed, or its owner first lost a session.
+    /// The time at which each entry was removed, or its owner first lacked a session.
     pub(super) gone_at: BTreeMap<EntryId, Duration>,
     /// The open queries, each with its key unless it is a count.
     pub(super) queries: Vec<(Observer, Option<String>)>,
@@ -77,6 +82,13 @@ impl Rooms {
     }
 
     pub(super) fn handle_restart(&mut self, at: usize) {
+        let period = &mut self.period;
+        if period.failures > 0 || period.streams_changed {
+            period
+                .orphaned
+                .extend(period.reporters.iter().filter(|(_, by)| **by == at).map(|it| it.0.clone()));
+        }
+        period.restarts += 1;
         self.handle_failure();
         self.queries.retain(|(observer, _)| observer.node != at);
         self.streams.remove(&at);
@@ -95,9 +107,12 @@ impl Cluster {
             RoomStep::Listen(node) => self.toggle_stream(node),
             RoomStep::ReadEvent(node) => _ = self.read_group_event(node)?,
             RoomStep::Wait(millis) => self.wait(Duration::from_millis(millis)),
-            RoomStep::EndPeriod => {
+            RoomStep::EndPeriod { keeps_cut } => {
                 self.end_faults();
-                self.settle_sessions(true);
+                if keeps_cut {
+                    self.check_lasting_cut()?;
+                }
+                self.settle_sessions(|_| true);
                 self.check_recall()?;
                 self.check_converged()?;
                 self.end_period()?;
@@ -195,16 +210,22 @@ impl Cluster {
         self.report.group_events += 1;
         let Rooms { announced, period, .. } = &mut self.rooms;
         let describe = || format!("n{node} reported {event:?}");
+        if let GroupEvent::Occupied(group) | GroupEvent::Vacated(group) = &event {
+            period.reporters.insert(group.clone(), node);
+            period.orphaned.remove(group);
+        }
         let is_change = match &event {
             GroupEvent::Occupied(group) => announced.insert(group.clone()),
             GroupEvent::Vacated(group) => {
                 let mut initial = period.initial.iter().filter_map(|id| self.truth.get(id));
-                let in_use =
-                    initial.any(|live| live.group == *group && !period.cut.contains(&(node, live.node)));
+                let is_known = |owner| {
+                    let is_intact = |a, b| a == b || !period.cut.contains(&(a, b));
+                    (0..self.hosts.len()).any(|via| is_intact(node, via) && is_intact(via, owner))
+                };
+                let in_use = initial.any(|live| live.group == *group && is_known(live.node));
                 require(!in_use, "no false vacancy", describe)?;
                 period.owed.remove(group);
-                // While a group moves between streams, their events have no order.
-                period.streams_changed || announced.remove(group)
+                announced.remove(group)
             }
             GroupEvent::Lagged { .. } => return require(false, "no lag", describe).map(|()| false),
         };
@@ -212,8 +233,8 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Reads all group events of a healed cluster, checks that none is lacking, and starts the next period.
-    pub(super) fn end_period(&mut self) -> Checked {
+    /// Reads group events until the cluster is quiescent.
+    fn read_group_events(&mut self) -> Checked {
         let mut idle_rounds = 0;
         for _ in 0..1_000 {
             self.run()?;
@@ -224,12 +245,51 @@ impl Cluster {
                 }
                 self.tick(node);
             }
-            if idle_rounds == 3 {
-                break;
+            // Two ticks change a rank, and the third repeats the counts.
+            if idle_rounds == 5 {
+                return Ok(());
             }
         }
-        require(idle_rounds == 3, "quiescence", || "the group events do not stop".into())?;
+        Err(Violation::new("quiescence", "the group events do not stop"))
+    }
+
+    /// Heals all links but one, and checks the group events if a node that reaches all others has a stream.
+    pub(super) fn check_lasting_cut(&mut self) -> Checked {
+        let Some((a, b)) = self.mesh.pairs().find(|(a, b)| self.mesh.link(*a, *b).0.broken) else {
+            return Ok(());
+        };
+        self.settle_sessions(|pair| pair != (a, b) && pair != (b, a));
+        self.read_group_events()?;
+        if self.rooms.streams.keys().any(|node| ![a, b].contains(node)) {
+            self.check_last_events()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the last event of each group matches its entries, and returns the groups that have entries.
+    fn check_last_events(&self) -> Result<BTreeSet<Group>, Violation> {
         let occupied: BTreeSet<Group> = self.truth.values().map(|live| live.group.clone()).collect();
+        let Rooms { announced, period, old, streams, .. } = &self.rooms;
+        if *old > 0 || streams.is_empty() {
+            return Ok(occupied);
+        }
+        let wrong: Vec<_> =
+            occupied.difference(announced).filter(|it| !period.orphaned.contains(*it)).collect();
+        require(wrong.is_empty(), "last event is true", || format!("{wrong:?} have entries"))?;
+        // A pending report is lost with both of its nodes, or on a node that knows of no stream.
+        let is_kept = (period.failures == 0 || !period.streams_changed)
+            && (period.restarts == 0 || period.failures == 1);
+        if is_kept && !period.listeners.is_empty() {
+            let wrong: Vec<_> = announced.difference(&occupied).collect();
+            require(wrong.is_empty(), "last event is true", || format!("{wrong:?} are empty"))?;
+        }
+        Ok(occupied)
+    }
+
+    /// Reads all group events of a healed cluster, checks that none is lacking, and starts the next period.
+    pub(super) fn end_period(&mut self) -> Checked {
+        self.read_group_events()?;
+        let occupied = self.check_last_events()?;
         let Rooms { announced, period, old, .. } = &self.rooms;
         if *old == 0 && period.failures <= 1 && !period.listeners.is_empty() {
             let lost: Vec<&Group> = period.owed.difference(&occupied).collect();
@@ -249,15 +309,22 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks that a node's first watcher with a delay sees the keys that such a watcher on another node sees.
+    /// Checks that a node's first watcher with a delay sees the keys that such a watcher on another node sees, also
+    /// while a third node is silent.
     fn check_recall(&mut self) -> Checked {
         self.run()?;
         let Some(index) = self.observers.iter().position(|it| !it.delay.is_zero()) else { return Ok(()) };
         let group = self.observers[index].group.clone();
         let is_new = |node: &usize| !self.rooms.delayed.contains(&(*node, group.clone()));
         let Some(node) = (self.rooms.old..self.hosts.len()).find(is_new) else { return Ok(()) };
+        let silent = (0..self.hosts.len()).find(|it| ![node, self.observers[index].node].contains(it));
+        if let Some(silent) = silent {
+            self.stalled.insert((silent, node));
+            self.suspect(node, silent, true);
+        }
         self.watch_with_delay(node, group);
         self.run()?;
+        self.end_faults();
         self.read(index)?;
         let keys = |it: &Observer| it.entries.values().map(|it| it.key().to_owned()).collect::<BTreeSet<_>>();
         let (earlier, later) =

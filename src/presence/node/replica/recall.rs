@@ -1,0 +1,85 @@
+//! The recall that fills a new [view](super::super::delay) from other nodes' replicas, on both of its sides.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::time::Duration;
+
+use super::super::links::{LinkId, Links, Topic, link_id};
+use super::super::message::{Found, Question, Reply};
+use super::super::{Effect, Mutation};
+use super::Replica;
+use crate::presence::types::Entry;
+
+impl Replica {
+    /// Returns the owners that have sent their entries.
+    pub(in super::super) fn loaded(&self) -> impl Iterator<Item = LinkId> {
+        self.sources.iter().filter(|(_, source)| source.loaded).map(|(id, _)| *id)
+    }
+
+    /// Answers [`Question::Recall`] with about `budget` bytes of entries, unless none is left.
+    pub(in super::super) fn page(
+        &self,
+        delay: Duration,
+        mut except: Vec<LinkId>,
+        (owner, number): (LinkId, u64),
+        budget: usize,
+    ) -> Option<Reply> {
+        except.sort_unstable();
+        let sources =
+            self.sources.iter().filter(|(id, _)| **id >= owner && except.binary_search(id).is_err());
+        let mut found = sources.flat_map(|(id, source)| {
+            let entries = source.entries.range((Excluded(if *id == owner { number } else { 0 }), Unbounded));
+            entries
+                .map(|(number, record)| Found::new(Entry::new(&source.peer, *number, record.clone()), None))
+        });
+        let entries = Reply::fill(&mut found, budget);
+        let after = entries.last().map(|last| (link_id(&last.id.owner), last.id.number))?;
+        Some(Reply::Entries { entries, next: Some(Question::Recall { delay, except, after }) })
+    }
+
+    /// Adds the entries that other nodes have recalled to a new view, whose watchers have not taken a snapshot yet.
+    pub(in super::super) fn handle_recall(
+        &mut self,
+        links: &mut Links,
+        (delay, query): (Duration, u64),
+        mut entries: Vec<(Entry, Option<Duration>)>,
+    ) {
+        let Some(view) = self.views.get_mut(&delay).filter(|view| view.recall == Some(query)) else { return };
+        entries.retain(|(_, remaining)| {
+            !links
+                .breaks(remaining.map_or(Mutation::SilentOwnerNotRecalled, |_| Mutation::DepartedNotRecalled))
+        });
+        // The latest departure of a key counts.
+        entries.sort_by_key(|(_, remaining)| std::cmp::Reverse(remaining.unwrap_or(delay)));
+        let mut silent = BTreeSet::new();
+        for (entry, remaining) in entries {
+            let (owner, number) = (link_id(&entry.id().owner), entry.id().number);
+            if remaining.is_none() && links.all.contains_key(&owner) {
+                if self.sources.get(owner).is_none_or(|source| !source.entries.contains_key(&number)) {
+                    silent.insert(owner);
+                    view.add_unconfirmed(entry);
+                }
+            } else if !self.keys.contains_key(entry.key()) {
+                view.hold(links, entry, remaining.unwrap_or(delay).min(delay));
+            }
+        }
+        for owner in silent {
+            self.subscribe(links, owner);
+            // A new round, because a confirmation that is in flight may be older than the entries.
+            self.sources.get_mut(owner).into_iter().for_each(|source| source.wanted = links.next_number());
+            links.mark(owner, Topic::Subscription, &self.group);
+        }
+        links.effects.extend(self.readers.keys().map(|watcher| Effect::Wake(*watcher)));
+        self.arm(links);
+    }
+
+    /// Handles an owner that has sent all its entries or has gone down.
+    pub(super) fn drop_unconfirmed(&mut self, links: &mut Links, owner: LinkId) {
+        if !self.views.is_empty() {
+            self.views
+                .iter_mut()
+                .for_each(|(delay, it)| it.drop_unconfirmed(links, *delay, owner, &self.keys));
+            self.wake(links);
+        }
+    }
+}
