@@ -169,7 +169,7 @@ pub(crate) struct Gaps {
     presume_dead_after: Time,
     connected: BTreeMap<Peer, Connected>,
     absent: BTreeMap<Peer, Absent>,
-    /// While this node is outside the majority, the peers that may form it.
+    /// While this node is outside the majority, the peers that may form it. Otherwise those that its peers still reach.
     majority: Vec<Peer>,
     has_broadcast: bool,
     /// The broadcasts since the set of absent peers last changed, so that one update serves all their records.
@@ -202,7 +202,7 @@ impl Gaps {
         alive.map(|(peer, _)| peer).chain(self.beyond_split()).cloned().collect()
     }
 
-    /// Returns the peers that a minority must not presume dead, however long they stay away.
+    /// Returns the peers that this node must not presume dead, however long they stay away.
     fn beyond_split(&self) -> impl Iterator<Item = &Peer> {
         self.majority.iter().filter(|peer| !self.is_dead(peer) && !self.connected.contains_key(*peer))
     }
@@ -302,7 +302,7 @@ impl Gaps {
         }
     }
 
-    /// Handles the peers that are absent while this node is outside the majority, and none otherwise.
+    /// Handles the peers that are absent while this node is outside the majority, or that its peers still reach.
     pub(crate) fn handle_minority(&mut self, absent: Vec<Peer>) {
         self.majority = absent;
     }

@@ -134,9 +134,9 @@ impl Driver {
         self.gaps.absent_peers()
     }
 
-    /// Tells a member that has just joined if the majority's broadcasts cannot reach it.
+    /// Tells a member that has just joined if the broadcasts of running nodes cannot reach it.
     pub(crate) fn tell_if_cut_off(&self, group: &Group, generation: u64) {
-        if !self.majority.is_lost() {
+        if !self.majority.is_cut_off() {
             return;
         }
         let node = match self.gaps.core.lock().lost_to_new_members()[..] {

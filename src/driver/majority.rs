@@ -24,10 +24,12 @@ use crate::wire::capabilities::Capability;
 /// How long a minority whose absent nodes have been replaced waits for those that may still be running.
 const REPLACED_AFTER: Duration = Duration::from_secs(3600);
 
-/// The scope's stable view, with a flag that keeps its lock off the path of a join.
+/// The scope's stable view, with flags that keep its lock off the path of a join.
 pub(super) struct Majority {
     stable: Mutex<StableView>,
     lost: AtomicBool,
+    /// True while some absent peer must not be presumed dead.
+    cut_off: AtomicBool,
     /// The number of absences of which the newcomers have been told.
     shared: AtomicU64,
 }
@@ -35,7 +37,12 @@ pub(super) struct Majority {
 impl Majority {
     pub(super) fn new(settings: &Settings) -> Self {
         let stable = Mutex::new(StableView::new(settings.tombstone_ttl));
-        Self { stable, lost: AtomicBool::new(false), shared: AtomicU64::new(0) }
+        Self {
+            stable,
+            lost: AtomicBool::new(false),
+            cut_off: AtomicBool::new(false),
+            shared: AtomicU64::new(0),
+        }
     }
 
     /// Returns the former view members that may still be running.
@@ -43,8 +50,8 @@ impl Majority {
         self.stable.lock().absent().map(|(peer, _)| peer.clone()).collect()
     }
 
-    pub(super) fn is_lost(&self) -> bool {
-        self.lost.load(Ordering::Acquire)
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.cut_off.load(Ordering::Acquire)
     }
 }
 
@@ -80,7 +87,11 @@ impl Driver {
             // A node that stops loses all its peers.
             let reason = minority(&stable).filter(|_| !self.is_stopped());
             let lost = reason.is_some();
-            let absent: Vec<Peer> = stable.absent().filter(|_| lost).map(|(peer, _)| peer.clone()).collect();
+            // The nodes disagree for as long as one of them reaches an absent peer.
+            let may_run = lost || !stable.is_agreed();
+            let absent: Vec<Peer> =
+                stable.absent().filter(|_| may_run).map(|(peer, _)| peer.clone()).collect();
+            self.majority.cut_off.store(!absent.is_empty(), Ordering::Release);
             self.gaps.handle_minority(absent.clone());
             let changed = self.majority.lost.swap(lost, Ordering::AcqRel) != lost && !self.is_stopped();
             change = changed.then_some(reason);

@@ -85,3 +85,21 @@ async fn shutdowns_and_crashes_one_at_a_time_keep_the_majority() {
     sleep(MINUTE).await;
     assert!(c.health().majority.ok && majority_events(&mut events).is_empty());
 }
+
+// Catches: presuming a node dead that a peer still reaches, so that receipts omit it and new members are not told
+#[tokio::test(start_paused = true)]
+async fn a_node_behind_a_broken_link_is_named_until_the_others_lose_it_too() {
+    let network = Network::new();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    network.cut("a", "c");
+    for _ in 0..20 {
+        assert_eq!(c.broadcast("room", "x").await.unwrap().skipped, [node_id("a")]);
+        sleep(MINUTE / 30).await;
+    }
+    let (mut cut_off, mut served) = (a.subscribe("room").await.unwrap(), b.subscribe("room").await.unwrap());
+    assert_eq!((gaps_so_far(&mut cut_off).await, gaps_so_far(&mut served).await), (1, 0));
+    assert!(c.request_group("room", "any", "", MINUTE).await.unwrap().failed.contains_key(a.node()));
+    network.crash("a");
+    sleep(MINUTE / 6).await;
+    assert_eq!(c.broadcast("room", "x").await.unwrap().skipped, []);
+}
