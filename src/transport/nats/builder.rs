@@ -10,6 +10,7 @@ use async_nats::{Client, ConnectOptions, Event, ServerAddr};
 use serde::{Deserialize, Serialize};
 
 use super::NatsTransport;
+use super::congestion::MIN_WINDOW;
 use super::connection::MIN_MESSAGE;
 use super::subject::prefix_error;
 use crate::config::input;
@@ -101,7 +102,8 @@ pub struct NatsLimits {
     /// 1 MiB.
     ///
     /// Each message counts as at least 4 KiB. Choose the bandwidth-delay product, and keep the window times
-    /// the number of peers below the server's per-client buffer (`max_pending`, 64 MiB by default).
+    /// the number of peers below the server's per-client buffer (`max_pending`, 64 MiB by default). On a
+    /// [slow line](crate::guide::nats#slow-lines) the transport sends less by itself.
     #[serde(deserialize_with = "input::bytes")]
     pub window: usize,
     /// The maximum number of data bytes per NATS message. Range: 512 bytes to 64 MiB. Default: 64 KiB.
@@ -289,7 +291,8 @@ impl NatsBuilder {
     /// * `reconnect_grace` should exceed the time that a NATS server takes to restart. Frames accepted during
     ///   an outage are kept for that long, and are then lost with the session.
     /// * `ping_interval` must be set and below `ping_timeout`.
-    /// * `piece_bytes` is capped at [`NatsLimits::message`].
+    /// * `piece_bytes` is capped at [`NatsLimits::message`], and at 16 KiB or twice `queue_bytes / queue_frames`,
+    ///   whichever is larger.
     /// * [`Config::tombstone_ttl`](crate::Config) must exceed the sum of `stall_timeout`, `ping_timeout` and
     ///   `reconnect_grace`.
     pub fn link(mut self, link: LinkConfig) -> Self {
@@ -331,8 +334,10 @@ impl NatsBuilder {
         }
         check(&limits)?;
         check_link(&link)?;
-        // A longer chunk would span several messages, and no urgent frame could pass between them.
-        let link = LinkConfig { piece_bytes: link.piece_bytes.min(limits.message), ..link };
+        // No ping or urgent frame can pass a chunk, so chunks are short. They count towards `queue_frames`, and
+        // must not reach that limit before `queue_bytes`.
+        let chunk = MIN_WINDOW.max((link.queue_bytes / link.queue_frames).saturating_mul(2));
+        let link = LinkConfig { piece_bytes: link.piece_bytes.min(limits.message).min(chunk), ..link };
         Ok(NatsTransport::new(Settings { node, source, prefix, link, limits, on_event }))
     }
 }

@@ -129,6 +129,16 @@ impl RawConnection {
         self.out.bytes
     }
 
+    /// Returns whether the buffered bytes include a part of a frame.
+    pub(super) fn has_frames(&self) -> bool {
+        self.out.frames
+    }
+
+    /// Returns the credit with which the peer will confirm the messages sent so far.
+    pub(super) fn sent(&self) -> u64 {
+        self.out.sent
+    }
+
     pub(super) fn push(&mut self, packet: Packet) {
         let out = &mut self.out;
         let mut head = BytesMut::with_capacity(PREFIX + packet.head.len());

@@ -22,7 +22,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_nats::connection::State;
-use async_nats::{Client, ConnectOptions, Event, ServerAddr};
+use async_nats::{Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr};
 
 use super::builder::Source;
 use super::failed;
@@ -85,13 +85,29 @@ impl Connector {
             servers.insert(0, first.clone());
             options = options.retain_servers_order();
         }
-        let client = options.connect(servers).await.map_err(failed)?;
+        let client = options.connect(servers).await.map_err(|error| self.explain(&error))?;
         let pool = client.server_pool().await.map_err(failed)?.into_iter().map(|server| server.addr);
         let discovered: Vec<ServerAddr> = pool.filter(|server| !self.servers.contains(server)).collect();
         if first.is_some() {
             client.set_server_pool([&self.servers[..], &discovered].concat()).await.map_err(failed)?;
         }
         Ok((client, Owned { connector: self, discovered, is_current }))
+    }
+
+    /// Adds the limit and its option to the client's bare "timed out".
+    fn explain(&self, error: &ConnectError) -> TransportError {
+        if error.kind() != ConnectErrorKind::TimedOut {
+            return failed(format!("could not connect to NATS: {error}"));
+        }
+        // The options have no getter.
+        let options = format!("{:?}", self.options);
+        let limit =
+            options.split_once(r#""connection_timeout": "#).and_then(|(_, rest)| rest.split_once(','));
+        failed(format!(
+            "could not connect to NATS: the handshake timed out after {}; if the server is reachable but slow, \
+             pass `NatsTransport::connect_options().connection_timeout(..)` to `NatsBuilder::options`",
+            limit.map_or("`connection_timeout`", |(limit, _)| limit)
+        ))
     }
 }
 

@@ -13,15 +13,17 @@ use async_nats::{Client, Message, Subject};
 use futures_sink::Sink;
 use tokio::time::Instant;
 
+use super::congestion::CongestionWindow;
 use super::connection::RawConnection;
 use super::directory::Directory;
 use super::envelope::{Envelope, Key, PresenceKind};
 use super::failover::Failover;
+use super::output::Uplink;
 use super::subject::{InstanceId, Subjects};
 use super::subscriptions::Subscriptions;
 use super::{NatsLimits, Shared, within};
 use crate::transport::driver::{Event, Io};
-use crate::transport::link::{Links, Packet, RawId, Refusal, Time};
+use crate::transport::link::{Packet, RawId, Refusal, Time};
 use crate::types::{NodeId, Peer};
 
 /// The number of messages processed before their effects are carried out.
@@ -31,10 +33,21 @@ const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Connection {
     pub(super) wire: RawConnection,
+    /// Its marks are numbered by [`RawConnection::sent`].
+    pub(super) window: CongestionWindow,
     /// The peer's subjects, by lane.
     pub(super) subjects: [Subject; 3],
     /// The reply subject on which the server reports that the peer has no subscription.
     pub(super) reply_to: Subject,
+}
+
+impl Connection {
+    pub(super) fn handle_credit(&mut self, taken: u64, now: Time) {
+        self.wire.acknowledged(taken);
+        if taken <= self.wire.sent() {
+            self.window.handle_confirmed(taken, now);
+        }
+    }
 }
 
 pub(super) struct NatsIo {
@@ -48,6 +61,8 @@ pub(super) struct NatsIo {
     pub(super) subscriptions: Subscriptions,
     pub(super) arrived: VecDeque<Message>,
     pub(super) limits: NatsLimits,
+    pub(super) ping_timeout: Duration,
+    pub(super) uplink: Uplink,
     pub(super) longest_packet: usize,
     pub(super) connects: u64,
     pub(super) last_raw: u64,
@@ -146,13 +161,7 @@ impl Io for NatsIo {
     }
 
     fn write(&mut self) {
-        for raw in std::mem::take(&mut self.blocked) {
-            self.write_one(raw);
-            self.probe(raw);
-        }
-        while let Some(raw) = self.end.driver.links(Links::poll_dirty) {
-            self.write_one(raw);
-        }
+        self.write_connections();
         // Return credit last, because the data written above has already carried some of it.
         for raw in std::mem::take(&mut self.touched) {
             let Some(connection) = self.connections.get_mut(&raw) else { continue };
@@ -305,6 +314,7 @@ impl NatsIo {
             self.close(raw, false);
         }
         self.directory.handle_disconnect(now);
+        self.uplink.window.reset();
         self.outbox.clear();
         self.outbox_bytes = 0;
     }

@@ -16,15 +16,18 @@ use futures_util::StreamExt;
 use tokio::time::Instant;
 
 use super::builder::Settings;
+use super::congestion::CongestionWindow;
 use super::directory::{Directory, DirectoryConfig};
 use super::envelope::{Envelope, Key, Presence, PresenceKind};
 use super::failover::Failover;
 use super::io::NatsIo;
+use super::output::Uplink;
 use super::stats::Signals;
 use super::subject::{InstanceId, Subjects};
 use super::subscriptions::{Subscriptions, Topic};
 use super::{Inner, Shared, connection, envelope, failed, within};
 use crate::transport::TransportError;
+use crate::transport::link::{RawId, Time};
 use crate::types::Incarnation;
 
 /// The limit on messages buffered during start-up. The excess is dropped; peers repeat it.
@@ -63,7 +66,8 @@ impl Inner {
             round_trip: Duration::MAX,
         };
         // The probe closes a connection that never existed, so every receiver ignores it.
-        let probe = Envelope::Close { key: Key { dialer: instance.0, acceptor: random()? } }.encode();
+        let key = Key { dialer: instance.0, acceptor: random()? };
+        let probe = Envelope::Close { key }.encode();
         let [own, ..] = subjects.lanes(node, instance);
         permissions.verify(&mut inbox, own.clone(), None, &probe).await?;
         permissions.verify(&mut presence, subjects.presence(), None, &probe).await?;
@@ -73,6 +77,8 @@ impl Inner {
         let timeout = link.ping_timeout.max(permissions.round_trip.saturating_mul(6));
         failover.watch(timeout, driver.now());
         let arrived = permissions.early;
+        let window = CongestionWindow::new(link.ping_timeout);
+        let uplink = Uplink { window, key, inbox: own.clone(), marked_at: Time::ZERO, turn: RawId(0) };
         let topics = [
             Topic { pattern: subjects.everything_for(node, instance), probe: own },
             Topic { pattern: subjects.name(node), probe: subjects.name(node) },
@@ -92,6 +98,8 @@ impl Inner {
             subscriptions,
             arrived,
             limits: limits.clone(),
+            ping_timeout: link.ping_timeout,
+            uplink,
             longest_packet: link.max_frame.saturating_add(PACKET_EXTRA),
             connects,
             last_raw: 0,

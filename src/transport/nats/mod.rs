@@ -47,6 +47,7 @@
 //! Requires a Tokio runtime of either flavour with the time and I/O drivers enabled.
 
 mod builder;
+mod congestion;
 mod connection;
 mod directory;
 mod envelope;
@@ -56,6 +57,7 @@ pub(crate) mod fuzz;
 mod greeting;
 mod io;
 mod join;
+mod output;
 mod stats;
 mod subject;
 mod subscriptions;
@@ -135,10 +137,11 @@ impl NatsTransport {
     /// Returns NATS client options that suit this transport. Add credentials and TLS settings to them, and
     /// pass them to [`NatsBuilder::options`].
     ///
-    /// These options ping every 2 s, allow 2 s for a handshake, and wait at most 250 ms between attempts. A
-    /// reconnect skips the servers that hang. To choose the server yourself, set `reconnect_to_server_callback`.
+    /// These options ping every 2 s, allow 2 s for a handshake (`connection_timeout`), and wait at most 250 ms
+    /// between attempts. A reconnect skips the servers that hang. To choose the server yourself, set
+    /// `reconnect_to_server_callback`.
     ///
-    /// Do not shorten `ping_interval`: pings wait behind data, so a large broadcast would disconnect a slow line.
+    /// Do not shorten `ping_interval`: pings wait behind data, so a large broadcast could disconnect a slow line.
     /// The transport itself [leaves a frozen server](crate::guide::nats#failover).
     pub fn connect_options() -> ConnectOptions {
         let choice = ServerChoice::default();

@@ -1,24 +1,22 @@
-//! The raw connections of a NATS node. This module dispatches incoming NATS messages, opens and closes
-//! connections, and turns the link layer's output into messages.
+//! The raw connections of a NATS node. This module dispatches incoming NATS messages, and opens and closes
+//! connections.
 //!
 //! There is at most one raw connection per remote instance. Any NATS message can be lost, so no step depends
 //! on a single one: `Open` is retried, `Close` is repeated while data keeps arriving, and an empty data
 //! message probes a connection that makes no progress.
 
-use async_nats::message::OutboundMessage;
-use async_nats::{Message, StatusCode, Subject};
+use async_nats::{Message, StatusCode};
 use bytes::Bytes;
 
-use super::connection::{BreakReason, MIN_MESSAGE, PROBE, RawConnection};
-use super::envelope::{DATA_PREFIX, Envelope, Key, Presence, PresenceKind};
+use super::congestion::CongestionWindow;
+use super::connection::{BreakReason, PROBE, RawConnection};
+use super::envelope::{Envelope, Key, Presence, PresenceKind};
 use super::io::{Connection, NatsIo};
 use super::subject::{InstanceId, connection_of_reply};
-use crate::transport::driver::{Event, WriterStep};
-use crate::transport::link::{Links, Output, RawId, Time};
+use crate::transport::driver::Event;
+use crate::transport::link::RawId;
 use crate::types::NodeId;
 
-/// The limit on bytes that wait for the NATS client. Above it, frames stay in the link layer's queues.
-const OUTBOX: usize = 4 << 20;
 /// The number of closed connections remembered in order to repeat their `Close`.
 const MAX_CLOSED: usize = 256;
 /// The minimum interval between repetitions of a `Close`.
@@ -58,9 +56,12 @@ impl NatsIo {
             Envelope::Open { from, dialer, window } => self.on_open(from, dialer, window),
             Envelope::Accept { key, window } => self.on_accept(key, window),
             Envelope::Data { key, number, taken, segment } => self.on_data(key, number, taken, segment),
+            Envelope::Credit { key, taken } if key == self.uplink.key => {
+                self.uplink.window.handle_confirmed(taken, self.end.driver.now());
+            }
             Envelope::Credit { key, taken } => {
                 if let Some(connection) = self.keys.get(&key).and_then(|raw| self.connections.get_mut(raw)) {
-                    connection.wire.acknowledged(taken);
+                    connection.handle_credit(taken, self.end.driver.now());
                 }
             }
             Envelope::Close { key } => {
@@ -166,7 +167,7 @@ impl NatsIo {
             return;
         };
         let Some(connection) = self.connections.get_mut(&raw) else { return };
-        connection.wire.acknowledged(taken);
+        connection.handle_credit(taken, self.end.driver.now());
         let received = connection.wire.receive(number, segment, &mut self.packets);
         self.touched.insert(raw);
         if !self.packets.is_empty() {
@@ -198,7 +199,8 @@ impl NatsIo {
         self.keys.insert(key, raw);
         self.instances.insert(instance, raw);
         let reply_to = format!("{}{}", self.reply_to, raw.0).into();
-        self.connections.insert(raw, Connection { wire, subjects, reply_to });
+        let window = CongestionWindow::new(self.ping_timeout);
+        self.connections.insert(raw, Connection { wire, window, subjects, reply_to });
         self.unlinked.insert((self.end.driver.now() + PROBE, raw));
         self.end.driver.feed(|links, now| links.handle_opened(raw, now));
     }
@@ -230,7 +232,7 @@ impl NatsIo {
     }
 
     /// Sends `Close`, and remembers the connection so that the message can be repeated.
-    fn send_close(&mut self, raw: RawId) {
+    pub(super) fn send_close(&mut self, raw: RawId) {
         let Some(connection) = self.connections.get(&raw) else { return };
         let (key, [to, ..]) = (connection.wire.key, connection.subjects.clone());
         if self.recently_closed.len() >= MAX_CLOSED {
@@ -255,7 +257,7 @@ impl NatsIo {
         self.publish(to, Envelope::Close { key }.encode());
     }
 
-    fn forget(&mut self, raw: RawId) {
+    pub(super) fn forget(&mut self, raw: RawId) {
         let Some(Connection { wire, .. }) = self.connections.remove(&raw) else { return };
         self.keys.remove(&wire.key);
         self.closed.insert(raw, wire.instance);
@@ -266,98 +268,4 @@ impl NatsIo {
         self.touched.remove(&raw);
         self.directory.closed(wire.instance, self.end.driver.now());
     }
-}
-
-// Output.
-impl NatsIo {
-    pub(super) fn publish(&mut self, subject: Subject, payload: Bytes) {
-        self.publish_with(subject, None, payload);
-    }
-
-    fn publish_with(&mut self, subject: Subject, reply: Option<Subject>, payload: Bytes) {
-        self.outbox_bytes += payload.len();
-        self.outbox.push_back(OutboundMessage { subject, payload, reply, headers: None });
-    }
-
-    /// Probes the connections whose handshake is incomplete. Each end then waits for the other's next
-    /// message, and a loss is detected only when a later message arrives.
-    pub(super) fn probe_unlinked(&mut self, now: Time) {
-        while let Some((_, raw)) = self.unlinked.first().copied().filter(|(at, _)| *at <= now) {
-            self.unlinked.pop_first();
-            let Some(connection) = self.connections.get_mut(&raw) else { continue };
-            let node = &connection.wire.node;
-            if self.end.driver.links(|links| links.is_linked(node) && links.connection(node) == Some(raw)) {
-                continue;
-            }
-            self.unlinked.insert((now + PROBE, raw));
-            let (probe, reply_to) = (connection.wire.probe_message(), connection.reply_to.clone());
-            let [to, ..] = connection.subjects.clone();
-            self.publish_with(to, Some(reply_to), probe);
-        }
-    }
-
-    /// Probes a connection whose window has stayed full.
-    pub(super) fn probe(&mut self, raw: RawId) {
-        let now = self.end.driver.now();
-        let Some(connection) = self.connections.get_mut(&raw) else { return };
-        if let Some(probe) = connection.wire.probe(now) {
-            let ([to, ..], reply_to) = (connection.subjects.clone(), connection.reply_to.clone());
-            self.publish_with(to, Some(reply_to), probe);
-        }
-    }
-
-    pub(super) fn write_one(&mut self, raw: RawId) {
-        let message = self.limits.message.min(self.client.max_payload().saturating_sub(DATA_PREFIX));
-        let message = message.max(MIN_MESSAGE);
-        loop {
-            if self.outbox_bytes >= OUTBOX {
-                self.blocked.insert(raw);
-                return;
-            }
-            let Some(connection) = self.connections.get_mut(&raw) else { return };
-            let (filled, packets) =
-                self.end.driver.links(|links| fill(links, &mut connection.wire, message, self.leaving));
-            self.end.stats().packets_out += packets as u64;
-            let closed = filled == WriterStep::Closed;
-            let messages: Vec<_> =
-                std::iter::from_fn(|| connection.wire.next_message(message, closed)).collect();
-            let (subjects, reply_to) = (connection.subjects.clone(), connection.reply_to.clone());
-            let waits = connection.wire.pending() > 0 || !connection.wire.has_capacity(message);
-            for (lane, bytes) in messages {
-                self.publish_with(subjects[lane.index()].clone(), Some(reply_to.clone()), bytes);
-            }
-            if closed {
-                self.send_close(raw);
-                self.forget(raw);
-            } else if waits {
-                self.blocked.insert(raw);
-            }
-            if waits || filled != WriterStep::More {
-                return;
-            }
-        }
-    }
-}
-
-/// Moves packets from the link layer into `wire` until a message is full (`More`), the output or the window
-/// is used up (`Idle`), or the link layer closes the connection. Also returns the number of packets moved.
-fn fill(links: &mut Links, wire: &mut RawConnection, message: usize, leaving: bool) -> (WriterStep, usize) {
-    let mut packets = 0;
-    while wire.pending() < message {
-        let room = wire.has_capacity(message);
-        // After a shutdown the link layer returns its remaining frames regardless of capacity, so the window
-        // has to be enforced here.
-        if leaving && !room {
-            return (WriterStep::Idle, packets);
-        }
-        match links.poll_output(wire.raw, room) {
-            Output::Packet(packet) => {
-                wire.push(packet);
-                packets += 1;
-            }
-            Output::Close => return (WriterStep::Closed, packets),
-            Output::Idle => return (WriterStep::Idle, packets),
-        }
-    }
-    (WriterStep::More, packets)
 }

@@ -79,6 +79,85 @@ async fn a_large_broadcast_over_a_slow_line_costs_no_connection() {
     tokio::join!(check(true), check(false));
 }
 
+/// Starts `count` nodes on the server itself.
+async fn direct_nodes(server: &NatsServer, count: usize) -> Vec<(NatsTransport, Arc<Reports>, Peer)> {
+    let start = async |index| {
+        let transport = build(node(&format!("b{index}"), server.url()));
+        let (reports, peer) = Reports::start(&transport, terms("s")).await;
+        (transport, reports, peer)
+    };
+    futures_util::future::join_all((0..count).map(start)).await
+}
+
+// Catches: one peer's data that delays the pings and acknowledgements of the others, on either side of a line.
+#[tokio::test]
+async fn peers_that_share_a_slow_line_keep_their_sessions() {
+    if !is_installed("a shared slow line") {
+        return;
+    }
+    // Each case is the direction, the number of peers, and how many of them take part in 1 MiB of traffic.
+    let check = async |uplink: bool, count: usize, busy: usize| {
+        let server = NatsServer::start();
+        let slow = Line { bits_per_second: Some(1_000_000), ..Line::default() };
+        let proxy = Proxy::balancing(vec![server.address()], [slow; 2]).await;
+        let peers = direct_nodes(&server, count).await;
+        let a = build(node("a", proxy.url()));
+        let (at_a, me) = Reports::start(&a, terms("s")).await;
+        let linked = || at_a.count("up") == count && peers.iter().all(|(_, at, _)| at.count("up a") == 1);
+        eventually("all links", linked).await;
+        let frame = Frame::new(Lane::Data, "", vec![0; (1 << 20) / busy]);
+        for (b, _, peer) in &peers[..busy] {
+            if uplink { a.try_send(peer, frame.clone()) } else { b.try_send(&me, frame.clone()) }.unwrap();
+        }
+        let count_all =
+            |what| at_a.count(what) + peers.iter().map(|(_, at, _)| at.count(what)).sum::<usize>();
+        eventually("the frames or an end", || count_all("frame") == busy || count_all("down") > 0).await;
+        let counts = (count_all("frame"), count_all("down"), a.stats().disconnects, a.stats().opened);
+        assert_eq!(counts, (busy, 0, 0, count as u64), "uplink: {uplink}, {busy} of {count} peers");
+    };
+    tokio::join!(check(true, 3, 1), check(true, 8, 8), check(false, 3, 1), check(false, 3, 2));
+}
+
+// Catches: a shared window that only the receivers reopen.
+#[tokio::test]
+async fn a_frozen_peer_does_not_hold_the_uplink() {
+    if !is_installed("a frozen peer") {
+        return;
+    }
+    let server = NatsServer::start();
+    let proxy = Proxy::to(server.address()).await;
+    let [a, b, frozen] = [("a", server.url()), ("b", server.url()), ("c", proxy.url())]
+        .map(|(name, url)| node(name, url).link(tolerant_links()).build().unwrap());
+    let ((at_a, _), (at_b, to_b), (_at_c, to_c)) = tokio::join!(
+        Reports::start(&a, terms("s")),
+        Reports::start(&b, terms("s")),
+        Reports::start(&frozen, terms("s"))
+    );
+    eventually("both links", || at_a.count("up") == 2).await;
+    proxy.freeze();
+    for to in [&to_c, &to_b] {
+        a.try_send(to, Frame::new(Lane::Data, "", vec![0; 2 << 20])).unwrap();
+    }
+    at_b.until("frame").await;
+    assert_eq!(at_a.count("down"), 0);
+}
+
+// Catches: passing on the client's bare "timed out", and a limit that is not the configured one.
+#[tokio::test]
+async fn a_handshake_timeout_names_its_limit_and_option() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let builder = || node("a", format!("nats://{}", silent.local_addr().unwrap()));
+    let check = async |builder: NatsBuilder, limit: &str| {
+        let reports = Arc::new(Reports::default());
+        let error = build(builder).start(inbound(&reports, terms("s"))).await.unwrap_err().to_string();
+        for part in ["NATS", "handshake timed out", limit, "connection_timeout(", "NatsBuilder::options"] {
+            assert!(error.contains(part), "{part}: {error}");
+        }
+    };
+    let short = NatsTransport::connect_options().connection_timeout(Duration::from_millis(50));
+    tokio::join!(check(builder(), "after 2s;"), check(builder().options(short), "after 50ms;"));
+}
+
 // Catches: a connection timeout below 2 s, and watchdogs that expire within one round trip.
 #[tokio::test]
 async fn a_node_starts_and_stays_online_after_a_slow_handshake() {
@@ -130,10 +209,14 @@ async fn a_frozen_server_is_left_although_the_socket_is_full() {
     let b = build(node("b", server.url()));
     let (at_b, to) = Reports::start(&b, terms("s")).await;
     let (_at_a, _) = Reports::start(&a, terms("s")).await;
+    let frame = Frame::new(Lane::Data, "", vec![0; 24 << 20]);
+    // The first frame opens the congestion windows, so that the second can fill the socket.
+    a.send(&to, frame.clone()).await.unwrap();
+    at_b.until("frame").await;
     frozen.freeze();
-    a.send(&to, Frame::new(Lane::Data, "", vec![0; 24 << 20])).await.unwrap();
-    eventually("the frame or the end", || at_b.count("frame") + at_b.count("down") > 0).await;
-    assert_eq!((at_b.count("frame"), at_b.count("down")), (1, 0));
+    a.send(&to, frame).await.unwrap();
+    eventually("the frame or the end", || at_b.count("frame") + at_b.count("down") > 1).await;
+    assert_eq!((at_b.count("frame"), at_b.count("down")), (2, 0));
 }
 
 // Catches: waiting out a connection timeout at an advertised address, or at the frozen server.
