@@ -34,7 +34,7 @@ struct Mark {
 pub(super) struct CongestionWindow {
     /// The queueing delay that is allowed on top of `min_round_trip`.
     target: Duration,
-    min_round_trip: Duration,
+    min_round_trip: Option<Duration>,
     size: u64,
     sent: u64,
     confirmed: u64,
@@ -46,12 +46,23 @@ impl CongestionWindow {
     /// Creates a window for links with this `ping_timeout`. A ping and its reply cross up to four queues.
     pub(super) fn new(ping_timeout: Duration) -> Self {
         let (target, size) = (ping_timeout / 12, MIN_WINDOW as u64);
-        Self { target, min_round_trip: Duration::MAX, size, sent: 0, confirmed: 0, marks: VecDeque::new() }
+        Self { target, min_round_trip: None, size, sent: 0, confirmed: 0, marks: VecDeque::new() }
     }
 
     /// Returns the bytes that may be sent. The last chunk may exceed them.
     pub(super) fn capacity(&self) -> usize {
         usize::try_from(self.size.saturating_sub(self.sent - self.confirmed)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the bytes that the next message may take. A message arrives only as a whole, so on a slow line it
+    /// holds one chunk.
+    pub(super) fn next_len(&self) -> usize {
+        self.capacity().min(usize::try_from(self.size / 4).unwrap_or(usize::MAX))
+    }
+
+    /// Returns the shortest time in which a mark was confirmed, or zero before the first.
+    pub(super) fn min_round_trip(&self) -> Duration {
+        self.min_round_trip.unwrap_or_default()
     }
 
     /// Returns the total bytes sent.
@@ -76,8 +87,8 @@ impl CongestionWindow {
         {
             self.confirmed = position;
             let round_trip = now.saturating_sub(at);
-            self.min_round_trip = self.min_round_trip.min(round_trip);
-            let allowed = self.min_round_trip.saturating_add(self.target);
+            self.min_round_trip = Some(self.min_round_trip.map_or(round_trip, |min| min.min(round_trip)));
+            let allowed = self.min_round_trip().saturating_add(self.target);
             let carried = u128::from(in_flight).saturating_mul(allowed.as_micros());
             let carried = u64::try_from(carried / round_trip.as_micros().max(1)).unwrap_or(u64::MAX);
             if round_trip > allowed {
@@ -96,7 +107,7 @@ impl CongestionWindow {
 
     /// Forgets the bytes in flight and the measurements, for a new path. The position continues.
     pub(super) fn reset(&mut self) {
-        (self.min_round_trip, self.size, self.confirmed) = (Duration::MAX, MIN_WINDOW as u64, self.sent);
+        (self.min_round_trip, self.size, self.confirmed) = (None, MIN_WINDOW as u64, self.sent);
         self.marks.clear();
     }
 }

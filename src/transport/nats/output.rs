@@ -71,7 +71,8 @@ impl NatsIo {
             }
         }
         // The latest mark may have been dropped.
-        if self.uplink.window.capacity() == 0 && now >= self.uplink.marked_at + PROBE {
+        let Uplink { window, marked_at, .. } = &self.uplink;
+        if window.capacity() == 0 && now >= *marked_at + window.min_round_trip() + PROBE {
             self.publish_mark(now);
         }
     }
@@ -89,13 +90,14 @@ impl NatsIo {
         let (leaving, uplink) = (self.leaving, &mut self.uplink);
         let budget = |own: &CongestionWindow, shared: &CongestionWindow| match leaving {
             true => message,
-            false => message.min(own.capacity()).min(shared.capacity()),
+            false => message.min(own.next_len()).min(shared.next_len()),
         };
         let (wire, window) = (&mut connection.wire, &mut connection.window);
         let allowed = budget(window, &uplink.window);
         let (filled, packets) = self.end.driver.links(|links| fill(links, wire, message, allowed, leaving));
         self.end.stats().packets_out += packets as u64;
         let (closed, has_frames) = (filled == WriterStep::Closed, wire.has_frames());
+        let more = !closed && wire.pending() >= allowed;
         let messages: Vec<_> = std::iter::from_fn(|| wire.next_message(message, closed)).collect();
         let mut probe = None;
         // Only frames are measured, because the credit for a control message may come much later.
@@ -105,8 +107,8 @@ impl NatsIo {
             uplink.window.handle_sent(bytes);
             window.handle_sent(bytes);
             window.mark(wire.sent(), now);
-            // Otherwise the credit would wait for a delayed acknowledgement.
-            probe = (window.capacity() == 0).then(|| wire.probe_message());
+            // Otherwise the credit would wait for a delayed acknowledgement, which matters on a short path.
+            probe = (window.capacity() == 0 && window.min_round_trip() < PROBE).then(|| wire.probe_message());
         }
         let probe = probe.or_else(|| wire.probe(now)).map(|probe| (Lane::Control, probe));
         let waits = wire.pending() > 0 || !wire.has_capacity(budget(window, &uplink.window));
@@ -124,7 +126,7 @@ impl NatsIo {
         } else if waits {
             self.blocked.insert(raw);
         }
-        !waits && filled == WriterStep::More
+        more && !waits
     }
 
     fn publish_mark(&mut self, now: Time) {
