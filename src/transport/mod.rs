@@ -5,7 +5,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `tcp` (feature `tcp`) | direct connections between nodes |
+//! | `tcp` (feature `tcp`) | direct connections between nodes, over TCP or the application's own sockets |
 //! | `nats` (feature `nats`) | an existing NATS cluster |
 //! | [`memory`] | an in-process network with fault injection, for tests |
 //! | [`endpoint`] | building blocks for a custom transport |
@@ -144,8 +144,8 @@ pub enum TransportError {
 
 /// Reliable, ordered delivery of frames between the nodes of one scope.
 ///
-/// To write a transport, start from [`endpoint::Endpoint`], which implements the whole contract on top of any
-/// message-based connection.
+/// Another network rarely needs its own implementation: see the [`own_transport`](crate::guide::own_transport)
+/// guide. [`endpoint::Endpoint`] implements the whole contract on top of any message-based connection.
 ///
 /// # Contract
 ///

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{sink, stream};
-use muster_router::transport::endpoint::{Endpoint, Running};
+use muster_router::transport::endpoint::{Endpoint, MESSAGE_OVERHEAD, Running};
 use muster_router::transport::link::{LinkConfig, Links, Output, Packet, RawId};
 use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError};
 use muster_router::{NodeId, Peer};
@@ -190,6 +190,22 @@ async fn link(leader: &mut Links, to: &mpsc::Sender<Bytes>, from: &mut mpsc::Rec
         }
     };
     tokio::time::timeout(WATCHDOG, carried).await.expect("linked");
+}
+
+#[tokio::test]
+async fn a_message_exceeds_its_frame_by_at_most_the_overhead() {
+    let node = start("z", 8).await;
+    let (to, mut from) = connect(&node);
+    let a = peer("a", 1);
+    link(&mut links(&a, "s"), &to, &mut from).await;
+    eventually("up", || node.log.reports.lock().contains(&Report::Up(a.clone()))).await;
+    node.endpoint.try_send(&a, Frame::new(Lane::Data, vec![1; 100], vec![2; 900])).unwrap();
+    loop {
+        let length = tokio::time::timeout(WATCHDOG, from.recv()).await.unwrap().unwrap().len();
+        if length >= 1000 {
+            return assert!(length <= 1000 + MESSAGE_OVERHEAD, "{length}");
+        }
+    }
 }
 
 /// The leader reconnects without its session, so the node replaces its own session in one step.

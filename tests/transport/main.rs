@@ -15,6 +15,8 @@ mod nats_server;
 mod options;
 mod own_transport;
 mod problems;
+#[cfg(feature = "tcp")]
+mod sockets;
 #[path = "../support/mod.rs"]
 mod support;
 #[cfg(feature = "tcp")]

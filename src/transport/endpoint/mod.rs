@@ -15,8 +15,8 @@
 //!   try_send, send, shutdown: forwarded to the Endpoint
 //! ```
 //!
-//! The [`own_transport`](crate::guide::own_transport) guide builds one step by step, and
-//! `examples/custom_transport.rs` is a complete transport over WebSockets.
+//! The [`own_transport`](crate::guide::own_transport) guide lists the steps. It also shows a shorter way, in
+//! which the library does the discovery and the authentication too.
 
 mod connection;
 mod dials;

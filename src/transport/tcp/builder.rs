@@ -4,17 +4,21 @@
 //! authentication, unless the caller opts out.
 
 use std::fmt;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_core::Stream;
 use serde::{Deserialize, Serialize};
 
 use super::TcpTransport;
 use super::auth::Secret;
-use super::discovery::{DiscoveryOptions, Endpoint, GossipOptions};
+use super::discovery::{Address, DiscoveryOptions, Endpoint, GossipOptions};
+use super::network::Custom;
 use super::resolver::Resolver;
+use super::socket::Socket;
 use super::tls::TlsOptions;
 use crate::config::input;
 use crate::transport::address::normalize;
@@ -200,14 +204,20 @@ impl fmt::Debug for HostPort {
     }
 }
 
+/// The network that the mesh runs on, and this node's place in it.
+#[derive(Clone, Debug)]
+pub(super) enum Network {
+    Tcp { listen: HostPort, advertise: Option<HostPort> },
+    Custom { sockets: Arc<Custom>, advertise: Address },
+}
+
 /// The validated options.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) node: NodeId,
-    pub(super) listen: HostPort,
+    pub(super) network: Network,
     /// Replaces the clock as the source of incarnation numbers.
     pub(super) incarnation: Option<Incarnation>,
-    pub(super) advertise: Option<HostPort>,
     pub(super) seeds: Vec<Endpoint>,
     pub(super) dns: Vec<(Endpoint, Duration)>,
     pub(super) discovery: DiscoveryOptions,
@@ -219,6 +229,16 @@ pub(super) struct Settings {
     pub(super) allow_non_loopback: bool,
     pub(super) link: LinkConfig,
     pub(super) limits: TcpLimits,
+}
+
+impl Settings {
+    /// Returns the application's network, or `None` for TCP.
+    pub(super) fn custom(&self) -> Option<&Custom> {
+        match &self.network {
+            Network::Tcp { .. } => None,
+            Network::Custom { sockets, .. } => Some(sockets),
+        }
+    }
 }
 
 /// Configures a [`TcpTransport`]. Created by [`TcpTransport::builder`].
@@ -270,7 +290,7 @@ impl TcpBuilder {
         self
     }
 
-    /// Sets the `host:port` to listen on. Port 0 picks a free port. This option is required.
+    /// Sets the `host:port` to listen on. Port 0 picks a free port. [`TcpBuilder::build`] requires it.
     ///
     /// In all options, brackets around an IP address are optional, so `$(POD_IP):7001` serves IPv4 and IPv6. The
     /// port follows the last colon. `0.0.0.0` stands for `[::]` if the advertised address is an IPv6 address of this
@@ -338,7 +358,7 @@ impl TcpBuilder {
     pub fn resolver<F, A>(mut self, resolver: F) -> Self
     where
         F: Fn(String) -> A + Send + Sync + 'static,
-        A: Future<Output = std::io::Result<Vec<SocketAddr>>> + Send + 'static,
+        A: Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
     {
         self.resolver = Resolver::new(resolver);
         self
@@ -401,16 +421,63 @@ impl TcpBuilder {
         Ok(TcpTransport::new(self.validate()?))
     }
 
-    fn validate(self) -> Result<Settings, TcpConfigError> {
+    /// Creates a transport that runs over the application's connections instead of TCP, such as Unix sockets
+    /// or WebSockets. The [custom transport guide](crate::guide::own_transport) has an example.
+    ///
+    /// `incoming` yields the connections that peers open to this node. `dial` opens one to an address: a seed,
+    /// or the address that another node advertises. Each [`seed`](Self::seed) and the required
+    /// [`advertise`](Self::advertise) is one address of up to 270 bytes, which `dial` gets unchanged.
+    ///
+    /// # Errors
+    /// Returns a [`TcpConfigError`] that names the invalid option. The transport cannot tell who can connect, so
+    /// it requires [`secret`](Self::secret) or [`insecure`](Self::insecure). It refuses `listen`, `dns`, `tls`
+    /// and `gossip`, which need TCP.
+    pub fn build_with<I, D, F>(self, incoming: I, dial: D) -> Result<TcpTransport, TcpConfigError>
+    where
+        I: Stream<Item = io::Result<Socket>> + Send + 'static,
+        D: Fn(String) -> F + Send + Sync + 'static,
+        F: Future<Output = io::Result<Socket>> + Send + 'static,
+    {
+        let node = self.node_id()?;
+        let tcp_only = [
+            ("listen", self.listen.is_some()),
+            ("dns", !self.dns.is_empty()),
+            ("tls", self.tls.is_some()),
+            ("gossip", self.gossip.is_some()),
+        ];
+        if let Some((option, _)) = tcp_only.into_iter().find(|(_, is_set)| *is_set) {
+            return Err(invalid(option, format_args!("set"), "none with build_with, because it needs TCP"));
+        }
+        let Some(advertise) = &self.advertise else {
+            let why = "set the address that other nodes pass to their dial function";
+            return Err(TcpConfigError::Missing { option: "advertise", why });
+        };
+        let advertise = text_address("advertise", advertise)?;
+        let seeds = self.seeds.iter().map(|seed| text_address("seed", seed).map(Endpoint::Text));
+        let seeds = seeds.collect::<Result<_, _>>()?;
+        if self.secret.is_none() && !self.insecure {
+            let why = "set one, or call .insecure() if only trusted nodes can connect";
+            return Err(TcpConfigError::Missing { option: "secret", why });
+        }
+        let sockets = Arc::new(Custom::new(Box::pin(incoming), move |address| Box::pin(dial(address))));
+        self.finish(node, Network::Custom { sockets, advertise }, seeds, Vec::new()).map(TcpTransport::new)
+    }
+
+    fn node_id(&self) -> Result<NodeId, TcpConfigError> {
         let node = NodeId::new(&self.node)?;
         input::warn_if_padded("node", &self.node);
-        let Some(listen) = self.listen else {
+        Ok(node)
+    }
+
+    fn validate(self) -> Result<Settings, TcpConfigError> {
+        let node = self.node_id()?;
+        let Some(listen) = &self.listen else {
             return Err(TcpConfigError::Missing {
                 option: "listen",
                 why: "set the host:port that peers connect to, such as 127.0.0.1:7001",
             });
         };
-        let listen = host_port("listen", &listen)?;
+        let listen = host_port("listen", listen)?;
         let advertise = self.advertise.as_deref().map(|text| host_port("advertise", text)).transpose()?;
         check_advertise(&listen, advertise.as_ref())?;
         let seeds = endpoints("seed", &self.seeds)?;
@@ -418,10 +485,24 @@ impl TcpBuilder {
         if let Some(tls) = &self.tls {
             tls.use_for(&node).map_err(|error| TcpConfigError::Tls { reason: error.to_string() })?;
         }
-        let protected = self.secret.is_some() || self.tls.is_some();
-        if !listen.is_loopback() && !self.insecure && !protected {
+        if !listen.is_loopback() && !self.allows_non_loopback() {
             return Err(TcpConfigError::Exposed { listen: listen.as_str().to_owned() });
         }
+        self.finish(node, Network::Tcp { listen, advertise }, seeds, dns.concat())
+    }
+
+    fn allows_non_loopback(&self) -> bool {
+        self.insecure || self.secret.is_some() || self.tls.is_some()
+    }
+
+    /// Validates the options that do not depend on the network.
+    fn finish(
+        self,
+        node: NodeId,
+        network: Network,
+        seeds: Vec<Endpoint>,
+        dns: Vec<(Endpoint, Duration)>,
+    ) -> Result<Settings, TcpConfigError> {
         self.discovery.check().map_err(|rule| TcpConfigError::Discovery { rule })?;
         #[cfg(feature = "gossip-no-provider")]
         if let Some(gossip) = &self.gossip {
@@ -432,14 +513,13 @@ impl TcpBuilder {
         Ok(Settings {
             node,
             incarnation: self.incarnation,
-            listen,
-            advertise,
+            allow_non_loopback: self.allows_non_loopback(),
+            network,
             seeds,
-            dns: dns.concat(),
+            dns,
             discovery: self.discovery,
             gossip: self.gossip,
             resolver: self.resolver,
-            allow_non_loopback: self.insecure || protected,
             secret: self.secret,
             tls: self.tls,
             link: LinkConfig { piece_bytes: self.link.piece_bytes.min(MAX_FRAGMENT), ..self.link },
@@ -479,6 +559,11 @@ fn host_port(option: &'static str, text: &str) -> Result<HostPort, TcpConfigErro
 fn endpoint(option: &'static str, text: &str) -> Result<Endpoint, TcpConfigError> {
     let allowed = "host:port that can be dialled, with a port from 1 to 65535";
     Endpoint::parse(&normalize(text)).ok_or_else(|| invalid(option, text, allowed))
+}
+
+fn text_address(option: &'static str, text: &str) -> Result<Address, TcpConfigError> {
+    let allowed = "an address of 1 to 270 bytes, without control characters";
+    Some(Address::Text(text.into())).filter(Address::is_usable).ok_or_else(|| invalid(option, text, allowed))
 }
 
 fn dns(text: &str, every: Duration) -> Result<Vec<(Endpoint, Duration)>, TcpConfigError> {
@@ -614,7 +699,8 @@ mod tests {
             assert_eq!(dns.into_iter().map(|(name, _)| name).collect::<Vec<_>>(), clean, "{list:?}");
         }
         let own = builder().listen("tcp://127.0.0.1:1\n").advertise(" a:1\r\n").validate().unwrap();
-        assert_eq!((own.listen.as_str(), own.advertise.unwrap().as_str()), ("127.0.0.1:1", "a:1"));
+        let Network::Tcp { listen, advertise } = own.network else { panic!("{own:?}") };
+        assert_eq!((listen.as_str(), advertise.unwrap().as_str()), ("127.0.0.1:1", "a:1"));
         for (list, named) in
             [("", "at least one"), (" ,\n", "at least one"), ("a:1, b", "\"b\""), ("tls://a:1", "tls://")]
         {

@@ -10,12 +10,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::AsyncReadExt;
 
 use super::auth::{RefusalCause, Role};
+use super::discovery::Address;
 use super::mesh::{Input, Mesh};
 use super::preamble::Preamble;
 use super::record::{self, Record};
+use super::socket::{ReadHalf, WriteHalf};
 use super::writer;
 use crate::sync::Mutex;
 use crate::transport::driver::{RawHandle, TaskGuard};
@@ -29,22 +31,19 @@ const MAX_RESERVE: usize = 1 << 20;
 /// Maximum number of queued discovery messages. Further ones are dropped and counted.
 const MAX_MESSAGES: usize = 256;
 
-pub(super) type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
-pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
-
 /// The state that an authenticated connection's two tasks share with the mesh.
 pub(super) struct Connection {
     pub(super) handle: Arc<RawHandle>,
     pub(super) node: NodeId,
     /// The address that the peer advertises.
-    pub(super) advertise: SocketAddr,
+    pub(super) advertise: Address,
     messages: Mutex<VecDeque<Bytes>>,
     /// The bytes received since the last write.
     pub(super) read_since_write: AtomicUsize,
 }
 
 impl Connection {
-    pub(super) fn new(handle: Arc<RawHandle>, node: NodeId, advertise: SocketAddr) -> Self {
+    pub(super) fn new(handle: Arc<RawHandle>, node: NodeId, advertise: Address) -> Self {
         Self { handle, node, advertise, messages: Mutex::default(), read_since_write: AtomicUsize::new(0) }
     }
 
@@ -89,7 +88,10 @@ pub(super) fn open(mesh: &Arc<Mesh>, alive: &TaskGuard, role: Role, authenticate
     let Authenticated { peer, reading: io, writing, rest: buffer } = authenticated;
     // discovery ignores the unspecified address, so an unparsable one is never dialled or passed on
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-    let advertise = peer.advertise.parse().unwrap_or(nowhere);
+    let advertise = match mesh.settings.custom() {
+        Some(_) => Address::Text(peer.advertise.into()),
+        None => peer.advertise.parse().unwrap_or(nowhere).into(),
+    };
     let Some(connection) = mesh.open(peer.node, advertise, role == Role::Dialer) else {
         return mesh.counters.refused(RefusalCause::TooMany);
     };
@@ -144,6 +146,9 @@ impl Reader {
                 result = self.io.read_buf(&mut self.buffer) => result,
                 () = self.connection.handle.expired() => return,
             };
+            if let Err(error) = &result {
+                self.mesh.log_broken(&self.connection, error, "read failed");
+            }
             let Ok(bytes @ 1..) = result else { return };
             self.mesh.counters.read(bytes);
             self.connection.read_since_write.fetch_add(bytes, Ordering::Relaxed);
@@ -190,7 +195,9 @@ mod tests {
     async fn unwritten_messages_are_bounded() {
         let transport = TcpTransport::builder("a").listen("127.0.0.1:0").build().unwrap();
         let (mesh, _alive) = transport.begin(no_inbound()).unwrap();
-        let connection = mesh.open(NodeId::new("b").unwrap(), "127.0.0.1:2".parse().unwrap(), false).unwrap();
+        let connection = mesh
+            .open(NodeId::new("b").unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 2)).into(), false)
+            .unwrap();
         let taken = (0..1000).filter(|_| connection.queue_message("m".into())).count();
         assert_eq!(taken, 256);
     }

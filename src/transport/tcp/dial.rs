@@ -1,19 +1,19 @@
 //! The tasks that dial an address or resolve a name. Each ends in bounded time and reports its result once.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use super::auth::{RefusalCause, Reject, Role};
 use super::connection;
-use super::discovery::{Outcome, Target};
+use super::discovery::{Address, Outcome, Target};
 use super::listener::{self, authenticate, refused};
 use super::mesh::{Input, Mesh};
+use super::network::{self, Opened};
 use super::preamble::{self, Mode, Preamble, PreambleBody};
+use crate::panics::{Panicked, catch_future};
 use crate::transport::driver::{Event, TaskGuard};
 use crate::types::NodeId;
 
@@ -46,7 +46,20 @@ impl Dialer {
 
     pub(super) fn dial(&self, target: Target) {
         let this = self.clone();
-        self.spawn(async move { Input::Dialled(target.address, this.attempt(&target).await) });
+        self.spawn(async move {
+            // discovery does not dial an address again until the previous dial has reported a result
+            let outcome =
+                catch_future(|| Box::pin(this.attempt(&target))).await.unwrap_or_else(|Panicked(text)| {
+                    this.mesh.counters.lock().failed_dials += 1;
+                    this.mesh.log_custom(
+                        &target.address.to_string(),
+                        &io::Error::other(text),
+                        "dial panicked",
+                    );
+                    Outcome::Failed
+                });
+            Input::Dialled(target.address, outcome)
+        });
     }
 
     /// Runs `task` until the transport stops, and passes its result to discovery.
@@ -63,12 +76,13 @@ impl Dialer {
     }
 
     async fn attempt(&self, target: &Target) -> Outcome {
-        let (mesh, address) = (&self.mesh, target.address);
+        let (mesh, address) = (&self.mesh, &target.address);
         mesh.counters.lock().dialled += 1;
         let stream = match self.connect(address).await {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
+                mesh.log_custom(&address.to_string(), &error, "dial failed");
                 mesh.counters.lock().failed_dials += 1;
                 if let Some(node) = &target.node {
                     mesh.driver.dial_failed(node, error.kind() == io::ErrorKind::ConnectionRefused);
@@ -100,20 +114,22 @@ impl Dialer {
         Outcome::Failed
     }
 
-    async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        tokio::time::timeout(self.mesh.settings.limits.connect_timeout, TcpStream::connect(address)).await?
+    async fn connect(&self, address: &Address) -> io::Result<Opened> {
+        let settings = &self.mesh.settings;
+        tokio::time::timeout(settings.limits.connect_timeout, network::connect(settings.custom(), address))
+            .await?
     }
 
     /// Returns whether this node is starting with TLS, and a node without TLS listens at `address`.
     ///
     /// Such a node closes a TLS connection without a word, as does a proxy that has no backend yet. Only the
     /// first is a refusal, so this sends a plaintext preamble that reveals nothing and belongs to no scope.
-    async fn lacks_tls(&self, address: SocketAddr) -> bool {
+    async fn lacks_tls(&self, address: &Address) -> bool {
         let probe = async {
             let node = NodeId::new("tls-probe").ok()?;
             let preamble = Preamble { node, scope: String::new(), advertise: String::new(), instance: 0 };
             let body = PreambleBody { preamble, nonce: [0; 32], mode: Mode { secret: false, tls: true } };
-            let mut stream = self.connect(address).await.ok()?;
+            let Opened::Tcp(mut stream) = self.connect(address).await.ok()? else { return None };
             stream.write_all(&preamble::encode_preamble(&body).ok()?).await.ok()?;
             let mut bytes = bytes::BytesMut::new();
             loop {

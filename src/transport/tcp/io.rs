@@ -133,7 +133,7 @@ impl TcpIo {
         let now = self.mesh.driver.now();
         if let Some(live) = self.mesh.connection(node) {
             self.relink_by = None;
-            self.book.handle_linked(node, live.advertise, now);
+            self.book.handle_linked(node, live.advertise.clone(), now);
             let raw = live.handle.raw;
             if self.peer_list_sent.insert(node.clone(), raw).is_some_and(|sent_on| sent_on != raw) {
                 // discovery messages on the previous connection may have been lost

@@ -20,13 +20,14 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 
 use super::auth::{Handshake, RefusalCause, Reject, Role, Step};
 use super::builder::TcpLimits;
-use super::connection::{self, Authenticated, ReadHalf, WriteHalf};
+use super::connection::{self, Authenticated};
 use super::mesh::Mesh;
+use super::network::{Listener, Opened};
 use super::preamble::Preamble;
+use super::socket::{ReadHalf, WriteHalf};
 use super::tls::TlsOptions;
 use crate::sync::Mutex;
 use crate::transport::driver::TaskGuard;
@@ -47,14 +48,14 @@ pub(super) struct HandshakeLimiter {
 #[derive(Debug, Default)]
 struct Pending {
     total: usize,
-    by_ip: BTreeMap<IpAddr, usize>,
+    by_ip: BTreeMap<Option<IpAddr>, usize>,
 }
 
 /// Permission for one handshake, released on drop.
 #[derive(Debug)]
 pub(super) struct HandshakePermit {
     limiter: Arc<HandshakeLimiter>,
-    ip: IpAddr,
+    ip: Option<IpAddr>,
 }
 
 impl HandshakeLimiter {
@@ -64,14 +65,15 @@ impl HandshakeLimiter {
     }
 
     /// Returns a permit, or `None` if a limit is reached. IPv4-mapped addresses count as their IPv4 address.
-    pub(super) fn try_acquire(self: &Arc<Self>, ip: IpAddr) -> Option<HandshakePermit> {
-        let ip = ip.to_canonical();
+    /// Only the total limit applies to unknown addresses, which may all be different.
+    pub(super) fn try_acquire(self: &Arc<Self>, ip: Option<IpAddr>) -> Option<HandshakePermit> {
+        let ip = ip.map(|ip| ip.to_canonical());
         let mut pending = self.pending.lock();
         if pending.total >= self.total {
             return None;
         }
         let here = pending.by_ip.entry(ip).or_insert(0);
-        if *here >= self.per_ip {
+        if ip.is_some() && *here >= self.per_ip {
             return None;
         }
         *here += 1;
@@ -94,7 +96,7 @@ impl Drop for HandshakePermit {
 }
 
 /// Accepts connections until the mesh stops.
-pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, listener: TcpListener) {
+pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, listener: Listener) {
     let limiter = HandshakeLimiter::new(&mesh.settings.limits);
     loop {
         let accepted = tokio::select! {
@@ -102,9 +104,13 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
             () = mesh.driver.stopping() => return,
             accepted = listener.accept() => accepted,
         };
-        let (stream, from) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
+        let (from, stream) = match accepted {
+            None => {
+                let me = &mesh.settings.node;
+                return tracing::warn!(%me, "the stream of incoming connections has ended; this node can only dial");
+            }
+            Some(Ok(accepted)) => accepted,
+            Some(Err(error)) => {
                 if mesh.counters.should_log("accept", &error) {
                     tracing::warn!(me = %mesh.settings.node, %error, "could not accept a connection");
                 }
@@ -113,7 +119,7 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
             }
         };
         mesh.counters.lock().accepted += 1;
-        let Some(permit) = limiter.try_acquire(from.ip()) else {
+        let Some(permit) = limiter.try_acquire(from) else {
             mesh.counters.refused(RefusalCause::TooMany);
             continue;
         };
@@ -127,7 +133,10 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
             drop(permit);
             match accepted {
                 Ok(authenticated) => connection::open(&mesh, &alive, Role::Acceptor, authenticated),
-                Err(reject) => refused(&mesh, &from.ip().to_canonical().to_string(), &reject),
+                Err(reject) => {
+                    let from = from.map_or_else(|| "unknown".to_owned(), |ip| ip.to_canonical().to_string());
+                    refused(&mesh, &from, &reject);
+                }
             }
         });
     }
@@ -162,9 +171,8 @@ pub(super) async fn authenticate(
     mesh: &Mesh,
     role: Role,
     ours: &Preamble,
-    stream: TcpStream,
+    stream: Opened,
 ) -> Result<Authenticated, Reject> {
-    let _ = stream.set_nodelay(true);
     let settings = &mesh.settings;
     let handshake = async move {
         let mut nonce = [0; 32];
@@ -172,6 +180,11 @@ pub(super) async fn authenticate(
             what: "nothing invalid, but the local random generator failed",
         })?;
         let machine = Handshake::new(role, ours.clone(), settings.secret.as_ref(), nonce);
+        let stream = match stream {
+            Opened::Tcp(stream) => stream,
+            Opened::Custom(socket) => return exchange(machine, None, socket.reading, socket.writing).await,
+        };
+        let _ = stream.set_nodelay(true);
         let Some(tls) = &settings.tls else {
             let (reading, writing) = stream.into_split();
             return exchange(machine, None, Box::new(reading), Box::new(writing)).await;
@@ -244,8 +257,8 @@ mod tests {
     fn handshakes_are_limited_in_total_and_per_address() {
         let limits = TcpLimits { pending_handshakes: 3, pending_per_ip: 2, ..TcpLimits::default() };
         let limiter = HandshakeLimiter::new(&limits);
-        let ip = |last: u8| IpAddr::from([10, 0, 0, last]);
-        let mapped: IpAddr = "::ffff:10.0.0.1".parse().unwrap();
+        let ip = |last: u8| Some(IpAddr::from([10, 0, 0, last]));
+        let mapped = Some("::ffff:10.0.0.1".parse().unwrap());
         let first = limiter.try_acquire(ip(1)).expect("no handshake is pending");
         let second = limiter.try_acquire(mapped).expect("two are allowed from one address");
         assert!(limiter.try_acquire(ip(1)).is_none(), "the limit per address covers both notations");

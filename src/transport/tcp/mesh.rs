@@ -2,6 +2,7 @@
 //! connections, and the queue of inputs for discovery.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -10,7 +11,7 @@ use bytes::Bytes;
 
 use super::builder::Settings;
 use super::connection::Connection;
-use super::discovery::{MemberInfo, Outcome};
+use super::discovery::{Address, MemberInfo, Outcome};
 use super::stats::Counters;
 use crate::sync::Mutex;
 use crate::transport::driver::LinkDriver;
@@ -26,7 +27,7 @@ pub(super) enum Input {
     /// A connection to this node has closed.
     Closed(NodeId),
     Message(NodeId, Bytes),
-    Dialled(SocketAddr, Outcome),
+    Dialled(Address, Outcome),
     Resolved(String, Vec<SocketAddr>),
 }
 
@@ -80,7 +81,7 @@ impl Mesh {
     }
 
     /// Registers a connection that has authenticated as `node`. Returns `None` at the connection limit.
-    pub(super) fn open(&self, node: NodeId, advertise: SocketAddr, dialled: bool) -> Option<Arc<Connection>> {
+    pub(super) fn open(&self, node: NodeId, advertise: Address, dialled: bool) -> Option<Arc<Connection>> {
         let handle = self.driver.open(Some(node.clone()), dialled, self.settings.limits.connections)?;
         let connection = Arc::new(Connection::new(handle, node, advertise));
         self.connections.lock().insert(connection.handle.raw, connection.clone());
@@ -98,6 +99,20 @@ impl Mesh {
     pub(super) fn connection(&self, node: &NodeId) -> Option<Arc<Connection>> {
         let raw = self.driver.links(|links| links.connection(node))?;
         self.connections.lock().get(&raw).cloned()
+    }
+
+    /// Logs an error of the application's network, once per peer and cause. TCP's errors are only counted.
+    pub(super) fn log_custom(&self, peer: &str, error: &io::Error, what: &str) {
+        if self.settings.custom().is_some() && self.counters.should_log(peer, error) {
+            tracing::warn!(me = %self.settings.node, peer, %error, "{what}; repeats are not logged");
+        }
+    }
+
+    /// Like [`Mesh::log_custom`], unless the connection was closing anyway.
+    pub(super) fn log_broken(&self, connection: &Connection, error: &io::Error, what: &str) {
+        if self.connections.lock().contains_key(&connection.handle.raw) {
+            self.log_custom(connection.node.as_str(), error, what);
+        }
     }
 
     /// Queues a discovery message for `node`. The message is lost if there is no connection.

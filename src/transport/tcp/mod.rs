@@ -26,6 +26,8 @@
 //! * **Limits on unauthenticated peers.** Handshakes are limited in size, duration and number, and refusals
 //!   are counted by cause. Listening on a non-loopback address requires TLS, a secret or
 //!   [`TcpBuilder::insecure`]. See the [security guide](crate::guide::security).
+//! * **Other networks.** [`TcpBuilder::build_with`] runs the same mesh over connections that the application
+//!   supplies, such as Unix sockets or WebSockets.
 //!
 //! # Examples
 //! ```
@@ -59,9 +61,11 @@ pub(crate) mod fuzz;
 mod io;
 mod listener;
 mod mesh;
+mod network;
 pub(crate) mod preamble;
 mod record;
 mod resolver;
+mod socket;
 mod stats;
 pub(crate) mod tls;
 mod writer;
@@ -76,10 +80,11 @@ use tokio::net::TcpListener;
 use crate::transport::driver::{self, LinkDriver, Slot, StartGuard, Stop, TaskGuard, next_incarnation};
 use crate::transport::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::types::{NodeId, Peer};
-use builder::{HostPort, Settings};
+use builder::{HostPort, Network, Settings};
 use dial::Dialer;
-use discovery::AddressBook;
+use discovery::{Address, AddressBook};
 use mesh::Mesh;
+use network::Listener;
 use preamble::Preamble;
 use stats::Counters;
 
@@ -88,6 +93,7 @@ pub use builder::{TcpBuilder, TcpConfigError, TcpLimits};
 #[cfg(feature = "gossip-no-provider")]
 pub use discovery::GossipOptions;
 pub use discovery::{DiscoveryOptions, DiscoveryStats, MemberInfo, MemberState};
+pub use socket::Socket;
 pub use stats::TcpStats;
 pub use tls::{TlsBuilder, TlsError, TlsOptions};
 pub use tokio_rustls::rustls;
@@ -116,7 +122,8 @@ impl TcpTransport {
         Self { settings: Arc::new(settings), counters: Arc::default(), slot: Slot::new() }
     }
 
-    /// Returns the address that the transport listens on, or `None` if it is not running.
+    /// Returns the address that the transport listens on, or `None` if it is not running or comes from
+    /// [`TcpBuilder::build_with`].
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.slot.running()?.local.get().copied()
     }
@@ -152,10 +159,13 @@ impl TcpTransport {
 
 impl fmt::Debug for TcpTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TcpTransport")
-            .field("node", &self.settings.node)
-            .field("listen", &self.settings.listen)
-            .finish_non_exhaustive()
+        let mut debug = f.debug_struct("TcpTransport");
+        debug.field("node", &self.settings.node);
+        match &self.settings.network {
+            Network::Tcp { listen, .. } => debug.field("listen", listen),
+            Network::Custom { advertise, .. } => debug.field("advertise", advertise),
+        };
+        debug.finish_non_exhaustive()
     }
 }
 
@@ -180,14 +190,19 @@ impl Transport for TcpTransport {
         let failed = |reason: String| TransportError::Failed { reason };
         let (mesh, alive) = self.begin(inbound)?;
         let guard = StartGuard::new(|| mesh.driver.stop(Stop::Graceful));
-        let advertise = match &self.settings.advertise {
-            Some(address) => Some(resolve("advertise", address).await.map_err(failed)?.remove(0)),
-            None => None,
+        let (listener, advertise) = match &self.settings.network {
+            Network::Custom { sockets, advertise } => (Listener::Custom(sockets.clone()), advertise.clone()),
+            Network::Tcp { listen, advertise } => {
+                let advertise = match advertise {
+                    Some(address) => Some(resolve("advertise", address).await.map_err(failed)?.remove(0)),
+                    None => None,
+                };
+                let listener = bind(&self.settings, listen, advertise).await.map_err(failed)?;
+                let local = listener.local_addr().map_err(|error| failed(error.to_string()))?;
+                let _ = mesh.local.set(local);
+                (Listener::Tcp(listener), advertise.unwrap_or(local).into())
+            }
         };
-        let listener = bind(&self.settings, advertise).await.map_err(failed)?;
-        let local = listener.local_addr().map_err(|error| failed(error.to_string()))?;
-        let advertise = advertise.unwrap_or(local);
-        let _ = mesh.local.set(local);
         launch(&mesh, alive, listener, advertise).map_err(failed)?;
         guard.started(&mesh.driver).await
     }
@@ -236,8 +251,12 @@ fn wildcard_for(listen: SocketAddr, advertise: SocketAddr, is_local: impl Fn(IpA
     SocketAddr::new(ip, listen.port())
 }
 
-async fn bind(settings: &Settings, advertise: Option<SocketAddr>) -> Result<TcpListener, String> {
-    let mut addresses = resolve("listen", &settings.listen).await?;
+async fn bind(
+    settings: &Settings,
+    listen: &HostPort,
+    advertise: Option<SocketAddr>,
+) -> Result<TcpListener, String> {
+    let mut addresses = resolve("listen", listen).await?;
     if let (Some(advertise), [listen]) = (advertise, &mut addresses[..]) {
         *listen = wildcard_for(*listen, advertise, |ip| UdpSocket::bind((ip, 0)).is_ok());
     }
@@ -245,22 +264,16 @@ async fn bind(settings: &Settings, advertise: Option<SocketAddr>) -> Result<TcpL
         addresses.iter().find(|address| !address.ip().is_loopback() && !settings.allow_non_loopback)
     {
         return Err(format!(
-            "listen {:?} resolves to the non-loopback address {open}, with neither TLS nor a secret",
-            settings.listen
+            "listen {listen:?} resolves to the non-loopback address {open}, with neither TLS nor a secret"
         ));
     }
     TcpListener::bind(addresses.as_slice())
         .await
-        .map_err(|error| format!("could not listen on {:?}: {error}", settings.listen))
+        .map_err(|error| format!("could not listen on {listen:?}: {error}"))
 }
 
 /// Spawns the listener and the driver task of a new incarnation.
-fn launch(
-    mesh: &Arc<Mesh>,
-    alive: TaskGuard,
-    listener: TcpListener,
-    advertise: SocketAddr,
-) -> Result<(), String> {
+fn launch(mesh: &Arc<Mesh>, alive: TaskGuard, listener: Listener, advertise: Address) -> Result<(), String> {
     let random =
         || getrandom::u64().map_err(|error| format!("the system's random generator failed: {error}"));
     let settings = &mesh.settings;

@@ -42,7 +42,7 @@ pub(crate) struct Preamble {
     pub(crate) node: NodeId,
     /// The scope name, at most 255 bytes.
     pub(crate) scope: String,
-    /// The `host:port` at which other nodes can dial it, at most [`MAX_ADVERTISE`] bytes.
+    /// The address at which other nodes can dial it, at most [`MAX_ADVERTISE`] bytes.
     pub(crate) advertise: String,
     /// A random number chosen at each start. It distinguishes a node that dialled itself from two nodes with
     /// the same name.

@@ -14,9 +14,10 @@ use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::connection::{Connection, WriteHalf};
+use super::connection::Connection;
 use super::mesh::Mesh;
 use super::record::Batch;
+use super::socket::WriteHalf;
 use crate::bounded_yield::BoundedYield;
 use crate::sync::Mutex;
 use crate::transport::driver::{DirectWriter, TaskGuard, WriterStep};
@@ -54,11 +55,20 @@ struct Socket {
 /// The writer task.
 pub(super) async fn run(mesh: Arc<Mesh>, connection: Arc<Connection>, io: WriteHalf, _alive: TaskGuard) {
     let writer = Arc::new(Writer { mesh, connection, lent: Mutex::default() });
-    let direct: Weak<Writer> = Arc::downgrade(&writer);
-    writer.connection.handle.direct.get_or_init(|| direct);
-    if writer.write_all(Socket::new(io)).await.is_err() {
-        // Give the reader time for data that the peer sent before the failure.
-        writer.connection.handle.end_soon();
+    // The application's socket is polled only by this task: it may need the runtime, or call the router.
+    if writer.mesh.settings.custom().is_none() {
+        let direct: Weak<Writer> = Arc::downgrade(&writer);
+        writer.connection.handle.direct.get_or_init(|| direct);
+    }
+    if let Err(error) = writer.write_all(Socket::new(io)).await {
+        writer.mesh.log_broken(&writer.connection, &error, "write failed");
+    }
+}
+
+/// Ends the connection, even if the socket panics. The reader gets time for data that the peer sent earlier.
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.connection.handle.end_soon();
     }
 }
 
@@ -214,7 +224,9 @@ mod tests {
     async fn a_direct_write_leaves_no_discovery_message_behind() {
         let transport = TcpTransport::builder("a").listen("127.0.0.1:0").build().unwrap();
         let (mesh, _alive) = transport.begin(no_inbound()).unwrap();
-        let connection = mesh.open(NodeId::new("b").unwrap(), "127.0.0.1:2".parse().unwrap(), false).unwrap();
+        let connection = mesh
+            .open(NodeId::new("b").unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 2)).into(), false)
+            .unwrap();
         let lent = Mutex::new(Some(Socket::new(Box::new(tokio::io::sink()))));
         let writer = Writer { mesh, connection: connection.clone(), lent };
         tokio::time::advance(OVERDUE).await;

@@ -119,7 +119,7 @@ fn mem_07_a_node_that_moves_to_a_new_address_is_found_there_and_the_old_one_is_f
         }
         world.run(DiscoveryOptions::default().forget_after + secs(10));
         for i in [0, 1, 2, 4] {
-            assert!(!world.book(i).entries.contains_key(&address_of(3)), "{i} keeps the old address");
+            assert!(!world.book(i).entries.contains_key(&address_of(3).into()), "{i} keeps the old address");
         }
     }
 }
@@ -250,15 +250,15 @@ fn a_dns_name_makes_a_mesh_and_follows_its_answers() {
         // a dead node is dialled while DNS lists it, and forgotten `forget_after` after it is delisted
         world.kill(3, false);
         world.run(secs(1200));
-        assert!(world.book(0).entries.contains_key(&address_of(3)));
+        assert!(world.book(0).entries.contains_key(&address_of(3).into()));
         world.dns.insert("all.internal:7000".into(), vec![address_of(1)]);
         world.run(secs(10) + DiscoveryOptions::default().forget_after + secs(10));
-        assert!(!world.book(0).entries.contains_key(&address_of(3)));
+        assert!(!world.book(0).entries.contains_key(&address_of(3).into()));
         // a DNS outage removes no address
         world.dns.clear();
         world.run(secs(1200));
         assert!(mesh(&world));
-        assert!(world.book(0).entries.contains_key(&address_of(1)));
+        assert!(world.book(0).entries.contains_key(&address_of(1).into()));
     }
 }
 

@@ -9,11 +9,10 @@
 //! release can add them. Decoding never panics, and allocates at most a small multiple of the message's
 //! length.
 
-use std::net::SocketAddr;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Address;
 use crate::types::NodeId;
 
 const VERSION: u8 = 1;
@@ -25,6 +24,8 @@ pub(crate) const MAX_MESSAGE_LEN: usize = 64 * 1024;
 /// Maximum number of entries in a notice. With names of up to 255 bytes and addresses of about 20, a full
 /// notice fits in [`MAX_MESSAGE_LEN`].
 pub(super) const MAX_NOTICE_ENTRIES: usize = 200;
+/// The number of entries that fit if the addresses are text, of up to 270 bytes.
+pub(super) const MAX_TEXT_ENTRIES: usize = 100;
 
 /// An update of the sender's list of linked peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +33,7 @@ pub(super) struct Notice {
     /// If true, this notice replaces the sender's earlier reports.
     pub(super) first: bool,
     /// Linked nodes, with their advertised addresses.
-    pub(super) linked: Vec<(NodeId, SocketAddr)>,
+    pub(super) linked: Vec<(NodeId, Address)>,
     /// Nodes that are no longer linked.
     pub(super) gone: Vec<NodeId>,
 }

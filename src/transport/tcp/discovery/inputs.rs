@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::exchange::{Ignored, Message};
-use super::options::canonical;
-use super::{AddressBook, Entry, MAX_REPORTED, Node, Outcome, Time, exchange};
+use super::{Address, AddressBook, Entry, MAX_REPORTED, Node, Outcome, Time, exchange};
 use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 
@@ -21,9 +20,9 @@ impl AddressBook {
     /// Handles the result of a lookup. An empty answer means that it failed.
     pub(crate) fn handle_resolved(&mut self, name: &str, answer: &[SocketAddr], now: Time) {
         self.tick(now);
-        let own = answer.iter().any(|address| canonical(*address) == self.advertise);
+        let own = answer.iter().any(|address| Address::from(*address).canonical() == self.advertise);
         let max_delay = self.max_delay();
-        let answer: BTreeSet<SocketAddr> =
+        let answer: BTreeSet<Address> =
             answer.iter().filter_map(|address| self.dialable(*address)).take(MAX_REPORTED).collect();
         let failed = answer.is_empty();
         if failed {
@@ -48,15 +47,15 @@ impl AddressBook {
             source.due = Some(self.now + delay);
         }
         for address in answer {
-            self.add(address, None);
+            self.add(&address, None);
         }
         self.plan();
     }
 
     /// Handles the result of a dial.
-    pub(crate) fn handle_dialled(&mut self, address: SocketAddr, outcome: Outcome, now: Time) {
+    pub(crate) fn handle_dialled(&mut self, address: impl Into<Address>, outcome: Outcome, now: Time) {
         self.tick(now);
-        let address = canonical(address);
+        let address = address.into().canonical();
         let max_delay = self.max_delay();
         let mut back_off = |entry: &mut Entry| {
             entry.failures = entry.failures.saturating_add(1);
@@ -91,19 +90,20 @@ impl AddressBook {
     }
 
     /// Handles a link to `node`, which advertises `advertised`. May be called again for the same link.
-    pub(crate) fn handle_linked(&mut self, node: &NodeId, advertised: SocketAddr, now: Time) {
+    pub(crate) fn handle_linked(&mut self, node: &NodeId, advertised: impl Into<Address>, now: Time) {
         self.tick(now);
         if *node == self.me.node {
             return;
         }
-        let peer_address = self.dialable(advertised);
+        let advertised: Address = advertised.into();
+        let peer_address = self.dialable(advertised.clone());
         let known = self.nodes.entry(node.clone()).or_default();
         let newly = known.linked.is_none();
         known.linked.get_or_insert(self.now);
         let moved = known.peer_address != peer_address;
-        known.peer_address = peer_address;
-        self.forget_stale_addresses(node, peer_address);
-        if let Some(peer_address) = peer_address {
+        known.peer_address.clone_from(&peer_address);
+        self.forget_stale_addresses(node, peer_address.as_ref());
+        if let Some(peer_address) = peer_address.clone() {
             let entry = self.entries.entry(peer_address).or_default();
             entry.node = Some(node.clone());
             entry.tried = true;
@@ -115,7 +115,7 @@ impl AddressBook {
             self.changes.insert(node.clone(), peer_address);
             self.notice_due.get_or_insert(self.now + NOTICE_DELAY);
         }
-        if let Some(gossip) = self.gossip.as_mut().filter(|_| newly) {
+        if let Some((gossip, advertised)) = self.gossip.as_mut().filter(|_| newly).zip(advertised.socket()) {
             gossip.handle_linked(node, advertised, self.now);
         }
         self.plan();
@@ -135,7 +135,7 @@ impl AddressBook {
         self.tick(now);
         let Some(gone) = self.nodes.remove(node) else { return };
         for address in gone.reported.values() {
-            self.remove_report(*address);
+            self.remove_report(address);
         }
         if gone.linked.is_some() {
             self.changes.insert(node.clone(), None);
@@ -173,6 +173,11 @@ impl AddressBook {
     pub(crate) fn handle_message(&mut self, from: &NodeId, message: &[u8], now: Time) {
         self.tick(now);
         let handled = exchange::decode(message).and_then(|message| match message {
+            Message::Notice(notice)
+                if notice.linked.iter().any(|(_, at)| at.is_text() != self.advertise.is_text()) =>
+            {
+                Err(Ignored::Malformed)
+            }
             // a node's reports count only while it is linked
             Message::Notice(notice) => {
                 if self.is_linked(from) {

@@ -25,7 +25,8 @@ pub struct MemberInfo {
     /// The node's name.
     pub node: NodeId,
     /// The address that the node advertises if it is linked, and otherwise the last known one. `None` if the
-    /// advertised address cannot be dialled.
+    /// advertised address cannot be dialled, or the transport comes from
+    /// [`TcpBuilder::build_with`](crate::transport::tcp::TcpBuilder::build_with).
     pub address: Option<SocketAddr>,
     /// The node's state, as seen from this node.
     pub state: MemberState,

@@ -31,6 +31,7 @@
 //! [`AddressBook::poll_timeout`]. Each [`Action::Dial`] and [`Action::Resolve`] must be answered exactly
 //! once, in bounded time.
 
+mod address;
 mod exchange;
 #[cfg(feature = "gossip-no-provider")]
 mod gossip;
@@ -55,13 +56,13 @@ mod sim;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
+pub(crate) use address::Address;
 use gossip::Gossip;
 #[cfg(feature = "gossip-no-provider")]
 pub use gossip::GossipOptions;
@@ -70,7 +71,6 @@ pub(crate) use gossip::GossipOptions;
 pub use members::{MemberInfo, MemberState};
 pub use options::DiscoveryOptions;
 pub(crate) use options::Endpoint;
-use options::{canonical, unusable};
 use random::Random;
 
 /// Monotonic time since an arbitrary fixed origin.
@@ -87,20 +87,20 @@ const MAX_REPORTED: usize = 4096;
 pub(crate) struct Config {
     pub(crate) me: Peer,
     /// The address at which other nodes reach this one.
-    pub(crate) advertise: SocketAddr,
+    pub(crate) advertise: Address,
     pub(crate) seeds: Vec<Endpoint>,
     /// Names that resolve to all nodes, each with its lookup interval.
     pub(crate) dns: Vec<(Endpoint, Duration)>,
     pub(crate) options: DiscoveryOptions,
-    /// `None` disables gossip.
+    /// `None` disables gossip, which needs IP addresses.
     pub(crate) gossip: Option<GossipOptions>,
 }
 
 #[cfg(test)]
 impl Config {
     /// Creates a configuration without seeds, DNS names or gossip.
-    pub(crate) fn new(me: Peer, advertise: SocketAddr) -> Self {
-        let options = DiscoveryOptions::default();
+    pub(crate) fn new(me: Peer, advertise: impl Into<Address>) -> Self {
+        let (advertise, options) = (advertise.into(), DiscoveryOptions::default());
         Self { me, advertise, seeds: Vec::new(), dns: Vec::new(), options, gossip: None }
     }
 }
@@ -108,7 +108,7 @@ impl Config {
 /// The destination of a dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
-    pub(crate) address: SocketAddr,
+    pub(crate) address: Address,
     /// The node expected at the address. A different one may answer.
     pub(crate) node: Option<NodeId>,
 }
@@ -173,7 +173,7 @@ struct Source {
     tried: bool,
     /// Whether the latest lookup returned the advertised address.
     own: bool,
-    addresses: BTreeSet<SocketAddr>,
+    addresses: BTreeSet<Address>,
 }
 
 /// The dial state of one address.
@@ -204,18 +204,18 @@ struct Node {
     /// The deadline for the link to come up. Unused once it has.
     link_deadline: Time,
     /// The node's advertised address, if it can be dialled.
-    peer_address: Option<SocketAddr>,
+    peer_address: Option<Address>,
     /// Whether the node has sent its initial peer list.
     sent_peer_list: bool,
     /// The peers that the node currently reports.
-    reported: BTreeMap<NodeId, SocketAddr>,
+    reported: BTreeMap<NodeId, Address>,
 }
 
 /// The addresses that one node knows. See the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct AddressBook {
     me: Peer,
-    advertise: SocketAddr,
+    advertise: Address,
     options: DiscoveryOptions,
     random: Random,
     now: Time,
@@ -227,14 +227,14 @@ pub(crate) struct AddressBook {
     /// When the first peer list arrived.
     reached_at: Option<Time>,
     sources: Vec<Source>,
-    entries: BTreeMap<SocketAddr, Entry>,
+    entries: BTreeMap<Address, Entry>,
     nodes: BTreeMap<NodeId, Node>,
     /// Link changes since the last notice: the new address of a linked node, or `None` to withdraw the node.
-    changes: BTreeMap<NodeId, Option<SocketAddr>>,
+    changes: BTreeMap<NodeId, Option<Address>>,
     notice_due: Option<Time>,
     gossip: Option<Gossip>,
     /// The nodes that gossip considers alive or suspect. Each counts as one report of its address.
-    alive: BTreeMap<NodeId, SocketAddr>,
+    alive: BTreeMap<NodeId, Address>,
     members_changed: bool,
     actions: VecDeque<Action>,
     wake: Option<Time>,
@@ -247,9 +247,11 @@ impl AddressBook {
     /// starts it.
     pub(crate) fn new(config: Config, seed: u64) -> Self {
         let Config { me, advertise, seeds, dns, options, gossip } = config;
-        let advertise = canonical(advertise);
+        let advertise = advertise.canonical();
         let mut random = Random::new(seed);
-        let gossip = gossip.map(|with| Gossip::new(&with, &me, advertise, &options, random.next()));
+        let gossip = gossip
+            .zip(advertise.socket())
+            .map(|(with, at)| Gossip::new(&with, &me, at, &options, random.next()));
         let mut book = Self {
             me,
             advertise,
@@ -290,7 +292,7 @@ impl AddressBook {
             let Some(node) = &entry.node else { continue };
             let reported = entry.reports > 0;
             let state = if reported { MemberState::Unreachable } else { MemberState::Down };
-            let info = MemberInfo { node: node.clone(), address: Some(*address), state };
+            let info = MemberInfo { node: node.clone(), address: address.socket(), state };
             let known = members.entry(node).or_insert_with(|| info.clone());
             // prefer an address that a peer currently reports to one that is only remembered
             if reported && known.state == MemberState::Down {
@@ -303,8 +305,8 @@ impl AddressBook {
             }
         }
         for (node, known) in self.nodes.iter().filter(|(_, known)| known.linked.is_some()) {
-            let info =
-                MemberInfo { node: node.clone(), address: known.peer_address, state: MemberState::Linked };
+            let address = known.peer_address.as_ref().and_then(Address::socket);
+            let info = MemberInfo { node: node.clone(), address, state: MemberState::Linked };
             members.insert(node, info);
         }
         members.into_values().collect()
@@ -320,21 +322,24 @@ impl AddressBook {
     }
 
     /// Returns the canonical form of `address`, unless it cannot be dialled or is the advertised one.
-    fn dialable(&self, address: SocketAddr) -> Option<SocketAddr> {
-        Some(canonical(address)).filter(|address| !unusable(*address) && *address != self.advertise)
+    fn dialable(&self, address: impl Into<Address>) -> Option<Address> {
+        Some(address.into().canonical()).filter(|address| address.is_usable() && *address != self.advertise)
     }
 
     fn is_alone(&self) -> bool {
         self.nodes.values().all(|n| n.linked.is_none())
     }
 
+    fn add_seed(&mut self, address: Address) {
+        if address != self.advertise {
+            self.entries.entry(address).or_default().seed = true;
+        }
+    }
+
     fn add_source(&mut self, endpoint: Endpoint, every: Option<Duration>) {
         match endpoint {
-            Endpoint::Address(address) => {
-                if address != self.advertise {
-                    self.entries.entry(address).or_default().seed = true;
-                }
-            }
+            Endpoint::Address(address) => self.add_seed(address.into()),
+            Endpoint::Text(address) => self.add_seed(address),
             Endpoint::Name(name) => {
                 if !self.sources.iter().any(|s| s.name == name && s.every == every) {
                     let every = every.map(|every| every.max(MIN_DNS_INTERVAL));

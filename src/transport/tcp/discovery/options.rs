@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::Address;
 use super::random::Random;
 use crate::config::{input, output};
 use crate::timing::exponential;
@@ -93,13 +94,15 @@ impl DiscoveryOptions {
     }
 }
 
-/// A parsed `host:port`.
+/// A seed or a DNS name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     /// An address that needs no resolution.
     Address(SocketAddr),
     /// A `host:port` whose host is a name.
     Name(String),
+    /// An address on the application's own network.
+    Text(Address),
 }
 
 /// Maximum length of `host:port`: 253 bytes of DNS name, a colon and five digits.

@@ -2,9 +2,8 @@
 //! and computes the next timeout.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
-use super::{Action, AddressBook, Entry, Target, Time};
+use super::{Action, Address, AddressBook, Entry, Target, Time};
 use crate::timing::earliest;
 use crate::types::NodeId;
 
@@ -14,24 +13,24 @@ pub(super) const MAX_DIALS: usize = 64;
 // Addresses.
 impl AddressBook {
     /// Ensures that the address has an entry. Returns `false` if the address book is full.
-    pub(super) fn add(&mut self, address: SocketAddr, due: Option<Time>) -> bool {
-        if self.entries.contains_key(&address) {
+    pub(super) fn add(&mut self, address: &Address, due: Option<Time>) -> bool {
+        if self.entries.contains_key(address) {
             return true;
         }
         if self.entries.len() >= self.options.max_addresses {
             self.stats.overflow += 1;
             return false;
         }
-        self.entries.insert(address, Entry { due: due.unwrap_or(self.now), ..Entry::default() });
+        self.entries.insert(address.clone(), Entry { due: due.unwrap_or(self.now), ..Entry::default() });
         true
     }
 
     /// Removes a linked node's other addresses, unless they are in use or still have a source.
-    pub(super) fn forget_stale_addresses(&mut self, node: &NodeId, peer_address: Option<SocketAddr>) {
+    pub(super) fn forget_stale_addresses(&mut self, node: &NodeId, peer_address: Option<&Address>) {
         let Self { entries, sources, .. } = self;
         entries.retain(|address, entry| {
             entry.node.as_ref() != Some(node)
-                || Some(*address) == peer_address
+                || Some(address) == peer_address
                 || entry.answered
                 || entry.dialling
                 || entry.seed
@@ -40,20 +39,24 @@ impl AddressBook {
         });
     }
 
-    fn has_source(&self, address: &SocketAddr, entry: &Entry) -> bool {
+    fn has_source(&self, address: &Address, entry: &Entry) -> bool {
         // a link keeps alive only the address that was dialled and the one that the node advertises
         let node = entry.node.as_ref().and_then(|node| self.nodes.get(node));
         entry.seed
             || entry.reports > 0
-            || node.is_some_and(|node| entry.answered || node.peer_address == Some(*address))
+            || node.is_some_and(|node| entry.answered || node.peer_address.as_ref() == Some(address))
             || self.sources.iter().any(|s| s.addresses.contains(address))
     }
 
     /// Removes addresses that have had no source for `forget_after`. Returns the time of the next expiry.
     fn plan_forgetting(&mut self) -> Option<Time> {
         let mut next = None;
-        let has_source: BTreeSet<SocketAddr> =
-            self.entries.iter().filter(|(a, e)| self.has_source(a, e)).map(|(address, _)| *address).collect();
+        let has_source: BTreeSet<Address> = self
+            .entries
+            .iter()
+            .filter(|(a, e)| self.has_source(a, e))
+            .map(|(address, _)| address.clone())
+            .collect();
         let Self { entries, options, stats, now, .. } = self;
         entries.retain(|address, entry| {
             if has_source.contains(address) {
@@ -100,7 +103,7 @@ impl AddressBook {
 
     fn plan_lookups(&mut self) -> Option<Time> {
         let mut next = None;
-        let linked = |address: &SocketAddr| {
+        let linked = |address: &Address| {
             let node = self.entries.get(address).and_then(|entry| entry.node.as_ref());
             node.is_some_and(|node| self.is_linked_or_pending(node))
         };
@@ -127,14 +130,14 @@ impl AddressBook {
             self.entries.values().filter(|e| e.dialling).filter_map(|e| e.node.clone()).collect();
         let alone = self.is_alone();
         let mut next = None;
-        let mut due: Vec<(Time, SocketAddr)> = Vec::new();
+        let mut due: Vec<(Time, Address)> = Vec::new();
         for (address, entry) in &self.entries {
             let held = entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node));
             if entry.dialling || held || (entry.own && !alone) {
                 continue;
             }
             if entry.due <= self.now {
-                due.push((entry.due, *address));
+                due.push((entry.due, address.clone()));
             } else {
                 next = earliest(next, Some(entry.due));
             }

@@ -1,24 +1,22 @@
 //! Addresses that other nodes report, by peer exchange or by gossip, and the reports that this node sends.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::exchange::{MAX_NOTICE_ENTRIES, Notice};
-use super::options::{canonical, unusable};
-use super::{Action, AddressBook, MAX_REPORTED, MemberState, Time, exchange};
+use super::exchange::{MAX_NOTICE_ENTRIES, MAX_TEXT_ENTRIES, Notice};
+use super::{Action, Address, AddressBook, MAX_REPORTED, MemberState, Time, exchange};
 use crate::types::NodeId;
 
 impl AddressBook {
     /// Sends the full peer list to `node`.
     pub(super) fn send_peer_list(&mut self, node: &NodeId) {
-        let all: Vec<(NodeId, SocketAddr)> = self
+        let all: Vec<(NodeId, Address)> = self
             .nodes
             .iter()
             .filter(|(other, known)| *other != node && known.linked.is_some())
-            .filter_map(|(other, known)| Some((other.clone(), known.peer_address?)))
+            .filter_map(|(other, known)| Some((other.clone(), known.peer_address.clone()?)))
             .collect();
-        let mut chunks = all.chunks(MAX_NOTICE_ENTRIES);
+        let mut chunks = all.chunks(self.notice_entries());
         let notice =
             Notice { first: true, linked: chunks.next().unwrap_or_default().to_vec(), gone: Vec::new() };
         self.send_notice(node, &notice);
@@ -31,17 +29,16 @@ impl AddressBook {
     /// twice, which is harmless.
     pub(super) fn send_changes(&mut self) {
         self.notice_due = None;
-        let changes: Vec<(NodeId, Option<SocketAddr>)> =
-            std::mem::take(&mut self.changes).into_iter().collect();
+        let changes: Vec<(NodeId, Option<Address>)> = std::mem::take(&mut self.changes).into_iter().collect();
         let linked: Vec<NodeId> =
             self.nodes.iter().filter(|(_, n)| n.linked.is_some()).map(|(node, _)| node.clone()).collect();
-        for chunk in changes.chunks(MAX_NOTICE_ENTRIES) {
+        for chunk in changes.chunks(self.notice_entries()) {
             for to in &linked {
                 let others = chunk.iter().filter(|(node, _)| node != to);
                 let (mut up, mut gone) = (Vec::new(), Vec::new());
                 for (node, peer_address) in others {
                     match peer_address {
-                        Some(peer_address) => up.push((node.clone(), *peer_address)),
+                        Some(peer_address) => up.push((node.clone(), peer_address.clone())),
                         None => gone.push(node.clone()),
                     }
                 }
@@ -52,6 +49,10 @@ impl AddressBook {
         }
     }
 
+    fn notice_entries(&self) -> usize {
+        if self.advertise.is_text() { MAX_TEXT_ENTRIES } else { MAX_NOTICE_ENTRIES }
+    }
+
     fn send_notice(&mut self, to: &NodeId, notice: &Notice) {
         if let Some(message) = notice.encode() {
             self.actions.push_back(Action::Send(to.clone(), message));
@@ -60,7 +61,7 @@ impl AddressBook {
 
     pub(super) fn on_notice(&mut self, from: &NodeId, notice: Notice) {
         let Some(reporter) = self.nodes.get_mut(from) else { return };
-        let mut withdrawn: Vec<SocketAddr> = Vec::new();
+        let mut withdrawn: Vec<Address> = Vec::new();
         if notice.first {
             reporter.sent_peer_list = true;
             self.reached_at.get_or_insert(self.now);
@@ -69,40 +70,40 @@ impl AddressBook {
         withdrawn.extend(notice.gone.iter().filter_map(|node| reporter.reported.remove(node)));
         let mut reported = Vec::new();
         for (node, address) in notice.linked {
-            let address = canonical(address);
-            if node == self.me.node || address == self.advertise || unusable(address) {
+            let address = address.canonical();
+            if node == self.me.node || address == self.advertise || !address.is_usable() {
                 continue;
             }
             if reporter.reported.len() >= MAX_REPORTED && !reporter.reported.contains_key(&node) {
                 self.stats.overflow += 1;
                 continue;
             }
-            withdrawn.extend(reporter.reported.insert(node.clone(), address));
+            withdrawn.extend(reporter.reported.insert(node.clone(), address.clone()));
             reported.push((node, address));
         }
         for (node, address) in reported {
-            if !self.add_report(node.clone(), address) {
+            if !self.add_report(node.clone(), &address) {
                 self.nodes.get_mut(from).and_then(|reporter| reporter.reported.remove(&node));
             }
         }
         for address in withdrawn {
-            self.remove_report(address);
+            self.remove_report(&address);
         }
     }
 
     /// Records a report that `node` is at `address`. Returns `false` if the address book is full.
-    fn add_report(&mut self, node: NodeId, address: SocketAddr) -> bool {
+    fn add_report(&mut self, node: NodeId, address: &Address) -> bool {
         // both nodes learn of each other at about the same time; the one whose connection would win the
         // tie-break dials first
         let tie_break_delay = if self.me.node < node { Duration::ZERO } else { self.options.redial_base };
         let soon = self.now + tie_break_delay + self.random.up_to(self.options.redial_base);
-        let known = self.entries.contains_key(&address);
+        let known = self.entries.contains_key(address);
         if !self.add(address, Some(soon)) {
             return false;
         }
-        let occupied = self.entries.get(&address).and_then(|entry| entry.node.clone());
+        let occupied = self.entries.get(address).and_then(|entry| entry.node.clone());
         let occupied = occupied.is_some_and(|occupant| self.is_linked_or_pending(&occupant));
-        let Some(entry) = self.entries.get_mut(&address) else { return false };
+        let Some(entry) = self.entries.get_mut(address) else { return false };
         entry.reports = entry.reports.saturating_add(1);
         if !occupied {
             entry.node = Some(node);
@@ -116,8 +117,8 @@ impl AddressBook {
         true
     }
 
-    pub(super) fn remove_report(&mut self, address: SocketAddr) {
-        if let Some(entry) = self.entries.get_mut(&address) {
+    pub(super) fn remove_report(&mut self, address: &Address) {
+        if let Some(entry) = self.entries.get_mut(address) {
             entry.reports = entry.reports.saturating_sub(1);
         }
     }
@@ -149,20 +150,20 @@ impl AddressBook {
     /// are down.
     fn follow_gossip(&mut self) {
         let Some(gossip) = &self.gossip else { return };
-        let reported: Vec<(NodeId, SocketAddr)> = gossip
+        let reported: Vec<(NodeId, Address)> = gossip
             .member_states()
             .filter(|(node, _, state)| *state != MemberState::Down && **node != self.me.node)
             .filter_map(|(node, address, _)| Some((node.clone(), self.dialable(address)?)))
             .collect();
         let mut alive = BTreeMap::new();
         for (node, address) in reported {
-            if self.alive.get(&node) == Some(&address) || self.add_report(node.clone(), address) {
+            if self.alive.get(&node) == Some(&address) || self.add_report(node.clone(), &address) {
                 alive.insert(node, address);
             }
         }
         for (node, address) in std::mem::replace(&mut self.alive, alive) {
             if self.alive.get(&node) != Some(&address) {
-                self.remove_report(address);
+                self.remove_report(&address);
                 self.slow_down(&node);
             }
         }

@@ -96,7 +96,7 @@ impl World {
         let machine = |i: usize| {
             let mut config = Config::new(Peer::new(name(i), Incarnation::MIN), address_of(i));
             adjust(i, &mut config);
-            let at = config.advertise;
+            let at = config.advertise.socket().unwrap();
             Machine {
                 book: None,
                 at,
@@ -160,7 +160,7 @@ impl World {
     /// Sets the address of the machine's next incarnation.
     pub(super) fn move_to(&mut self, i: usize, to: SocketAddr) {
         self.machines[i].at = to;
-        self.machines[i].config.advertise = to;
+        self.machines[i].config.advertise = to.into();
     }
 
     pub(super) fn cut(&mut self, from: usize, to: usize) {
@@ -325,8 +325,9 @@ impl World {
         let latency = self.latency();
         match action {
             Action::Dial(target) => {
-                *self.machines[i].dialled.entry(target.address).or_default() += 1;
-                self.push(latency, i, SimEvent::Dialled(target.address));
+                let address = target.address.socket().unwrap();
+                *self.machines[i].dialled.entry(address).or_default() += 1;
+                self.push(latency, i, SimEvent::Dialled(address));
             }
             Action::Resolve(of) => self.push(latency, i, SimEvent::Resolved(of)),
             Action::Send(to, message) => {

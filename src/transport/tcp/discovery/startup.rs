@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use super::{Action, AddressBook, Entry, Time};
+use super::{Action, Address, AddressBook, Entry, Time};
 use crate::timing::earliest;
 use crate::transport::tick_timeout::TickTimeout;
 
@@ -27,17 +27,19 @@ impl AddressBook {
     /// Returns the known addresses other than this node's own, and the names that did not resolve.
     pub(crate) fn other_addresses(&self) -> Vec<String> {
         let unresolved = self.sources.iter().filter(|source| source.addresses.is_empty() && !source.own);
-        let others = self.entries.keys().filter(|address| !self.is_own(**address));
-        others.map(SocketAddr::to_string).chain(unresolved.map(|source| source.name.clone())).collect()
+        let others = self.entries.keys().filter(|address| !self.is_own(address));
+        others.map(Address::to_string).chain(unresolved.map(|source| source.name.clone())).collect()
     }
 
     /// `localhost` resolves to two addresses, and a node usually listens on only one of them.
-    fn is_own(&self, address: SocketAddr) -> bool {
-        let own = |address| address == self.advertise || self.entries.get(&address).is_some_and(|e| e.own);
-        let port = address.port();
-        let localhost: [SocketAddr; 2] =
-            [(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()];
-        own(address) || (localhost.contains(&address) && localhost.into_iter().any(own))
+    fn is_own(&self, address: &Address) -> bool {
+        let own = |address: &Address| {
+            *address == self.advertise || self.entries.get(address).is_some_and(|e| e.own)
+        };
+        let port = address.socket().map_or(0, |address| address.port());
+        let localhost = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
+            .map(|ip| Address::from(SocketAddr::new(ip, port)));
+        own(address) || (localhost.contains(address) && localhost.iter().any(own))
     }
 
     /// Returns the limit on the delay before a dial or lookup is repeated.

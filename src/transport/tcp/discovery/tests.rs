@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use std::net::SocketAddr;
+
 use super::exchange::{MAX_NOTICE_ENTRIES, Notice};
 use super::inputs::LINK_WITHIN;
 use super::plan::MAX_DIALS;
@@ -47,14 +49,14 @@ fn dials(book: &mut AddressBook) -> Vec<SocketAddr> {
     actions(book)
         .into_iter()
         .filter_map(|action| match action {
-            Action::Dial(target) => Some(target.address),
+            Action::Dial(target) => target.address.socket(),
             Action::Resolve(_) | Action::Send(..) | Action::Settled => None,
         })
         .collect()
 }
 
 fn dial(n: u8, node: Option<&str>) -> Action {
-    Action::Dial(Target { address: host(n), node: node.map(id) })
+    Action::Dial(Target { address: host(n).into(), node: node.map(id) })
 }
 
 /// Runs the timers up to `until`, failing every dial. Returns the time and address of each dial.
@@ -82,7 +84,7 @@ fn answer(book: &mut AddressBook, n: u8, node: &str, now: Time) {
 }
 
 fn introduce(book: &mut AddressBook, from: &str, linked: &[(&str, u8)], now: Time) {
-    let linked = linked.iter().map(|(node, n)| (id(node), host(*n))).collect();
+    let linked = linked.iter().map(|(node, n)| (id(node), host(*n).into())).collect();
     let notice = Notice { first: true, linked, gone: Vec::new() };
     book.handle_message(&id(from), &notice.encode().unwrap(), now);
 }
@@ -362,7 +364,7 @@ fn reported_addresses_do_not_override_a_linked_peer() {
         Action::Send(..) | Action::Settled => None,
         Action::Dial(_) | Action::Resolve(_) => panic!("{action:?}"),
     });
-    let linked = vec![(id("b"), host(2)), (id("c"), host(3))];
+    let linked = vec![(id("b"), host(2).into()), (id("c"), host(3).into())];
     let notice = Notice { first: true, linked, gone: vec![] };
     assert_eq!(reported.collect::<Vec<_>>(), [notice.encode().unwrap()]);
     // once the link is down, the reported address is dialled too
@@ -380,16 +382,20 @@ fn reports_of_an_address_are_counted_per_peer() {
         introduce(&mut book, node, &[("d", 4)], ms(1));
         introduce(&mut book, node, &[("d", 4)], ms(2));
     }
-    assert_eq!(book.entries[&host(4)].reports, 2);
+    assert_eq!(book.entries[&host(4).into()].reports, 2);
     introduce(&mut book, "b", &[("d", 5)], ms(3));
-    assert_eq!((book.entries[&host(4)].reports, book.entries[&host(5)].reports), (1, 1));
+    assert_eq!((book.entries[&host(4).into()].reports, book.entries[&host(5).into()].reports), (1, 1));
     let notice = Notice { first: false, linked: vec![], gone: vec![id("d")] };
     book.handle_message(&id("b"), &notice.encode().unwrap(), ms(4));
-    assert_eq!((book.entries[&host(4)].reports, book.entries[&host(5)].reports), (1, 0));
+    assert_eq!((book.entries[&host(4).into()].reports, book.entries[&host(5).into()].reports), (1, 0));
     book.handle_unlinked(&id("c"), ms(5));
-    assert_eq!(book.entries[&host(4)].reports, 0);
+    assert_eq!(book.entries[&host(4).into()].reports, 0);
     run_failing(&mut book, Duration::from_secs(700));
-    assert_eq!(book.entries.keys().copied().collect::<Vec<_>>(), [host(2)], "only the linked node stays");
+    assert_eq!(
+        book.entries.keys().filter_map(Address::socket).collect::<Vec<_>>(),
+        [host(2)],
+        "only the linked node stays"
+    );
 }
 
 #[test]
@@ -400,8 +406,8 @@ fn undiallable_and_own_addresses_are_ignored() {
     let linked =
         ["0.0.0.0:1", "10.0.0.9:0", "224.0.0.1:7", "[::]:7", "10.0.0.1:7000", "[::ffff:10.0.0.1]:7000"];
     let mut linked: Vec<_> =
-        linked.iter().enumerate().map(|(i, text)| (id(&format!("x{i}")), addr(text))).collect();
-    linked.push((id("a"), host(8)));
+        linked.iter().enumerate().map(|(i, text)| (id(&format!("x{i}")), addr(text).into())).collect();
+    linked.push((id("a"), host(8).into()));
     let notice = Notice { first: true, linked, gone: vec![] };
     book.handle_message(&id("b"), &notice.encode().unwrap(), ms(2));
     assert!(book.entries.is_empty(), "{:?}", book.entries);
@@ -414,8 +420,9 @@ fn the_address_book_is_bounded_and_reports_overflow() {
     let mut book = book(config);
     answer(&mut book, 2, "b", ms(1));
     for round in 0..10u8 {
-        let linked = (0..MAX_NOTICE_ENTRIES)
-            .map(|i| (id(&format!("x{round}-{i}")), SocketAddr::new([10, 1, round, i as u8].into(), 7)));
+        let linked = (0..MAX_NOTICE_ENTRIES).map(|i| {
+            (id(&format!("x{round}-{i}")), SocketAddr::new([10, 1, round, i as u8].into(), 7).into())
+        });
         let notice = Notice { first: false, linked: linked.collect(), gone: vec![] };
         book.handle_message(&id("b"), &notice.encode().unwrap(), ms(2));
     }
@@ -423,7 +430,7 @@ fn the_address_book_is_bounded_and_reports_overflow() {
     assert_eq!(book.stats().overflow, 2000 - 9);
     assert_eq!(book.nodes[&id("b")].reported.len(), 9, "reports without an entry are not kept");
     book.handle_linked(&id("late"), host(7), ms(3));
-    assert!(book.entries.contains_key(&host(7)), "a linked node always gets an entry");
+    assert!(book.entries.contains_key(&host(7).into()), "a linked node always gets an entry");
 }
 
 #[test]
@@ -443,8 +450,9 @@ fn concurrent_dials_are_bounded() {
 fn hazard_22_malformed_messages_are_counted_and_ignored() {
     let mut book = book(config("a", 1, &[]));
     book.handle_linked(&id("b"), host(2), ms(1));
-    let good =
-        Notice { first: true, linked: vec![(id("c"), host(3))], gone: vec![id("d")] }.encode().unwrap();
+    let good = Notice { first: true, linked: vec![(id("c"), host(3).into())], gone: vec![id("d")] }
+        .encode()
+        .unwrap();
     for end in 0..good.len() {
         book.handle_message(&id("b"), &good[..end], ms(1));
     }
@@ -468,7 +476,7 @@ fn hazard_22_malformed_messages_are_counted_and_ignored() {
 
 #[test]
 fn golden_bytes_of_a_notice() {
-    let notice = Notice { first: true, linked: vec![(id("c"), host(3))], gone: vec![id("d")] };
+    let notice = Notice { first: true, linked: vec![(id("c"), host(3).into())], gone: vec![id("d")] };
     let bytes: String = notice.encode().unwrap().iter().map(|b| format!("{b:02x}")).collect();
     assert_eq!(bytes, "01000101016300".to_owned() + "0a000003d836" + "010164");
     // the largest notice fits in a message
@@ -476,10 +484,54 @@ fn golden_bytes_of_a_notice() {
     let v6 = addr("[2001:db8:ffff:ffff:ffff:ffff:ffff:ffff]:65535");
     let notice = Notice {
         first: true,
-        linked: (0..MAX_NOTICE_ENTRIES).map(|i| (long(i), v6)).collect(),
+        linked: (0..MAX_NOTICE_ENTRIES).map(|i| (long(i), v6.into())).collect(),
         gone: vec![],
     };
     assert!(notice.encode().unwrap().len() <= exchange::MAX_MESSAGE_LEN);
+}
+
+// Catches: a change of the released encoding of IPv6 addresses.
+#[test]
+fn ip_addresses_are_encoded_as_socket_addresses() {
+    for address in [host(3), addr("[2001:db8::1]:7000")] {
+        assert_eq!(postcard::to_allocvec(&Address::from(address)), postcard::to_allocvec(&address));
+    }
+}
+
+// Catches: a peer list that exceeds the message limit, which the writer would drop.
+#[test]
+fn the_longest_text_addresses_reach_a_new_peer() {
+    let text = |i: usize| Address::Text(format!("{i:/>270}").into());
+    let new = |name, i| book(Config::new(Peer::new(id(name), Incarnation::MIN), text(i)));
+    let (mut a, mut b) = (new("a", 1000), new("b", 1001));
+    for i in 0..130 {
+        a.handle_linked(&id(&format!("{i:0>255}")), text(i), ms(1));
+    }
+    actions(&mut a);
+    a.handle_linked(&id("b"), text(1001), ms(1));
+    b.handle_linked(&id("a"), text(1000), ms(1));
+    for action in actions(&mut a) {
+        let Action::Send(_, message) = action else { panic!("{action:?}") };
+        b.handle_message(&id("a"), &message, ms(2));
+    }
+    assert_eq!((b.members().len(), b.stats().malformed), (131, 0));
+}
+
+#[test]
+fn invalid_text_and_addresses_of_the_other_kind_are_not_dialled() {
+    let text = |text: &str| Address::Text(text.into());
+    let long = text(&"x".repeat(271));
+    for (own, reported) in
+        [(host(1).into(), vec![text("/c")]), (text("/a"), vec![host(3).into(), text(""), text("/c\n"), long])]
+    {
+        let mut book = book(Config::new(Peer::new(id("a"), Incarnation::MIN), own));
+        book.handle_linked(&id("b"), text(""), ms(1));
+        for address in reported {
+            let notice = Notice { first: false, linked: vec![(id("c"), address)], gone: vec![] };
+            book.handle_message(&id("b"), &notice.encode().unwrap(), ms(2));
+        }
+        assert_eq!((book.entries.len(), book.stats().malformed), (0, 1));
+    }
 }
 
 proptest::proptest! {
