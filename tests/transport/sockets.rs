@@ -14,7 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt, sink, stream};
 use muster_router::Muster;
-use muster_router::transport::tcp::{RefusalCause, Secret, Socket, TcpBuilder, TcpLimits, TcpTransport};
+use muster_router::transport::tcp::{
+    DiscoveryOptions, RefusalCause, Secret, Socket, TcpBuilder, TcpLimits, TcpTransport,
+};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -23,9 +25,11 @@ use tokio::time::sleep;
 use crate::logs::logs;
 use crate::support::{WATCHDOG, eventually, settle};
 
+type Listener = mpsc::Sender<io::Result<Socket>>;
+
 #[derive(Clone, Default)]
 struct Net {
-    listeners: Arc<Mutex<BTreeMap<String, mpsc::Sender<io::Result<Socket>>>>>,
+    listeners: Arc<Mutex<BTreeMap<String, Listener>>>,
     /// The fault switch of each connection.
     faults: Arc<Mutex<Vec<Arc<AtomicBool>>>>,
     /// Whether a fault makes a write panic. Otherwise the write fails.
@@ -116,16 +120,20 @@ async fn nodes_find_each_other_through_one_seed_and_reconnect_without_it() {
         let (net, logs) = (Net { panics, ..Net::default() }, logs());
         let mut nodes = Vec::new();
         for node in ["a", "b", "c", "d"] {
-            nodes.push(net.join(node, "a").await);
+            let discovery =
+                DiscoveryOptions { forget_after: Duration::from_secs(5), ..DiscoveryOptions::default() };
+            nodes.push(net.start(builder(node).seed(address("a")).discovery(discovery)).await.0);
         }
         assert_works(&nodes).await;
         nodes.remove(0).shutdown().await;
         net.listeners.lock().remove(&address("a"));
         assert_works(&nodes).await;
-        sleep(Duration::from_secs(3600)).await;
+        // Longer than `forget_after`, so the seed's reports no longer count.
+        sleep(Duration::from_secs(6)).await;
         net.break_all();
-        sleep(Duration::from_secs(30)).await;
         assert_works(&nodes).await;
+        sleep(Duration::from_secs(3)).await;
+        assert!(net.faults.lock().len() >= 6, "each of the three pairs has a new connection");
         assert!(!logs.lines(&["write failed", "the sink is broken"]).is_empty());
     }
 }
