@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use crate::cache::PartitionStatus;
 use crate::cache::driver::{Caches, HostedCache};
+use crate::cache::node::Availability;
 use crate::driver::Driver;
 use crate::types::Peer;
 
@@ -37,13 +38,15 @@ enum State {
 pub(super) fn rows(driver: &Driver) -> Vec<CacheRow> {
     let (published, caches) = (driver.node.published(), driver.extension::<Caches>().map(Caches::all));
     let is_up = |peer: &Peer| *peer == published.me || published.connection(peer).is_some_and(|c| !c.suspect);
-    caches.iter().flatten().take(MAX_CACHES).map(|cache| row(cache, &is_up)).collect()
+    caches.iter().flatten().take(MAX_CACHES).map(|cache| row(cache, driver, &is_up)).collect()
 }
 
-fn row(cache: &HostedCache, is_up: &impl Fn(&Peer) -> bool) -> CacheRow {
-    let all = cache.status();
-    let mut shown: Vec<(State, &PartitionStatus)> =
-        all.iter().map(|status| (state(status, is_up), status)).collect();
+fn row(cache: &HostedCache, driver: &Driver, is_up: &impl Fn(&Peer) -> bool) -> CacheRow {
+    let (all, availability) = (cache.status(), cache.availability(driver));
+    let mut shown: Vec<(State, &PartitionStatus)> = all
+        .iter()
+        .map(|status| (state(status, availability.get(&status.partition), is_up), status))
+        .collect();
     let complete = shown.iter().filter(|(state, _)| *state >= State::Moving).count();
     shown.sort_by_key(|(state, _)| *state);
     shown.truncate(MAX_PARTITIONS);
@@ -62,8 +65,12 @@ fn row(cache: &HostedCache, is_up: &impl Fn(&Peer) -> bool) -> CacheRow {
     }
 }
 
-fn state(status: &PartitionStatus, is_up: &impl Fn(&Peer) -> bool) -> State {
-    if !status.primary.as_ref().is_some_and(is_up) {
+fn state(
+    status: &PartitionStatus,
+    availability: Option<&Availability>,
+    is_up: &impl Fn(&Peer) -> bool,
+) -> State {
+    if !status.primary.as_ref().is_some_and(is_up) || availability == Some(&Availability::Unavailable) {
         State::Unavailable
     } else if status.owners.iter().filter(|owner| is_up(owner)).count() < status.wanted.len() {
         State::Degraded

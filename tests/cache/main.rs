@@ -7,6 +7,7 @@ mod bad_input;
 mod cluster;
 mod expiry;
 mod faults;
+mod gauges;
 mod golden;
 mod healing;
 #[cfg(feature = "history")]

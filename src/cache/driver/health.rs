@@ -1,10 +1,12 @@
 //! A cache's part in the node's health checks.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use super::HostedCache;
+use crate::cache::node::Availability;
 use crate::cache::replica::OwnerState;
-use crate::cache::{PartitionStatus, Readiness, WriteMode};
+use crate::cache::{PartitionId, PartitionStatus, Readiness, WriteMode};
 use crate::driver::Driver;
 use crate::driver::readiness::Reason;
 
@@ -13,6 +15,11 @@ impl HostedCache {
         let suspect = driver.suspects();
         let shards = self.inspect_all(|node| node.readiness_without(&suspect));
         shards.into_iter().fold(Readiness::default(), Readiness::and)
+    }
+
+    pub(crate) fn availability(&self, driver: &Driver) -> BTreeMap<PartitionId, Availability> {
+        let suspect = driver.suspects();
+        self.inspect_all(|node| node.availability(&suspect)).into_iter().flatten().collect()
     }
 
     /// Records that the cache has joined its cluster. A peer that arrives later with other options then no longer

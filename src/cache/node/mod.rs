@@ -92,6 +92,7 @@ pub use codec::CodecError;
 pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
 pub(crate) use loads::LOAD_LEASE;
 pub use message::{CacheMessage, ForwardOptions};
+pub(crate) use status::Availability;
 pub(crate) use tagged::{Message, Output};
 
 use any_replica::{AnyEffect, AnyMessage, InputContext, Replica};

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::cache::config::WriteMode;
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Config, OwnerState};
 use crate::cache::store::Store;
@@ -17,6 +18,15 @@ use super::reply_cache::ReplyCache;
 /// The time allowed for creating a partition or replacing its lost owners. The slowest case is a `Strong` cache, which
 /// waits about 2 s for leases and an election.
 const TAKEOVER_TIME: Duration = Duration::from_secs(5);
+
+/// The state of a partition, as metrics report it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Availability {
+    /// This node cannot write to it. Reads may still work.
+    Unavailable,
+    Degraded,
+    Complete,
+}
 
 impl CacheNode {
     /// Returns this node's view of a partition. A partition of another shard is reported as `Absent`.
@@ -76,6 +86,38 @@ impl CacheNode {
             }
         }
         readiness
+    }
+
+    /// Returns the state of each partition, without counting the replicas on the `suspect` peers.
+    pub(crate) fn availability(&self, suspect: &[Peer]) -> Vec<(PartitionId, Availability)> {
+        let of = |(replica, wanted): (&Replica, &Vec<Peer>)| match self
+            .served_config(replica, suspect)
+            .filter(|known| self.is_writable(known, suspect))
+        {
+            Some(known) if self.is_complete(replica, known, wanted, suspect) => Availability::Complete,
+            Some(_) => Availability::Degraded,
+            None => Availability::Unavailable,
+        };
+        self.shard
+            .partitions(self.config.partitions)
+            .zip(self.replicas.iter().zip(&self.wanted).map(of))
+            .collect()
+    }
+
+    /// Returns `false` if a served partition has too few owners, or the cache too few nodes, to confirm a write.
+    fn is_writable(&self, known: &Config, suspect: &[Peer]) -> bool {
+        let (config, owners) = (&self.config, known.owners.len());
+        let reachable = known.owners.iter().filter(|owner| self.is_reachable(owner, suspect)).count();
+        // A write outlasts the removal of the other owners, where that is possible.
+        let can_commit = match config.write_mode {
+            WriteMode::Async => true,
+            WriteMode::Sync => {
+                2 * reachable >= owners && 2 * self.members.live.len() > config.expected_nodes.unwrap_or(0)
+            }
+            WriteMode::Strong => reachable == owners || self.may_change_owners(),
+        };
+        let is_outside = config.require_majority && self.members.minority.is_some();
+        can_commit && reachable >= config.min_copies && !is_outside && self.outvoted.is_none()
     }
 
     fn is_reachable(&self, peer: &Peer, suspect: &[Peer]) -> bool {

@@ -136,7 +136,9 @@ fn traffic(table: &mut Table, driver: &Driver) {
 
 #[cfg(feature = "cache")]
 fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::HostedCache) {
-    let (stats, readiness, partitions) = (cache.read_stats(), cache.readiness(driver), cache.status());
+    use crate::cache::node::Availability::{Complete, Degraded, Unavailable};
+
+    let (stats, availability, partitions) = (cache.read_stats(), cache.availability(driver), cache.status());
     let operations = [("read", stats.reads), ("write", stats.writes)];
     table.by("muster_cache_operations_total", "Operations started on this node.", "kind", &operations);
     let errors = [("no", stats.failed), ("unknown", stats.unknown)];
@@ -164,10 +166,8 @@ fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::Hoste
     );
     let lag = partitions.iter().filter_map(|partition| partition.lag).sum();
     table.one("muster_cache_replication_lag_writes", "Writes that some replica has not acknowledged.", lag);
-    let states = [
-        ("complete", readiness.complete.into()),
-        ("degraded", readiness.served.saturating_sub(readiness.complete).into()),
-        ("unavailable", readiness.partitions.saturating_sub(readiness.served).into()),
-    ];
+    let count = |state| availability.values().filter(|it| **it == state).count() as u64;
+    let states =
+        [("complete", count(Complete)), ("degraded", count(Degraded)), ("unavailable", count(Unavailable))];
     table.by("muster_cache_partitions", "Partitions, by state.", "state", &states);
 }
