@@ -186,7 +186,7 @@ impl CacheNode {
             Message::Defunct(notice) => self.handle_defunct(from, *notice, now),
             Message::Clock(clock) => self.handle_clock(from, clock, now),
             Message::Evict(request) => self.handle_evict(from, &request, now),
-            Message::Uses(report) => self.handle_uses(from, &report),
+            Message::Uses(report) => self.handle_uses(from, &report, now),
             Message::Command(forward) => self.handle_command(from, forward, now),
         }
     }

@@ -1,6 +1,7 @@
-//! A primary's reports of the keys in use, which let a backup evict the right keys as soon as it takes over.
+//! Reports of the keys in use. A backup's tell the primary of the reads that it has served. The primary's let a backup
+//! evict the right keys as soon as it takes over.
 //!
-//! The primary sends the changes of its eviction marks at a fixed interval, and all marks to an owner that is new, has
+//! Each owner sends the changes of its eviction marks at a fixed interval, and all marks to an owner that is new, has
 //! reconnected or has received a snapshot. Reports are hints: they are not acknowledged, and a congested link drops
 //! them. They share the lane of the log, so they follow the puts of their keys and precede a hand-over.
 
@@ -20,7 +21,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// The approximate size limit of a report, in bytes. Further marks follow in the next one.
 const MAX_REPORT_BYTES: usize = 64 << 10;
 
-/// A primary's report to another owner. Needs the capability `CacheLoads`.
+/// A report between a primary and a backup. Even an empty one makes its receiver track uses. Needs the capability `CacheLoads`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Uses {
     pub(crate) partition: PartitionId,
@@ -55,11 +56,13 @@ impl UseReports {
 }
 
 impl CacheNode {
-    /// Returns the other owners that accept reports, if this node is the partition's primary.
+    /// Returns a primary's backups or a backup's primary, as far as they accept reports.
     fn report_receivers(&self, index: usize) -> Vec<Peer> {
         let config = self.replicas.get(index).and_then(|replica| replica.config());
-        let owners =
-            config.filter(|config| config.epoch.primary == self.me).into_iter().flat_map(|it| &it.owners);
+        let Some(config) = config.filter(|config| config.owners.contains(&self.me)) else {
+            return Vec::new();
+        };
+        let owners = config.owners.iter().filter(|owner| [*owner, &self.me].contains(&&config.epoch.primary));
         let accepts = |owner: &&Peer| {
             self.peers.is_up(owner) && self.peers.has(owner, Capability::CacheLoads) == Some(true)
         };
@@ -79,11 +82,12 @@ impl CacheNode {
         let informed = self.uses.informed.insert(index, receivers.clone()).unwrap_or_default();
         let store = self.replicas.get_mut(index).and_then(|replica| replica.store_mut());
         let Some(store) = store.filter(|_| !receivers.is_empty()) else { return };
-        if receivers.iter().any(|owner| !informed.contains(owner)) {
+        let has_new_receiver = receivers.iter().any(|owner| !informed.contains(owner));
+        if has_new_receiver {
             store.repeat_uses();
         }
         let keys = store.take_uses(self.config.chunk_bytes.min(MAX_REPORT_BYTES));
-        for owner in receivers.into_iter().filter(|_| !keys.is_empty()) {
+        for owner in receivers.into_iter().filter(|_| has_new_receiver || !keys.is_empty()) {
             self.send(owner, Lane::Bulk, Message::Uses(Uses { partition, keys: keys.clone() }));
         }
     }
@@ -95,10 +99,13 @@ impl CacheNode {
         }
     }
 
-    pub(super) fn handle_uses(&mut self, from: &Peer, report: &Uses) {
+    pub(super) fn handle_uses(&mut self, from: &Peer, report: &Uses, now: Duration) {
+        let config = self.replica(report.partition).and_then(|replica| replica.config());
+        let is_primary = config.is_some_and(|config| config.epoch.primary == self.me);
         let index = self.index_of(report.partition).filter(|_| self.peers.takes_part(from));
         if let Some(store) = index.and_then(|index| self.replicas.get_mut(index)?.store_mut()) {
-            store.adopt_uses(&report.keys);
+            store.adopt_uses(&report.keys, is_primary);
+            self.uses.schedule(now);
         }
     }
 }

@@ -10,8 +10,9 @@
 //! new key is spared once, and sparing a key counts as much as evicting it, so that the node moves on to its
 //! other partitions.
 //!
-//! Only the primary sees the reads and visits the queues. It [reports](super::uses) the marks that have changed to its
-//! backups. There a key of the main queue stays in the small one, and moves when it reaches the end after a takeover.
+//! Only the primary visits the queues. It and its backups [report](super::uses) the marks that have changed to each
+//! other. On a backup, a key of the main queue stays in the small one, and moves when it reaches the end after a
+//! takeover.
 //!
 //! Invariant: a slot ID is in at most one queue, and exactly then marked as [`QUEUED`]. The ID of a deleted
 //! key stays queued until it reaches the end or is reused.
@@ -40,7 +41,7 @@ const QUEUED: u8 = 4;
 const FRESH: u8 = 8;
 /// The key belongs to the main queue.
 pub(super) const MAIN: u8 = 16;
-/// The backups have not been told the current `USES` and `MAIN`.
+/// The other owners have not been told the current `USES` and `MAIN`.
 pub(super) const UNREPORTED: u8 = 32;
 /// The most records of a sparse store.
 const SPARSE_RECORDS: u64 = 32;

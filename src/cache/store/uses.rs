@@ -1,7 +1,7 @@
-//! The exchange of the eviction policy's marks between replicas, so that a new primary knows the keys in use.
+//! The exchange of the eviction policy's marks between replicas, so that each knows the keys in use on any of them.
 
 use super::Store;
-use super::eviction::{MAIN, USES};
+use super::eviction::{MAIN, UNREPORTED, USES};
 use super::slot::Slot;
 use crate::cache::term::Term;
 
@@ -36,12 +36,21 @@ impl Store {
     }
 
     /// Adopts another replica's marks for the keys that this one has.
-    pub(crate) fn adopt_uses(&mut self, uses: &[KeyUse]) {
+    ///
+    /// A primary only raises its marks, and passes that on. A backup also lowers them, unless it has uses to report.
+    /// Its next read of the key is then a change again, and so reaches the primary.
+    pub(crate) fn adopt_uses(&mut self, uses: &[KeyUse], is_primary: bool) {
         let policy = self.policy.take().unwrap_or_else(|| self.start_policy());
-        for (key, mark) in uses {
-            if let Some(id) = self.slots.find_term(key) {
-                policy.set_mark(id, (policy.mark(id) & !(USES | MAIN)) | (mark & (USES | MAIN)));
-            }
+        for (key, theirs) in uses {
+            let Some(id) = self.slots.find_term(key) else { continue };
+            let ours = policy.mark(id);
+            let raised = (ours & !USES) | (ours & USES).max(theirs & USES) | (theirs & MAIN);
+            let mark = match is_primary {
+                true if raised != ours => raised | UNREPORTED,
+                false if ours & UNREPORTED == 0 => (ours & !(USES | MAIN)) | (theirs & (USES | MAIN)),
+                true | false => raised,
+            };
+            policy.set_mark(id, mark);
         }
         self.policy = Some(policy);
     }
