@@ -297,9 +297,9 @@ pub struct CacheConfig {
     /// The maximum size, in bytes, of the log that a node keeps per partition for lagging replicas. A replica
     /// that falls further behind receives a snapshot instead.
     ///
-    /// Entries that all replicas have are normally dropped at the next write. While an owner is missing and
-    /// may return, an eighth of this size is retained for it, so choose eight times the volume written to a
-    /// partition during a short outage.
+    /// Entries that all replicas have are normally dropped at the next write, and otherwise within a minute.
+    /// While an owner is missing and has not been given up, an eighth of this size is retained for it, so choose
+    /// eight times the volume written to a partition during a short outage.
     ///
     /// Range: `max_record_len` to 1 GiB. Default: 4 MiB.
     #[serde(deserialize_with = "input::bytes")]

@@ -1,15 +1,16 @@
-//! What a full cache or partition keeps when its nodes change.
+//! What a full cache or partition keeps, and what an idle one frees.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use muster_router::cache::{Cache, CacheConfig, CacheError, KeyValue, WriteMode};
+use muster_router::cache::{Cache, CacheConfig, CacheError, KeyValue, ReadMode, WriteMode};
 use muster_router::record;
+use muster_router::transport::memory::Network;
 use tokio::time::sleep;
 
 use crate::cluster::*;
-use crate::support::{WATCHDOG, start};
+use crate::support::{WATCHDOG, cluster, start};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -94,6 +95,44 @@ async fn the_keys_in_use_outlast_a_change_of_primary() {
     }
     println!("of {HOT} keys in use: {kept:?}");
     assert!(kept.iter().all(|(_, kept)| *kept >= 450 / SCALE), "{kept:?}");
+}
+
+// Catches: a primary that evicts the keys which only its backup serves, also if only one of them has a limit.
+#[tokio::test(start_paused = true)]
+async fn local_reads_on_a_backup_protect_their_keys() {
+    let config = config().partitions(4).max_record_len(4 << 10).read_mode(ReadMode::Local);
+    let limited = config.clone().max_memory(Some((48 << 10) + (1200 << 10) / SCALE as u64));
+    let cases = [(&config, &limited), (&limited, &limited), (&limited, &config)];
+    for (reader, other) in cases.into_iter().take(if cfg!(debug_assertions) { 1 } else { 3 }) {
+        let nodes = cluster(&Network::new(), ["a", "b"]).await;
+        let all = [open(&nodes[0], reader).await, open(&nodes[1], other).await];
+        ready(&all).await;
+        assert!(partitions(&all[0]).any(|status| !status.serving), "the reader is a backup");
+        let (map, mut next): (KeyValue<usize, String>, _) = (all[0].keyvalue("n").unwrap(), HOT);
+        let value = "x".repeat(100);
+        map.put_many(Vec::from_iter(0..HOT).iter().map(|key| (key, &value))).await.unwrap();
+        for _ in 0..5 {
+            traffic(&all[0], &mut next).await;
+        }
+        assert!(all.iter().map(|cache| cache.stats().evictions).sum::<u64>() > HOT as u64);
+        assert_eq!(count_hot(&map).await, Ok(HOT));
+    }
+}
+
+// Catches: logs that keep the writes which all owners have, on a primary, a backup or a node that is alone.
+#[tokio::test(start_paused = true)]
+async fn an_idle_cache_frees_its_logs() {
+    for replicas in [1, 2] {
+        let config = config().partitions(2).replicas(replicas).tombstone_ttl(MS * 4000);
+        let nodes = cluster(&Network::new(), ["a", "b"]).await;
+        let all = open_all(&nodes, &config).await;
+        let memory = || all.iter().map(|cache| cache.stats().memory_bytes).sum::<u64>();
+        let empty = memory();
+        fill(&all[0], 200, &"x".repeat(100)).await;
+        sleep(MS * 2500).await;
+        let each = (memory() - empty) / (200 * replicas as u64);
+        assert!(each <= 288, "{each} bytes for each of {replicas} replicas");
+    }
 }
 
 const PARTITION_BYTES: u64 = 16 << 10;

@@ -18,6 +18,8 @@ const KEY_BYTES: usize = 112;
 const RETENTION_DIVISOR: usize = 8;
 /// The capacity, in entries, to which a mostly empty log shrinks.
 const MIN_CAPACITY: usize = 128;
+/// The spare capacity, in entries, that [`Log::shrink`] tolerates.
+const MIN_SHRUNK_CAPACITY: usize = 4;
 
 /// A log entry. `bytes` is its [`write_len`].
 #[derive(Clone, Debug)]
@@ -121,6 +123,14 @@ impl Log {
         }
     }
 
+    /// Returns true if [`Log::shrink`] to zero bytes would free memory.
+    pub(super) fn is_releasable(&self, through: u64) -> bool {
+        match self.entries.front() {
+            Some(oldest) => oldest.version.seq <= through,
+            None => self.entries.capacity() > MIN_SHRUNK_CAPACITY,
+        }
+    }
+
     /// Estimates the heap memory, in bytes. It includes the records that the store shares.
     pub(super) fn heap_bytes(&self) -> u64 {
         let spare = self.entries.capacity() - self.entries.len();
@@ -135,7 +145,7 @@ impl Log {
         {
             self.evict_oldest();
         }
-        if self.entries.capacity() > 2 * self.entries.len() + 4 {
+        if self.entries.capacity() > 2 * self.entries.len() + MIN_SHRUNK_CAPACITY {
             self.entries.shrink_to(self.entries.len() + 2);
         }
     }

@@ -176,7 +176,8 @@ impl Replica {
 
     // ---- purging tombstones
 
-    /// Arms the purge timer while there are tombstones, or a follower lacks the current low watermark.
+    /// Arms the purge timer while there are tombstones or unneeded log entries, or a follower lacks the current low
+    /// watermark.
     pub(super) fn plan_purge(&mut self, ctx: Context<'_>) {
         let planned = match &self.role {
             Role::Leading(leading) => leading.purge_at,
@@ -188,17 +189,17 @@ impl Replica {
             return self.wake_at(at);
         }
         let all_have = self.low_watermark(ctx).cloned();
-        let tombstones = self.store.tombstones() > 0;
+        let has_garbage = self.store.tombstones() > 0 || self.unneeded_log(ctx).is_some();
         let now =
             ctx.now.saturating_add((ctx.config.tombstone_ttl / 4).clamp(PURGE_INTERVAL.0, PURGE_INTERVAL.1));
         let purge_at = match &mut self.role {
             Role::Leading(leading) => {
                 let watermark_due =
                     all_have.is_some() && leading.streams.values().any(|s| s.lacks_watermark(&all_have));
-                (tombstones || watermark_due).then_some(&mut leading.purge_at)
+                (has_garbage || watermark_due).then_some(&mut leading.purge_at)
             }
             Role::Following(following) => {
-                (tombstones && following.all_have.is_some()).then_some(&mut following.purge_at)
+                (has_garbage && following.all_have.is_some()).then_some(&mut following.purge_at)
             }
             Role::Idle => None,
         };
@@ -207,8 +208,8 @@ impl Replica {
         self.wake_at(at);
     }
 
-    /// Purges the expired tombstones up to the low watermark, if the timer is due. The primary also sends the
-    /// watermark to its followers, which purge by their own clocks.
+    /// Purges the expired tombstones and the log up to the low watermark, if the timer is due. The primary also
+    /// sends the watermark to its followers, which purge by their own clocks.
     pub(super) fn purge(&mut self, ctx: Context<'_>) {
         let purge_at = match &mut self.role {
             Role::Leading(leading) => &mut leading.purge_at,
@@ -217,6 +218,9 @@ impl Replica {
         };
         if purge_at.take_if(|at| *at <= ctx.now).is_none() {
             return;
+        }
+        if let Some(through) = self.unneeded_log(ctx) {
+            self.log.shrink(0, through);
         }
         let all_have = match &self.role {
             Role::Following(following) if following.incoming.is_none() => following.all_have.clone(),

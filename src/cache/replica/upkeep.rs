@@ -111,6 +111,21 @@ impl Replica {
         }
     }
 
+    /// Returns the sequence number up to which no node needs the log, if evicting that far would free memory. An absent
+    /// node that has been given up gets a snapshot when it returns.
+    pub(super) fn unneeded_log(&self, ctx: Context<'_>) -> Option<u64> {
+        let all_have = match &self.role {
+            Role::Leading(leading) => self.stream_watermark(ctx).filter(|_| leading.settled),
+            Role::Following(following) => {
+                following.all_have.as_ref().filter(|_| following.incoming.is_none())
+            }
+            Role::Idle => None,
+        };
+        let is_unneeded =
+            |seq: &u64| self.log.is_releasable(*seq) && ctx.members.missing.is_subset(&ctx.members.given_up);
+        all_have.map(|all_have| all_have.seq).filter(is_unneeded)
+    }
+
     /// Sends the low watermark to the followers that lack it, so that they can purge in an idle partition.
     pub(crate) fn share_watermark(&mut self, ctx: Context<'_>) {
         self.probe_for_watermark(&self.low_watermark(ctx).cloned());
