@@ -62,6 +62,7 @@ mod exchange;
 mod expiry;
 mod index;
 mod ledger;
+mod loaded;
 mod purge;
 mod purged;
 mod slot;

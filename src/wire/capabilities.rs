@@ -46,7 +46,7 @@ pub(crate) enum Capability {
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,
     /// As a primary, the node refuses a loaded record whose key was invalidated during the load, and tells waiting
-    /// nodes of failed loads. As a backup, it accepts reports of the keys in use.
+    /// nodes of failed loads. It reads the mark of a loaded record, and exchanges reports of the keys in use.
     CacheLoads = 15,
     /// The node removes a history's messages, clears its groups, and skips removed messages.
     HistoryEdits = 16,

@@ -190,10 +190,66 @@ async fn a_delete_wins_across_a_change_of_primary() {
     }
 }
 
+// Catches: a loaded row that wins the merge as the majority's write, or is adopted because a delete left no tombstone;
+// a row that no longer counts as loaded on a new primary or after a touch; and dropping more than those rows.
+#[tokio::test(start_paused = true)]
+async fn a_delete_wins_over_a_load_across_a_split() {
+    let cases =
+        [(0, "touch"), (1, "remove"), (1, "drain"), (0, "clear"), (0, "remove"), (1, "clear"), (1, "touch")];
+    for (loader, how) in sized(3, cases) {
+        let (network, mut nodes, mut all) = three_nodes(&config().partitions(1)).await;
+        let (primary, others) = around(&all, "k");
+        let lone = all.iter().find(|cache| name(cache) == primary).unwrap();
+        let sides: [KeyValue<u8, i64>; 2] = [lone, &others[0]].map(|it| it.keyvalue("rows").unwrap());
+        let old = || async { Ok::<_, CacheError>(1) };
+        let kept = || async { Ok::<_, CacheError>(record!["loaded before", 1]) };
+        lone.get_or_load("loaded before", kept).await.unwrap();
+        split(&network, &nodes, &[&primary], &[&name(&others[0]), &name(&others[1])]).await;
+        lone.put(record!["minority", 1]).await.unwrap();
+        others[0].put(record!["majority", 1]).await.unwrap();
+        ready(&others).await;
+        sides[loader].get_or_load(&1, old).await.unwrap();
+        assert_eq!(sides[loader].get(&1).await, Ok(Some(1)), "each side caches its rows");
+        match how {
+            "remove" => _ = sides[1 - loader].remove(&1).await.unwrap(),
+            _ => _ = sides[1 - loader].clear().await.unwrap(),
+        }
+        if how == "touch" {
+            assert_eq!(sides[loader].touch(&1, MS * 600_000).await, Ok(true));
+        } else if how == "drain" {
+            let leaving = primary_of(&others[0], "k").unwrap();
+            let node = nodes.iter().find(|node| node.node().as_str() == leaving).unwrap();
+            node.graceful_shutdown(MS * 10_000).await.unwrap();
+            remove_node(&leaving, &mut nodes, &mut all);
+        }
+        heal(&network, &nodes, &all).await;
+        let left = (sides[0].get(&1).await, all[0].count().await);
+        assert_eq!(left, (Ok(None), Ok(3)), "{how}, loaded on side {loader}");
+    }
+}
+
+// Catches: a pause before the first retry, and a pause for a caller that has not waited for a failed load.
+#[tokio::test(start_paused = true)]
+async fn one_failure_delays_no_load() {
+    let (_network, _nodes, all) = three_nodes(&config().partitions(1)).await;
+    let (loads, start) = (Arc::default(), Instant::now());
+    for _ in 0..6 {
+        let failed = spawn_load(&all[0], &loads, MS * 10, Err(CacheError::Busy));
+        assert_eq!(failed.await.unwrap(), Err(CacheError::Busy));
+    }
+    all[0].delete_key("k").await.unwrap();
+    let first = spawn_load(&all[0], &loads, MS * 10, Err(CacheError::Busy));
+    sleep(MS).await;
+    for waiter in join_all((0..30).map(|i| spawn_load(&all[i % 3], &loads, MS * 10, Ok(7)))).await {
+        assert_eq!(waiter.unwrap(), Ok(record!["k", 7]));
+    }
+    assert!(first.await.unwrap().is_err() && start.elapsed() < MS * 140, "{:?}", start.elapsed());
+}
+
 // Catches: waiters that load one after another, on one node or node by node.
 #[tokio::test(start_paused = true)]
 async fn failing_loads_answer_every_waiter_within_the_timeout() {
-    for (nodes, time) in sized(1, [(3, 1000), (1, 1000), (3, 2000), (3, 4000)]) {
+    for (nodes, time) in sized(2, [(3, 10), (3, 1000), (1, 10), (3, 100), (1, 1000), (3, 2000), (3, 4000)]) {
         let (network, _nodes, all) = three_nodes(&config().partitions(4)).await;
         add_latency(&network);
         let (loads, start) = (Arc::default(), Instant::now());
@@ -203,7 +259,8 @@ async fn failing_loads_answer_every_waiter_within_the_timeout() {
         assert!(elapsed <= MS * time + all[0].config().operation_timeout, "{elapsed:?}, {loads} loads");
         let count = |error: CacheError| errors.iter().filter(|it| **it == error).count();
         assert_eq!(count(CacheError::Timeout { applied: Applied::No }), 100 - loads);
-        assert!(loads <= 4 && count(CacheError::Busy) == loads, "{loads} loads");
+        let most = if time < 1000 { 5 } else { 4 };
+        assert!(loads <= most && count(CacheError::Busy) == loads, "{loads} loads");
         // The failures do not count against later callers.
         let callers = (0..6).map(|i| spawn_load(&all[i % 3], &Arc::default(), MS * 7000, Ok(1)));
         assert!(join_all(callers).await.into_iter().all(|result| result.unwrap().is_ok()));

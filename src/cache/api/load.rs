@@ -82,7 +82,9 @@ impl Attempt<'_> {
             };
             let status = *self.lease.insert(status.ok_or_else(|| self.cache.unexpected_response())?);
             let time_of = |ago: Option<Duration>| asked.checked_sub(ago?);
-            time_of(status.failed_ago).into_iter().for_each(|at| self.caller.report_failure(at));
+            if let Some(at) = time_of(status.failed_ago) {
+                self.caller.report_failure(at, status.failures);
+            }
             if status.granted || time_of(status.unstorable_ago) > Some(self.caller.arrived) {
                 break;
             }
@@ -154,7 +156,7 @@ impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         let end = if std::thread::panicking() && self.lease.is_some() { LoadEnd::Failed } else { self.end };
         if end == LoadEnd::Failed {
-            self.caller.report_failure(Instant::now());
+            self.caller.report_failure(Instant::now(), self.caller.failures().saturating_add(1));
         }
         if self.lease.is_some() {
             // The request is sent at once, and its response is not needed. If it is lost, the lease expires.
@@ -172,9 +174,9 @@ impl Cache {
     /// also returns the record without storing it if that is too large, the partition is unavailable or its owners
     /// have changed. [`CacheStats::loads_uncached`](crate::cache::CacheStats::loads_uncached) counts these loads.
     ///
-    /// If the load fails, panics or is cancelled, one waiting caller runs its own `load` next. If the loading
-    /// node crashes, that happens within two seconds. The [guide](crate::guide::cache#loading-on-a-miss) has
-    /// all cases.
+    /// If the load fails, panics or is cancelled, one waiting caller runs its own `load` next: at once, or after a
+    /// growing pause from the second failure on. If the loading node crashes, that happens within two seconds. The
+    /// [guide](crate::guide::cache#loading-on-a-miss) has all cases.
     ///
     /// The timeout applies to each request to the cache, and to the wait for other callers' loads from the first one
     /// that fails. It never applies to `load`. `load` must not call this method for the same key, because it would
@@ -256,10 +258,15 @@ impl Cache {
             return Ok(record);
         }
         // A load that began later could fail after the timeout.
-        if caller.first_failure().is_some_and(|at| at.elapsed() > timeout / 2) {
+        let backoff = caller.backoff();
+        if caller.first_failure().is_some_and(|at| at.elapsed() + backoff > timeout / 2) {
             return Err(GAVE_UP.into());
         }
         let work = async {
+            // Under the lease, so that the other nodes pause too.
+            if !backoff.is_zero() {
+                tokio::time::sleep(backoff).await;
+            }
             let early = caller.audience();
             let loaded = load().await?.into();
             let finished = attempt.finish(loaded, early).await;

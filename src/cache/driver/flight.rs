@@ -3,7 +3,7 @@
 //! Invariant: a caller gets only a record that was current at some time after its arrival. An invalidation that
 //! precedes a call therefore always takes effect for it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,12 +14,17 @@ use crate::cache::Record;
 use crate::cache::operation::Key;
 use crate::sync::Mutex;
 
+/// The pause before a waiting caller loads, by the number of failed loads. The last one repeats.
+const BACKOFF_MS: [u64; 5] = [0, 0, 150, 600, 1200];
+
 /// The shared state of one key's callers.
 #[derive(Default)]
 pub(crate) struct Flight {
     arrivals: AtomicU64,
     /// The time of the latest failed load, on any node.
     failed_at: watch::Sender<Option<Instant>>,
+    /// The number of failed loads since the latest result, on any node. Only the caller whose turn it is writes it.
+    failures: AtomicU8,
     /// The latest result, with the callers that may use it.
     result: Mutex<Option<(Audience, Key, Record)>>,
 }
@@ -49,6 +54,7 @@ impl Caller {
 
     pub(crate) fn share(&self, audience: Audience, key: &Key, record: &Record) {
         *self.flight.result.lock() = Some((audience, key.clone(), record.clone()));
+        self.flight.failures.store(0, Ordering::SeqCst);
     }
 
     /// Returns the record that another caller has shared with this one.
@@ -58,7 +64,13 @@ impl Caller {
         (self.number < audience.0 && of == key).then(|| record.clone())
     }
 
-    pub(crate) fn report_failure(&self, at: Instant) {
+    pub(crate) fn failures(&self) -> u8 {
+        self.flight.failures.load(Ordering::SeqCst)
+    }
+
+    /// Records that a load failed `at` this time, and was the last of `failures`.
+    pub(crate) fn report_failure(&self, at: Instant, failures: u8) {
+        self.flight.failures.fetch_max(failures, Ordering::SeqCst);
         self.flight.failed_at.send_if_modified(|latest| {
             let is_later = *latest < Some(at);
             *latest = (*latest).max(Some(at));
@@ -70,6 +82,15 @@ impl Caller {
     pub(crate) fn first_failure(&self) -> Option<Instant> {
         let latest = self.flight.failed_at.borrow().filter(|at| *at > self.arrived)?;
         Some(*self.first_failure.get_or_init(|| latest))
+    }
+
+    /// Returns the time for which to wait before loading. It is zero unless a load has failed since the arrival.
+    pub(crate) fn backoff(&self) -> Duration {
+        let latest = self.flight.failed_at.borrow().filter(|at| *at > self.arrived);
+        let millis = BACKOFF_MS.get(usize::from(self.failures())).or(BACKOFF_MS.last());
+        let remaining =
+            |(at, millis): (Instant, &u64)| Duration::from_millis(*millis).saturating_sub(at.elapsed());
+        latest.zip(millis).map_or(Duration::ZERO, remaining)
     }
 
     /// Completes `timeout` after the [first failure](Self::first_failure).

@@ -123,11 +123,16 @@ fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
 }
 
 impl CacheNode {
-    /// Sends a message, with its deadlines on the receiver's clock.
+    /// Sends a message, with its deadlines on the receiver's clock, and without marks that the receiver cannot read.
     pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
         let (mut message, now) = (message.into(), self.expiry.now);
         let mut has_deadline = false;
-        for_each_record(&mut message, &mut |record| has_deadline |= record.deadline().is_some());
+        for_each_record(&mut message, &mut |record| {
+            has_deadline |= record.deadline().is_some();
+            if record.is_loaded() {
+                record.set_loaded(self.peers.has(&to, Capability::CacheLoads) == Some(true));
+            }
+        });
         // The handshake is unordered, and must also reach a peer that is never asked.
         let is_handshake = matches!(message, Message::Base(CacheMessage::Hello { .. } | CacheMessage::Bye));
         if is_handshake || !(has_deadline || self.clocks.get(&to).is_some_and(|clock| !clock.held.is_empty()))
@@ -206,6 +211,14 @@ mod tests {
         let result = Ok(Reply { outcome: Outcome::Records(vec![record]), version: None });
         let evict = super::super::memory::Evict { partition: crate::cache::PartitionId::new(3), bytes: 300 };
         let answer = Message::Base(CacheMessage::Answer { request: 1, attempt: 2, result });
+        let mut loaded = crate::record![1].with_deadline(Some(Duration::from_millis(100)));
+        loaded.translate_for_wire(0);
+        loaded.set_loaded(true);
+        let mut bytes = Vec::new();
+        loaded.write(&mut bytes).unwrap();
+        assert_eq!(bytes, [0x0e, 0x0f, 100, 8, 1, 3, 2]);
+        let read = crate::cache::term::Reader::new(&bytes).record().unwrap();
+        assert!(read.is_loaded() && read.deadline() == loaded.deadline());
         for (message, golden) in [
             (Message::Clock(ClockMessage::Ask { asked: 1 }), &[80, 0, 2][..]),
             (Message::Clock(ClockMessage::Tell { asked: 1, time: 2 }), &[80, 1, 2, 4]),

@@ -234,8 +234,9 @@ fn golden_bytes_of_the_commands() {
 #[test]
 fn golden_forms_of_a_lease_status_and_a_report_of_uses() {
     let (failed_ago, unstorable_ago) = (Some(Duration::from_nanos(3)), None);
-    let status = LeaseStatus { granted: true, fence: Some(u64::MAX), failed_ago, unstorable_ago };
-    let outcome = Outcome::Bindings(vec![vec![true.into(), (-1).into(), 3.into(), Term::Nil]]);
+    let status =
+        LeaseStatus { granted: true, fence: Some(u64::MAX), failed_ago, unstorable_ago, failures: 2 };
+    let outcome = Outcome::Bindings(vec![vec![true.into(), (-1).into(), 3.into(), Term::Nil, 2.into()]]);
     assert_eq!((LeaseStatus::from_outcome(&outcome), status.to_outcome()), (Some(status), outcome));
     let report = Message::Uses(Uses { partition: PartitionId::new(3), keys: vec![(1.into(), 18)] });
     assert_eq!(encode(&report), [82, 3, 1, 2, 3, 2, 18]);
@@ -264,7 +265,22 @@ fn a_node_of_release_0_1_1_gets_its_own_commands_for_a_load() {
     assert_eq!(net.call(primary, fill(None)), Some(Ok(Outcome::Records(vec![]))));
     assert_eq!(net.call(backup, fill(None)), Some(Ok(Outcome::Written(1))));
     assert_eq!(net.call(backup, lease(2)), Some(Ok(Outcome::Records(vec![record!["k", 1]]))));
+    let other = Key { key: "other".into(), scope: None };
+    let request = LeaseRequest { key: other.clone(), holder: 3, action: LeaseAction::Acquire };
+    let status = net.call(primary, ReadCommand::Lease(Box::new(request))).unwrap().unwrap();
+    let swap = CompareAndSet { key: other, expected: None, new: Some(record!["other", 1]), ttl: None };
+    let fill = Fill { swap, fence: LeaseStatus::from_outcome(&status).unwrap().fence };
+    assert_eq!(net.call(primary, WriteCommand::Fill(Box::new(fill))), Some(Ok(Outcome::Written(1))));
     for (_, _, message) in &net.sent[before..] {
+        if let Message::Base(CacheMessage::Replica {
+            message: crate::cache::replica::ReplicaMessage::Append { entries, .. },
+            ..
+        }) = message
+        {
+            for (_, mut write) in entries.clone() {
+                write.for_each_record(&mut |record| assert!(!record.is_loaded()));
+            }
+        }
         let is_fenced = matches!(message, Message::Command(forward) if forward.command.uses_fences());
         assert!(!is_fenced && !matches!(message, Message::Uses(_)), "{message:?}");
     }

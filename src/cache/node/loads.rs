@@ -42,6 +42,7 @@ struct Load {
     /// The holder of the lease, and its expiry time.
     lease: Option<(u64, Duration)>,
     failed_at: Option<Duration>,
+    failures: u8,
     unstorable_at: Option<Duration>,
     expires: Duration,
 }
@@ -67,7 +68,9 @@ impl Load {
             LeaseAction::Release(end) => {
                 match end {
                     LoadEnd::Ordinary => {}
-                    LoadEnd::Failed => self.failed_at = Some(now),
+                    LoadEnd::Failed => {
+                        (self.failed_at, self.failures) = (Some(now), self.failures.saturating_add(1))
+                    }
                     LoadEnd::Unstorable => self.unstorable_at = Some(now),
                 }
                 if self.is_held_by(holder) {
@@ -83,6 +86,7 @@ impl Load {
         LeaseStatus {
             granted: self.is_held_by(holder),
             fence: Some(self.fence),
+            failures: self.failures,
             failed_ago: self.failed_at.map(|at| now.saturating_sub(at)),
             unstorable_ago: self.unstorable_at.map(|at| now.saturating_sub(at)),
         }
@@ -151,7 +155,16 @@ impl Loads {
     fn begin(&mut self, key: &Key, epoch: &Epoch) -> Load {
         self.last_fence = self.last_fence.wrapping_add(1);
         let (key, epoch, fence) = (key.clone(), epoch.clone(), self.last_fence);
-        Load { key, epoch, fence, lease: None, failed_at: None, unstorable_at: None, expires: Duration::ZERO }
+        Load {
+            key,
+            epoch,
+            fence,
+            lease: None,
+            failed_at: None,
+            failures: 0,
+            unstorable_at: None,
+            expires: Duration::ZERO,
+        }
     }
 
     fn remove(&mut self, id: LoadId) -> Option<Load> {

@@ -53,12 +53,15 @@ pub(crate) struct LeaseStatus {
     pub(crate) failed_ago: Option<Duration>,
     /// The time since a load last ended as [`LoadEnd::Unstorable`].
     pub(crate) unstorable_ago: Option<Duration>,
+    /// The number of loads that have failed in close succession.
+    pub(crate) failures: u8,
 }
 
 impl LeaseStatus {
     pub(crate) fn to_outcome(self) -> Outcome {
         let nanos = |ago: Option<Duration>| ago.and_then(|ago| i64::try_from(ago.as_nanos()).ok());
-        let numbers = [self.fence.map(u64::cast_signed), nanos(self.failed_ago), nanos(self.unstorable_ago)];
+        let (fence, failures) = (self.fence.map(u64::cast_signed), Some(self.failures.into()));
+        let numbers = [fence, nanos(self.failed_ago), nanos(self.unstorable_ago), failures];
         let numbers = numbers.map(|number| number.map_or(Term::Nil, Term::Int));
         Outcome::Bindings(vec![std::iter::once(Term::Bool(self.granted)).chain(numbers).collect()])
     }
@@ -71,10 +74,17 @@ impl LeaseStatus {
             Outcome::Bindings(rows) => rows.first()?,
             Outcome::Records(_) | Outcome::Removed(_) | Outcome::Nothing => return None,
         };
-        let [Term::Bool(granted), fence, failed, unstorable] = row.as_slice() else { return None };
+        let [Term::Bool(granted), fence, failed, unstorable, failures] = row.as_slice() else { return None };
         let ago = |term: &Term| Some(Duration::from_nanos(term.as_int()?.try_into().ok()?));
         let fence = fence.as_int().map(i64::cast_unsigned);
-        Some(Self { granted: *granted, fence, failed_ago: ago(failed), unstorable_ago: ago(unstorable) })
+        let failures = failures.as_int()?.try_into().ok()?;
+        Some(Self {
+            granted: *granted,
+            fence,
+            failed_ago: ago(failed),
+            unstorable_ago: ago(unstorable),
+            failures,
+        })
     }
 }
 
@@ -90,7 +100,11 @@ pub(crate) struct Fill {
 impl Fill {
     pub(super) fn plan(&self, store: &Store, config: &CacheConfig, now: Duration) -> Plan {
         if self.swap.new.is_some() {
-            return self.swap.plan(store, config, now);
+            let mut plan = self.swap.plan(store, config, now);
+            for write in &mut plan.writes {
+                write.for_each_record(&mut |record| record.set_loaded(true));
+            }
+            return plan;
         }
         let current = self.swap.key.find(store, config).into_iter().map(|it| scope::user_form(it, config));
         Plan::new(SmallVec::new(), Some(Outcome::Records(current.collect())))

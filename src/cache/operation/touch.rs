@@ -35,7 +35,10 @@ impl Touch {
     pub(super) fn plan(&self, store: &Store, config: &CacheConfig, now: Duration) -> Plan {
         let (records, deadline) = (self.key.find(store, config), self.ttl.map(|ttl| now.saturating_add(ttl)));
         let outcome = Outcome::Written(records.len() as u64);
-        let writes = records.into_iter().map(|record| Write::Put(record.with_deadline(deadline)));
+        let writes = records.into_iter().map(|mut record| {
+            record.set_loaded(store.is_loaded(&record));
+            Write::Put(record.with_deadline(deadline))
+        });
         Plan::new(writes.collect(), Some(outcome))
     }
 }

@@ -22,6 +22,7 @@
 //!   it remembers. If those were too many, it adopts no record of a key that it lacks ([`CacheEvent::Discarded`]).
 //! * While a participant runs release 0.1.1 or earlier, that release's rule applies: the higher version wins, and a
 //!   replica that has missed purged tombstones is discarded, even if it is the primary's.
+//! * The records that either side has loaded since the divergence are deleted.
 //! * The primary purges no tombstones while a merge is in progress.
 
 use std::collections::BTreeSet;
@@ -30,6 +31,8 @@ use super::history::is_prefix;
 use super::message::ReplicaMessage;
 use super::stream::Phase;
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role};
+use crate::cache::error::CacheError;
+use crate::cache::operation::WriteOp;
 use crate::cache::operation::log::{self, CACHE_PREFIX};
 use crate::cache::store::{Cursor, Entry, Loser, MergePlan, SnapshotHeader, Write};
 use crate::cache::term::{Record, Term};
@@ -90,6 +93,12 @@ fn holds_logs(ctx: Context<'_>) -> bool {
     ctx.config.name.starts_with(CACHE_PREFIX)
 }
 
+fn common_write(plan: &MergePlan) -> Option<&Version> {
+    let (MergePlan::Merge { common } | MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }) =
+        plan;
+    common.as_ref()
+}
+
 /// The payload of a received [`ReplicaMessage::Offer`].
 pub(super) struct OfferArgs {
     pub(super) number: u64,
@@ -129,6 +138,7 @@ impl Replica {
         let mut wanted = Vec::new();
         let mut discarded = Vec::new();
         let mut replaced_by = None;
+        let mut commons = Vec::new();
         for (peer, merging) in leading.merges.iter_mut().filter(|(_, merging)| merging.plan.is_none()) {
             let plan = self.store.merge_plan(&merging.header);
             match &plan {
@@ -147,6 +157,7 @@ impl Replica {
                     break;
                 }
             }
+            commons.push(common_write(&plan).cloned());
             merging.plan = Some(plan);
             merging.is_ranked = ctx.members.all_rank_sides;
             wanted.push(peer.clone());
@@ -155,10 +166,11 @@ impl Replica {
             self.step_down(ctx);
             return self.nominate(&peer, true, ctx);
         }
-        if wanted.is_empty() {
-            return;
-        }
+        let Some(common) = commons.into_iter().min() else { return };
         let (epoch, lineage) = (leading.config.epoch.clone(), leading.history(&self.store));
+        if self.delete_loaded(common.as_ref(), ctx).is_err() {
+            return self.step_down(ctx);
+        }
         for (owner, common) in discarded {
             self.emit(CacheEvent::Discarded { partition: self.id, owner, common });
         }
@@ -168,7 +180,19 @@ impl Replica {
         }
     }
 
-    pub(super) fn on_offer(&mut self, from: &Peer, epoch: &Epoch, offered: OfferArgs, ctx: Context<'_>) {
+    /// Deletes the records that this side has loaded after `common`. The merge's first commit includes the deletes.
+    fn delete_loaded(&mut self, common: Option<&Version>, ctx: Context<'_>) -> Result<(), CacheError> {
+        let keys = self.store.loaded_after(common);
+        if !keys.is_empty() {
+            for write in WriteOp::DeleteKeys(keys).plan(&self.store)? {
+                self.append(write, ctx)?;
+            }
+            self.send_pending(ctx);
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_offer(&mut self, from: &Peer, epoch: &Epoch, mut offered: OfferArgs, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if leading.config.epoch != *epoch || !leading.effective {
             return;
@@ -178,12 +202,11 @@ impl Replica {
         if merging.next_chunk_number != offered.number {
             return;
         }
-        let (MergePlan::Merge { common } | MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }) =
-            plan;
+        self.store.unload(&mut offered.entries);
         let ignore_purged = holds_logs(ctx) || ctx.rules.breaks(Mutation::PurgedDeletesForgotten);
         let planned = match merging.is_ranked && !ctx.rules.breaks(Mutation::HigherVersionWins) {
             true => {
-                self.store.plan_adoption(&merging.header, common.as_ref(), &offered.entries, ignore_purged)
+                self.store.plan_adoption(&merging.header, common_write(plan), &offered.entries, ignore_purged)
             }
             false => self.store.plan_merge(plan, &offered.entries),
         };

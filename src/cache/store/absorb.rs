@@ -75,7 +75,8 @@ impl Store {
         let slots_before = self.slots.len();
         let stored = if self.table.is_set() {
             let stamp = self.epochs.stamp(version);
-            let slot = Slot::Live { record: record.encoded().clone(), stamp, deadline: record.expiry() };
+            let (deadline, is_loaded) = (record.expiry(), record.is_loaded());
+            let slot = Slot::Live { record: record.encoded().clone(), stamp, deadline, is_loaded };
             self.write_register(key, slot, version)
         } else {
             self.write_bag(key, version, |bag, table, ledger| bag.put(record, version, table, ledger))

@@ -30,8 +30,8 @@ impl Change {
 /// The state of one key.
 #[derive(Clone, Debug)]
 pub(super) enum Slot {
-    /// A set's record.
-    Live { record: Arc<[u8]>, stamp: Stamp, deadline: Deadline },
+    /// A set's record. Only its [entry](Slot::entries) carries the mark `is_loaded`.
+    Live { record: Arc<[u8]>, stamp: Stamp, deadline: Deadline, is_loaded: bool },
     /// A set's tombstone. `serial` identifies its entry in the purge queue.
     Deleted { key: Arc<[u8]>, stamp: Stamp, serial: u32 },
     /// A bag's key.
@@ -149,7 +149,10 @@ impl Slot {
     ) -> impl Iterator<Item = Positioned<'a>> {
         let deleted = |version| Entry::DeletedKey { key: self.decode_key(key_field), version };
         let first = match self {
-            Slot::Live { .. } => self.live().next().map(|(record, version)| Entry::Put { record, version }),
+            Slot::Live { is_loaded, .. } => self.live().next().map(|(mut record, version)| {
+                record.set_loaded(*is_loaded);
+                Entry::Put { record, version }
+            }),
             Slot::Deleted { stamp, .. } => Some(deleted(stamp.version())),
             Slot::Bag(bag) => bag.tombstone(None).cloned().map(deleted),
         };

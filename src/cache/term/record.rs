@@ -11,6 +11,10 @@
 //! ```text
 //! 0f deadline-varint tuple
 //! ```
+//!
+//! # Loaded records
+//! A record that `get_or_load` has stored is [marked](Record::is_loaded) in logs, snapshots and merges, but never in a
+//! result. The mark is metadata too, and is serialized as a leading `0e`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -29,6 +33,13 @@ use super::{
 
 /// The tag that precedes a record's deadline on the wire.
 const DEADLINE: u8 = 0x0f;
+/// The tag that precedes a loaded record on the wire. Needs the capability `CacheLoads`.
+const LOADED: u8 = 0x0e;
+
+/// The flag of a record whose deadline is serialized.
+const FOR_WIRE: u8 = 1;
+/// The flag of a loaded record.
+const IS_LOADED: u8 = 2;
 
 /// The time at which a record expires, in milliseconds since the node's start. Six big-endian bytes, so that
 /// it fits into the padding of a slot.
@@ -77,8 +88,8 @@ pub struct Record {
     deadline: Deadline,
     /// False if [`Record::check`] fails. `encoded` then cannot be decoded, and `fields` is always set.
     valid: bool,
-    /// True if the deadline is serialized.
-    for_wire: bool,
+    /// [`FOR_WIRE`] and [`IS_LOADED`]. Another field would make a record eight bytes larger.
+    flags: u8,
 }
 
 impl Record {
@@ -175,7 +186,7 @@ impl Record {
 impl Record {
     /// Creates a record from the encoding of a valid one.
     pub(crate) fn from_parts(encoded: Arc<[u8]>, deadline: Deadline) -> Self {
-        Self { encoded, fields: OnceLock::new(), deadline, valid: true, for_wire: false }
+        Self { encoded, fields: OnceLock::new(), deadline, valid: true, flags: 0 }
     }
 
     /// Like [`Record::new`], but keeps only the encoding.
@@ -235,19 +246,32 @@ impl Record {
         self
     }
 
+    /// Returns `true` if the record is a copy of a row that can be loaded again.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.flags & IS_LOADED != 0
+    }
+
+    pub(crate) fn set_loaded(&mut self, is_loaded: bool) {
+        self.flags = (self.flags & !IS_LOADED) | if is_loaded { IS_LOADED } else { 0 };
+    }
+
     /// Moves the deadline, if there is one, to a clock that is `offset_us` microseconds ahead, and includes
     /// it in the serialized form.
     pub(crate) fn translate_for_wire(&mut self, offset_us: i64) {
         if self.deadline != Deadline::NEVER {
             let millis = self.deadline.millis().saturating_add_signed(offset_us.div_euclid(1_000));
-            (self.deadline, self.for_wire) = (Deadline::from_millis(millis.into()), true);
+            self.deadline = Deadline::from_millis(millis.into());
+            self.flags |= FOR_WIRE;
         }
     }
 
     /// Appends the form that [`Reader::record`] reads.
     pub(crate) fn write(&self, out: &mut Vec<u8>) -> Result<(), TermError> {
         self.check()?;
-        if self.for_wire {
+        if self.is_loaded() {
+            out.push(LOADED);
+        }
+        if self.flags & FOR_WIRE != 0 {
             out.push(DEADLINE);
             write_varint(self.deadline.millis(), out);
         }
@@ -257,8 +281,16 @@ impl Record {
 }
 
 impl Reader<'_> {
-    /// Reads a record, with its deadline if it has one.
+    /// Reads a record with its metadata.
     pub(crate) fn record(&mut self) -> Result<Record, TermError> {
+        if self.peek() != Some(LOADED) {
+            return self.record_with_deadline();
+        }
+        self.byte()?;
+        Ok(Record { flags: IS_LOADED, ..self.record_with_deadline()? })
+    }
+
+    fn record_with_deadline(&mut self) -> Result<Record, TermError> {
         if self.peek() != Some(DEADLINE) {
             return self.tuple();
         }
