@@ -1,0 +1,239 @@
+//! [`MusterAdapter`]: socketioxide's adapter trait for one namespace.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, stream};
+use muster_router::{Group, Membership, Publisher};
+use socketioxide::adapter::Emitter;
+use socketioxide_core::adapter::errors::{AdapterError, BroadcastError};
+use socketioxide_core::adapter::{
+    BroadcastOptions, CoreAdapter, CoreLocalAdapter, DefinedAdapter, RemoteSocketData, Room, RoomParam,
+    Spawnable,
+};
+use socketioxide_core::packet::Packet;
+
+use crate::call::Call;
+use crate::clients::Clients;
+use crate::cluster::{COMMON_GROUP, group_of};
+use crate::wire::{self, Answer, Frame, Operation, Payload, Query};
+use crate::{Acks, Cluster, Error, unpoisoned};
+
+/// The socketioxide adapter. See the [crate's documentation](crate).
+pub struct MusterAdapter {
+    cluster: Cluster,
+    clients: Arc<Clients>,
+    own_group: Group,
+    publisher: tokio::sync::Mutex<Publisher>,
+    /// The membership of `own_group`, once joined. `None` after the namespace has closed.
+    membership: Mutex<Option<Option<Membership>>>,
+}
+
+/// The result of `SocketIo::ns`. Await it: the namespace exists once this node has joined its group.
+#[must_use = "the namespace does not exist until this is awaited"]
+pub struct Init {
+    adapter: Arc<MusterAdapter>,
+    publish: Box<dyn FnOnce() + Send>,
+}
+
+impl IntoFuture for Init {
+    type Output = Result<(), Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { adapter, publish } = self;
+        Box::pin(async move {
+            adapter.join().await?;
+            adapter.cluster.0.open(&adapter.clients, publish);
+            Ok(())
+        })
+    }
+}
+
+impl Spawnable for Init {
+    /// Opens a dynamic namespace, at once.
+    ///
+    /// While it waited for a join, socketioxide would create it again for each further client, and keep only the
+    /// last. So it sends to the common group, which every server has joined already.
+    fn spawn(self) {
+        let Self { adapter, publish } = self;
+        adapter.clients.dynamic.store(true, Ordering::Relaxed);
+        adapter.cluster.0.open(&adapter.clients, publish);
+        // For the operations of servers on which the namespace is static.
+        tokio::spawn(async move {
+            if let Err(error) = adapter.join().await {
+                tracing::debug!(%error, "a dynamic namespace has no group of its own");
+            }
+        });
+    }
+}
+
+impl MusterAdapter {
+    async fn join(&self) -> Result<(), Error> {
+        let membership = self.cluster.0.join(&self.clients).await?;
+        if let Some(slot) = &mut *unpoisoned(self.membership.lock()) {
+            *slot = Some(membership);
+        }
+        Ok(())
+    }
+
+    fn leave(&self) {
+        self.cluster.0.close(&self.clients);
+        let membership = unpoisoned(self.membership.lock()).take();
+        drop(membership);
+    }
+
+    fn group(&self) -> Group {
+        if self.clients.dynamic.load(Ordering::Relaxed) {
+            COMMON_GROUP.into()
+        } else {
+            self.own_group.clone()
+        }
+    }
+
+    fn is_local(&self, options: &BroadcastOptions) -> bool {
+        options.is_local(self.clients.local.server_id())
+    }
+
+    /// Sends an operation to the other servers, and waits only for capacity.
+    async fn publish(&self, options: &BroadcastOptions, operation: Operation) -> Result<(), Error> {
+        if self.is_local(options) {
+            return Ok(());
+        }
+        let (namespace, selector) = (self.clients.local.path().clone(), options.clone().into());
+        let frame = wire::encode(&Frame { namespace, selector, operation })?;
+        Ok(self.publisher.lock().await.publish(self.group(), frame).await?)
+    }
+
+    /// Starts a call on the other servers, unless it is local. Their clients have `wait` to answer.
+    async fn call(
+        &self,
+        options: &BroadcastOptions,
+        query: Query,
+        wait: Duration,
+    ) -> Result<Option<Call>, Error> {
+        if self.is_local(options) {
+            return Ok(None);
+        }
+        let (shared, namespace) = (&self.cluster.0, self.clients.local.path().clone());
+        let timeout = wait.saturating_add(shared.options.request_timeout);
+        Call::start(&shared.muster, self.group(), namespace, options.clone().into(), query, timeout)
+            .await
+            .map(Some)
+    }
+
+    async fn ask_others(&self, options: &BroadcastOptions, query: Query) -> Result<Vec<Answer>, Error> {
+        match self.call(options, query, Duration::ZERO).await? {
+            Some(call) => call.answers().await,
+            None => Ok(Vec::new()),
+        }
+    }
+}
+
+impl Drop for MusterAdapter {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+impl DefinedAdapter for MusterAdapter {}
+
+impl CoreAdapter<Emitter> for MusterAdapter {
+    type Error = Error;
+    type State = Cluster;
+    type AckStream = Acks;
+    type InitRes = Init;
+
+    fn new(cluster: &Cluster, local: CoreLocalAdapter<Emitter>) -> Self {
+        let shared = &cluster.0;
+        Self {
+            cluster: cluster.clone(),
+            own_group: group_of(local.path()),
+            clients: Arc::new(Clients::new(local, &shared.options.on_gap, shared.runtime.clone())),
+            publisher: shared.muster.publisher().into(),
+            membership: Mutex::new(Some(None)),
+        }
+    }
+
+    fn init(self: Arc<Self>, on_success: impl FnOnce() + Send + 'static) -> Init {
+        Init { adapter: self, publish: Box::new(on_success) }
+    }
+
+    /// Does not wait, because `SocketIo::delete_ns` polls it only once.
+    async fn close(&self) -> Result<(), Error> {
+        self.leave();
+        Ok(())
+    }
+
+    async fn server_count(&self) -> Result<u16, Error> {
+        self.cluster.server_count(self.clients.local.path()).await
+    }
+
+    async fn broadcast(&self, packet: Packet, options: BroadcastOptions) -> Result<(), BroadcastError> {
+        let payload = Payload::of_event(packet).map_err(AdapterError::from)?;
+        self.publish(&options, Operation::Emit(payload.clone())).await.map_err(AdapterError::from)?;
+        self.clients.emit(payload, options).map_err(BroadcastError::Socket)
+    }
+
+    async fn broadcast_with_ack(
+        &self,
+        packet: Packet,
+        options: BroadcastOptions,
+        timeout: Option<Duration>,
+    ) -> Result<Acks, Error> {
+        let (payload, timeout) =
+            (Payload::of_event(packet)?, timeout.unwrap_or(self.clients.local.ack_timeout()));
+        let binary = payload.is_binary();
+        let query = Query::Acks { payload, timeout: timeout.into() };
+        let remote = self.call(&options, query.clone(), timeout).await?.map(Call::acks);
+        Ok(Acks::new(
+            stream::select(self.clients.answer(query, options), stream::iter(remote).flatten()),
+            binary,
+        ))
+    }
+
+    async fn add_sockets(&self, options: BroadcastOptions, rooms: impl RoomParam) -> Result<(), Error> {
+        let rooms: Vec<Room> = rooms.into_room_iter().collect();
+        self.publish(&options, Operation::Join(rooms.clone())).await?;
+        self.clients.join(options, rooms);
+        Ok(())
+    }
+
+    async fn del_sockets(&self, options: BroadcastOptions, rooms: impl RoomParam) -> Result<(), Error> {
+        let rooms: Vec<Room> = rooms.into_room_iter().collect();
+        self.publish(&options, Operation::Leave(rooms.clone())).await?;
+        self.clients.local.del_sockets(options, rooms);
+        Ok(())
+    }
+
+    async fn disconnect_socket(&self, options: BroadcastOptions) -> Result<(), BroadcastError> {
+        self.publish(&options, Operation::Disconnect).await.map_err(AdapterError::from)?;
+        self.clients.disconnect(options).map_err(BroadcastError::Socket)
+    }
+
+    async fn rooms(&self, options: BroadcastOptions) -> Result<Vec<Room>, Error> {
+        let mut rooms = self.clients.local.rooms(options.clone());
+        for answer in self.ask_others(&options, Query::Rooms).await? {
+            if let Answer::Room(room) = answer {
+                rooms.insert(room);
+            }
+        }
+        Ok(rooms.into_iter().collect())
+    }
+
+    async fn fetch_sockets(&self, options: BroadcastOptions) -> Result<Vec<RemoteSocketData>, Error> {
+        let mut sockets = self.clients.local.fetch_sockets(options.clone());
+        for answer in self.ask_others(&options, Query::Sockets).await? {
+            if let Answer::Socket(id, server_id) = answer {
+                sockets.push(RemoteSocketData { id, server_id, ns: self.clients.local.path().clone() });
+            }
+        }
+        Ok(sockets)
+    }
+
+    fn get_local(&self) -> &CoreLocalAdapter<Emitter> {
+        &self.clients.local
+    }
+}

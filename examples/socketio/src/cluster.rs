@@ -1,0 +1,229 @@
+//! [`Cluster`]: the state that a server's namespaces share, and the receiver of the other servers' operations.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use muster_router::requests::Handler;
+use muster_router::{Delivered, Gap, Group, Membership, Message, Muster, Subscriber};
+use socketioxide_core::Str;
+use socketioxide_core::adapter::BroadcastOptions;
+use tokio::runtime::Handle;
+
+use crate::answers::Answers;
+use crate::call::{Call, HANDLER};
+use crate::clients::Clients;
+use crate::wire::{self, Collect, Frame, Operation, Query, Reply, Selector};
+use crate::{Error, Options, unpoisoned};
+
+/// The group that every server is in. It carries the operations of dynamic namespaces.
+pub(crate) const COMMON_GROUP: &str = "socket.io";
+
+/// Returns the group of a static namespace.
+pub(crate) fn group_of(namespace: &str) -> Group {
+    format!("socket.io#{namespace}").into()
+}
+
+/// One Socket.IO server's connection to the others: the argument of `with_adapter`. Cheap to clone.
+///
+/// A scope has one on each node, for one `SocketIo`. It keeps the scope running.
+#[derive(Clone)]
+pub struct Cluster(pub(crate) Arc<Shared>);
+
+pub(crate) struct Shared {
+    pub(crate) muster: Muster,
+    pub(crate) options: Options,
+    pub(crate) runtime: Handle,
+    /// Held while a namespace is added both here and to socketioxide, so that both keep the same one.
+    opening: Mutex<()>,
+    namespaces: RwLock<HashMap<Str, Arc<Clients>>>,
+    answers: Answers,
+    guards: OnceLock<(Handler, Membership)>,
+}
+
+impl Cluster {
+    /// Joins the other servers of `muster`'s scope, with the default options.
+    ///
+    /// # Errors
+    /// Fails if the scope has stopped, or already has a `Cluster` on this node.
+    pub async fn new(muster: &Muster) -> Result<Self, Error> {
+        Self::with_options(muster, Options::default()).await
+    }
+
+    /// Joins the other servers of `muster`'s scope.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Cluster::new`].
+    pub async fn with_options(muster: &Muster, options: Options) -> Result<Self, Error> {
+        let shared = Arc::new(Shared {
+            muster: muster.clone(),
+            options,
+            runtime: Handle::current(),
+            opening: Mutex::default(),
+            namespaces: RwLock::default(),
+            answers: Answers::default(),
+            guards: OnceLock::new(),
+        });
+        let weak = Arc::downgrade(&shared);
+        let handler = muster.serve(HANDLER, move |request| {
+            let shared = weak.upgrade();
+            // The caller reports an empty reply as an incompatible version.
+            async move { serve(shared, &request.payload).await.unwrap_or_default() }
+        })?;
+        let weak = Arc::downgrade(&shared);
+        let membership = muster.join(COMMON_GROUP, Receiver { shared: weak.clone(), only: None }).await?;
+        shared.guards.get_or_init(|| (handler, membership));
+
+        // A node that has stopped or been replaced receives nothing more, not even a gap.
+        let mut changes = muster.changes();
+        tokio::spawn(async move {
+            let _ = changes.wait_for(|state| state.stopped || state.superseded).await.map(drop);
+            weak.upgrade().inspect(|shared| shared.announce_gap(|_| true));
+        });
+        Ok(Self(shared))
+    }
+
+    /// Returns the number of servers that have `namespace`, this one included.
+    ///
+    /// This is the adapter's `server_count`, which socketioxide does not pass on to applications.
+    ///
+    /// # Errors
+    /// Fails if the scope has stopped, or if a connected server does not answer in time.
+    pub async fn server_count(&self, namespace: &str) -> Result<u16, Error> {
+        let Shared { muster, options, .. } = &*self.0;
+        let (path, selector) = (Str::copy_from_slice(namespace), Selector::default());
+        let call =
+            Call::start(muster, COMMON_GROUP.into(), path, selector, Query::Servers, options.request_timeout);
+        let others = call.await?.answers().await?.len();
+        Ok((others + usize::from(self.0.namespace(namespace).is_some())).try_into().unwrap_or(u16::MAX))
+    }
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster").field("muster", &self.0.muster).field("options", &self.0.options).finish()
+    }
+}
+
+async fn serve(shared: Option<Arc<Shared>>, request: &[u8]) -> Option<Bytes> {
+    let Collect { namespace, id } = wire::decode(request).ok()?;
+    let reply = match shared {
+        Some(shared) => match shared.answers.collect(id).await.ok()? {
+            Some(chunk) => chunk,
+            None if shared.namespace(&namespace).is_some() => Reply::NoCall,
+            None => Reply::NoNamespace,
+        },
+        None => Reply::NoNamespace,
+    };
+    wire::encode(&reply).ok()
+}
+
+impl Shared {
+    /// Adds a namespace, and calls `publish`, which adds it to socketioxide.
+    pub(crate) fn open(&self, clients: &Arc<Clients>, publish: impl FnOnce()) {
+        let _opening = unpoisoned(self.opening.lock());
+        let replaced =
+            unpoisoned(self.namespaces.write()).insert(clients.local.path().clone(), clients.clone());
+        publish();
+        // socketioxide leaves the clients of a replaced namespace connected, and they receive nothing more.
+        replaced.inspect(|replaced| replaced.announce_gap());
+    }
+
+    pub(crate) fn close(&self, clients: &Arc<Clients>) {
+        let mut namespaces = unpoisoned(self.namespaces.write());
+        if namespaces.get(clients.local.path()).is_some_and(|open| Arc::ptr_eq(open, clients)) {
+            namespaces.remove(clients.local.path());
+        }
+    }
+
+    pub(crate) async fn join(self: &Arc<Self>, clients: &Arc<Clients>) -> Result<Membership, Error> {
+        let receiver = Receiver { shared: Arc::downgrade(self), only: Some(clients.clone()) };
+        Ok(self.muster.join(group_of(clients.local.path()), receiver).await?)
+    }
+
+    fn namespace(&self, path: &str) -> Option<Arc<Clients>> {
+        unpoisoned(self.namespaces.read()).get(path).cloned()
+    }
+
+    fn announce_gap(&self, affected: impl Fn(&Clients) -> bool) {
+        let all: Vec<_> = unpoisoned(self.namespaces.read()).values().cloned().collect();
+        all.iter().filter(|clients| affected(clients)).for_each(Clients::announce_gap);
+    }
+
+    /// Runs another server's operation on the clients of its namespace.
+    fn apply(&self, clients: &Arc<Clients>, selector: Selector, operation: Operation) {
+        let options = BroadcastOptions::from(selector);
+        let mut concerns_us = options.server_id.is_none_or(|server| server == clients.local.server_id());
+        if let Operation::Emit(payload) | Operation::Call { query: Query::Acks { payload, .. }, .. } =
+            &operation
+            && concerns_us
+            && !clients.can_parse(payload)
+        {
+            tracing::error!("dropped an event from a server that uses another Socket.IO parser");
+            clients.announce_gap();
+            concerns_us = false;
+        }
+        // A socket that fails has closed, or gets the gap notice.
+        match operation {
+            Operation::Call { id, lifetime, query } => {
+                let _timers = self.runtime.enter();
+                let answers =
+                    if concerns_us { clients.answer(query, options) } else { stream::empty().boxed() };
+                self.answers.insert(id, lifetime.into(), answers);
+            }
+            _ if !concerns_us => {}
+            Operation::Emit(payload) => drop(clients.emit(payload, options)),
+            Operation::Join(rooms) => clients.join(options, rooms),
+            Operation::Leave(rooms) => clients.local.del_sockets(options, rooms),
+            Operation::Disconnect => drop(clients.disconnect(options)),
+        }
+    }
+}
+
+/// The member of a group.
+///
+/// It runs each operation during its delivery. So a receipt shows that the operation has run, and a server that
+/// is behind slows the sender down, where a mailbox would overflow.
+struct Receiver {
+    shared: Weak<Shared>,
+    /// The namespace whose group this is, or `None` in the common group.
+    only: Option<Arc<Clients>>,
+}
+
+impl Subscriber for Receiver {
+    fn deliver(&self, message: &Message) -> Delivered {
+        let Some(shared) = self.shared.upgrade() else { return Delivered::Closed };
+        // The adapter has run this server's own operations already.
+        if message.id().origin == *shared.muster.peer() {
+            return Delivered::Accepted;
+        }
+        match wire::decode(message.payload()) {
+            Ok(Frame { namespace, selector, operation }) => {
+                let is_ours =
+                    |open: &Arc<Clients>| self.only.as_ref().is_none_or(|only| Arc::ptr_eq(only, open));
+                if let Some(clients) = shared.namespace(&namespace).filter(is_ours) {
+                    shared.apply(&clients, selector, operation);
+                }
+            }
+            Err(error) => {
+                tracing::error!(from = %message.origin(), %error, "dropped a Socket.IO operation");
+                self.only.as_ref().map_or_else(|| shared.announce_gap(|_| true), Clients::announce_gap);
+            }
+        }
+        Delivered::Accepted
+    }
+
+    fn on_gap(&self, gap: &Gap) {
+        match (&self.only, self.shared.upgrade()) {
+            (Some(clients), _) => clients.announce_gap(),
+            // A possible gap goes to all groups, and a static namespace is in its own before it has clients.
+            (None, Some(shared)) => {
+                shared.announce_gap(|clients| gap.is_known() || clients.dynamic.load(Ordering::Relaxed));
+            }
+            (None, None) => {}
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! The adapter's options.
+
+use std::time::Duration;
+
+/// How a client is told that it has, or may have, missed events.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnGap {
+    /// Makes the client close its transport and reconnect, in all namespaces that share the transport.
+    ///
+    /// socketioxide does not let an adapter close a transport. So the adapter sends an invalid packet, on which
+    /// `socket.io-client` reports `disconnect` with the reason `parse error`, and reconnects.
+    #[default]
+    Reconnect,
+    /// Emits this event, without arguments, in the place of the missing ones. The client stays connected.
+    Emit(String),
+    /// Disconnects the client from the namespace. Clients do not reconnect by themselves after this.
+    Disconnect,
+}
+
+/// Options for [`Cluster::with_options`](crate::Cluster::with_options).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Options {
+    pub(crate) on_gap: OnGap,
+    pub(crate) request_timeout: Duration,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { on_gap: OnGap::default(), request_timeout: Duration::from_secs(5) }
+    }
+}
+
+impl Options {
+    /// Sets how clients are told of a gap. Defaults to [`OnGap::Reconnect`].
+    #[must_use]
+    pub fn on_gap(mut self, on_gap: OnGap) -> Self {
+        self.on_gap = on_gap;
+        self
+    }
+
+    /// Sets how long a request waits for a server that is connected but does not answer. Defaults to 5 s.
+    ///
+    /// An emit with acknowledgements waits this long in addition to its own timeout.
+    #[must_use]
+    pub fn request_timeout(mut self, timeout: Duration) -> Self {
+        self.request_timeout = timeout;
+        self
+    }
+}

@@ -1,0 +1,347 @@
+//! The messages between adapters: a version byte, and then postcard.
+//!
+//! The types are this crate's own, so that a release of socketioxide cannot change the format. Any change to
+//! them needs a new [`VERSION`].
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use socketioxide::{AckError, SocketError};
+use socketioxide_core::adapter::{BroadcastFlags, BroadcastOptions, Room};
+use socketioxide_core::packet::{Packet, PacketData};
+use socketioxide_core::{Sid, Str, Uid, Value};
+
+use crate::Error;
+
+const VERSION: u8 = 1;
+
+/// A broadcast to the servers of a namespace.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Frame {
+    pub(crate) namespace: Str,
+    pub(crate) selector: Selector,
+    pub(crate) operation: Operation,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Operation {
+    Emit(Payload),
+    Join(Vec<Room>),
+    Leave(Vec<Room>),
+    Disconnect,
+    /// Each server keeps its answers until the caller has collected them, or for `lifetime`.
+    Call {
+        id: Sid,
+        lifetime: Millis,
+        query: Query,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Query {
+    Servers,
+    Sockets,
+    Rooms,
+    Acks { payload: Payload, timeout: Millis },
+}
+
+/// A request for the next chunk of a call's answers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Collect {
+    pub(crate) namespace: Str,
+    pub(crate) id: Sid,
+}
+
+/// The reply to [`Collect`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    /// A part of the concatenated [`Answer`]s. It may end within one.
+    Chunk {
+        bytes: Bytes,
+        last: bool,
+    },
+    /// The server has the namespace, but not the call.
+    NoCall,
+    NoNamespace,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Answer {
+    Server,
+    Socket(Sid, Uid),
+    Room(Room),
+    /// An [`Answer::Ack`] of this socket follows.
+    Expect(Sid),
+    Ack(Sid, Result<Payload, Failure>),
+}
+
+/// The reason why a socket has no acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Failure {
+    Timeout,
+    Closed,
+    Full,
+}
+
+impl From<AckError> for Failure {
+    fn from(error: AckError) -> Self {
+        match error {
+            AckError::Timeout => Self::Timeout,
+            AckError::Socket(SocketError::InternalChannelFull) => Self::Full,
+            // Only the caller decodes an acknowledgement.
+            AckError::Socket(SocketError::Closed) | AckError::Decode(_) => Self::Closed,
+        }
+    }
+}
+
+impl From<Failure> for AckError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Timeout => Self::Timeout,
+            Failure::Closed => Self::Socket(SocketError::Closed),
+            Failure::Full => Self::Socket(SocketError::InternalChannelFull),
+        }
+    }
+}
+
+/// A timeout of at most 49 days, so that adding it to an instant cannot overflow.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Millis(u32);
+
+impl From<Duration> for Millis {
+    fn from(duration: Duration) -> Self {
+        Self(duration.as_millis().try_into().unwrap_or(u32::MAX))
+    }
+}
+
+impl From<Millis> for Duration {
+    fn from(millis: Millis) -> Self {
+        Duration::from_millis(millis.0.into())
+    }
+}
+
+/// The arguments of an event or an acknowledgement, as the server's parser has encoded them.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Payload {
+    /// JSON, and its binary attachments.
+    Text(Str, Option<VecDeque<Bytes>>),
+    /// MessagePack.
+    Binary(Bytes),
+}
+
+impl Payload {
+    pub(crate) fn of_event(packet: Packet) -> Result<Self, Error> {
+        match packet.inner {
+            PacketData::Event(value, _) | PacketData::BinaryEvent(value, _) => Ok(value.into()),
+            other => Err(Error::Encode(format!("packet type {} is not an event", other.index()))),
+        }
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        match self {
+            Self::Text(text, parts) => text.len() + parts.iter().flatten().map(Bytes::len).sum::<usize>(),
+            Self::Binary(bytes) => bytes.len(),
+        }
+    }
+
+    pub(crate) fn is_binary(&self) -> bool {
+        matches!(self, Self::Binary(_))
+    }
+}
+
+impl From<Value> for Payload {
+    fn from(value: Value) -> Self {
+        match value {
+            Value::Str(text, attachments) => Self::Text(text, attachments),
+            Value::Bytes(bytes) => Self::Binary(bytes),
+        }
+    }
+}
+
+impl From<Payload> for Value {
+    fn from(payload: Payload) -> Self {
+        match payload {
+            Payload::Text(text, attachments) => Self::Str(text, attachments),
+            Payload::Binary(bytes) => Self::Bytes(bytes),
+        }
+    }
+}
+
+/// The sockets that an operation concerns: [`BroadcastOptions`] without the flag `Local`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Selector {
+    broadcast: bool,
+    volatile: bool,
+    rooms: Vec<Room>,
+    except: Vec<Room>,
+    socket: Option<Sid>,
+    server: Option<Uid>,
+}
+
+impl From<BroadcastOptions> for Selector {
+    fn from(options: BroadcastOptions) -> Self {
+        Self {
+            broadcast: options.has_flag(BroadcastFlags::Broadcast),
+            volatile: options.has_flag(BroadcastFlags::Volatile),
+            rooms: options.rooms.into_vec(),
+            except: options.except.into_vec(),
+            socket: options.sid,
+            server: options.server_id,
+        }
+    }
+}
+
+impl From<Selector> for BroadcastOptions {
+    fn from(selector: Selector) -> Self {
+        let mut options = Self::default();
+        if selector.broadcast {
+            options.add_flag(BroadcastFlags::Broadcast);
+        }
+        if selector.volatile {
+            options.add_flag(BroadcastFlags::Volatile);
+        }
+        (options.rooms, options.except) = (selector.rooms.into(), selector.except.into());
+        (options.sid, options.server_id) = (selector.socket, selector.server);
+        options
+    }
+}
+
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error("the message has wire version {0}; this adapter has version {VERSION}")]
+    Version(u8),
+    #[error("the message is malformed")]
+    Malformed,
+}
+
+pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Error> {
+    let mut bytes = Vec::with_capacity(256);
+    bytes.push(VERSION);
+    append(message, &mut bytes)?;
+    Ok(bytes.into())
+}
+
+pub(crate) fn append(message: &impl Serialize, bytes: &mut Vec<u8>) -> Result<(), Error> {
+    postcard::to_io(message, bytes).map(drop).map_err(|error| Error::Encode(error.to_string()))
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    match bytes.split_first() {
+        Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
+            Ok((message, [])) => Ok(message),
+            Ok(_) | Err(_) => Err(DecodeError::Malformed),
+        },
+        Some((&version, _)) => Err(DecodeError::Version(version)),
+        None => Err(DecodeError::Malformed),
+    }
+}
+
+/// Removes the complete answers from the front of `buffer`.
+pub(crate) fn take_answers(buffer: &mut Vec<u8>) -> Result<Vec<Answer>, DecodeError> {
+    let (mut answers, mut rest) = (Vec::new(), buffer.as_slice());
+    loop {
+        match postcard::take_from_bytes(rest) {
+            Ok((answer, after)) => {
+                answers.push(answer);
+                rest = after;
+            }
+            Err(postcard::Error::DeserializeUnexpectedEnd) => break,
+            Err(_) => return Err(DecodeError::Malformed),
+        }
+    }
+    buffer.drain(..buffer.len() - rest.len());
+    Ok(answers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sid() -> Sid {
+        "0123456789abcdef".parse().unwrap()
+    }
+
+    fn payload() -> Payload {
+        Payload::Text("[\"é\"]".into(), Some([Bytes::from_static(&[0, 255])].into()))
+    }
+
+    fn frames() -> Vec<Frame> {
+        let (rooms, except) = (vec!["a".into()], vec!["b".into()]);
+        let selector =
+            Selector { broadcast: true, rooms, except, socket: Some(sid()), ..Selector::default() };
+        let query = Query::Acks { payload: Payload::Binary("x".into()), timeout: Millis(7) };
+        let call = Operation::Call { id: sid(), lifetime: Duration::MAX.into(), query };
+        [Operation::Emit(payload()), Operation::Join(vec!["c".into()]), Operation::Disconnect, call]
+            .map(|operation| Frame { namespace: "/".into(), selector: selector.clone(), operation })
+            .into()
+    }
+
+    #[test]
+    fn frames_round_trip_and_other_versions_and_lengths_are_refused() {
+        for frame in frames() {
+            let bytes = encode(&frame).unwrap();
+            assert_eq!(decode(&bytes), Ok(frame));
+            assert_eq!(decode::<Frame>(&[&[2], &bytes[1..]].concat()), Err(DecodeError::Version(2)));
+            assert_eq!(decode::<Frame>(&[&bytes[..], &[0]].concat()), Err(DecodeError::Malformed));
+            for len in 0..bytes.len() {
+                assert_eq!(decode::<Frame>(&bytes[..len]), Err(DecodeError::Malformed));
+            }
+        }
+    }
+
+    #[test]
+    fn the_layout_of_version_1_is_fixed() {
+        let expected = b"\x01\x01/\x01\0\x01\x01a\x01\x01b\x01\x100123456789abcdef\0\
+                         \0\0\x06[\"\xc3\xa9\"]\x01\x01\x02\0\xff";
+        assert_eq!(encode(&frames()[0]).unwrap(), &expected[..]);
+    }
+
+    #[test]
+    fn answers_survive_a_split_at_any_byte() {
+        let answers = [Answer::Expect(sid()), Answer::Ack(sid(), Ok(payload())), Answer::Server];
+        let mut bytes = Vec::new();
+        answers.iter().for_each(|answer| append(answer, &mut bytes).unwrap());
+        for split in 0..bytes.len() {
+            let mut buffer = bytes[..split].to_vec();
+            let mut taken = take_answers(&mut buffer).unwrap();
+            buffer.extend(&bytes[split..]);
+            taken.extend(take_answers(&mut buffer).unwrap());
+            assert_eq!((taken, buffer), (answers.to_vec(), Vec::new()));
+        }
+    }
+
+    #[test]
+    fn arbitrary_bytes_never_panic() {
+        let mut state = 1u64;
+        let mut random = move || {
+            state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            (state >> 33) as usize
+        };
+        let valid: Vec<_> = frames().iter().map(|frame| encode(frame).unwrap()).collect();
+        let mut accepted = 0;
+        for round in 0..20_000 {
+            // Random bytes rarely get past the first field, so every other input is a damaged frame.
+            let mut bytes = match round % 2 {
+                0 => valid[random() % valid.len()].to_vec(),
+                _ => [VERSION].into_iter().chain((0..1 + random() % 40).map(|_| random() as u8)).collect(),
+            };
+            let at = 1 + random() % (bytes.len() - 1);
+            match random() % 3 {
+                0 => bytes[at] = random() as u8,
+                1 => bytes[at] = (random() % 5) as u8,
+                // The longest length that a varint can claim.
+                _ => drop(bytes.splice(at..=at, [255; 9].into_iter().chain([1]))),
+            }
+            if let Ok(frame) = decode::<Frame>(&bytes) {
+                assert_eq!(decode(&encode(&frame).unwrap()), Ok(frame));
+                accepted += 1;
+            }
+            let _ =
+                (decode::<Collect>(&bytes), decode::<Reply>(&bytes), take_answers(&mut bytes[1..].to_vec()));
+        }
+        assert!((500..10_000).contains(&accepted), "{accepted} inputs were frames");
+    }
+}

@@ -1,0 +1,257 @@
+//! The adapter on an in-memory network, in virtual time. `socketio.mjs` covers each operation with the real client.
+#![cfg(test)]
+
+mod support;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, future::join_all};
+use muster_router::Muster;
+use muster_router::transport::memory::Network;
+use muster_socketio::{Cluster, Error, MusterAdapter, OnGap, Options};
+use socketioxide::{AckError, ParserConfig, SocketError, SocketIo, SocketIoBuilder};
+use support::{Client, Server};
+use tokio::time::{Instant, sleep, timeout};
+
+const SECOND: Duration = Duration::from_secs(1);
+const RECONNECT: &str = r#"42"gap""#;
+
+struct Node {
+    muster: Muster,
+    cluster: Cluster,
+    server: Server<MusterAdapter>,
+    io: SocketIo<MusterAdapter>,
+}
+
+impl Node {
+    async fn client(&self) -> Client {
+        self.server.connect("40").await.unwrap()
+    }
+}
+
+/// Starts nodes `n0`, `n1` and so on, each with the namespace `/`.
+async fn start_with<const N: usize>(
+    settings: impl Fn(usize) -> (SocketIoBuilder, Options),
+) -> (Network, [Node; N]) {
+    let (network, mut musters, mut nodes) = (Network::new(), Vec::new(), Vec::new());
+    for i in 0..N {
+        let builder = Muster::builder("s").transport(network.node(format!("n{i}"))).min_nodes(N);
+        musters.push(builder.start().await.unwrap());
+    }
+    for (i, muster) in musters.into_iter().enumerate() {
+        muster.until_ready(10 * SECOND).await.unwrap();
+        let (builder, options) = settings(i);
+        let cluster = Cluster::with_options(&muster, options).await.unwrap();
+        let server = Server::new(builder.with_adapter::<MusterAdapter>(cluster.clone()));
+        server.io.ns("/", async || ()).await.unwrap();
+        nodes.push(Node { muster, cluster, io: server.io.clone(), server });
+    }
+    (network, nodes.try_into().ok().unwrap())
+}
+
+async fn start<const N: usize>() -> (Network, [Node; N]) {
+    start_with(|_| (SocketIo::builder(), Options::default())).await
+}
+
+async fn bytes(client: &mut Client) -> Bytes {
+    timeout(10 * SECOND, client.recv()).await.unwrap().unwrap().into_data()
+}
+
+async fn text(client: &mut Client) -> String {
+    String::from_utf8(bytes(client).await.into()).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_keeps_its_order_with_joins_and_requests_and_waits_for_no_round_trip() {
+    let (network, [a, b]) = start().await;
+    let clients = [a.client().await, b.client().await];
+    network.delay("n0", "n1", SECOND / 20..SECOND / 10);
+    let began = Instant::now();
+    a.io.to("room").emit("early", &0).await.unwrap();
+    a.io.broadcast().join("room").await.unwrap();
+    for i in 0..1000 {
+        a.io.to("room").emit("n", &i).await.unwrap();
+    }
+    let acks = a.io.emit_with_ack::<_, u8>("q", &0).await.unwrap();
+    a.io.to("room").leave("room").await.unwrap();
+    a.io.to("room").emit("late", &0).await.unwrap();
+    a.io.broadcast().join("next").await.unwrap();
+    assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+    assert_eq!(a.io.to("next").fetch_sockets().await.unwrap().len(), 2);
+    a.io.disconnect().await.unwrap();
+    for mut client in clients {
+        for i in 0..1000 {
+            assert_eq!(text(&mut client).await, format!(r#"42["n",{i}]"#));
+        }
+        assert!(text(&mut client).await.ends_with(r#"["q",0]"#));
+        assert_eq!(text(&mut client).await, "41");
+    }
+    assert_eq!(acks.count().await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_client_is_told_and_delays_nobody() {
+    let (_network, [a, b]) = start().await;
+    let (mut slow, mut prompt, _slow_here) = (b.client().await, b.client().await, a.client().await);
+    let (filler, mut refused) = (Bytes::from(vec![7; 40 << 10]), 0);
+    for i in 0..300 {
+        refused += usize::from(a.io.emit("n", &(i, &filler)).await.is_err());
+        assert!(text(&mut prompt).await.contains(&format!(r#"["n",{i},"#)));
+        assert_eq!(bytes(&mut prompt).await.len(), filler.len());
+    }
+    assert_eq!(refused, 1, "the overflow of the local client's backlog is an error");
+    for i in 0.. {
+        let packet = text(&mut slow).await;
+        if packet == RECONNECT {
+            break;
+        }
+        assert!(packet.contains(&format!(r#"["n",{i},"#)), "{packet}");
+        bytes(&mut slow).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn acknowledgements_stream_in_and_end_when_their_server_dies() {
+    let (network, [a, b, c]) = start().await;
+    let (mut prompt, mut silent) = (b.client().await, c.client().await);
+    let began = Instant::now();
+    let mut acks = a.io.timeout(600 * SECOND).emit_with_ack::<_, String>("q", &0).await.unwrap();
+    assert_eq!([text(&mut prompt).await, text(&mut silent).await], [r#"421["q",0]"#; 2]);
+    // Larger than `max_payload_len`.
+    let large = "x".repeat(1100 << 10);
+    prompt.send(format!(r#"431["{large}"]"#)).await.unwrap();
+    let (id, ack) = acks.next().await.unwrap();
+    assert!(id == b.io.sockets()[0].id && ack.unwrap() == large);
+
+    sleep(SECOND).await;
+    let lost = c.io.sockets()[0].id;
+    network.crash("n2");
+    assert_eq!(a.io.fetch_sockets().await.unwrap().len(), 1);
+    assert_eq!(a.cluster.server_count("/").await.unwrap(), 2);
+    assert!(
+        matches!(acks.next().await, Some((id, Err(AckError::Socket(SocketError::Closed)))) if id == lost)
+    );
+    assert!(acks.next().await.is_none());
+    assert!(began.elapsed() < 4 * SECOND, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_waits_for_a_suspect_server_that_returns() {
+    let (network, [a, b, _c]) = start().await;
+    let _client = b.client().await;
+    network.freeze("n1");
+    sleep(SECOND).await;
+    a.io.broadcast().join("room").await.unwrap();
+    let thaw = async {
+        sleep(SECOND / 2).await;
+        network.thaw("n1");
+    };
+    let (sockets, ()) = tokio::join!(a.io.to("room").fetch_sockets(), thaw);
+    assert_eq!(sockets.unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_is_announced_once_as_configured_and_a_shutdown_is_not() {
+    let modes = [OnGap::Reconnect, OnGap::Emit("stale".into()), OnGap::Disconnect];
+    let options = |i: usize| Options::default().on_gap(modes[i % 3].clone());
+    let (network, nodes) = start_with::<5>(|i| (SocketIo::builder(), options(i))).await;
+    let mut clients = join_all(nodes[..4].iter().map(Node::client)).await;
+    nodes[3].muster.graceful_shutdown(20 * SECOND).await.unwrap();
+    assert_eq!(text(&mut clients[3]).await, RECONNECT, "the stopped node's own client");
+    assert!(nodes[3].io.emit("n", &0).await.is_err());
+    sleep(SECOND).await;
+    nodes[4].io.emit("n", &1).await.unwrap();
+    sleep(SECOND).await;
+    network.crash("n4");
+    for (client, notice) in clients.iter_mut().zip([RECONNECT, r#"42["stale"]"#, "41"]) {
+        assert_eq!([text(client).await, text(client).await], [r#"42["n",1]"#, notice]);
+        assert!(timeout(SECOND, client.recv()).await.is_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dynamic_namespaces_open_without_loss_and_close() {
+    let (network, [a, b, c]) = start().await;
+    for (from, to) in [("n1", "n0"), ("n1", "n2")] {
+        network.delay(from, to, SECOND / 20..SECOND / 10);
+    }
+    for node in [&a, &b] {
+        node.io.dyn_ns("/team/{name}", async || ()).unwrap();
+    }
+    // Several, so that some have their router on another node.
+    for path in ["/team/1", "/team/2", "/team/3", "/team/4"] {
+        c.io.ns(path, async || ()).await.unwrap();
+        let _sender = a.server.connect(format!("40{path},")).await.unwrap();
+        let clients = join_all([(); 3].map(|()| b.server.connect(format!("40{path},")))).await;
+        a.io.of(path).unwrap().emit("n", &1).await.unwrap();
+        assert_eq!(a.cluster.server_count(path).await.unwrap(), 3);
+        sleep(SECOND).await;
+        c.io.of(path).unwrap().emit("n", &2).await.unwrap();
+        for mut client in clients.into_iter().map(Result::unwrap) {
+            for i in [1, 2] {
+                assert_eq!(text(&mut client).await, format!(r#"42{path},["n",{i}]"#));
+            }
+        }
+        b.io.delete_ns(path);
+        assert_eq!(b.muster.local_member_count(format!("socket.io#{path}")), 0);
+        assert_eq!(a.cluster.server_count(path).await.unwrap(), 2);
+        assert_eq!(c.io.of(path).unwrap().fetch_sockets().await.unwrap().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn msgpack_values_survive_and_another_parser_or_version_is_a_gap() {
+    let builder = |i| match i {
+        2 => SocketIo::builder(),
+        _ => SocketIo::builder().with_parser(ParserConfig::msgpack()),
+    };
+    let (_network, [a, b, c]) = start_with(|i| (builder(i), Options::default())).await;
+    let connect = &b"\x82\xa4type\x00\xa3nsp\xa1/"[..];
+    let (mut here, mut there) =
+        (a.server.connect(connect).await.unwrap(), b.server.connect(connect).await.unwrap());
+    let mut json = c.client().await;
+    let acks = a.io.emit_with_ack::<_, Bytes>("v", &(u64::MAX, Bytes::from_static(&[0, 255]))).await.unwrap();
+    for client in [&mut here, &mut there] {
+        let data = b"\x93\xa1v\xcf\xff\xff\xff\xff\xff\xff\xff\xff\xc4\x02\x00\xff";
+        assert!(bytes(client).await.windows(data.len()).any(|window| window == data));
+        client.send(&b"\x84\xa4type\x03\xa3nsp\xa1/\xa4data\x91\xc4\x01\xfe\xa2id\x01"[..]).await.unwrap();
+    }
+    assert_eq!(acks.map(|(_, ack)| ack.unwrap()).collect::<Vec<_>>().await, [&[0xfe][..]; 2]);
+    assert_eq!(text(&mut json).await, RECONNECT);
+
+    a.muster.broadcast("socket.io#/", &[2, 0][..]).await.unwrap();
+    assert_eq!(text(&mut json).await, RECONNECT);
+    assert!(bytes(&mut there).await.windows(9).any(|window| window == b"\xa4data\xa3gap"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_operations_are_errors_and_reach_nobody() {
+    let (_network, [a, b]) = start().await;
+    let clients = [a.client().await, b.client().await];
+    let error = a.io.emit("large", &Bytes::from(vec![0; 1 << 20])).await.unwrap_err();
+    assert!(error.to_string().contains("max_payload_len"), "{error}");
+    a.io.local().emit("n", &0).await.unwrap();
+    a.io.emit("n", &1).await.unwrap();
+    for (mut client, first) in clients.into_iter().zip([0, 1]) {
+        assert_eq!(text(&mut client).await, format!(r#"42["n",{first}]"#));
+    }
+    assert!(matches!(Cluster::new(&a.muster).await, Err(Error::Serve(_))));
+    assert!(matches!(a.io.ns("/".repeat(2000), async || ()).await, Err(Error::Join(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_client_that_fills_the_request_budget_fails_no_other_request() {
+    let (_network, [a, b]) = start().await;
+    let _silent = b.client().await;
+    let mut waiting = Vec::new();
+    for i in 0..4200 {
+        waiting.push(a.io.timeout(SECOND / 2).emit_with_ack::<_, u8>("q", &i).await.unwrap());
+    }
+    sleep(SECOND / 10).await;
+    let (id, sockets) = (b.io.sockets()[0].id, a.io.fetch_sockets().await.unwrap());
+    assert_eq!(sockets.len(), 1);
+    for acks in waiting {
+        assert!(matches!(acks.collect::<Vec<_>>().await[..], [(sid, Err(AckError::Timeout))] if sid == id));
+    }
+}
