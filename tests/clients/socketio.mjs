@@ -60,7 +60,7 @@ async function startServer(name, env) {
       SECRET_FILE: join(directory, "secret"),
       MIN_NODES: NODES.length,
       TIMEOUT_SECS,
-      TICK_MILLIS: 10,
+      TICK_MILLIS: 20,
       ...env,
     },
   });
@@ -155,7 +155,7 @@ async function ask(caller, command, asked, repliers = asked) {
 
 async function ticksFlow(clients, nodes) {
   const before = clients.map((client) => ({ ...client.ticks }));
-  const flows = (client, i) => nodes.every((node) => client.ticks[node] >= before[i][node] + 50);
+  const flows = (client, i) => nodes.every((node) => client.ticks[node] >= before[i][node] + 25);
   await until(`ticks from ${nodes}`, () => clients.every(flows));
 }
 

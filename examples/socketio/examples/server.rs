@@ -60,7 +60,10 @@ async fn main() -> Result<(), Failure> {
     let cluster = Cluster::with_options(&muster, options).await?;
     let (service, io) =
         SocketIo::builder().with_adapter::<MusterAdapter>(cluster.clone()).ack_timeout(timeout).build_svc();
-    let on_connect = move |socket: Socket| std::future::ready(register(&socket, cluster.clone()));
+    let on_connect = move |socket: Socket| {
+        register(&socket, cluster.clone());
+        std::future::ready(())
+    };
     io.ns("/", on_connect.clone()).await?;
     io.dyn_ns("/team/{name}", on_connect)?;
 

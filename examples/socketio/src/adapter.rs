@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
-use muster_router::{Group, Membership, Publisher};
+use muster_router::{Group, Membership};
 use socketioxide::adapter::Emitter;
 use socketioxide_core::adapter::errors::{AdapterError, BroadcastError};
 use socketioxide_core::adapter::{
@@ -26,7 +26,6 @@ pub struct MusterAdapter {
     cluster: Cluster,
     clients: Arc<Clients>,
     own_group: Group,
-    publisher: tokio::sync::Mutex<Publisher>,
     /// The membership of `own_group`, once joined. `None` after the namespace has closed.
     membership: Mutex<Option<Option<Membership>>>,
 }
@@ -104,7 +103,10 @@ impl MusterAdapter {
         }
         let (namespace, selector) = (self.clients.local.path().clone(), options.clone().into());
         let frame = wire::encode(&Frame { namespace, selector, operation })?;
-        Ok(self.publisher.lock().await.publish(self.group(), frame).await?)
+        // Lets the transports run beside a loop of emits that never has to wait.
+        tokio::task::coop::consume_budget().await;
+        // Its own publisher, so that callers share no lock. Broadcasts keep the order in which they start.
+        Ok(self.cluster.0.muster.publisher().publish(self.group(), frame).await?)
     }
 
     /// Starts a call on the other servers, unless it is local. Their clients have `wait` to answer.
@@ -152,7 +154,6 @@ impl CoreAdapter<Emitter> for MusterAdapter {
             cluster: cluster.clone(),
             own_group: group_of(local.path()),
             clients: Arc::new(Clients::new(local, &shared.options.on_gap, shared.runtime.clone())),
-            publisher: shared.muster.publisher().into(),
             membership: Mutex::new(Some(None)),
         }
     }

@@ -1,5 +1,5 @@
 //! The adapter on an in-memory network, in virtual time. `socketio.mjs` covers each operation with the real client.
-#![cfg(test)]
+#![allow(clippy::unwrap_used)]
 
 mod support;
 
@@ -171,6 +171,20 @@ async fn a_crash_is_announced_once_as_configured_and_a_shutdown_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_client_that_connects_during_a_split_is_told_when_it_heals() {
+    // Before and after the servers presume each other dead.
+    for split in [15 * SECOND, 60 * SECOND] {
+        let (network, [a, b]) = start().await;
+        network.cut("n0", "n1");
+        sleep(split).await;
+        let mut client = b.client().await;
+        a.io.emit("missed", &0).await.unwrap();
+        network.heal_all();
+        assert_eq!(text(&mut client).await, RECONNECT);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn dynamic_namespaces_open_without_loss_and_close() {
     let (network, [a, b, c]) = start().await;
     for (from, to) in [("n1", "n0"), ("n1", "n2")] {
@@ -246,7 +260,7 @@ async fn a_silent_client_that_fills_the_request_budget_fails_no_other_request() 
     let _silent = b.client().await;
     let mut waiting = Vec::new();
     for i in 0..4200 {
-        waiting.push(a.io.timeout(SECOND / 2).emit_with_ack::<_, u8>("q", &i).await.unwrap());
+        waiting.push(a.io.timeout(SECOND / 5).emit_with_ack::<_, u8>("q", &i).await.unwrap());
     }
     sleep(SECOND / 10).await;
     let (id, sockets) = (b.io.sockets()[0].id, a.io.fetch_sockets().await.unwrap());
