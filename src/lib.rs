@@ -63,6 +63,10 @@
     feature = "cache",
     doc = "* [`cache`] is a partitioned, replicated cache on the same ring. [`Muster::cache`] opens one."
 )]
+#![cfg_attr(
+    feature = "cache",
+    doc = "* [`owners`] runs calls on the one node that owns a key, and hands its state over."
+)]
 #![cfg_attr(feature = "presence", doc = "* [`presence`] tracks the users online in a group.")]
 #![cfg_attr(feature = "history", doc = "* [`history`] adds ordered groups that subscribers can resume.")]
 //! * [`Muster::first_hop`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
@@ -73,7 +77,7 @@
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `cache` (default) | the replicated cache |
+//! | `cache` (default) | the replicated cache, and partitioned services |
 //! | `history` (default) | ordered groups that subscribers can resume |
 //! | `presence` (default) | the users online in a group |
 //! | `tcp` | a TCP mesh, with TLS or a shared secret |
@@ -109,6 +113,8 @@ mod muster;
 mod mutation;
 #[doc(hidden)]
 pub mod node;
+#[cfg(feature = "cache")]
+pub mod owners;
 mod panics;
 #[cfg(feature = "presence")]
 pub mod presence;

@@ -3,6 +3,7 @@
 //! * [`protocol`]: how broadcasts are routed while the cluster changes, and the exact guarantees.
 //! * [`gaps`]: how members learn that they have missed broadcasts, and how to resynchronize.
 #![cfg_attr(feature = "cache", doc = "* [`cache`]: the cache's modes, guarantees, limits and errors.")]
+#![cfg_attr(feature = "cache", doc = "* [`owners`]: your own partitioned state, with one owner per key.")]
 #![cfg_attr(feature = "presence", doc = "* [`presence`]: tracking the users online in a group.")]
 #![cfg_attr(feature = "history", doc = "* [`history`]: ordered groups, and resuming after a disconnect.")]
 //! * [`discovery`]: how to set up a TCP mesh, and how its nodes find each other.
@@ -63,6 +64,11 @@ pub mod operations {
 
 pub mod own_transport {
     #![doc = include_str!("own_transport.md")]
+}
+
+#[cfg(feature = "cache")]
+pub mod owners {
+    #![doc = include_str!("owners.md")]
 }
 
 pub mod performance {

@@ -47,9 +47,10 @@ impl Outgoing {
         driver: &Arc<Driver>,
         address: Address,
         payload: &[u8],
+        max: usize,
         timeout: Duration,
     ) -> Result<Self, RequestError> {
-        let (given, max) = (payload.len(), driver.config.max_payload_len);
+        let given = payload.len();
         if driver.is_stopped() {
             return Err(RequestError::Stopped);
         }
@@ -131,6 +132,19 @@ impl Outgoing {
     }
 }
 
+/// Sends one of the library's own requests, which `max_payload_len` does not limit.
+#[cfg(feature = "cache")]
+pub(crate) async fn request(
+    driver: &Arc<Driver>,
+    node: &NodeId,
+    handler: String,
+    payload: &[u8],
+    timeout: Duration,
+) -> Result<Bytes, RequestError> {
+    let request = Outgoing::new(driver, Address { handler, group: None }, payload, usize::MAX, timeout)?;
+    request.ask(node.clone()).await?.ok_or_else(|| RequestError::BadReply { node: node.clone() })
+}
+
 impl Muster {
     /// Sends `payload` to the [handler](crate::requests) `handler` on `node`, and waits up to `timeout` for its reply.
     ///
@@ -150,7 +164,9 @@ impl Muster {
         timeout: Duration,
     ) -> Result<Bytes, RequestError> {
         let (node, address) = (NodeId::new(node.as_ref())?, Address { handler: handler.into(), group: None });
-        let request = Outgoing::new(self.driver(), address, &payload.into(), timeout)?;
+        let driver = self.driver();
+        let request =
+            Outgoing::new(driver, address, &payload.into(), driver.config.max_payload_len, timeout)?;
         request.ask(node.clone()).await?.ok_or(RequestError::BadReply { node })
     }
 
@@ -175,7 +191,8 @@ impl Muster {
         let (driver, group) = (self.driver(), group.into());
         group.check(driver.config.max_group_len)?;
         let address = Address { handler: handler.into(), group: Some(group.clone()) };
-        let request = Arc::new(Outgoing::new(driver, address, &payload.into(), timeout)?);
+        let max = driver.config.max_payload_len;
+        let request = Arc::new(Outgoing::new(driver, address, &payload.into(), max, timeout)?);
         let (mut calls, mut all) = (JoinSet::new(), Replies::default());
         for node in request.holders(&group).await {
             // Stands if the runtime drops the task.

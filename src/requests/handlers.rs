@@ -40,6 +40,7 @@ type Function = dyn Fn(Request) -> Pin<Box<dyn Future<Output = Bytes> + Send>> +
 
 struct Entry {
     function: Box<Function>,
+    max_reply_len: usize,
     /// The bytes in use, by calling node.
     used: Mutex<HashMap<NodeId, usize>>,
 }
@@ -112,7 +113,7 @@ impl Handlers {
         let entry = state.entries.get(&handler).ok_or(Status::NoSuchHandler)?;
         let mut charge = Charge::new(entry, from, payload.len().max(MIN_CHARGE)).ok_or(Status::Busy)?;
         let (request, running) = (Request { from: from.clone(), group, payload }, state.running.clone());
-        let (scope, max) = (Arc::downgrade(driver), driver.config.max_payload_len);
+        let (scope, max) = (Arc::downgrade(driver), entry.max_reply_len);
         let task = async move {
             let (status, payload) = match catch_future(|| (charge.entry.function)(request)).await {
                 Ok(payload) if payload.len() <= max => (Status::Replied, payload),
@@ -181,6 +182,22 @@ pub struct Handler {
     name: String,
 }
 
+impl Handler {
+    /// Refuses further requests, and waits until the replies to the running ones have been sent.
+    #[cfg(feature = "cache")]
+    pub(crate) async fn finish(self) {
+        let find = |driver: Arc<Driver>| {
+            driver.extension::<Handlers>()?.0.lock().entries.get(&self.name).map(Arc::downgrade)
+        };
+        let entry = self.driver.upgrade().and_then(find).unwrap_or_default();
+        drop(self);
+        // Each request holds the entry through its charge.
+        while entry.strong_count() > 0 {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    }
+}
+
 impl Drop for Handler {
     fn drop(&mut self) {
         let Some(driver) = self.driver.upgrade() else { return };
@@ -208,22 +225,35 @@ impl Muster {
         F: Fn(Request) -> R + Send + Sync + 'static,
         R: Future<Output: Into<Bytes>> + Send + 'static,
     {
-        let (driver, name) = (self.driver(), name.into());
-        if !(1..=MAX_NAME_LEN).contains(&name.len()) {
-            return Err(ServeError::NameLength { given: name.len() });
-        }
-        let function: Box<Function> = Box::new(move |request| {
-            let reply = handler(request);
-            Box::pin(async move { reply.await.into() })
-        });
-        let mut state = driver.extension::<Handlers>().ok_or(ServeError::Stopped)?.0.lock();
-        if state.closed || driver.is_stopped() {
-            return Err(ServeError::Stopped);
-        }
-        if state.entries.contains_key(&name) {
-            return Err(ServeError::AlreadyServed { name });
-        }
-        state.entries.insert(name.clone(), Arc::new(Entry { function, used: Mutex::default() }));
-        Ok(Handler { driver: Arc::downgrade(driver), name })
+        serve(self.driver(), name.into(), self.driver().config.max_payload_len, handler)
     }
+}
+
+/// Serves a handler whose replies may have up to `max_reply_len` bytes.
+pub(crate) fn serve<F, R>(
+    driver: &Arc<Driver>,
+    name: String,
+    max_reply_len: usize,
+    handler: F,
+) -> Result<Handler, ServeError>
+where
+    F: Fn(Request) -> R + Send + Sync + 'static,
+    R: Future<Output: Into<Bytes>> + Send + 'static,
+{
+    if !(1..=MAX_NAME_LEN).contains(&name.len()) {
+        return Err(ServeError::NameLength { given: name.len() });
+    }
+    let function: Box<Function> = Box::new(move |request| {
+        let reply = handler(request);
+        Box::pin(async move { reply.await.into() })
+    });
+    let mut state = driver.extension::<Handlers>().ok_or(ServeError::Stopped)?.0.lock();
+    if state.closed || driver.is_stopped() {
+        return Err(ServeError::Stopped);
+    }
+    if state.entries.contains_key(&name) {
+        return Err(ServeError::AlreadyServed { name });
+    }
+    state.entries.insert(name.clone(), Arc::new(Entry { function, max_reply_len, used: Mutex::default() }));
+    Ok(Handler { driver: Arc::downgrade(driver), name })
 }

@@ -40,8 +40,12 @@ mod handlers;
 pub(crate) mod wire;
 
 pub use call::Replies;
+#[cfg(feature = "cache")]
+pub(crate) use call::request;
 pub use error::{RequestError, ServeError};
 pub(crate) use handlers::Handlers;
+#[cfg(feature = "cache")]
+pub(crate) use handlers::serve;
 pub use handlers::{Handler, Request};
 
 /// The maximum length of a handler's name, in bytes.

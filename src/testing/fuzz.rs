@@ -26,6 +26,8 @@ mod gaps;
 mod groups;
 #[cfg(feature = "cache")]
 mod msgpack;
+#[cfg(feature = "cache")]
+mod owners;
 #[cfg(feature = "presence")]
 mod presence;
 mod requests;
@@ -39,6 +41,8 @@ pub use gaps::gap_report;
 pub use groups::group_page;
 #[cfg(feature = "cache")]
 pub use msgpack::cache_msgpack;
+#[cfg(feature = "cache")]
+pub use owners::owners_message;
 #[cfg(feature = "presence")]
 pub use presence::presence_batch;
 pub use requests::request;

@@ -17,6 +17,8 @@ mod kit;
 pub mod node;
 #[cfg(feature = "testing")]
 pub mod oracle;
+#[cfg(all(feature = "testing", feature = "cache"))]
+pub mod owners;
 #[cfg(all(feature = "testing", feature = "presence"))]
 pub mod presence;
 #[cfg(feature = "testing")]

@@ -17,6 +17,7 @@ mod loads;
 mod majority;
 mod memory;
 mod operations;
+mod owners;
 mod splits;
 #[cfg(feature = "consensus")]
 mod strong;

@@ -1,4 +1,4 @@
-//! Runs the checks of the chat and regions examples, and tests the chat page in a browser.
+//! Runs the checks of the chat, owners and regions examples, and tests the chat page in a browser.
 
 mod browser;
 mod chat_check;
@@ -6,6 +6,7 @@ mod chat_page;
 #[cfg(feature = "dashboard")]
 mod dashboard;
 mod oracle;
+mod owners;
 mod regions;
 
 // The examples' modules refer to each other from the crate root, as in their own `main.rs`.

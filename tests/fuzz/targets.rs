@@ -19,6 +19,7 @@ targets! {
     #[cfg(feature = "cache")] cache_node, 5_000, fuzz::cache_node;
     #[cfg(feature = "cache")] session_token, 60_000, fuzz::session_token;
     #[cfg(feature = "cache")] cache_msgpack, 20_000, fuzz::cache_msgpack;
+    #[cfg(feature = "cache")] owners_message, 5_000, fuzz::owners_message;
     #[cfg(feature = "history")] history_position, 5_000, fuzz::history_position;
     #[cfg(feature = "history")] history_notice, 20_000, fuzz::history_notice;
     #[cfg(feature = "history")] history_record, 20_000, fuzz::history_record;

@@ -16,6 +16,8 @@ mod history;
 mod linearizable;
 mod model;
 mod mutations;
+#[cfg(feature = "cache")]
+mod owners;
 #[cfg(feature = "presence")]
 mod presence;
 mod routing;

@@ -76,6 +76,7 @@ mod memory;
 pub mod message;
 mod peers;
 mod pending;
+mod placement;
 mod quorum;
 mod reads;
 mod reply_cache;

@@ -1,0 +1,128 @@
+//! [`ServiceConfig`], the options of a partitioned service.
+
+use std::time::Duration;
+
+use super::rules::Rules;
+use crate::cache::{Cache, CacheConfig, LossPolicy};
+use crate::config::{ConfigError, at_most, within};
+
+/// The options of a [`Service`](super::Service). Use the same on all nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct ServiceConfig {
+    pub(super) name: String,
+    pub(super) partitions: u32,
+    /// The name of the cache whose primaries own the partitions.
+    pub(super) placement: Option<String>,
+    pub(super) hook_timeout: Duration,
+    pub(super) takeover_delay: Duration,
+    pub(super) minority_grace: Duration,
+    pub(super) require_majority: bool,
+    pub(crate) rules: Rules,
+}
+
+impl ServiceConfig {
+    /// Creates the default options for the service `name`, which has 1 to 200 bytes and no NUL.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            partitions: 64,
+            placement: None,
+            hook_timeout: Duration::from_secs(5),
+            takeover_delay: Duration::from_secs(4),
+            minority_grace: Duration::from_secs(10),
+            require_majority: false,
+            rules: Rules::all(),
+        }
+    }
+
+    /// Sets the number of partitions, which is also the number of calls that the cluster can run at once. A node with
+    /// another number than the running ones owns nothing, and fails its [health](crate::Muster::health) check.
+    ///
+    /// Range: 1 to 65,536. Default: 64.
+    pub fn partitions(self, partitions: u32) -> Self {
+        Self { partitions, ..self }
+    }
+
+    /// Gives the service the partitions of `cache`, and places each on that partition's primary if it serves.
+    ///
+    /// A handler then finds the records whose partition field is the call's key on its own node, except while the
+    /// partition moves. For a [`KeyValue`](crate::cache::KeyValue), that key is `(namespace, key)`.
+    pub fn placed_with(self, cache: &Cache) -> Self {
+        Self { partitions: cache.config().partitions, placement: Some(cache.name().into()), ..self }
+    }
+
+    /// Sets the time limit of `acquire`, of `release`, and of a call that delays a release.
+    ///
+    /// Range: 1 ms to 1 hour. Default: 5 s.
+    pub fn hook_timeout(self, hook_timeout: Duration) -> Self {
+        Self { hook_timeout, ..self }
+    }
+
+    /// Sets how long a node must have been out of the view before others take its partitions over.
+    ///
+    /// In that time a node that is cut off must notice it and release. Choose a third more than the links'
+    /// [`ping_timeout`](crate::transport::link::LinkConfig::ping_timeout); a running call gets a quarter of it.
+    ///
+    /// Range: 100 ms to `minority_grace`. Default: 4 s.
+    pub fn takeover_delay(self, takeover_delay: Duration) -> Self {
+        Self { takeover_delay, ..self }
+    }
+
+    /// Sets how long nodes outside the majority wait before they presume the others dead and take over all partitions.
+    /// Choose more than the longest network split in which no partition may have two owners.
+    ///
+    /// Range: `takeover_delay` to 7 days. Default: 10 s.
+    pub fn minority_grace(self, minority_grace: Duration) -> Self {
+        Self { minority_grace, ..self }
+    }
+
+    /// Forbids the takeover after `minority_grace`. The survivors of crashes then own nothing until enough nodes have
+    /// restarted, or until [`Muster::accept_loss`](crate::Muster::accept_loss).
+    ///
+    /// Default: `false`.
+    pub fn require_majority(self, require_majority: bool) -> Self {
+        Self { require_majority, ..self }
+    }
+
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        if !(1..=200).contains(&self.name.len()) || self.name.contains('\0') {
+            let (given, allowed) = (format!("{:?}", self.name), "1 to 200 bytes without a zero byte".into());
+            return Err(ConfigError::OutOfRange { option: "name", given, allowed });
+        }
+        let (hour, shortest) = (Duration::from_secs(3600), Duration::from_millis(100));
+        within("hook_timeout", self.hook_timeout, Duration::from_millis(1)..=hour)?;
+        within("takeover_delay", self.takeover_delay, shortest..=7 * 24 * hour)?;
+        within("minority_grace", self.minority_grace, shortest..=7 * 24 * hour)?;
+        let why = "a minority must not take over before the majority would";
+        at_most(("takeover_delay", self.takeover_delay), ("minority_grace", self.minority_grace), why)?;
+        self.cache_config().validate()
+    }
+
+    /// Returns the options of the empty cache whose participants are the serving nodes.
+    pub(super) fn cache_config(&self) -> CacheConfig {
+        // Without `require_majority`, both ends of a cut link would drop each other from the voters.
+        CacheConfig::new(control_name(&self.name))
+            .partitions(self.partitions)
+            .max_record_len(1 << 10)
+            .require_majority(true)
+            .loss_policy(LossPolicy::Majority)
+            .loss_grace(self.minority_grace)
+    }
+}
+
+impl<T: Into<String>> From<T> for ServiceConfig {
+    fn from(name: T) -> Self {
+        Self::new(name)
+    }
+}
+
+/// Returns the name of a service's cache, and of the handler of its control messages.
+pub(super) fn control_name(service: &str) -> String {
+    format!("muster.owners/{service}")
+}
+
+/// Returns the name of the handler of a service's calls. It has its own budget, so calls never delay a hand-over.
+pub(super) fn calls_name(service: &str) -> String {
+    format!("muster.owners.calls/{service}")
+}

@@ -1,0 +1,26 @@
+//! The mutations of the hand-over.
+
+use crate::mutation::rules;
+
+/// A rule of the hand-over to disable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
+#[non_exhaustive]
+pub enum Mutation {
+    /// A node outside the majority keeps its partitions.
+    KeepInMinority,
+    /// A vanished node's partitions are taken over at once.
+    NoTakeoverDelay,
+    /// A node supports a claim although it has other members than the claimant.
+    IgnoreMembers,
+    /// A token ignores those of other nodes.
+    LocalTokens,
+    /// A partition without a released state counts as new.
+    SilentLoss,
+    /// A call is repeated although it may have run.
+    RetryInDoubt,
+    /// A drained node does not tell its callers that their open calls have not run.
+    NoFarewell,
+}
+
+rules!(pub(crate) struct Rules for Mutation);

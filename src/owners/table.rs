@@ -1,0 +1,375 @@
+//! The decisions of one service on one node: when to claim, release and take over, with which token and which state.
+//! This core does no I/O.
+//!
+//! ```text
+//!         wanted here, and settled              every member is free and has the grant
+//!   Idle ─────────────────────────▶ Claiming ─────────────────────────────────────────▶ Owning
+//!    ▲ ◀─────────── refused ───────────┘                                                  │
+//!    └───── released: on demand, outside the majority, for a rival, or as the last node ──┘
+//! ```
+//!
+//! A claimant asks every member for a report, fetches the best released state, announces its grant to every member, and
+//! only then acquires.
+//!
+//! # Invariants
+//! * A member that is claiming or owning does not answer "free". Two nodes that ask each other never both succeed.
+//! * A node that is not asked owns nothing. The claimant and all its members are a majority, have the same members,
+//!   and have missed every other node for the takeover delay. That node is then in a minority, and has released.
+//! * A released state is dropped only for a later grant, whose owner has it or has ruled it out.
+//! * Tokens come from a hybrid logical clock, which every report and grant advances.
+//!
+//! A paused node and a minority's takeover break the second rule. Members therefore exchange reports on each new
+//! connection. An owner that learns of a rival releases, and the next claim chooses between the states.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::rules::Mutation;
+use super::wire::{Answer, CHUNK_LEN, Grant, Kind, Report};
+use super::{Inherited, ServiceConfig};
+use crate::ring::key_hash;
+use crate::types::{NodeId, Peer};
+
+/// The other nodes that serve or are draining, each with the number of its connection.
+pub(super) type Members = BTreeMap<Peer, Option<u32>>;
+
+/// The cluster as the service's cache sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Facts {
+    pub(super) members: Members,
+    /// The former members that may still be running, and those among them for which nothing waits.
+    pub(super) missing: BTreeSet<Peer>,
+    pub(super) given_up: BTreeSet<Peer>,
+    /// True if this node has joined, and knows of each node in the view whether it serves.
+    pub(super) complete: bool,
+    pub(super) minority: bool,
+    /// True if this node's options are not the cluster's, or another process has taken its name.
+    pub(super) excluded: bool,
+    pub(super) draining: bool,
+    /// True if another member is not draining.
+    pub(super) has_taker: bool,
+    /// The partitions that are placed on this node.
+    pub(super) wanted: BTreeSet<u32>,
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    Claiming,
+    Owning {
+        grant: Grant,
+        must_yield: bool,
+    },
+}
+
+#[derive(Debug, Default)]
+struct Slot {
+    phase: Phase,
+    latest: Option<Grant>,
+    /// The state that this node has released, or has fetched and not yet acquired.
+    parked: Option<(Grant, Kind, Bytes)>,
+}
+
+impl Slot {
+    fn report(&self) -> Report {
+        let kept = match &self.phase {
+            Phase::Owning { grant, .. } => Some((grant.clone(), Kind::HandedOver)),
+            Phase::Idle | Phase::Claiming => {
+                self.parked.as_ref().map(|(grant, kind, _)| (grant.clone(), *kind))
+            }
+        };
+        Report { latest: self.latest.clone(), kept }
+    }
+
+    fn learn(&mut self, grant: Option<Grant>) {
+        self.latest = self.latest.take().max(grant);
+    }
+}
+
+/// The result of a claim that every member has supported.
+#[derive(Debug)]
+pub(super) struct Choice {
+    pub(super) grant: Grant,
+    pub(super) kind: Kind,
+    /// The grant whose owner has the bytes of the state.
+    pub(super) source: Option<Grant>,
+}
+
+/// See the [module documentation](self). Methods are getters, inputs (`handle_*`) and the steps of a claim.
+#[derive(Debug)]
+pub(super) struct Table {
+    me: Peer,
+    config: ServiceConfig,
+    facts: Facts,
+    members_hash: u64,
+    /// The time since which each missing node has been missing.
+    vanished: BTreeMap<Peer, Duration>,
+    /// True while this node may make and support claims.
+    settled: bool,
+    minority_since: Option<Duration>,
+    /// The clock when this node last became the majority by giving nodes up.
+    forked_at: u64,
+    /// The clock, in microseconds, at time zero.
+    clock_base: u64,
+    slots: BTreeMap<u32, Slot>,
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+// Getters.
+impl Table {
+    pub(super) fn new(me: Peer, config: ServiceConfig) -> Self {
+        Self {
+            // An incarnation is its start time, so tokens also rise when all nodes restart.
+            clock_base: me.incarnation.get(),
+            slots: (0..config.partitions).map(|partition| (partition, Slot::default())).collect(),
+            me,
+            config,
+            facts: Facts::default(),
+            members_hash: 0,
+            vanished: BTreeMap::new(),
+            settled: false,
+            minority_since: None,
+            forked_at: 0,
+        }
+    }
+
+    pub(super) fn facts(&self) -> &Facts {
+        &self.facts
+    }
+
+    pub(super) fn clock(&self, now: Duration) -> u64 {
+        self.clock_base.saturating_add(micros(now))
+    }
+
+    fn breaks(&self, mutation: Mutation) -> bool {
+        self.config.rules.breaks(mutation)
+    }
+
+    /// Returns the latest known owner, which may have released or gone.
+    pub(super) fn owner(&self, partition: u32) -> Option<Peer> {
+        Some(self.slots.get(&partition)?.latest.as_ref()?.owner.clone())
+    }
+
+    pub(super) fn reports(&self) -> Vec<(u32, Report)> {
+        let known = self.slots.iter().filter(|(_, slot)| slot.latest.is_some());
+        known.map(|(partition, slot)| (*partition, slot.report())).collect()
+    }
+
+    /// Returns the bytes of the released state with this token.
+    pub(super) fn parked(&self, partition: u32, token: u64) -> Option<Bytes> {
+        let (grant, _, bytes) = self.slots.get(&partition)?.parked.as_ref()?;
+        (grant.token == token).then(|| bytes.clone())
+    }
+
+    pub(super) fn chunk(&self, partition: u32, token: u64, offset: u64) -> Option<Bytes> {
+        let bytes = self.parked(partition, token)?;
+        let start = usize::try_from(offset).ok().filter(|start| *start <= bytes.len())?;
+        Some(bytes.slice(start..bytes.len().min(start + CHUNK_LEN)))
+    }
+
+    /// Returns `true` if stopping would lose a released state. An empty one counts only if a node can take it.
+    pub(super) fn has_parked(&self) -> bool {
+        let mut parked = self.slots.values().filter_map(|slot| slot.parked.as_ref());
+        parked.any(|(_, _, bytes)| self.facts.has_taker || !bytes.is_empty())
+    }
+
+    /// Returns `true` if this side has been a minority for so long that it presumes the missing nodes dead.
+    pub(super) fn should_take_over(&self, now: Duration) -> bool {
+        let is_over = |since: Duration| since.saturating_add(self.config.minority_grace) <= now;
+        !self.config.require_majority && !self.facts.draining && self.minority_since.is_some_and(is_over)
+    }
+
+    /// If an owned partition must be released, returns the time that its running call has left.
+    pub(super) fn must_release(&self, partition: u32) -> Option<Duration> {
+        let Slot { phase: Phase::Owning { grant, must_yield }, latest, .. } = self.slots.get(&partition)?
+        else {
+            return None;
+        };
+        if self.is_cut_off() || latest.as_ref() != Some(grant) {
+            return Some(self.config.hook_timeout.min(self.config.takeover_delay / 4));
+        }
+        must_yield.then_some(self.config.hook_timeout)
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.facts.excluded || (self.facts.minority && !self.breaks(Mutation::KeepInMinority))
+    }
+
+    fn may_claim(&self, partition: u32) -> bool {
+        self.settled && !self.facts.draining && self.facts.wanted.contains(&partition)
+    }
+}
+
+// Inputs.
+impl Table {
+    /// Handles the current facts, also if only the time has changed. Returns `true` if a decision may have changed.
+    pub(super) fn handle_facts(&mut self, facts: Facts, now: Duration) -> bool {
+        if self.facts.minority && !facts.minority && !facts.given_up.is_subset(&self.facts.given_up) {
+            self.forked_at = self.clock(now);
+        }
+        self.minority_since = facts.minority.then(|| self.minority_since.unwrap_or(now));
+        let since = |peer: &Peer| (peer.clone(), self.vanished.get(peer).copied().unwrap_or(now));
+        self.vanished = facts.missing.iter().map(since).collect();
+        let have_released = self.breaks(Mutation::NoTakeoverDelay)
+            || self.vanished.values().all(|since| since.saturating_add(self.config.takeover_delay) <= now);
+        let settled = facts.complete && !facts.minority && !facts.excluded && have_released;
+        if (settled, &facts) == (self.settled, &self.facts) {
+            return false;
+        }
+        let all: BTreeSet<&Peer> = facts.members.keys().chain([&self.me]).collect();
+        self.members_hash = key_hash(&postcard::to_allocvec(&all).unwrap_or_default());
+        (self.settled, self.facts) = (settled, facts);
+        // A release that has become due stays due, because the task may have closed its queue.
+        let is_due =
+            self.is_cut_off() || (self.facts.draining && self.facts.complete && !self.facts.has_taker);
+        for slot in self.slots.values_mut() {
+            if let Phase::Owning { must_yield, .. } = &mut slot.phase {
+                *must_yield |= is_due;
+            }
+        }
+        true
+    }
+
+    fn observe(&mut self, clock: u64, now: Duration) {
+        if !self.breaks(Mutation::LocalTokens) {
+            self.clock_base = self.clock_base.max(clock.saturating_sub(micros(now)));
+        }
+    }
+
+    pub(super) fn handle_claim(
+        &mut self,
+        partition: u32,
+        members: u64,
+        demand: bool,
+        now: Duration,
+    ) -> Answer {
+        let supports = self.settled && (members == self.members_hash || self.breaks(Mutation::IgnoreMembers));
+        let (clock, is_wanted) = (self.clock(now), self.may_claim(partition));
+        let Some(slot) = self.slots.get_mut(&partition).filter(|_| supports) else { return Answer::Refused };
+        match &mut slot.phase {
+            Phase::Idle => Answer::Free { clock, report: slot.report() },
+            Phase::Claiming => Answer::Refused,
+            Phase::Owning { must_yield, .. } => {
+                // Two nodes that both think themselves wanted would otherwise pass the partition back and forth.
+                *must_yield |= demand && !is_wanted;
+                Answer::Owned
+            }
+        }
+    }
+
+    pub(super) fn handle_announce(&mut self, partition: u32, grant: Grant, now: Duration) {
+        self.observe(grant.token, now);
+        if let Some(slot) = self.slots.get_mut(&partition) {
+            slot.parked.take_if(|(parked, ..)| *parked < grant);
+            slot.learn(Some(grant));
+        }
+    }
+
+    /// Returns `false` if `from` is no member yet. A claim that is under way here might then overlook its reports.
+    pub(super) fn handle_reports(
+        &mut self,
+        from: &NodeId,
+        clock: u64,
+        reports: Vec<(u32, Report)>,
+        now: Duration,
+    ) -> bool {
+        if !self.facts.members.keys().any(|peer| peer.node == *from) {
+            return false;
+        }
+        self.observe(clock, now);
+        for (partition, report) in reports {
+            let Some(slot) = self.slots.get_mut(&partition) else { continue };
+            slot.learn(report.latest);
+            if let Phase::Owning { must_yield, .. } = &mut slot.phase {
+                *must_yield |= report.kept.is_some();
+            }
+        }
+        true
+    }
+
+    /// Ends a claim or an ownership. `state` is the result of the release, if that has succeeded.
+    pub(super) fn handle_end(&mut self, partition: u32, state: Option<Bytes>) {
+        let Some(slot) = self.slots.get_mut(&partition) else { return };
+        if let Phase::Owning { grant, .. } = std::mem::take(&mut slot.phase) {
+            let kind = if state.is_some() { Kind::HandedOver } else { Kind::Lost };
+            slot.parked = Some((grant, kind, state.unwrap_or_default()));
+        }
+    }
+}
+
+// The steps of a claim.
+impl Table {
+    /// Begins a claim if an idle partition is wanted here. Returns the members to ask, and their hash.
+    pub(super) fn begin_claim(&mut self, partition: u32) -> Option<(Members, u64)> {
+        let may = self.may_claim(partition);
+        self.slots.get_mut(&partition).filter(|_| may)?.phase = Phase::Claiming;
+        Some((self.facts.members.clone(), self.members_hash))
+    }
+
+    /// Returns `true` while a claim that has asked these members can still succeed.
+    pub(super) fn may_continue(&self, partition: u32, asked: &Members) -> bool {
+        self.may_claim(partition) && self.facts.members == *asked
+    }
+
+    /// Chooses the grant and the state from the clock and the report of every member.
+    pub(super) fn choose(&mut self, partition: u32, answers: Vec<(u64, Report)>, now: Duration) -> Choice {
+        answers.iter().for_each(|(clock, _)| self.observe(*clock, now));
+        let mine = self.slots.get(&partition).map(Slot::report);
+        let reports: Vec<Report> = answers.into_iter().map(|(_, report)| report).chain(mine).collect();
+        let latest = reports.iter().filter_map(|report| report.latest.as_ref()).max();
+        let above = latest.filter(|_| !self.breaks(Mutation::LocalTokens));
+        let token = self.clock(now).max(above.map_or(0, |grant| grant.token.saturating_add(1)));
+        self.observe(token, now);
+
+        // The oldest branch is the majority's. A minority that took over has begun most partitions empty.
+        let kept = || reports.iter().filter_map(|report| report.kept.as_ref());
+        let best = kept().max_by_key(|(grant, _)| (Reverse(grant.branch), grant));
+        let has_rival =
+            |best: &Grant| kept().any(|(it, _)| (it.branch, it.origin) != (best.branch, best.origin));
+        let intact = best.filter(|(grant, _)| Some(grant) == latest && !has_rival(grant));
+        let origin = intact.map_or(token, |(grant, _)| grant.origin);
+        let kind = match best {
+            Some((_, kind)) if intact.is_some() => *kind,
+            Some((_, Kind::HandedOver | Kind::Partial)) => Kind::Partial,
+            None if latest.is_none() || self.breaks(Mutation::SilentLoss) => Kind::First,
+            Some((_, Kind::First | Kind::Lost)) | None => Kind::Lost,
+        };
+        let best = best.map(|(grant, _)| grant);
+        let continued = latest.filter(|latest| latest.token >= self.forked_at);
+        let branch = continued.map_or(token, |latest| best.unwrap_or(latest).branch);
+        let source = best.filter(|_| matches!(kind, Kind::HandedOver | Kind::Partial)).cloned();
+        Choice { grant: Grant { token, branch, origin, owner: self.me.clone() }, kind, source }
+    }
+
+    /// Keeps the chosen state under the new grant. If the claim fails from here on, the next one finds it.
+    pub(super) fn park(&mut self, partition: u32, choice: &Choice, bytes: Bytes) {
+        if let Some(slot) = self.slots.get_mut(&partition) {
+            slot.parked = Some((choice.grant.clone(), choice.kind, bytes));
+            slot.learn(Some(choice.grant.clone()));
+        }
+    }
+
+    /// Acquires the partition, once the `asked` members have the grant. Returns `None` if the cluster has changed.
+    pub(super) fn acquire(&mut self, partition: u32, asked: &Members) -> Option<(u64, Inherited)> {
+        let may = self.may_continue(partition, asked);
+        let slot = self.slots.get_mut(&partition).filter(|_| may)?;
+        let (grant, kind, bytes) =
+            slot.parked.take_if(|(grant, ..)| Some(&*grant) == slot.latest.as_ref())?;
+        let state = match kind {
+            Kind::First => Inherited::First,
+            Kind::HandedOver => Inherited::HandedOver(bytes),
+            Kind::Lost => Inherited::Lost,
+            Kind::Partial => Inherited::Partial(bytes),
+        };
+        let token = grant.token;
+        slot.phase = Phase::Owning { grant, must_yield: false };
+        Some((token, state))
+    }
+}

@@ -1,0 +1,122 @@
+//! The messages of a service: the heads of requests and of their replies. Never reorder variants or fields.
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::Peer;
+
+/// The maximum size of an encoded key, in bytes.
+pub(super) const MAX_KEY_LEN: usize = 4096;
+/// The size of the chunks of a state. Every transport that can carry a cache has room for one.
+pub(super) const CHUNK_LEN: usize = 512 << 10;
+/// The number of partitions in one [`Control::Reports`], which keeps it below [`CHUNK_LEN`].
+pub(super) const REPORTS_PER_MESSAGE: usize = 512;
+
+/// One ownership of a partition. Grants are ordered by token.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Grant {
+    pub(crate) token: u64,
+    /// The token with which this line of owners began: the first start, or a minority's takeover.
+    pub(crate) branch: u64,
+    /// The token with which the state began, or last lost changes.
+    pub(crate) origin: u64,
+    pub(crate) owner: Peer,
+}
+
+/// An [`Inherited`](super::Inherited) without its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Kind {
+    First,
+    HandedOver,
+    Lost,
+    Partial,
+}
+
+/// One node's knowledge of a partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) latest: Option<Grant>,
+    /// The state that the node has, in use or released.
+    pub(crate) kept: Option<(Grant, Kind)>,
+}
+
+/// A request to a service's control handler.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Control {
+    /// Asks for a report. `members` is the hash of the claimant's members. With `demand`, an owner releases.
+    Claim { partition: u32, members: u64, demand: bool },
+    /// Asks for a chunk of a released state. A chunk shorter than [`CHUNK_LEN`] is the last.
+    Fetch { partition: u32, token: u64, offset: u64 },
+    /// The sender has the state, and is about to acquire.
+    Announce { partition: u32, grant: Grant },
+    /// The sender's knowledge, for a member that has just connected.
+    Reports { clock: u64, reports: Vec<(u32, Report)> },
+    /// Asks for the owner of the key with this stable hash.
+    Locate { hash: u64 },
+}
+
+/// The reply to a [`Control`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Answer {
+    /// The sender should try again later.
+    Refused,
+    /// For a fetch, the chunk follows.
+    Done,
+    /// The node supports the claim, but still owns the partition.
+    Owned,
+    Free {
+        clock: u64,
+        report: Report,
+    },
+    Located {
+        partitions: u32,
+        owner: Option<Peer>,
+    },
+}
+
+/// The head of the reply to a call, whose own head is its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    Replied,
+    NotOwner,
+    Busy,
+    Panicked,
+    ReplyTooLarge,
+    Cancelled,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::requests::wire::encode;
+    use crate::types::{Incarnation, NodeId};
+
+    /// The wire format. Changing it breaks compatibility between releases.
+    #[test]
+    fn golden_bytes() {
+        let owner = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(7).unwrap());
+        let grant = Grant { token: 9, branch: 8, origin: 6, owner };
+        let report = Report { latest: None, kept: Some((grant.clone(), Kind::Partial)) };
+        let requests = [
+            Control::Claim { partition: 1, members: 2, demand: true },
+            Control::Fetch { partition: 1, token: 2, offset: 3 },
+            Control::Announce { partition: 1, grant },
+            Control::Reports { clock: 5, reports: vec![(1, report)] },
+            Control::Locate { hash: 6 },
+        ];
+        assert_eq!(
+            requests.map(|it| encode(&it, b"")).concat(),
+            [0, 1, 2, 1, 1, 1, 2, 3, 2, 1, 9, 8, 6, 1, 97, 7, 3, 5, 1, 1, 0, 1, 9, 8, 6, 1, 97, 7, 3, 4, 6]
+        );
+        let answers = [
+            Answer::Refused,
+            Answer::Done,
+            Answer::Owned,
+            Answer::Free { clock: 5, report: Report::default() },
+            Answer::Located { partitions: 6, owner: None },
+        ];
+        assert_eq!(answers.map(|it| encode(&it, b"")).concat(), [0, 1, 2, 3, 5, 0, 0, 4, 6, 0]);
+        use Outcome::*;
+        let outcomes = [Replied, NotOwner, Busy, Panicked, ReplyTooLarge, Cancelled];
+        assert_eq!(outcomes.map(|it| encode(&it, b"")).concat(), [0, 1, 2, 3, 4, 5]);
+    }
+}
