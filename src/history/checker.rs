@@ -22,8 +22,8 @@ use crate::types::NodeId;
 
 /// The most logs in one request. The primary holds a shard's lock while it compares them.
 const LOGS_PER_QUERY: usize = 512;
-/// The most bytes that a log takes in a request beyond its name, and the most that a request takes beyond its logs.
-const OVERHEAD: usize = 32;
+/// The most bytes of names in one request, unless it has only one.
+const BYTES_PER_QUERY: usize = 256 << 10;
 
 type Feeds = BTreeMap<PartitionId, Vec<Arc<Followed>>>;
 
@@ -160,13 +160,8 @@ async fn compare(
     feeds: &[Arc<Followed>],
 ) -> Option<bool> {
     let longest = feeds.iter().map(|feed| feed.group.as_bytes().len()).max().unwrap_or(0);
-    let fitting = shared.driver.config.max_payload_len.saturating_sub(OVERHEAD) / (longest + OVERHEAD);
-    if fitting == 0 {
-        feeds.iter().for_each(|feed| feed.check());
-        return Some(false);
-    }
     let mut equal = true;
-    for chunk in feeds.chunks(fitting.min(LOGS_PER_QUERY)) {
+    for chunk in feeds.chunks((BYTES_PER_QUERY / longest.max(1)).clamp(1, LOGS_PER_QUERY)) {
         // A feed without an identity is about to read anyway.
         let with_log =
             |feed: &Arc<Followed>| Some((Bytes::copy_from_slice(feed.group.as_bytes()), feed.identity()?));
@@ -182,6 +177,6 @@ async fn compare(
 
 async fn ask<T: DeserializeOwned>(shared: &Shared, node: &NodeId, query: &Query) -> Option<T> {
     let (handler, timeout) = (shared.cache.name().to_owned(), shared.config.timeout);
-    let reply = requests::ask(&shared.driver, node.clone(), handler, &encode(query), timeout).await.ok()?;
+    let reply = requests::request(&shared.driver, node, handler, &encode(query), timeout).await.ok()?;
     postcard::from_bytes(&reply).ok()
 }

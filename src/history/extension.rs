@@ -13,8 +13,7 @@ use crate::cache::Cache;
 use crate::cache::operation::log::MergeMutation;
 use crate::driver::Driver;
 use crate::driver::extension::{Extension, HandOver};
-use crate::muster::Muster;
-use crate::requests::Handler;
+use crate::requests::{self, Handler, Request};
 use crate::sync::Mutex;
 
 /// A publish holds one from its first poll until it has finished.
@@ -36,10 +35,10 @@ impl Histories {
     }
 
     /// Answers the queries about the history in `cache`, unless that has begun already.
-    pub(super) fn serve(&self, muster: &Muster, cache: &Cache) {
-        let (name, cache) = (cache.name(), cache.clone());
-        let handler = muster.serve(name, move |request| ready(checker::answer(&cache, &request.payload)));
-        self.handlers.lock().extend(handler);
+    pub(super) fn serve(&self, driver: &Arc<Driver>, cache: &Cache) {
+        let (name, cache) = (cache.name().into(), cache.clone());
+        let answer = move |request: Request| ready(checker::answer(&cache, &request.payload));
+        self.handlers.lock().extend(requests::serve(driver, name, usize::MAX, answer));
     }
 
     /// Starts the sweeper of a history, in place of one with earlier options.

@@ -103,7 +103,7 @@ impl Muster {
         if let Some(histories) = self.driver().extension::<Histories>().filter(|_| Arc::ptr_eq(&shared, &new))
         {
             histories.start_sweeper(&shared);
-            histories.serve(self, &cache);
+            histories.serve(self.driver(), &cache);
         }
         match shared.config.retention_difference(&config) {
             None => Ok(History(shared)),

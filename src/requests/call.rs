@@ -47,9 +47,10 @@ impl Outgoing {
         driver: &Arc<Driver>,
         address: Address,
         payload: &[u8],
+        max: usize,
         timeout: Duration,
     ) -> Result<Self, RequestError> {
-        let (given, max) = (payload.len(), driver.config.max_payload_len);
+        let given = payload.len();
         if driver.is_stopped() {
             return Err(RequestError::Stopped);
         }
@@ -131,16 +132,17 @@ impl Outgoing {
     }
 }
 
-/// [`Muster::request`], for a layer that must not keep the scope running.
-pub(crate) async fn ask(
+/// Sends one of the library's own requests, which `max_payload_len` does not limit.
+#[cfg(feature = "cache")]
+pub(crate) async fn request(
     driver: &Arc<Driver>,
-    node: NodeId,
+    node: &NodeId,
     handler: String,
     payload: &[u8],
     timeout: Duration,
 ) -> Result<Bytes, RequestError> {
-    let request = Outgoing::new(driver, Address { handler, group: None }, payload, timeout)?;
-    request.ask(node.clone()).await?.ok_or(RequestError::BadReply { node })
+    let request = Outgoing::new(driver, Address { handler, group: None }, payload, usize::MAX, timeout)?;
+    request.ask(node.clone()).await?.ok_or_else(|| RequestError::BadReply { node: node.clone() })
 }
 
 impl Muster {
@@ -161,7 +163,11 @@ impl Muster {
         payload: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, RequestError> {
-        ask(self.driver(), NodeId::new(node.as_ref())?, handler.into(), &payload.into(), timeout).await
+        let (node, address) = (NodeId::new(node.as_ref())?, Address { handler: handler.into(), group: None });
+        let driver = self.driver();
+        let request =
+            Outgoing::new(driver, address, &payload.into(), driver.config.max_payload_len, timeout)?;
+        request.ask(node.clone()).await?.ok_or(RequestError::BadReply { node })
     }
 
     /// Sends `payload` to the [handler](crate::requests) `handler` on every node that has a member of `group`.
@@ -185,7 +191,8 @@ impl Muster {
         let (driver, group) = (self.driver(), group.into());
         group.check(driver.config.max_group_len)?;
         let address = Address { handler: handler.into(), group: Some(group.clone()) };
-        let request = Arc::new(Outgoing::new(driver, address, &payload.into(), timeout)?);
+        let max = driver.config.max_payload_len;
+        let request = Arc::new(Outgoing::new(driver, address, &payload.into(), max, timeout)?);
         let (mut calls, mut all) = (JoinSet::new(), Replies::default());
         for node in request.holders(&group).await {
             // Stands if the runtime drops the task.
