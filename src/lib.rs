@@ -86,7 +86,7 @@
 //! | `nkeys` | NKey and `.creds` authentication for NATS |
 //! | `tcp-no-provider`, `gossip-no-provider`, `nats-no-provider` | [no *ring*](guide::dependencies) |
 //! | `consensus` | the cache's `Strong` write mode; needs `protoc` 3.x where the `raft` crate bundles none |
-//! | `metrics` | metrics through the `metrics` 0.25 facade; [`Muster::prometheus_text`] needs no feature |
+//! | `metrics`, `prometheus` | metrics through the `metrics` 0.25 facade; [`Muster::prometheus_text`] needs no feature |
 //! | `dashboard` | a status page, as an axum router |
 //! | `conformance` | the conformance suite for transports |
 //! | `testing` | that suite, the simulators and the fuzz targets |

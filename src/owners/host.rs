@@ -77,8 +77,8 @@ impl Host {
 
     pub(super) async fn ask_all(self: &Arc<Self>, members: &Members, control: Control) -> Vec<Answer> {
         let mut asks = JoinSet::new();
-        for peer in members.keys().cloned() {
-            let (host, control) = (self.clone(), control.clone());
+        for peer in members.keys() {
+            let (host, peer, control) = (self.clone(), peer.clone(), control.clone());
             asks.spawn(async move { host.ask(&peer, &control).await.0 });
         }
         let mut answers = Vec::new();
