@@ -9,6 +9,7 @@
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS for the TCP mesh.")]
 #![cfg_attr(feature = "nats-no-provider", doc = "* [`nats`]: running over an existing NATS cluster.")]
 //! * [`own_transport`]: running over another network.
+//! * [`clients`]: serving Phoenix, Supabase and `EventSource` clients.
 //! * [`regions`]: broadcasting across several clusters.
 //! * [`operations`]: probes, rollouts, sizing, metrics and Kubernetes.
 //! * [`dependencies`]: choosing a TLS provider, build tools and security advisories.
@@ -25,6 +26,10 @@ pub mod architecture {
 #[cfg(feature = "cache")]
 pub mod cache {
     #![doc = include_str!("cache.md")]
+}
+
+pub mod clients {
+    #![doc = include_str!("clients.md")]
 }
 
 /// The former name of [`performance`], kept because module paths are public API.
