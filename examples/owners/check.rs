@@ -86,8 +86,9 @@ impl Cluster {
             visitors.spawn(async move {
                 sleep(Duration::from_millis(2 * number)).await;
                 for pause in [100, 200, 400].into_iter().chain(std::iter::repeat(1500)) {
-                    let is_last = done.load(Relaxed);
+                    let was_done = done.load(Relaxed);
                     let reply = rooms::visit(&gateway, &format!("room:{number}")).await;
+                    let is_last = was_done && (reply.is_ok() || room.lock().in_doubt > 3);
                     room.lock().record(reply, &mut tally.lock());
                     if is_last {
                         break;

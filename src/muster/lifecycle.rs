@@ -25,7 +25,8 @@ impl Muster {
     /// have moved to other nodes.
     ///
     /// The drain also waits for the broadcasts and the publishes to a history that this node has accepted, and
-    /// for the [requests](crate::requests) that its handlers are running. It returns `Ok` at once if the scope has already stopped.
+    /// for the [requests](crate::requests) that its handlers are running. A partitioned service counts as a
+    /// cache named `service <name>`. The call returns `Ok` at once if the scope has already stopped.
     ///
     /// # Errors
     /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`, or if the scope stops before it

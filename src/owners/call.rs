@@ -74,7 +74,7 @@ impl Outgoing<'_> {
 
     /// Returns the presumed owner. A node that does not serve asks its peers, on the first attempt only if it must.
     async fn locate(&self, is_first: bool) -> Result<Option<Peer>, CallError> {
-        if let Some(host) = &self.host {
+        if let Some(host) = self.host.as_ref().filter(|host| !host.table.lock().facts().excluded) {
             return Ok(host
                 .table
                 .lock()

@@ -37,7 +37,8 @@ impl ServiceConfig {
     }
 
     /// Sets the number of partitions, which is also the number of calls that the cluster can run at once. A node with
-    /// another number than the running ones owns nothing, and fails its [health](crate::Muster::health) check.
+    /// another number than the running ones owns nothing, and fails its [health](crate::Muster::health) check. To
+    /// change the number, use a new name or stop all nodes.
     ///
     /// Range: 1 to 65,536. Default: 64.
     pub fn partitions(self, partitions: u32) -> Self {

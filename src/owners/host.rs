@@ -104,7 +104,9 @@ impl Host {
                 let accepted = table.handle_reports(&request.from, clock, reports, now);
                 (if accepted { Answer::Done } else { Answer::Refused }, 0..=self.config.partitions)
             }
-            Control::Fetch { partition, token, offset } => {
+            Control::Fetch { partition, token, offset, clock } => {
+                // If the claimant is cut off before it announces, later tokens must still outrank its copy.
+                table.observe(clock, now);
                 let chunk = table.chunk(partition, token, offset);
                 drop(table);
                 return chunk.map_or_else(|| encode(&Answer::Refused, b""), |it| encode(&Answer::Done, &it));
@@ -198,7 +200,8 @@ impl Host {
                 (table.clock(self.driver.now()), table.reports())
             };
             let mut accepted = true;
-            for chunk in all.chunks(REPORTS_PER_MESSAGE) {
+            // Without reports, the message still carries the clock.
+            for chunk in all.chunks(REPORTS_PER_MESSAGE).chain(all.is_empty().then_some(all.as_slice())) {
                 let reports = chunk.to_vec();
                 accepted =
                     accepted && self.ask(&peer, &Control::Reports { clock, reports }).await.0 == Answer::Done;

@@ -158,7 +158,7 @@ impl<S: Service> Task<'_, S> {
         let reports = answers.into_iter().map(free).collect::<Option<_>>()?;
         let choice = host.table.lock().choose(partition, reports, host.driver.now());
         let bytes = match &choice.source {
-            Some(source) => self.fetch(source).await?,
+            Some(source) => self.fetch(source, choice.grant.token).await?,
             None => Bytes::new(),
         };
         host.table.lock().park(partition, &choice, bytes);
@@ -167,14 +167,14 @@ impl<S: Service> Task<'_, S> {
         host.table.lock().acquire(partition, members)
     }
 
-    async fn fetch(&self, source: &Grant) -> Option<Bytes> {
+    async fn fetch(&self, source: &Grant, clock: u64) -> Option<Bytes> {
         let (partition, token) = (self.partition, source.token);
         if source.owner == *self.host.driver.node.me() {
             return self.host.table.lock().parked(partition, token);
         }
         let mut bytes = Vec::new();
         loop {
-            let fetch = Control::Fetch { partition, token, offset: bytes.len() as u64 };
+            let fetch = Control::Fetch { partition, token, offset: bytes.len() as u64, clock };
             let (Answer::Done, chunk) = self.host.ask(&source.owner, &fetch).await else { return None };
             bytes.extend_from_slice(&chunk);
             if chunk.len() < CHUNK_LEN {

@@ -13,8 +13,10 @@ pub enum Mutation {
     NoTakeoverDelay,
     /// A node supports a claim although it has other members than the claimant.
     IgnoreMembers,
-    /// A token ignores those of other nodes.
-    LocalTokens,
+    /// A state that is handed over keeps its token.
+    KeepToken,
+    /// The reports on a new connection are ignored.
+    IgnoreReports,
     /// A partition without a released state counts as new.
     SilentLoss,
     /// A call is repeated although it may have run.

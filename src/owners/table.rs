@@ -154,7 +154,7 @@ impl Table {
 
     /// Returns the latest known owner, which may have released or gone.
     pub(super) fn owner(&self, partition: u32) -> Option<Peer> {
-        Some(self.slots.get(&partition)?.latest.as_ref()?.owner.clone())
+        Some(self.slots.get(&partition).filter(|_| !self.facts.excluded)?.latest.as_ref()?.owner.clone())
     }
 
     pub(super) fn reports(&self) -> Vec<(u32, Report)> {
@@ -237,10 +237,9 @@ impl Table {
         true
     }
 
-    fn observe(&mut self, clock: u64, now: Duration) {
-        if !self.breaks(Mutation::LocalTokens) {
-            self.clock_base = self.clock_base.max(clock.saturating_sub(micros(now)));
-        }
+    /// Advances the clock to that of a peer.
+    pub(super) fn observe(&mut self, clock: u64, now: Duration) {
+        self.clock_base = self.clock_base.max(clock.saturating_sub(micros(now)));
     }
 
     pub(super) fn handle_claim(
@@ -284,7 +283,8 @@ impl Table {
             return false;
         }
         self.observe(clock, now);
-        for (partition, report) in reports {
+        let heeds = !self.breaks(Mutation::IgnoreReports);
+        for (partition, report) in reports.into_iter().filter(|_| heeds) {
             let Some(slot) = self.slots.get_mut(&partition) else { continue };
             slot.learn(report.latest);
             if let Phase::Owning { must_yield, .. } = &mut slot.phase {
@@ -324,8 +324,7 @@ impl Table {
         let mine = self.slots.get(&partition).map(Slot::report);
         let reports: Vec<Report> = answers.into_iter().map(|(_, report)| report).chain(mine).collect();
         let latest = reports.iter().filter_map(|report| report.latest.as_ref()).max();
-        let above = latest.filter(|_| !self.breaks(Mutation::LocalTokens));
-        let token = self.clock(now).max(above.map_or(0, |grant| grant.token.saturating_add(1)));
+        let token = self.clock(now).max(latest.map_or(0, |grant| grant.token.saturating_add(1)));
         self.observe(token, now);
 
         // The oldest branch is the majority's. A minority that took over has begun most partitions empty.
@@ -368,7 +367,7 @@ impl Table {
             Kind::Lost => Inherited::Lost,
             Kind::Partial => Inherited::Partial(bytes),
         };
-        let token = grant.token;
+        let token = if self.config.rules.breaks(Mutation::KeepToken) { grant.origin } else { grant.token };
         slot.phase = Phase::Owning { grant, must_yield: false };
         Some((token, state))
     }

@@ -45,7 +45,7 @@ pub(crate) enum Control {
     /// Asks for a report. `members` is the hash of the claimant's members. With `demand`, an owner releases.
     Claim { partition: u32, members: u64, demand: bool },
     /// Asks for a chunk of a released state. A chunk shorter than [`CHUNK_LEN`] is the last.
-    Fetch { partition: u32, token: u64, offset: u64 },
+    Fetch { partition: u32, token: u64, offset: u64, clock: u64 },
     /// The sender has the state, and is about to acquire.
     Announce { partition: u32, grant: Grant },
     /// The sender's knowledge, for a member that has just connected.
@@ -98,14 +98,17 @@ mod tests {
         let report = Report { latest: None, kept: Some((grant.clone(), Kind::Partial)) };
         let requests = [
             Control::Claim { partition: 1, members: 2, demand: true },
-            Control::Fetch { partition: 1, token: 2, offset: 3 },
+            Control::Fetch { partition: 1, token: 2, offset: 3, clock: 4 },
             Control::Announce { partition: 1, grant },
             Control::Reports { clock: 5, reports: vec![(1, report)] },
             Control::Locate { hash: 6 },
         ];
         assert_eq!(
             requests.map(|it| encode(&it, b"")).concat(),
-            [0, 1, 2, 1, 1, 1, 2, 3, 2, 1, 9, 8, 6, 1, 97, 7, 3, 5, 1, 1, 0, 1, 9, 8, 6, 1, 97, 7, 3, 4, 6]
+            [
+                0, 1, 2, 1, 1, 1, 2, 3, 4, 2, 1, 9, 8, 6, 1, 97, 7, 3, 5, 1, 1, 0, 1, 9, 8, 6, 1, 97, 7, 3,
+                4, 6
+            ]
         );
         let answers = [
             Answer::Refused,

@@ -336,6 +336,17 @@ async fn a_service_follows_the_primaries_of_a_cache_among_the_nodes_that_serve()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_with_another_number_of_partitions_owns_nothing_and_can_call() {
+    let mut world = World::new(config(), &["a"]).await;
+    world.config = config().partitions(3);
+    world.join("b", Duration::ZERO).await;
+    sleep(SECOND).await;
+    assert_eq!((world.owned_by("a").len(), world.owned_by("b").len(), world.overlaps()), (8, 0, 0));
+    assert!(!world.node("b").health().serving.ok);
+    assert_eq!(call(&world.node("b"), 7, "x").await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn bad_input_gets_an_error_that_names_it() {
     let world = World::new(config(), &["a"]).await;
     let a = world.node("a");

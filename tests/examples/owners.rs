@@ -6,6 +6,7 @@ mod check;
 mod rooms;
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn rooms_keep_their_counts_through_planned_changes() {
     let line = check::run().await.unwrap();
     assert!(line.starts_with("check passed: "), "{line}");

@@ -31,6 +31,7 @@ fn sweep(scenario: Scenario, test: &str) {
 
 // Catches: a failed call or a lost state in a join, a drain or the drop of a guard, also when they overlap.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn planned_changes_lose_nothing() {
     sweep(Scenario::Planned, "planned_changes");
 }
@@ -84,7 +85,8 @@ mod mutations {
         keep_in_minority: KeepInMinority in Splits by "two owners",
         no_takeover_delay: NoTakeoverDelay in Splits by "two owners",
         ignore_members: IgnoreMembers in Cuts by "two owners",
-        local_tokens: LocalTokens in Planned by "token",
+        keep_token: KeepToken in Planned by "token",
+        ignore_reports: IgnoreReports in Splits by "unsettled",
         silent_loss: SilentLoss in Crashes by "silent",
         retry_in_doubt: RetryInDoubt in Splits by "twice",
         no_farewell: NoFarewell in Planned by "failed",
