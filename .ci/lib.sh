@@ -1,9 +1,11 @@
 # Shared by `run` and `soak`. A script defines a function part_NAME for each name in PARTS, then calls `run_parts`.
+# Those in EXTRA_PARTS run only by name.
 set -u
 cd "$(dirname "$0")/.."
 # A test that lacks a tool fails instead of skipping.
 export MUSTER_REQUIRE_ALL=1
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 RUST_BACKTRACE=1
+EXTRA_PARTS=()
 passed=0
 failed=0
 logs=$(mktemp -d)
@@ -61,8 +63,8 @@ upgrade() {
 run_parts() {
     local part
     for part; do
-        if [[ " ${PARTS[*]} " != *" $part "* ]]; then
-            echo "unknown part '$part'; the parts are: ${PARTS[*]}" >&2
+        if [[ " ${PARTS[*]} ${EXTRA_PARTS[*]} " != *" $part "* ]]; then
+            echo "unknown part '$part'; the parts are: ${PARTS[*]} ${EXTRA_PARTS[*]}" >&2
             exit 2
         fi
     done
