@@ -153,6 +153,25 @@ enum RoomStep {
     },
 }
 
+/// Returns a start that random steps rarely make: node 0 has an entry and does not hear that a stream has closed, while
+/// a visitor comes and goes on node `last`.
+fn unheard_close(last: usize, group: usize) -> [Step; 11] {
+    let (track, read) = (|node| Step::Track { node, group, key: 0 }, Step::Room(RoomStep::ReadEvent(last)));
+    [
+        track(0),
+        Step::Room(RoomStep::EndPeriod { keeps_cut: false }),
+        Step::Stall(1, 0),
+        Step::Room(RoomStep::Listen(1)),
+        Step::Run,
+        track(last),
+        Step::Run,
+        Step::Untrack(1),
+        Step::Run,
+        read,
+        read,
+    ]
+}
+
 fn draw_room_step(random: &mut Random, nodes: usize, groups: usize) -> Step {
     let (node, group, nth) = (random.below(nodes), random.below(groups), random.below(64));
     Step::Room(match random.below(100) {
@@ -206,6 +225,9 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
     let old = if room_queries { usize::from(random.one_in(5)) } else { nodes };
     let mut schedule = vec![Step::Heal];
     schedule.extend((old..nodes).map(|node| Step::Room(RoomStep::Listen(node))));
+    if room_queries && nodes > 2 && seed % 5 == 3 {
+        schedule.extend(unheard_close(nodes - 1, (seed / 5 % 16) as usize));
+    }
     for _ in 0..steps {
         let draw = if room_queries && random.one_in(3) { draw_room_step } else { draw };
         schedule.push(draw(&mut random, nodes, groups));

@@ -47,6 +47,12 @@ fn a_group_that_fills_as_a_split_heals_is_reported() {
     assert!(run(&Options::new(1_798_323_716)).is_ok());
 }
 
+// Catches: a former witness that lets go of a tenure before the next one has it.
+#[test]
+fn a_crash_while_the_witness_changes_loses_no_vacancy() {
+    assert!(run(&Options::new(1_798_331_742)).is_ok());
+}
+
 /// Returns the seed at which the search starts: one that is known to catch a rare mutation, to save time.
 fn first_seed(mutation: Mutation) -> u64 {
     match mutation {
@@ -55,7 +61,8 @@ fn first_seed(mutation: Mutation) -> u64 {
         Mutation::DirectoryIgnoresPromises => 76,
         Mutation::PlacementNotCompared => 38,
         Mutation::OldFeedApplied => 190,
-        Mutation::VacancyNotChecked => 500,
+        Mutation::OccupiedNotRepeated => 70,
+        Mutation::CutOffReporterKept => 112,
         _ => 1,
     }
 }

@@ -9,7 +9,8 @@
 //! A tenure is on two nodes before `track` returns: on its owner and on its *witness*. The witness is the reporter,
 //! or the next listener if the owner is the reporter. If the reporter fails, the owner sends the tenure to the next
 //! one. If the owner fails, the witness *adopts* the tenure: it makes it an ended tenure of its own. A former
-//! reporter or witness also adopts a tenure that moves away, because the next one may not have it yet.
+//! reporter or witness also adopts a tenure that moves away, because the next one may not have it yet. An owner
+//! that is the reporter would settle that at once, so it keeps its former witness until the next has acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -25,11 +26,13 @@ struct Tenure {
     keepers: [LinkId; 2],
     /// True once a witness has acknowledged the tenure.
     witnessed: bool,
+    /// The former witness, while it is the only other node that certainly has the tenure.
+    former: Option<LinkId>,
 }
 
 impl Tenure {
     fn send(&self, links: &mut Links, group: &Group) {
-        self.keepers.into_iter().for_each(|to| links.mark(to, Topic::Tenure, group));
+        self.keepers.into_iter().chain(self.former).for_each(|to| links.mark(to, Topic::Tenure, group));
     }
 }
 
@@ -58,7 +61,8 @@ impl Tenures {
         let Some(keepers) = links.keepers(group) else { return };
         let witnessed = adopted || keepers[1] == links.me;
         // A new number, because the reporter may be settling the previous tenure.
-        let tenure = Tenure { number: links.next_number(), ended: adopted, keepers, witnessed };
+        let former = self.groups.get(group).and_then(|tenure| tenure.former);
+        let tenure = Tenure { number: links.next_number(), ended: adopted, keepers, witnessed, former };
         tenure.send(links, group);
         self.groups.insert(group.clone(), tenure);
     }
@@ -76,7 +80,12 @@ impl Tenures {
             let keepers = links.keepers(group);
             if keepers != Some(tenure.keepers) {
                 tenure.send(links, group);
+                let former = tenure.former.unwrap_or(tenure.keepers[1]);
                 tenure.keepers = keepers.unwrap_or([links.me; 2]);
+                let [reporter, witness] = tenure.keepers;
+                let is_kept =
+                    reporter == links.me && witness != links.me && ![reporter, witness].contains(&former);
+                tenure.former = is_kept.then_some(former);
                 tenure.send(links, group);
                 if tenure.keepers[1] == links.me && !std::mem::replace(&mut tenure.witnessed, true) {
                     self.released.push(group.clone());
@@ -91,9 +100,12 @@ impl Tenures {
             let Message::Tenure(Notice::Report { number, .. } | Notice::Witness(number)) = message else {
                 continue;
             };
-            let is_awaited =
-                |it: &&mut Tenure| !it.witnessed && (it.keepers[1], it.number) == (from, *number);
-            if let Some(tenure) = self.groups.get_mut(group).filter(is_awaited) {
+            let is_awaited = |it: &&mut Tenure| (it.keepers[1], it.number) == (from, *number);
+            let Some(tenure) = self.groups.get_mut(group).filter(is_awaited) else { continue };
+            if let Some(former) = tenure.former.take() {
+                links.mark(former, Topic::Tenure, group);
+            }
+            if !tenure.witnessed {
                 tenure.witnessed = true;
                 self.released.push(group.clone());
                 if tenure.keepers[0] == links.me {
@@ -114,7 +126,7 @@ impl Tenures {
     }
 
     pub(super) fn poll_notice(&self, links: &Links, to: LinkId, group: &Group) -> Option<Notice> {
-        let Some(&Tenure { number, ended, keepers, witnessed }) = self.groups.get(group) else {
+        let Some(&Tenure { number, ended, keepers, witnessed, former }) = self.groups.get(group) else {
             return Some(Notice::Gone);
         };
         if to == keepers[0] {
@@ -123,7 +135,7 @@ impl Tenures {
         } else if to == keepers[1] {
             Some(Notice::Witness(number))
         } else {
-            Some(Notice::Moved)
+            (former != Some(to)).then_some(Notice::Moved)
         }
     }
 }
