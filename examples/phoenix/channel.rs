@@ -149,7 +149,10 @@ impl Channel {
             (Some(_), false) => return Err(format!("a frame of kind 3 needs a {REALTIME} topic").into()),
         };
         let except = (!self.echo).then(|| client.inbox.id().clone());
-        client.node.publish(Broadcast { topic, event, payload }, self.private, persist, except).await?;
+        client
+            .node
+            .publish(Broadcast { topic, event, payload }, self.private, persist, except, self.ack)
+            .await?;
         Ok(self.ack)
     }
 

@@ -124,7 +124,7 @@ async fn publish(
     for (sent, (broadcast, private, persist)) in batch.into_iter().enumerate() {
         let failed =
             |error| refusal(StatusCode::SERVICE_UNAVAILABLE, format!("after {sent} broadcasts: {error}"));
-        node.publish(broadcast, private, persist, None).await.map_err(failed)?;
+        node.publish(broadcast, private, persist, None, true).await.map_err(failed)?;
     }
     Ok(StatusCode::ACCEPTED)
 }

@@ -74,19 +74,24 @@ impl Node {
         Ok(())
     }
 
-    /// Sends a broadcast to the members of its topic: through the history if it is to be stored.
+    /// Sends a broadcast to the members of its topic: through the history if it is to be stored. Any other waits for
+    /// the nodes' acknowledgements only with `ack`.
     pub(crate) async fn publish(
         &self,
         broadcast: Broadcast,
         private: bool,
         persist: Option<Persist>,
         except: Option<MemberId>,
+        ack: bool,
     ) -> Result<(), Failure> {
         let (group, frame) = (group(&broadcast.topic, private), broadcast.encode(None)?);
         let Some(ttl_secs) = ttl_secs(persist, private)? else {
             let mut options = BroadcastOptions::default();
             options.except = except;
-            self.muster.broadcast_with(group, frame, options).await?;
+            match ack {
+                true => drop(self.muster.broadcast_with(group, frame, options).await?),
+                false => self.muster.publisher().publish_with(group, frame, options).await?,
+            }
             return Ok(());
         };
         let (sent_ms, except) = (now_ms(), except.map(|member| member.to_string()));

@@ -71,6 +71,13 @@ impl Driver {
         minority(&self.majority.stable.lock())
     }
 
+    /// Returns `true` if a former member of the current view may still be running, and has not been given up.
+    #[cfg(feature = "cache")]
+    pub(crate) fn misses_nodes(&self) -> bool {
+        self.update_majority(|_| {});
+        self.majority.absent().iter().any(|peer| !self.gaps.is_dead(peer))
+    }
+
     /// Gives the stable view an input and then the current view, and reports a change of sides.
     pub(super) fn update_majority(&self, input: impl FnOnce(&mut StableView)) {
         let mut change = None;

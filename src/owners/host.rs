@@ -127,7 +127,7 @@ impl Host {
     }
 
     fn read_facts(&self) -> Facts {
-        let me = self.driver.node.me();
+        let (me, has_met) = (self.driver.node.me(), self.table.lock().has_met());
         let (members, is_outvoted) = self.cache.inspect(PartitionId::new(0), |node| node.membership());
         let serves = |peer: &Peer| members.live.contains(peer) && !members.draining.contains(peer);
         let mut placed: BTreeMap<PartitionId, bool> = BTreeMap::new();
@@ -139,11 +139,17 @@ impl Host {
                 );
             });
         }
+        // A member that has just stopped still counts for the cache's majority, until it has left the view.
+        let is_majority =
+            members.voters.shortfall(|name| members.live.iter().any(|it| it.node == *name)).is_none();
         let others = || members.live.iter().filter(|peer| *peer != me);
         let slot = |peer| connection(&self.driver, peer).map(|(slot, _)| slot);
         Facts {
             members: others().map(|peer| (peer.clone(), slot(peer))).collect(),
-            complete: members.complete && members.has_joined,
+            complete: members.complete && (members.missing.is_empty() || is_majority),
+            has_joined: members.has_joined,
+            // After the members, so that it sees every departure that they show.
+            misses_nodes: !has_met && self.driver.misses_nodes(),
             minority: members.minority.is_some(),
             excluded: is_outvoted || self.cache.is_closed() || self.driver.superseded_by().is_some(),
             draining: members.draining.contains(me),

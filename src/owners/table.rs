@@ -15,6 +15,7 @@
 //! * A member that is claiming or owning does not answer "free". Two nodes that ask each other never both succeed.
 //! * A node that is not asked owns nothing. The claimant and all its members are a majority, have the same members,
 //!   and have missed every other node for the takeover delay. That node is then in a minority, and has released.
+//! * A node that has not met the service claims nothing while its scope misses nodes, because those may be its majority.
 //! * A released state is dropped only for a later grant, whose owner has it or has ruled it out.
 //! * Tokens come from a hybrid logical clock, which every report and grant advances.
 //!
@@ -43,8 +44,12 @@ pub(super) struct Facts {
     /// The former members that may still be running, and those among them for which nothing waits.
     pub(super) missing: BTreeSet<Peer>,
     pub(super) given_up: BTreeSet<Peer>,
-    /// True if this node has joined, and knows of each node in the view whether it serves.
+    /// True if this node knows of each node in the view whether it serves, and no vote of a stopped one is needed.
     pub(super) complete: bool,
+    /// True once the nodes have agreed on a view with this one.
+    pub(super) has_joined: bool,
+    /// True if the scope misses a node that may be running. Needed only until this node has met the service.
+    pub(super) misses_nodes: bool,
     pub(super) minority: bool,
     /// True if this node's options are not the cluster's, or another process has taken its name.
     pub(super) excluded: bool,
@@ -110,6 +115,10 @@ pub(super) struct Table {
     vanished: BTreeMap<Peer, Duration>,
     /// True while this node may make and support claims.
     settled: bool,
+    /// True once this node has met an owner, or has ruled out that there is one.
+    has_met: bool,
+    /// The time since which missing nodes have been the only obstacle to that.
+    alone_since: Option<Duration>,
     minority_since: Option<Duration>,
     /// The clock when this node last became the majority by giving nodes up.
     forked_at: u64,
@@ -135,6 +144,8 @@ impl Table {
             members_hash: 0,
             vanished: BTreeMap::new(),
             settled: false,
+            has_met: false,
+            alone_since: None,
             minority_since: None,
             forked_at: 0,
         }
@@ -142,6 +153,10 @@ impl Table {
 
     pub(super) fn facts(&self) -> &Facts {
         &self.facts
+    }
+
+    pub(super) fn has_met(&self) -> bool {
+        self.has_met
     }
 
     pub(super) fn clock(&self, now: Duration) -> u64 {
@@ -182,8 +197,12 @@ impl Table {
 
     /// Returns `true` if this side has been a minority for so long that it presumes the missing nodes dead.
     pub(super) fn should_take_over(&self, now: Duration) -> bool {
+        !self.facts.draining && self.has_waited(self.minority_since, now)
+    }
+
+    fn has_waited(&self, since: Option<Duration>, now: Duration) -> bool {
         let is_over = |since: Duration| since.saturating_add(self.config.minority_grace) <= now;
-        !self.config.require_majority && !self.facts.draining && self.minority_since.is_some_and(is_over)
+        !self.config.require_majority && since.is_some_and(is_over)
     }
 
     /// If an owned partition must be released, returns the time that its running call has left.
@@ -219,7 +238,13 @@ impl Table {
         self.vanished = facts.missing.iter().map(since).collect();
         let have_released = self.breaks(Mutation::NoTakeoverDelay)
             || self.vanished.values().all(|since| since.saturating_add(self.config.takeover_delay) <= now);
-        let settled = facts.complete && !facts.minority && !facts.excluded && have_released;
+        let knows_view = facts.complete && facts.has_joined;
+        self.alone_since = knows_view.then(|| self.alone_since.unwrap_or(now));
+        self.has_met = self.has_met
+            || self.slots.values().any(|slot| slot.latest.is_some())
+            || (knows_view && !facts.misses_nodes)
+            || self.has_waited(self.alone_since, now);
+        let settled = self.has_met && facts.complete && !facts.minority && !facts.excluded && have_released;
         if (settled, &facts) == (self.settled, &self.facts) {
             return false;
         }

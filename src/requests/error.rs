@@ -13,6 +13,12 @@ pub enum ServeError {
         /// The length of the rejected name, in bytes.
         given: usize,
     },
+    /// Names that begin with `muster.` belong to the library.
+    #[error("the handler name {name:?} is reserved; choose one that does not begin with \"muster.\"")]
+    Reserved {
+        /// The rejected name.
+        name: String,
+    },
     /// This node already serves a handler under the name.
     #[error("the handler {name:?} is already served on this node; drop its guard first")]
     AlreadyServed {

@@ -225,7 +225,10 @@ impl Muster {
         F: Fn(Request) -> R + Send + Sync + 'static,
         R: Future<Output: Into<Bytes>> + Send + 'static,
     {
-        serve(self.driver(), name.into(), self.driver().config.max_payload_len, handler)
+        match name.into() {
+            name if name.starts_with("muster.") => Err(ServeError::Reserved { name }),
+            name => serve(self.driver(), name, self.driver().config.max_payload_len, handler),
+        }
     }
 }
 

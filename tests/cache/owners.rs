@@ -370,3 +370,37 @@ async fn bad_input_gets_an_error_that_names_it() {
     ));
     assert!(matches!(a.call_owner("logs", f64::NAN, "", LIMIT).await, Err(CallError::Key(_))));
 }
+
+// Catches: a node that takes itself for the whole service because it was cut off before it met the others.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_cut_off_as_it_begins_to_serve_owns_nothing() {
+    for (require_majority, serves_after) in [(true, Duration::ZERO), (false, 4 * SECOND)] {
+        let mut world = World::new(config().require_majority(require_majority), &["a", "b"]).await;
+        let late = start(&world.network, "c").await;
+        sleep(SECOND).await;
+        world.isolate("c");
+        sleep(serves_after).await;
+        let log = Log("c".into(), world.record.clone());
+        let serving = late.serve_partitions(world.config.clone(), log).unwrap();
+        world.nodes.insert("c", (late, Some(serving)));
+        sleep(if require_majority { 14 } else { 8 } * SECOND).await;
+        assert_eq!(world.owned_by("c"), [0; 0]);
+        world.network.heal_all();
+        sleep(4 * SECOND).await;
+        assert!(!world.owned_by("c").is_empty() && world.record.lock().overlaps == 0);
+    }
+}
+
+// Catches: a joining node that blocks every claim while a link to a node that only calls is down.
+#[tokio::test(start_paused = true)]
+async fn a_node_joins_while_a_caller_lacks_a_link() {
+    let mut world = World::new(config(), &["a", "b"]).await;
+    let caller = start(&world.network, "caller").await;
+    assert!(caller.serve("muster.owners/logs", |_| async { "" }).is_err());
+    sleep(SECOND).await;
+    world.network.cut("caller", "a");
+    sleep(4 * SECOND).await;
+    world.join("c", Duration::ZERO).await;
+    sleep(7 * SECOND).await;
+    assert!(!world.owned_by("c").is_empty() && world.lost().is_empty());
+}
