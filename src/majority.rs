@@ -17,6 +17,9 @@
 //!   side. Two disjoint sets of voters are never both a majority.
 //! * While a new view awaits agreement, a majority is needed of that view too, because other nodes may have made it
 //!   their stable one. This is the joint consensus of Raft.
+//! * Where writes depend on the majority, giving a peer up takes two steps. A member first *nominates* it, and from then
+//!   on also needs a majority of the view without it. It gives the peer up once all members have nominated it. Otherwise
+//!   the lowest name could win a tie in the smaller view, while the others and the returning peer form the old majority.
 //!
 //! A node that joins has not seen the departures, so its peers send it their [`Departures`].
 
@@ -46,12 +49,13 @@ pub(crate) struct Departures {
     pub(crate) stable: Vec<NodeId>,
     pub(crate) absent: Vec<Peer>,
     pub(crate) ended: Vec<Peer>,
+    /// A peer that is also listed as absent has only been nominated.
     pub(crate) given_up: Vec<Peer>,
 }
 
-/// The nodes among which a majority is counted: those of the stable view, and those of the view that would follow it.
+/// The nodes among which a majority is counted: those of the stable view, and those of the views that may follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Voters([BTreeSet<NodeId>; 2]);
+pub(crate) struct Voters([BTreeSet<NodeId>; 3]);
 
 impl Voters {
     pub(crate) fn len(&self) -> usize {
@@ -88,6 +92,10 @@ pub(crate) struct StableView {
     /// The members before the first absence, agreed or not.
     proposed: BTreeSet<NodeId>,
     absent: BTreeMap<Peer, Absence>,
+    /// The peers that this node has nominated, each with the others that have.
+    nominated: BTreeMap<Peer, BTreeSet<Peer>>,
+    /// The view without the nominated peers, which another node may have made its stable one. Empty if there is none.
+    shrunk: BTreeSet<NodeId>,
     /// The number of members before the first absence. A peer's stable view can be smaller.
     former_len: usize,
     /// Oldest first.
@@ -132,7 +140,10 @@ impl StableView {
     fn voters_without(&self, ended: impl Fn(&NodeId) -> bool) -> Voters {
         let away: BTreeSet<&NodeId> = self.absent.keys().map(|peer| &peer.node).collect();
         let counts = |name: &&NodeId| (self.view.contains_key(*name) || away.contains(name)) && !ended(name);
-        Voters([&self.stable, &self.proposed].map(|names| names.iter().filter(counts).cloned().collect()))
+        Voters(
+            [&self.stable, &self.proposed, &self.shrunk]
+                .map(|names| names.iter().filter(counts).cloned().collect()),
+        )
     }
 
     /// Outside the majority, returns the number of voters in the view and the number that a majority needs.
@@ -170,11 +181,13 @@ impl StableView {
     pub(crate) fn departures(&self, to: &Peer, matters: impl Fn(&Peer) -> bool) -> Option<Departures> {
         let gone = |fate| self.with_fate(fate).filter(|peer| *peer != to && matters(peer)).cloned();
         let is_outdated = self.was_given_up(to);
+        let absent: BTreeSet<&Peer> = self.absent.keys().chain(self.nominated.keys()).collect();
+        let given_up = gone(Fate::GivenUp).chain(is_outdated.then(|| to.clone()));
         let departures = Departures {
-            stable: self.stable.iter().filter(|_| is_outdated || !self.absent.is_empty()).cloned().collect(),
-            absent: self.absent.keys().cloned().collect(),
+            stable: self.stable.iter().filter(|_| is_outdated || !absent.is_empty()).cloned().collect(),
+            absent: absent.into_iter().cloned().collect(),
             ended: gone(Fate::Ended).collect(),
-            given_up: gone(Fate::GivenUp).chain(is_outdated.then(|| to.clone())).collect(),
+            given_up: given_up.chain(self.nominated.keys().cloned()).collect(),
         };
         (departures != Departures::default()).then_some(departures)
     }
@@ -224,13 +237,29 @@ impl StableView {
         }
         if self.absent.is_empty() && !(self.disputed && self.was_agreed) {
             self.stable.clone_from(&self.proposed);
+            (self.nominated, self.shrunk) = Default::default();
             self.gone.retain(|(peer, _)| !members.contains(peer));
         }
         self.was_agreed |= !self.disputed && !members.is_empty();
     }
 
-    /// Adds the knowledge of the peer `from`, except about the members. This node is `me`.
-    pub(crate) fn handle_departures(&mut self, me: &Peer, from: &Peer, theirs: Departures, now: Duration) {
+    /// Adds the knowledge of the peer `from`, except about the members. This node is `me`. Returns `true` if it has
+    /// nominated a peer, which it must then tell the others.
+    pub(crate) fn handle_departures(
+        &mut self,
+        me: &Peer,
+        from: &Peer,
+        mut theirs: Departures,
+        now: Duration,
+    ) -> bool {
+        let absent: BTreeSet<&Peer> = theirs.absent.iter().collect();
+        let nominees: Vec<Peer> = theirs.given_up.extract_if(.., |peer| absent.contains(peer)).collect();
+        if self.shrunk.is_empty() && nominees.contains(me) {
+            let names = theirs.stable.iter().chain(absent.iter().chain([&from]).map(|peer| &peer.node));
+            let stays =
+                |name: &&NodeId| !nominees.iter().take(MAX_REMEMBERED).any(|peer| peer.node == **name);
+            self.shrunk = names.take(MAX_REMEMBERED).filter(stays).cloned().collect();
+        }
         let is_outdated =
             theirs.given_up.contains(me) && !self.was_given_up(from) && !theirs.stable.is_empty();
         let away = |peers: Vec<Peer>| -> Vec<Peer> {
@@ -244,17 +273,55 @@ impl StableView {
             self.stable = theirs.stable.into_iter().take(MAX_REMEMBERED).collect();
             self.proposed.clone_from(&self.stable);
         }
+        let before = self.nominated.len();
+        for peer in nominees.iter().filter(|_| !self.was_given_up(from)).collect::<Vec<_>>() {
+            self.nominate(peer);
+            self.nominated.get_mut(peer).map(|others| others.insert(from.clone()));
+        }
+        self.nominated.len() > before
+    }
+
+    /// Like [`StableView::handle_timeout`], but only nominates. Returns `true` if the others must be told.
+    pub(crate) fn nominate_overdue(&mut self, may: bool, now: Duration) -> bool {
+        let overdue = self.take_overdue(may, now);
+        overdue.iter().for_each(|peer| self.nominate(peer));
+        !overdue.is_empty()
+    }
+
+    fn nominate(&mut self, peer: &Peer) {
+        if self.absent.contains_key(peer) && !self.nominated.contains_key(peer) {
+            self.nominated.insert(peer.clone(), BTreeSet::new());
+            let staying = self.members.iter().chain(self.absent.keys());
+            let staying = staying.filter(|peer| !self.nominated.contains_key(*peer));
+            self.shrunk = staying.map(|peer| peer.node.clone()).collect();
+        }
+    }
+
+    /// Gives up the absent peers that all members have nominated, and returns them.
+    pub(crate) fn give_up_nominated(&mut self, me: &Peer) -> Vec<Peer> {
+        let is_unanimous =
+            |others: &BTreeSet<Peer>| self.members.iter().all(|it| it == me || others.contains(it));
+        let ready =
+            self.nominated.iter().filter(|(peer, by)| self.absent.contains_key(*peer) && is_unanimous(by));
+        let ready: Vec<Peer> = ready.filter(|_| self.has_majority()).map(|(peer, _)| peer.clone()).collect();
+        ready.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
+        ready
     }
 
     /// Gives up the peers whose grace period is over if this side `may`, and returns them. Otherwise they get another
     /// grace period.
     pub(crate) fn handle_timeout(&mut self, may: bool, now: Duration) -> Vec<Peer> {
+        let overdue = self.take_overdue(may, now);
+        overdue.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
+        overdue
+    }
+
+    fn take_overdue(&mut self, may: bool, now: Duration) -> Vec<Peer> {
         let mut overdue = Vec::new();
         for (peer, absence) in self.absent.iter_mut().filter(|(_, absence)| absence.due <= now) {
             absence.due = now.saturating_add(self.grace);
             overdue.extend(may.then(|| peer.clone()));
         }
-        overdue.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
         overdue
     }
 
@@ -278,6 +345,7 @@ impl StableView {
 
     pub(crate) fn record(&mut self, peer: &Peer, fate: Fate) {
         self.absent.remove(peer);
+        self.nominated.remove(peer);
         match self.gone.iter_mut().find(|(gone, _)| gone == peer) {
             Some((_, Fate::Ended)) => {}
             Some((_, known)) => *known = fate,

@@ -167,7 +167,9 @@ impl Driver {
 
     pub(super) fn serve_departures(&self, from: &Peer, request: &Bytes) -> Result<Bytes, Declined> {
         let departures: Departures = postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        self.update_majority(|stable| stable.handle_departures(self.node.me(), from, departures, self.now()));
+        self.update_majority(|stable| {
+            _ = stable.handle_departures(self.node.me(), from, departures, self.now())
+        });
         Ok(Bytes::new())
     }
 }

@@ -288,3 +288,9 @@ fn the_majority_loses_nothing_and_reads_nothing_stale() {
     assert!(failed.is_empty(), "{}", failed.join("\n"));
     assert!(increments > 100 * runs as i64);
 }
+
+// Catches: a node that drops an absent voter on its own, just as it is cut off from the others.
+#[test]
+fn a_split_while_a_voter_is_given_up_leaves_one_majority() {
+    assert!(run(1_798_330_743, Rules::all()).is_ok());
+}

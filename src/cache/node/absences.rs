@@ -67,16 +67,26 @@ impl CacheNode {
                 .replicas
                 .iter()
                 .all(|replica| replica.config().is_some_and(|known| all_live(&known.owners)));
-        let may = match self.config.require_majority {
+        if self.config.require_majority {
             // Two nodes that only cannot reach each other must not both drop the other from the voters.
-            true => self.stable.has_majority() && self.stable.is_agreed(),
-            false => self.stable.has_majority() || recovered,
-        };
-        let given_up = self.stable.handle_timeout(may, now);
-        if !given_up.is_empty() {
-            self.share_departures(None, &given_up);
+            let may = self.stable.has_majority() && self.stable.is_agreed();
+            let has_nominated = self.stable.nominate_overdue(may, now);
+            self.follow_nominations(has_nominated);
+        } else {
+            let given_up = self.stable.handle_timeout(self.stable.has_majority() || recovered, now);
+            if !given_up.is_empty() {
+                self.share_departures(None, &given_up);
+            }
         }
         self.members_changed(now);
+    }
+
+    /// Gives up the peers that all participants have nominated, and tells them of that and of new nominations.
+    fn follow_nominations(&mut self, has_nominated: bool) {
+        let given_up = self.stable.give_up_nominated(&self.me);
+        if has_nominated || !given_up.is_empty() {
+            self.share_departures(None, &given_up);
+        }
     }
 
     /// Gives up all absent participants, which makes this side the majority.
@@ -91,7 +101,8 @@ impl CacheNode {
 
     pub(super) fn handle_departures(&mut self, from: &Peer, departures: Departures, now: Duration) {
         if !self.closed && self.peers.opening_of(from).is_some() {
-            self.stable.handle_departures(&self.me, from, departures, now);
+            let has_nominated = self.stable.handle_departures(&self.me, from, departures, now);
+            self.follow_nominations(has_nominated);
             self.members_changed(now);
             self.settle(now);
         }
