@@ -124,8 +124,8 @@ struct World {
     publishes: RefCell<HashMap<Bytes, Range<Duration>>>,
     /// The group and the time of each clear that may have been applied, and whether it was acknowledged.
     clears: RefCell<Vec<(usize, Range<Duration>, bool)>>,
-    /// By node and payload, the start of each removal that has found its message.
-    removed_on: RefCell<HashMap<(usize, Bytes), Duration>>,
+    /// By process and payload, the start of each removal that has found its message.
+    removed_on: RefCell<HashMap<(String, Bytes), Duration>>,
     /// The faults and the results of the publishes, for the report of a failure.
     log: RefCell<Vec<String>>,
     began: Instant,
@@ -339,11 +339,11 @@ impl World {
         loop {
             let position = self.ledgers[group].borrow().clients[number].position();
             let start = Start::After(position.to_string().parse().unwrap());
-            if let Some((home, history)) = self.running_from(node)
+            if let Some((_, history)) = self.running_from(node)
                 && let Ok(mut subscription) = history.subscribe(GROUPS[group], start).await
             {
                 while let Some(event) = subscription.recv().await {
-                    self.check_received(home, group, &event);
+                    self.check_received(&history, group, &event);
                     self.ledgers[group].borrow_mut().clients[number].events.push(event);
                     if self.scenario.has_edits() && !self.quiet.get() && dice.below(20) == 0 {
                         // Messages wait in the buffers meanwhile.

@@ -36,7 +36,7 @@ impl World {
             GROUPS[group], NAMES[node]
         ));
         if result == Ok(true) {
-            self.removed_on.borrow_mut().insert((node, payload.clone()), began);
+            self.removed_on.borrow_mut().insert((process(history), payload.clone()), began);
         }
         self.ledgers[group].borrow_mut().removed.extend(result.is_ok().then_some(payload));
     }
@@ -63,9 +63,11 @@ impl World {
 
     /// Records a message that a subscriber receives after its own node has removed it. A change of the network can
     /// put the node on a side that has not seen the removal.
-    pub(super) fn check_received(&self, node: usize, group: usize, event: &HistoryEvent) {
+    pub(super) fn check_received(&self, history: &History, group: usize, event: &HistoryEvent) {
         let HistoryEvent::Message(message) = event else { return };
-        let Some(began) = self.removed_on.borrow().get(&(node, message.payload().clone())).copied() else {
+        let Some(began) =
+            self.removed_on.borrow().get(&(process(history), message.payload().clone())).copied()
+        else {
             return;
         };
         if !self.scenario.is_about_splits() || self.disturbed.get() + Duration::from_secs(4) < began {
@@ -87,4 +89,9 @@ impl World {
             }
         }
     }
+}
+
+/// Names the node with its incarnation: a crashed process's buffers do not see its successor's removals.
+fn process(history: &History) -> String {
+    format!("{history:?}")
 }
