@@ -2,6 +2,8 @@
 
 mod edits;
 mod faults;
+#[cfg(feature = "testing")]
+mod old_node;
 mod quiet;
 mod splits;
 
