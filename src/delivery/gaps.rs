@@ -214,6 +214,11 @@ impl Gaps {
         self.beyond_split().filter(is_told).collect()
     }
 
+    /// Returns true if the session with `peer` has ended without a last report or a goodbye.
+    pub(crate) fn has_vanished(&self, peer: &Peer) -> bool {
+        self.absent.contains_key(peer)
+    }
+
     pub(crate) fn is_dead(&self, peer: &Peer) -> bool {
         self.absent.get(peer).is_some_and(|absent| absent.stage == Stage::Dead)
     }

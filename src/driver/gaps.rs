@@ -65,6 +65,10 @@ impl GapTracker {
         self.core.lock().is_dead(peer)
     }
 
+    pub(super) fn has_vanished(&self, peer: &Peer) -> bool {
+        self.core.lock().has_vanished(peer)
+    }
+
     pub(super) fn handle_minority(&self, absent: Vec<Peer>) {
         let mut core = self.core.lock();
         core.handle_minority(absent);

@@ -95,9 +95,8 @@ impl Driver {
             let reason = minority(&stable).filter(|_| !self.is_stopped());
             let lost = reason.is_some();
             // The nodes disagree for as long as one of them reaches an absent peer.
-            let may_run = lost || !stable.is_agreed();
-            let absent: Vec<Peer> =
-                stable.absent().filter(|_| may_run).map(|(peer, _)| peer.clone()).collect();
+            let may_run = |peer: &&Peer| lost || (!stable.is_agreed() && self.gaps.has_vanished(peer));
+            let absent: Vec<Peer> = stable.absent().map(|(peer, _)| peer).filter(may_run).cloned().collect();
             self.majority.cut_off.store(!absent.is_empty(), Ordering::Release);
             self.gaps.handle_minority(absent.clone());
             let changed = self.majority.lost.swap(lost, Ordering::AcqRel) != lost && !self.is_stopped();
