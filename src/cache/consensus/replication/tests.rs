@@ -326,7 +326,7 @@ fn tombstones_expire() {
     }
     let held = |net: &Net| [0, 1].map(|node| net.copy(node).store().tombstones());
     let many = held(&net);
-    assert!(many.iter().all(|held| (100..2_000).contains(held)), "{many:?}");
+    assert!(many[0] == many[1] && (50..200).contains(&many[0]), "{many:?} in an eighth of the partition");
     assert!(net.copy(0).store().is_empty());
     net.wait(19_000);
     assert_eq!(held(&net), many, "a tombstone that fits is kept for its TTL");
