@@ -282,6 +282,7 @@ impl StableView {
     }
 
     /// Like [`StableView::handle_timeout`], but only nominates. Returns `true` if the others must be told.
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches nominate"))]
     pub(crate) fn nominate_overdue(&mut self, may: bool, now: Duration) -> bool {
         let overdue = self.take_overdue(may, now);
         overdue.iter().for_each(|peer| self.nominate(peer));
@@ -298,6 +299,7 @@ impl StableView {
     }
 
     /// Gives up the absent peers that all members have nominated, and returns them.
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches nominate"))]
     pub(crate) fn give_up_nominated(&mut self, me: &Peer) -> Vec<Peer> {
         let is_unanimous =
             |others: &BTreeSet<Peer>| self.members.iter().all(|it| it == me || others.contains(it));
