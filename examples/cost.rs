@@ -1,4 +1,4 @@
-//! A workload for profiling the CPU cost of a broadcast or a cache put.
+//! A workload for profiling the CPU cost of a broadcast, a cache put or a history message.
 //!
 //! All nodes run on one thread and communicate over loopback TCP. The number of operations is fixed by the
 //! arguments, so the difference between two runs excludes the cost of starting up. See
@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Arg, Command, value_parser};
 use muster_router::cache::{CacheConfig, Term, WriteMode};
+use muster_router::history::Start;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::tcp::TcpTransport;
 use muster_router::{Group, Muster, Status, record};
@@ -33,7 +34,7 @@ fn command() -> Command {
     let number = |name: &'static str| Arg::new(name).value_parser(value_parser!(usize));
     Command::new("cost").about("Runs broadcasts or cache puts on one thread, for a profiler.").args([
         Arg::new("workload")
-            .value_parser(["broadcasts", "puts"])
+            .value_parser(["broadcasts", "puts", "lone-broadcasts", "lone-publishes"])
             .default_value("broadcasts")
             .help("Operation to run"),
         number("count").default_value("400").help("Operations per caller"),
@@ -57,6 +58,16 @@ async fn main() {
             let nodes = start(&["a", "b"]).await;
             began = Instant::now();
             puts(&nodes, per_caller).await
+        }
+        "lone-broadcasts" => {
+            let nodes = start(&["a", "b", "c", "d", "e", "f"]).await;
+            began = Instant::now();
+            lone_broadcasts(&nodes, per_caller).await
+        }
+        "lone-publishes" => {
+            let nodes = start(&["a", "b", "c"]).await;
+            began = Instant::now();
+            lone_publishes(&nodes, per_caller).await
         }
         other => unreachable!("clap accepted the workload {other:?}"),
     };
@@ -139,4 +150,45 @@ async fn puts(nodes: &[Muster], per_caller: usize) -> usize {
         });
     }
     callers.join_all().await.len() * per_caller
+}
+
+/// Broadcasts `count` times, one at a time and from changing nodes, to 300 groups with a mailbox on each of two nodes.
+async fn lone_broadcasts(nodes: &[Muster], count: usize) -> usize {
+    let groups: Vec<Group> = (0..300).map(|number| format!("room{number}").into()).collect();
+    for (number, group) in groups.iter().enumerate() {
+        for holder in [number, number + 1 + number / nodes.len() % (nodes.len() - 1)] {
+            let mut mailbox = nodes[holder % nodes.len()].subscribe(group.clone()).await.unwrap();
+            tokio::spawn(async move { while mailbox.recv().await.is_some() {} });
+        }
+    }
+    let payload = bytes::Bytes::from(vec![b'.'; PAYLOAD_BYTES]);
+    for number in 0..count {
+        let (origin, group) = (&nodes[number / 7 % nodes.len()], &groups[number % groups.len()]);
+        origin.broadcast(group.clone(), payload.clone()).await.unwrap();
+    }
+    count
+}
+
+/// Publishes `count` messages, one at a time and from changing nodes, to 100 groups of a history that have a
+/// subscriber on each of two nodes.
+async fn lone_publishes(nodes: &[Muster], count: usize) -> usize {
+    let histories = futures_util::future::try_join_all(nodes.iter().map(|node| node.history("cost")));
+    let histories = histories.await.unwrap();
+    for history in &histories {
+        history.until_ready(TIMEOUT).await.unwrap();
+    }
+    let groups: Vec<Group> = (0..100).map(|number| format!("room{number}").into()).collect();
+    for (number, group) in groups.iter().enumerate() {
+        for holder in [number, number + 1] {
+            let history = &histories[holder % nodes.len()];
+            let mut subscription = history.subscribe(group.clone(), Start::Now).await.unwrap();
+            tokio::spawn(async move { while subscription.recv().await.is_some() {} });
+        }
+    }
+    let payload = bytes::Bytes::from(vec![b'.'; PAYLOAD_BYTES]);
+    for number in 0..count {
+        let (origin, group) = (&histories[number / 7 % nodes.len()], &groups[number % groups.len()]);
+        origin.publish(group.clone(), payload.clone()).await.unwrap();
+    }
+    count
 }
