@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 
 use super::driver::{command, poll, release, wait};
+use super::node::Removal;
 use super::queries::until_answered;
 use super::types::{
     Count, EntryId, MAX_KEY_LEN, MAX_LEAVE_DELAY, MAX_META_LEN, PresenceError, PresenceEvent, Record,
@@ -127,13 +128,25 @@ impl Tracked {
         let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
         command(&driver, |node| node.update(&self.group, self.id.number, meta))
     }
+
+    /// Removes the entry as a drop does, but watchers skip their [leave delay](crate::guide::presence#leave-delay).
+    ///
+    /// Call it when a user leaves on purpose, and drop the guard when a connection is lost.
+    pub fn leave_now(mut self) {
+        self.remove(Removal::Immediate);
+    }
+
+    /// Does nothing the second time.
+    fn remove(&mut self, removal: Removal) {
+        if let Some(driver) = std::mem::take(&mut self.driver).upgrade() {
+            release(&driver, self.id.number, |node| node.untrack(&self.group, self.id.number, removal));
+        }
+    }
 }
 
 impl Drop for Tracked {
     fn drop(&mut self) {
-        if let Some(driver) = self.driver.upgrade() {
-            release(&driver, self.id.number, |node| node.untrack(&self.group, self.id.number));
-        }
+        self.remove(Removal::Delayed);
     }
 }
 

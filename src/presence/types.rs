@@ -64,15 +64,21 @@ impl Record {
 }
 
 /// One presence of a key in a group, such as one browser tab of a user. Cloning copies no bytes.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Eq)]
 pub struct Entry {
     id: EntryId,
     pub(crate) record: Record,
+    pub(crate) previous: Option<Record>,
 }
 
 impl Entry {
     pub(crate) fn new(owner: &Peer, number: u64, record: Record) -> Self {
-        Self { id: EntryId { owner: owner.clone(), number }, record }
+        Self { id: EntryId { owner: owner.clone(), number }, record, previous: None }
+    }
+
+    /// Returns the event that replaces `previous` with this entry.
+    pub(crate) fn into_update(self, previous: Record) -> PresenceEvent {
+        PresenceEvent::Update { entry: Self { previous: Some(previous), ..self } }
     }
 
     /// Returns the id, which tells the entries of one key apart.
@@ -90,9 +96,22 @@ impl Entry {
         &self.record.meta
     }
 
+    /// Returns the metadata that a [`PresenceEvent::Update`] replaces, as its watcher last saw it.
+    ///
+    /// It is `None` for an entry from any other source, and comparisons of entries ignore it.
+    pub fn previous_meta(&self) -> Option<&[u8]> {
+        self.previous.as_ref().map(|previous| &*previous.meta)
+    }
+
     /// Returns the node that tracks the entry.
     pub fn node(&self) -> &NodeId {
         &self.id.owner.node
+    }
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id && self.record == other.record
     }
 }
 
@@ -159,6 +178,8 @@ pub struct WatchOptions {
 impl WatchOptions {
     /// Keeps a key's last entry for this long after it has left, so that a user who reconnects stays online.
     ///
+    /// [`Tracked::leave_now`](super::Tracked::leave_now) skips the delay.
+    ///
     /// Choose a little more than a client needs to reconnect. Range: up to [`MAX_LEAVE_DELAY`]. Default: zero.
     pub fn leave_delay(mut self, delay: Duration) -> Self {
         self.leave_delay = delay;
@@ -197,7 +218,7 @@ pub enum PresenceEvent {
     },
     /// The metadata of an entry has changed.
     Update {
-        /// The entry, with its new metadata.
+        /// The entry, with its new metadata and its [previous one](Entry::previous_meta).
         entry: Entry,
     },
     /// An entry's guard was dropped, or its node has left the cluster.

@@ -95,6 +95,9 @@ enum Step {
     },
     Update(usize),
     Untrack(usize),
+    /// Removes an entry with `leave_now` if it has the key `k2`, and like `Untrack` otherwise. So the leave delay of the
+    /// other keys is checked without exception.
+    LeaveNow(usize),
     Watch {
         node: usize,
         group: usize,
@@ -190,7 +193,8 @@ fn draw(random: &mut Random, nodes: usize, groups: usize) -> Step {
     match random.below(100) {
         0..12 => Step::Track { node: a, group, key: nth % 3 },
         12..16 => Step::Update(nth),
-        16..23 => Step::Untrack(nth),
+        16..19 => Step::Untrack(nth),
+        19..23 => Step::LeaveNow(nth),
         23..35 => Step::Watch { node: a, group },
         35..43 => Step::Unwatch(nth),
         43..47 => Step::Read(nth),

@@ -47,7 +47,8 @@ impl Roster {
                     assert_eq!(self.entries.insert(entry.id().clone(), entry), None, "a second join");
                 }
                 PresenceEvent::Update { entry } => {
-                    self.entries.insert(entry.id().clone(), entry).expect("an update without a join");
+                    let old = self.entries.insert(entry.id().clone(), entry.clone());
+                    assert_eq!(entry.previous_meta(), Some(old.expect("an update without a join").meta()));
                 }
                 PresenceEvent::Leave { entry, .. } => {
                     assert_eq!(self.entries.remove(entry.id()), Some(entry), "a leave without a join");
@@ -112,6 +113,21 @@ async fn a_watcher_gets_a_snapshot_and_then_diffs() {
     assert_eq!(next(&mut watcher).await, "leave ada@b typing last=true");
     c.shutdown().await;
     assert_eq!(next(&mut watcher).await, "None");
+}
+
+// Catches: an update that names a version which its watcher never saw, and an entry that differs from the listed one.
+#[tokio::test(start_paused = true)]
+async fn an_update_has_the_metadata_that_its_watcher_last_saw() {
+    let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
+    let ada = a.track("room", "ada", "seen").await.unwrap();
+    let mut watcher = b.presence("room").watch().await.unwrap();
+    assert_eq!(next(&mut watcher).await, r#"["ada@a seen"]"#);
+    ada.update("coalesced").unwrap();
+    ada.update("new").unwrap();
+    let Some(PresenceEvent::Update { entry }) = watcher.recv().await else { panic!("expected an update") };
+    assert_eq!((entry.previous_meta(), entry.meta()), (Some(&b"seen"[..]), &b"new"[..]));
+    let listed = b.presence("room").list().await.unwrap().entries;
+    assert_eq!((&listed[0], listed[0].previous_meta()), (&entry, None));
 }
 
 // Catches: a list that is answered from a replica, or a track that returns before its directory knows.

@@ -49,7 +49,7 @@ impl DelayedView {
         if self.watchers == 0 { Some(self.idle_until) } else { self.deadlines.first().map(|(due, _)| *due) }
     }
 
-    /// Handles a diff of the replica.
+    /// Handles a diff of the replica. A zero `delay` reports a leave at once.
     pub(super) fn handle_diff(&mut self, links: &Links, delay: Duration, diff: PresenceEvent) {
         match diff {
             PresenceEvent::Leave { entry, .. } if self.unconfirmed.contains_key(entry.key()) => {
@@ -58,15 +58,15 @@ impl DelayedView {
             PresenceEvent::Join { entry, .. } if self.unconfirmed.contains_key(entry.key()) => {
                 if self.unconfirmed.get(entry.key()).is_some_and(|old| old.id() != entry.id()) {
                     self.push(links, PresenceEvent::Join { entry, first: false });
-                } else if self.unconfirmed.remove(entry.key()).is_some_and(|old| old != entry) {
-                    self.push(links, PresenceEvent::Update { entry });
+                } else if let Some(old) = self.unconfirmed.remove(entry.key()).filter(|old| *old != entry) {
+                    self.push(links, entry.into_update(old.record));
                 }
             }
             PresenceEvent::Leave { entry, last: true } => self.hold(links, entry, delay),
             PresenceEvent::Join { entry, first: true } => match self.release(entry.key()) {
                 None => self.push(links, PresenceEvent::Join { entry, first: true }),
                 Some(old) if old == entry => {}
-                Some(old) if old.id() == entry.id() => self.push(links, PresenceEvent::Update { entry }),
+                Some(old) if old.id() == entry.id() => self.push(links, entry.into_update(old.record)),
                 Some(old) => {
                     self.push(links, PresenceEvent::Join { entry, first: false });
                     self.push(links, PresenceEvent::Leave { entry: old, last: false });

@@ -20,7 +20,7 @@ fn batches() {
     ];
     assert_covers::<Message>(
         &messages,
-        &["Peers", "Ask", "Reply", "Listening", "Tenure", "Settled", "Repeat"],
+        &["Peers", "Ask", "Reply", "Listening", "Tenure", "Settled", "Repeat", "Leaves"],
     );
     let batch = |message| Batch { seq: 300, promise: Some(9), messages: vec![("g".into(), message)] };
     check_postcard("presence", &messages.map(batch));

@@ -34,7 +34,7 @@ impl Log {
         use PresenceEvent::{Join, Leave, Update};
         let (Join { entry, .. } | Update { entry } | Leave { entry, .. }) = &event else { return };
         if self.readers > 0 {
-            let bytes = size_of::<Diff>() + entry.record.len();
+            let bytes = size_of::<Diff>() + entry.record.len() + entry.previous_meta().map_or(0, <[u8]>::len);
             self.diffs.push_back(Diff { event, bytes, unread: self.readers });
             self.bytes += bytes;
             self.trim(max_bytes);

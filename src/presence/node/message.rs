@@ -70,6 +70,13 @@ pub(crate) enum Message {
     Settled(u64),
     /// The sender reported groups as vacated before it knew the receiver's present rank. Has no group.
     Repeat,
+    /// The same as `Changes`, and the entries in `left` are removed without a leave delay.
+    Leaves {
+        id: u64,
+        changes: Vec<(u64, Option<Record>)>,
+        left: Vec<u64>,
+        synced: Option<u64>,
+    },
 }
 
 /// A node's fitness to report group events. The nodes of the highest rank share the groups.
@@ -195,7 +202,8 @@ impl Message {
                 let unpromised = answer.as_ref().and_then(|answer| answer.unpromised.as_ref());
                 (owners.len() + unpromised.map_or(0, Vec::len)) * ID_BYTES
             }
-            Self::Changes { changes, .. } => changes.iter().map(|(_, it)| change_len(it.as_ref())).sum(),
+            Self::Changes { changes, .. } => changes_len(changes),
+            Self::Leaves { changes, left, .. } => changes_len(changes) + left.len() * change_len(None),
             Self::Register | Self::Unregister | Self::Watch(_) | Self::Unwatch => 0,
             Self::Subscribe { .. } | Self::Unsubscribe => 0,
             Self::Peers(_, peers) => peers.iter().map(peer_len).sum(),
@@ -231,6 +239,10 @@ pub(super) fn change_len(record: Option<&Record>) -> usize {
     OVERHEAD_BYTES + record.map_or(0, |record| record.len())
 }
 
+fn changes_len(changes: &[(u64, Option<Record>)]) -> usize {
+    changes.iter().map(|(_, record)| change_len(record.as_ref())).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -241,7 +253,7 @@ mod tests {
         let (owner, second) = (crate::golden::peer("a"), Duration::new(1, 2));
         let found = Found::new(Entry::new(&owner, 3, Record::new("k".into(), [7].into())), Some(second));
         let page = Reply::Entries { entries: vec![found], next: Some(Question::Count) };
-        let samples: [(Message, &[u8]); 18] = [
+        let samples: [(Message, &[u8]); 19] = [
             (Message::Peers(1, vec![owner]), b"\x08\x01\x01\x01a\xac\x02"),
             (Message::Ask(5, Question::Nodes { placement: 2, watchers: true }), b"\x09\x05\x00\x02\x01"),
             (Message::Ask(5, Question::Count), b"\x09\x05\x01"),
@@ -266,6 +278,10 @@ mod tests {
             (Message::Tenure(Notice::Gone), b"\x0c\x03"),
             (Message::Settled(3), b"\x0d\x03"),
             (Message::Repeat, b"\x0e"),
+            (
+                Message::Leaves { id: 5, changes: vec![(6, None)], left: vec![7], synced: Some(1) },
+                b"\x0f\x05\x01\x06\x00\x01\x07\x01\x01",
+            ),
         ];
         for (message, bytes) in samples {
             assert_eq!(postcard::to_allocvec(&message).unwrap(), bytes);

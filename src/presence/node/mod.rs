@@ -109,6 +109,13 @@ pub(crate) enum Effect {
     Deadline,
 }
 
+/// Whether the watchers' leave delays apply to the removal of an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Removal {
+    Delayed,
+    Immediate,
+}
+
 /// The presence state of one node. Its methods are commands of the application, `handle_*` inputs and
 /// `poll_*` outputs. The caller drains [`Node::poll_effects`] after each.
 #[derive(Debug)]
@@ -174,8 +181,8 @@ impl Node {
         self.owner.update(&mut self.links, group, number, meta);
     }
 
-    pub(crate) fn untrack(&mut self, group: &Group, number: u64) {
-        self.owner.remove(&mut self.links, group, number);
+    pub(crate) fn untrack(&mut self, group: &Group, number: u64, removal: Removal) {
+        self.owner.remove(&mut self.links, group, number, removal);
         if self.owner.count(group) == 0 {
             self.tenures.end(&mut self.links, group);
         }
@@ -345,7 +352,12 @@ impl Node {
                 self.replica(group, |it, links| it.handle_owners(links, from, owners, answer.as_ref()));
             }
             Message::Changes { id, changes, synced } => {
-                self.replica(group, |it, links| it.handle_changes(links, (from, *id), changes, *synced));
+                self.replica(group, |it, links| it.handle_changes(links, (from, *id), changes, &[], *synced));
+            }
+            Message::Leaves { id, changes, left, synced } => {
+                self.replica(group, |it, links| {
+                    it.handle_changes(links, (from, *id), changes, left, *synced)
+                });
             }
             Message::Peers(placement, peers) => links.handle_peers(from, *placement, peers),
             Message::Ask(id, question) => {

@@ -9,7 +9,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use super::link_map::LinkMap;
 use super::links::{Link, LinkId, Links, Topic};
 use super::message::{Found, Message, Question, Reply, change_len};
-use super::{Effect, Mutation};
+use super::{Effect, Mutation, Removal};
 use crate::presence::types::{Entry, Record};
 use crate::types::{Group, NodeId};
 
@@ -19,8 +19,8 @@ struct Feed {
     id: u64,
     /// The entries from this number on have not been sent.
     cursor: u64,
-    /// The sent entries that were updated or removed since.
-    dirty: BTreeSet<u64>,
+    /// The sent entries that were updated or removed since. An update counts as `Delayed`.
+    dirty: BTreeMap<u64, Removal>,
     /// The round to confirm once nothing is left to send.
     round: Option<u64>,
 }
@@ -107,7 +107,7 @@ impl Owner {
             owned.visible = links.breaks(Mutation::VisibleBeforeAck);
             links.mark(directory, Topic::Registration, &group);
         }
-        owned.changed(links, &group, number);
+        owned.changed(links, &group, number, Removal::Delayed);
         group
     }
 
@@ -117,21 +117,21 @@ impl Owner {
             return;
         };
         *record = Record::new(record.key.clone(), meta);
-        owned.changed(links, group, number);
+        owned.changed(links, group, number, Removal::Delayed);
     }
 
     pub(super) fn remove_all(&mut self, links: &mut Links) {
         let numbers = |owned: &OwnedGroup| owned.entries.keys().copied().collect::<Vec<_>>();
         let all: Vec<_> = self.groups.iter().map(|(group, owned)| (group.clone(), numbers(owned))).collect();
         for (group, numbers) in all {
-            numbers.into_iter().for_each(|number| self.remove(links, &group, number));
+            numbers.into_iter().for_each(|number| self.remove(links, &group, number, Removal::Delayed));
         }
     }
 
-    pub(super) fn remove(&mut self, links: &mut Links, group: &Group, number: u64) {
+    pub(super) fn remove(&mut self, links: &mut Links, group: &Group, number: u64, removal: Removal) {
         let Some(owned) = self.groups.get_mut(group) else { return };
         owned.entries.remove(&number);
-        owned.changed(links, group, number);
+        owned.changed(links, group, number, removal);
         if let Some(directory) = owned.directory.take_if(|_| owned.entries.is_empty()) {
             owned.visible = false;
             self.registered.remove(group);
@@ -226,28 +226,35 @@ impl Owner {
     ) -> Option<Message> {
         let OwnedGroup { entries, feeds, .. } = self.groups.get_mut(group)?;
         let feed = feeds.get_mut(to)?;
-        let (mut changes, mut bytes) = (Vec::new(), 0);
+        let knows_leaves = links.all.get(&to).is_some_and(|link| link.room_queries == Some(true));
+        let (mut changes, mut left, mut bytes) = (Vec::new(), Vec::new(), 0);
         while bytes < budget {
             // Joins go first, so that a key whose entry is replaced does not appear to leave.
-            let number = match entries.range(feed.cursor..).next() {
+            let (number, removal) = match entries.range(feed.cursor..).next() {
                 Some((number, _)) => {
                     feed.cursor = number + 1;
-                    *number
+                    (*number, Removal::Delayed)
                 }
                 None => match feed.dirty.pop_first() {
-                    Some(number) => number,
+                    Some(dirty) => dirty,
                     None => break,
                 },
             };
             let record = entries.get(&number);
             bytes += change_len(record);
-            changes.push((number, record.cloned()));
+            match removal {
+                Removal::Immediate if knows_leaves => left.push(number),
+                Removal::Immediate | Removal::Delayed => changes.push((number, record.cloned())),
+            }
         }
         let more = !feed.dirty.is_empty() || entries.range(feed.cursor..).next().is_some();
         if more {
             links.mark(to, Topic::Changes, group);
         }
         let synced = feed.round.take_if(|_| !more || links.breaks(Mutation::SyncedEarly));
+        if !left.is_empty() {
+            return Some(Message::Leaves { id: feed.id, changes, left, synced });
+        }
         (synced.is_some() || !changes.is_empty()).then_some(Message::Changes { id: feed.id, changes, synced })
     }
 }
@@ -257,10 +264,10 @@ impl OwnedGroup {
         self.entries.is_empty() && self.feeds.is_empty()
     }
 
-    fn changed(&mut self, links: &mut Links, group: &Group, number: u64) {
+    fn changed(&mut self, links: &mut Links, group: &Group, number: u64, removal: Removal) {
         for (to, feed) in self.feeds.iter_mut() {
             if number < feed.cursor {
-                feed.dirty.insert(number);
+                feed.dirty.insert(number, removal);
             }
             links.mark(*to, Topic::Changes, group);
         }

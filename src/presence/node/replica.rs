@@ -17,7 +17,7 @@ use super::link_map::LinkMap;
 use super::links::{LinkId, Links, Topic};
 use super::log::Log;
 use super::message::{Answer, Lookup, Message};
-use super::{Effect, Mutation};
+use super::{Effect, Mutation, Removal};
 use crate::presence::types::{Count, Entry, PresenceEvent, Record, Snapshot};
 use crate::types::{Group, NodeId, Peer};
 
@@ -298,6 +298,7 @@ impl Replica {
         links: &mut Links,
         (from, id): (LinkId, u64),
         changes: &[(u64, Option<Record>)],
+        left: &[u64],
         synced: Option<u64>,
     ) {
         let is_current = |source: &&mut Source| source.id == id || links.breaks(Mutation::OldFeedApplied);
@@ -307,7 +308,11 @@ impl Replica {
             (source.synced, source.loaded) = (source.synced.max(round), true);
         }
         let is_confirmed = synced.is_some() && !source.is_awaited();
-        changes.iter().for_each(|(number, record)| self.apply(links, from, *number, record.clone()));
+        // Before the other removals, so that a dropped entry of the same key is its last and keeps the delay.
+        let (before, after) = changes.split_at(changes.iter().take_while(|it| it.1.is_some()).count());
+        before.iter().for_each(|(number, it)| self.apply(links, from, *number, it.clone(), Removal::Delayed));
+        left.iter().for_each(|number| self.apply(links, from, *number, None, Removal::Immediate));
+        after.iter().for_each(|(number, it)| self.apply(links, from, *number, it.clone(), Removal::Delayed));
         if is_confirmed {
             self.drop_unconfirmed(links, from);
         }
@@ -327,7 +332,7 @@ impl Replica {
         }
         let numbers = self.sources.get(gone).into_iter().flat_map(|source| source.entries.keys().copied());
         for number in numbers.collect::<Vec<_>>() {
-            self.apply(links, gone, number, None);
+            self.apply(links, gone, number, None, Removal::Delayed);
         }
         self.sources.remove(gone);
         self.drop_unconfirmed(links, gone);
@@ -386,7 +391,14 @@ impl Replica {
     }
 
     /// Sets or removes one entry, and logs the difference if there is one.
-    fn apply(&mut self, links: &mut Links, from: LinkId, number: u64, record: Option<Record>) {
+    fn apply(
+        &mut self,
+        links: &mut Links,
+        from: LinkId,
+        number: u64,
+        record: Option<Record>,
+        removal: Removal,
+    ) {
         let Some(Source { peer, entries, .. }) = self.sources.get_mut(from) else { return };
         let entry = |record| Entry::new(peer, number, record);
         let event = match (entries.get_mut(&number), record) {
@@ -394,8 +406,8 @@ impl Replica {
             (Some(old), Some(new)) if old.meta == new.meta => return,
             (Some(old), Some(new)) => {
                 // The key stays, so that `keys` is right whatever the peer sends.
-                *old = Record::new(old.key.clone(), new.meta.clone());
-                PresenceEvent::Update { entry: entry(old.clone()) }
+                let new = Record::new(old.key.clone(), new.meta.clone());
+                entry(new.clone()).into_update(std::mem::replace(old, new))
             }
             (None, Some(new)) => {
                 let count = self.keys.entry(new.key.clone()).or_default();
@@ -415,7 +427,10 @@ impl Replica {
                 PresenceEvent::Leave { entry: entry(old), last }
             }
         };
-        self.views.iter_mut().for_each(|(delay, view)| view.handle_diff(links, *delay, event.clone()));
+        let is_delayed = removal == Removal::Delayed || links.breaks(Mutation::ImmediateLeaveDelayed);
+        for (delay, view) in &mut self.views {
+            view.handle_diff(links, if is_delayed { *delay } else { Duration::ZERO }, event.clone());
+        }
         self.log.push(event, links.settings.log_bytes);
         self.wake(links);
     }

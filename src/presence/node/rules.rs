@@ -67,6 +67,8 @@ mutations! {
         CutOffReporterKept,
         /// A new view ignores the entries of a silent owner that other nodes still have.
         SilentOwnerNotRecalled,
+        /// A view delays the leave of an entry that was removed with `leave_now`.
+        ImmediateLeaveDelayed,
     }
 
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Input, peer};
 use crate::presence::node::message::{Batch, Question};
-use crate::presence::node::{LinkId, Node, Settings, link_id};
+use crate::presence::node::{LinkId, Node, Removal, Settings, link_id};
 use crate::presence::{Entry, EntryId, PresenceEvent, Record};
 use crate::types::{Group, Peer};
 
@@ -90,7 +90,13 @@ impl Harness {
                 node.handle_tick();
             }
             10 => self.entries.push(node.track(group, Record::new("k".into(), [command].into()))),
-            11 => self.entries.pop().into_iter().for_each(|(group, number)| node.untrack(&group, number)),
+            11 => {
+                let removal = if command & 16 == 0 { Removal::Delayed } else { Removal::Immediate };
+                self.entries
+                    .pop()
+                    .into_iter()
+                    .for_each(|(group, number)| node.untrack(&group, number, removal));
+            }
             12 if self.watchers.len() < 8 => {
                 let number = node.watch(&group, Duration::ZERO);
                 let delayed = node.watch(&group, DELAY);
@@ -165,6 +171,7 @@ impl Watcher {
             }
             PresenceEvent::Update { entry } => {
                 let old = self.entries.insert(entry.id().clone(), entry.clone());
+                assert_eq!(entry.previous_meta(), old.as_ref().map(Entry::meta), "wrong previous metadata");
                 assert!(old.is_some_and(|old| old.key() == entry.key()), "{entry:?} had not joined");
             }
             PresenceEvent::Leave { entry, last } => {

@@ -12,7 +12,7 @@ use self::rooms::{DELAY, Rooms};
 use super::oracle::{Live, Observer, Truth};
 use super::{Report, Step};
 use crate::presence::node::message::{Batch, Message};
-use crate::presence::node::{Effect, LinkId, Node, Settings, link_id};
+use crate::presence::node::{Effect, LinkId, Node, Removal, Settings, link_id};
 use crate::presence::{EntryId, PresenceEvent, Record};
 use crate::testing::kit::{Checked, End, Mesh, Simulation};
 use crate::testing::oracle::Violation;
@@ -132,18 +132,23 @@ impl Cluster {
         self.truth.insert(id, Live { node, group, key, version: 1, confirmed });
     }
 
-    fn edit(&mut self, nth: usize, remove: bool) {
+    fn edit(&mut self, nth: usize, removal: Option<Removal>) {
         let nth = nth % self.truth.len().max(1);
         let Some((id, live)) = self.truth.iter_mut().nth(nth) else { return };
         live.version += 1;
         let (id, live) = (id.clone(), live.clone());
-        if remove {
+        if let Some(mut removal) = removal {
+            if removal == Removal::Immediate && live.key == "k2" && live.node >= self.rooms.old {
+                self.expect_immediate_leave(&id, &live);
+            } else {
+                removal = Removal::Delayed;
+            }
             self.truth.remove(&id);
             self.rooms.gone_at.entry(id.clone()).or_insert(self.rooms.now);
             if live.confirmed {
                 self.rooms.owe(&live.group);
             }
-            self.input(live.node, |it| it.untrack(&live.group, id.number));
+            self.input(live.node, |it| it.untrack(&live.group, id.number, removal));
         } else {
             self.input(live.node, |it| it.update(&live.group, id.number, live.version.to_le_bytes().into()));
         }
@@ -165,6 +170,7 @@ impl Cluster {
             tracked_before: self.tracked.clone(),
             disconnected: (0..self.hosts.len()).filter(|other| !self.is_intact(node, *other)).collect(),
             entries: BTreeMap::new(),
+            must_leave: BTreeMap::new(),
             group,
         }
     }
@@ -200,7 +206,7 @@ impl Cluster {
                 _ => self.report.diffs += 1,
             }
             if !observer.delay.is_zero() {
-                observer.check_delay(&self.rooms.gone_at, self.rooms.now, &event)?;
+                observer.check_delay(&self.rooms.gone_at, &self.rooms.left_now, self.rooms.now, &event)?;
             }
             observer.observe(&self.truth, event)?;
         }
@@ -393,6 +399,7 @@ impl Cluster {
             (0..self.hosts.len()).for_each(|at| self.tick(at));
         }
         self.run()?;
+        self.check_immediate_leaves()?;
         self.wait(DELAY);
         if let Some((query, _)) = self.rooms.queries.first() {
             return Err(Violation::new("query ends", format!("{query:?} is still open")));
@@ -416,8 +423,9 @@ impl Cluster {
     fn apply(&mut self, step: Step) -> Checked {
         match step {
             Step::Track { node, group: index, key } => self.track(node, group(index), format!("k{key}")),
-            Step::Update(nth) => self.edit(nth, false),
-            Step::Untrack(nth) => self.edit(nth, true),
+            Step::Update(nth) => self.edit(nth, None),
+            Step::Untrack(nth) => self.edit(nth, Some(Removal::Delayed)),
+            Step::LeaveNow(nth) => self.edit(nth, Some(Removal::Immediate)),
             Step::Watch { node, group: index } => self.watch(node, group(index), Duration::ZERO),
             Step::Unwatch(nth) => {
                 _ = self.with_watcher(nth, Node::unwatch).map(|it| self.observers.remove(it))
@@ -468,7 +476,7 @@ impl Simulation for Cluster {
             self.check_nodes()?;
         }
         self.end_period()?;
-        (0..self.truth.len()).for_each(|_| self.edit(0, true));
+        (0..self.truth.len()).for_each(|_| self.edit(0, Some(Removal::Immediate)));
         self.check_converged()?;
         self.end_period()?;
         self.close_streams();

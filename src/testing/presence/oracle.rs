@@ -37,6 +37,8 @@ pub(super) struct Observer {
     /// The nodes whose session with the watcher's node was not intact at some time since the start.
     pub(super) disconnected: BTreeSet<usize>,
     pub(super) entries: BTreeMap<EntryId, Entry>,
+    /// The entries whose leave must not be delayed, each with its node.
+    pub(super) must_leave: BTreeMap<EntryId, usize>,
 }
 
 pub(super) fn require(holds: bool, promise: &'static str, what: impl FnOnce() -> String) -> Checked {
@@ -70,6 +72,11 @@ impl Observer {
             }
             PresenceEvent::Update { entry } => {
                 let before = self.entries.insert(entry.id().clone(), entry.clone());
+                require(
+                    entry.previous_meta() == before.as_ref().map(Entry::meta),
+                    "previous meta",
+                    describe,
+                )?;
                 // A departed entry that was recalled from another node can be ahead of this node's feed.
                 let is_newer =
                     |it: Entry| version(&it) < version(entry) || (!self.delay.is_zero() && it != *entry);
@@ -90,10 +97,11 @@ impl Observer {
         }
     }
 
-    /// Checks that an event removes only entries that have gone, and a key only after the delay.
+    /// Checks that an event removes only entries that have gone, and a key only after the delay or a `leave_now`.
     pub(super) fn check_delay(
         &self,
         gone_at: &BTreeMap<EntryId, Duration>,
+        left_now: &Truth,
         now: Duration,
         event: &PresenceEvent,
     ) -> Checked {
@@ -102,9 +110,16 @@ impl Observer {
         let holds = match event {
             PresenceEvent::Snapshot(snapshot) => {
                 let keys = snapshot.keys();
-                self.entries.values().all(|entry| keys.contains(&entry.key()) || gone_for(entry, self.delay))
+                self.entries.values().filter(|entry| !keys.contains(&entry.key())).all(|entry| {
+                    // The snapshot may replace the diffs in which another entry of the key came and left.
+                    let is_delayed =
+                        !left_now.values().any(|it| it.group == self.group && it.key == entry.key());
+                    gone_for(entry, self.delay * u32::from(is_delayed))
+                })
             }
-            PresenceEvent::Leave { entry, last } => gone_for(entry, self.delay * u32::from(*last)),
+            PresenceEvent::Leave { entry, last } => {
+                gone_for(entry, self.delay * u32::from(*last && !left_now.contains_key(entry.id())))
+            }
             PresenceEvent::Join { .. } | PresenceEvent::Update { .. } => true,
         };
         require(holds, "leave delay", || format!("watcher {} on n{} got {event:?}", self.number, self.node))

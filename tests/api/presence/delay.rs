@@ -85,6 +85,30 @@ async fn refreshes_and_moves_are_hidden_and_a_departure_is_reported_once() {
     assert_eq!(error, PresenceError::LeaveDelay { given });
 }
 
+// Catches: a delay after `leave_now`, on the entry's node or another, and one that `leave_now` ends for other entries.
+#[tokio::test(start_paused = true)]
+async fn leave_now_skips_the_delay_for_its_own_entry() {
+    let [a, b, c] = cluster(&Network::new(), ["a", "b", "c"]).await;
+    let track = async |key| a.track("room", key, "").await.unwrap();
+    let (ada, bob, tab) = (track("ada").await, track("bob").await, track("bob").await);
+    let mut watchers = [watch(&a, DELAY).await, watch(&b, DELAY).await];
+    watchers.iter_mut().for_each(|watcher| _ = watcher.try_recv());
+    let began = Instant::now();
+    ada.leave_now();
+    tab.leave_now();
+    drop(bob);
+    for watcher in &mut watchers {
+        assert_eq!(next(watcher).await, "leave ada@a  last=true");
+        assert_eq!(next(watcher).await, "leave bob@a  last=false");
+    }
+    assert_eq!(next(&mut watch(&c, DELAY).await).await, r#"["bob@a "]"#);
+    assert!(began.elapsed() < MOMENT, "{:?}", began.elapsed());
+    for watcher in &mut watchers {
+        assert_eq!(next(watcher).await, "leave bob@a  last=true");
+        assert!(began.elapsed() >= DELAY);
+    }
+}
+
 /// Restarts every node. Its users reconnect to the node that was restarted last, which has no watcher yet. One
 /// client is always the first to reconnect. Returns how many users it saw going offline.
 async fn deploy(delay: Duration, on: &[usize]) -> usize {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::super::RoomStep;
-use super::super::oracle::{Observer, require};
+use super::super::oracle::{Live, Observer, Truth, require};
 use super::{Cluster, group};
 use crate::presence::node::Node;
 use crate::presence::node::message::Question;
@@ -53,6 +53,8 @@ pub(super) struct Rooms {
     pub(super) now: Duration,
     /// The time at which each entry was removed, or its owner first lacked a session.
     pub(super) gone_at: BTreeMap<EntryId, Duration>,
+    /// The entries that were removed with `leave_now`.
+    pub(super) left_now: Truth,
     /// The open queries, each with its key unless it is a count.
     pub(super) queries: Vec<(Observer, Option<String>)>,
     pub(super) streams: BTreeMap<usize, Stream>,
@@ -172,6 +174,34 @@ impl Cluster {
 
 // Checks.
 impl Cluster {
+    /// Notes the watchers that must report the leave of an entry without delay: those whose node has it from its owner.
+    pub(super) fn expect_immediate_leave(&mut self, id: &EntryId, live: &Live) {
+        self.rooms.left_now.insert(id.clone(), live.clone());
+        let has_it = |it: &Observer| it.entries.contains_key(id) && !it.disconnected.contains(&live.node);
+        // A watcher with a delay may have recalled it from a third node.
+        let nodes: BTreeSet<usize> =
+            self.observers.iter().filter(|it| it.delay.is_zero() && has_it(it)).map(|it| it.node).collect();
+        for observer in self.observers.iter_mut().filter(|it| nodes.contains(&it.node) && has_it(it)) {
+            observer.must_leave.insert(id.clone(), live.node);
+        }
+    }
+
+    /// Checks those watchers in a quiescent cluster, before any more time passes.
+    pub(super) fn check_immediate_leaves(&mut self) -> Checked {
+        for index in 0..self.observers.len() {
+            for (id, owner) in std::mem::take(&mut self.observers[index].must_leave) {
+                self.read(index)?;
+                let Observer { entries, disconnected, number, node, .. } = &self.observers[index];
+                require(
+                    !entries.contains_key(&id) || disconnected.contains(&owner),
+                    "immediate leave",
+                    || format!("watcher {number} on n{node} still has {id}"),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the outcome of each query that has ended.
     pub(super) fn read_queries(&mut self) -> Checked {
         while let Some(index) = self.rooms.queries.iter().position(|(observer, _)| !observer.parked) {
