@@ -184,6 +184,11 @@ impl Muster {
         &self.peer().node
     }
 
+    /// Returns this node's [limit](crate::Config::max_payload_len) on a broadcast, a request or a reply, in bytes.
+    pub fn max_payload_len(&self) -> usize {
+        self.driver().config.max_payload_len
+    }
+
     /// Returns the committed view: the nodes of the cluster, including this one.
     ///
     /// For the members of a group, see [`Muster::local_members`] and [`Muster::member_count`].

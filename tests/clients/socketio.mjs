@@ -190,6 +190,9 @@ async function operations(servers, all) {
   await (await ask(a1, { socket: c2.id }, [c2])).ended;
   assert.deepEqual(a1.answers, []);
 
+  // More replies at once than a socket's buffer holds.
+  await Promise.all(Array.from({ length: 1000 }, () => a2.call("enter", "red")));
+
   const guests = await Promise.all(servers.map((server) => Client.connect(server)));
   await a1.call("kick", { socket: guests[2].id });
   for (const guest of guests.slice(0, 2)) await guest.call("enter", "guests");

@@ -26,11 +26,11 @@ use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use muster_router::Muster;
 use muster_router::transport::tcp::{Secret, TcpTransport};
-use muster_socketio::{Cluster, MusterAdapter, OnGap, Options};
+use muster_socketio::{Ack, Cluster, MusterAdapter, OnGap, Options};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use socketioxide::SocketIo;
-use socketioxide::extract::{AckSender, Data, SocketRef, TryData};
+use socketioxide::extract::{Data, SocketRef, TryData};
 use socketioxide::socket::Sid;
 use tokio::net::TcpListener;
 
@@ -133,9 +133,10 @@ struct Command {
 }
 
 fn register(socket: &Socket, cluster: Cluster) {
-    socket.on("enter", async |socket: Socket, Data(room): Data<String>, ack: AckSender<MusterAdapter>| {
+    let own = cluster.clone();
+    socket.on("enter", async move |socket: Socket, Data(room): Data<String>, ack: Ack| {
         socket.join(room);
-        let _gone = ack.send(&());
+        let _gone_or_told = ack.send(&own, &());
     });
     socket.on("file", async |socket: Socket, Data(file): Data<(String, Bytes)>| {
         if let Err(error) = socket.broadcast().emit("file", &file).await {
@@ -144,15 +145,12 @@ fn register(socket: &Socket, cluster: Cluster) {
     });
     for name in ["say", "ask", "join", "leave", "kick", "sockets", "rooms", "servers", "close"] {
         let cluster = cluster.clone();
-        socket.on(
-            name,
-            async move |io: Io, socket: Socket, TryData(command), ack: AckSender<MusterAdapter>| {
-                let result = async { run(name, command?, &io, &socket, &cluster).await }.await;
-                let reply = result
-                    .map_or_else(|error| json!({ "error": error.to_string() }), |ok| json!({ "ok": ok }));
-                let _gone = ack.send(&reply);
-            },
-        );
+        socket.on(name, async move |io: Io, socket: Socket, TryData(command), ack: Ack| {
+            let result = async { run(name, command?, &io, &socket, &cluster).await }.await;
+            let reply =
+                result.map_or_else(|error| json!({ "error": error.to_string() }), |ok| json!({ "ok": ok }));
+            let _gone_or_told = ack.send(&cluster, &reply);
+        });
     }
 }
 
@@ -195,7 +193,8 @@ async fn run(
             };
             while let Some((id, answer)) = answers.next().await {
                 let answer = answer.unwrap_or_else(|error| json!({ "error": error.to_string() }));
-                caller.emit("answer", &(id, answer))?;
+                // Through the adapter, because `caller.emit` fails while the socket's buffer is full.
+                caller.local().emit("answer", &(id, answer)).await?;
             }
         }
         _ => return Err(format!("{name} does not apply to this target").into()),

@@ -17,7 +17,7 @@ use socketioxide_core::packet::Packet;
 
 use crate::call::Call;
 use crate::clients::Clients;
-use crate::cluster::{COMMON_GROUP, group_of};
+use crate::cluster::{Shard, group_of};
 use crate::wire::{self, Answer, Frame, Operation, Payload, Query};
 use crate::{Acks, Cluster, Error, unpoisoned};
 
@@ -26,6 +26,7 @@ pub struct MusterAdapter {
     cluster: Cluster,
     clients: Arc<Clients>,
     own_group: Group,
+    shard_group: Group,
     /// The membership of `own_group`, once joined. `None` after the namespace has closed.
     membership: Mutex<Option<Option<Membership>>>,
 }
@@ -55,7 +56,7 @@ impl Spawnable for Init {
     /// Opens a dynamic namespace, at once.
     ///
     /// While it waited for a join, socketioxide would create it again for each further client, and keep only the
-    /// last. So it sends to the common group, which every server has joined already.
+    /// last. So it sends to its shard's group, which every server has joined already.
     fn spawn(self) {
         let Self { adapter, publish } = self;
         adapter.clients.dynamic.store(true, Ordering::Relaxed);
@@ -86,7 +87,7 @@ impl MusterAdapter {
 
     fn group(&self) -> Group {
         if self.clients.dynamic.load(Ordering::Relaxed) {
-            COMMON_GROUP.into()
+            self.shard_group.clone()
         } else {
             self.own_group.clone()
         }
@@ -98,13 +99,12 @@ impl MusterAdapter {
 
     /// Sends an operation to the other servers, and waits only for capacity.
     async fn publish(&self, options: &BroadcastOptions, operation: Operation) -> Result<(), Error> {
+        self.clients.share_thread().await;
         if self.is_local(options) {
             return Ok(());
         }
         let (namespace, selector) = (self.clients.local.path().clone(), options.clone().into());
         let frame = wire::encode(&Frame { namespace, selector, operation })?;
-        // Lets the transports run beside a loop of emits that never has to wait.
-        tokio::task::coop::consume_budget().await;
         // Its own publisher, so that callers share no lock. Broadcasts keep the order in which they start.
         Ok(self.cluster.0.muster.publisher().publish(self.group(), frame).await?)
     }
@@ -116,6 +116,7 @@ impl MusterAdapter {
         query: Query,
         wait: Duration,
     ) -> Result<Option<Call>, Error> {
+        self.clients.share_thread().await;
         if self.is_local(options) {
             return Ok(None);
         }
@@ -153,6 +154,7 @@ impl CoreAdapter<Emitter> for MusterAdapter {
         Self {
             cluster: cluster.clone(),
             own_group: group_of(local.path()),
+            shard_group: Shard::of(local.path()).group(),
             clients: Arc::new(Clients::new(local, &shared.options.on_gap, shared.runtime.clone())),
             membership: Mutex::new(Some(None)),
         }

@@ -14,8 +14,6 @@ use tokio::time::{sleep, timeout};
 use crate::wire::{self, Answer, Reply};
 use crate::{Error, unpoisoned};
 
-/// The size limit of a chunk, so that no answer is too large for `max_payload_len`.
-const CHUNK_BYTES: usize = 60 << 10;
 /// The longest wait for an answer. It bounds how long a slow client's call occupies the handler's budget.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 
@@ -50,8 +48,9 @@ impl Answers {
         }
     }
 
-    /// Returns the next chunk, or `None` if the call is not open.
-    pub(crate) async fn collect(&self, id: Sid) -> Result<Option<Reply>, Error> {
+    /// Returns the next chunk, which fits `max_payload_len`, or `None` if the call is not open.
+    pub(crate) async fn collect(&self, id: Sid, max_payload_len: usize) -> Result<Option<Reply>, Error> {
+        let chunk_len = max_payload_len.saturating_sub(wire::CHUNK_OVERHEAD);
         let source = unpoisoned(self.0.lock()).get(&id).map(|entry| entry.source.clone());
         let Some(source) = source else { return Ok(None) };
         let Source { answers, rest } = &mut *source.lock().await;
@@ -60,11 +59,11 @@ impl Answers {
             let mut next = timeout(MAX_WAIT, answers.next()).await.ok();
             while let Some(Some(answer)) = next {
                 wire::append(&answer, &mut bytes)?;
-                next = if bytes.len() < CHUNK_BYTES { answers.next().now_or_never() } else { None };
+                next = if bytes.len() < chunk_len { answers.next().now_or_never() } else { None };
             }
             *rest = bytes.into();
         }
-        let bytes = rest.split_to(rest.len().min(CHUNK_BYTES));
+        let bytes = rest.split_to(rest.len().min(chunk_len));
         let last = rest.is_empty() && answers.is_done();
         if last {
             self.remove(id);

@@ -7,7 +7,8 @@
 //!          ◀─ Chunk, …, last Chunk ──────────────────────────
 //! ```
 //!
-//! A request alone could overtake the caller's earlier joins and emits, and a broadcast alone would not show
+//! A group request could overtake the caller's earlier joins and emits, and fall behind its later ones. It also has
+//! one reply per server, of limited size, where acknowledgements arrive one by one. A broadcast alone would not show
 //! that a server has died.
 
 use std::collections::HashSet;
@@ -20,7 +21,7 @@ use futures_util::stream::{BoxStream, Fuse, FusedStream, FuturesUnordered};
 use futures_util::{Stream, StreamExt, stream};
 use muster_router::requests::RequestError;
 use muster_router::{Group, Muster, NodeId, Publisher};
-use socketioxide::{AckError, ParserError};
+use socketioxide::{AckError, ParserError, SocketError};
 use socketioxide_core::adapter::AckStreamItem;
 use socketioxide_core::{Sid, Str};
 use tokio::sync::mpsc;
@@ -182,6 +183,27 @@ impl Part {
         };
         for sid in expected {
             let _ = sender.send(Answer::Ack(sid, Err(failure)));
+        }
+    }
+}
+
+impl From<AckError> for Failure {
+    fn from(error: AckError) -> Self {
+        match error {
+            AckError::Timeout => Self::Timeout,
+            AckError::Socket(SocketError::InternalChannelFull) => Self::Full,
+            // Only the caller decodes an acknowledgement.
+            AckError::Socket(SocketError::Closed) | AckError::Decode(_) => Self::Closed,
+        }
+    }
+}
+
+impl From<Failure> for AckError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Timeout => Self::Timeout,
+            Failure::Closed => Self::Socket(SocketError::Closed),
+            Failure::Full => Self::Socket(SocketError::InternalChannelFull),
         }
     }
 }

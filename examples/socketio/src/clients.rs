@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use socketioxide_core::parser::Parse;
 use socketioxide_core::{Sid, Value};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::coop::unconstrained;
+use tokio::task::coop::{consume_budget, unconstrained};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::wire::{Answer, Failure, Payload, Query};
@@ -32,6 +32,8 @@ const MAX_BACKLOG_BYTES: usize = 4 << 20;
 const ITEM_BYTES: usize = 128;
 /// The longest pause between attempts to drain the backlogs. A socket gives no signal when it has capacity.
 const MAX_PAUSE: Duration = Duration::from_millis(32);
+/// The packets after which a task that sends them yields its thread.
+const PACKETS_PER_TURN: usize = 1000;
 
 pub(crate) struct Clients {
     pub(crate) local: CoreLocalAdapter<Emitter>,
@@ -42,6 +44,8 @@ pub(crate) struct Clients {
     gap_notice: Item,
     runtime: Handle,
     backlogs: RwLock<Backlogs>,
+    /// The packets since [`Clients::share_thread`] last yielded.
+    packets: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -62,6 +66,8 @@ enum Item {
     Event(Arc<Payload>),
     /// The channel gets the acknowledgement's stream once the event is sent, and closes if it is dropped.
     Acknowledged(Arc<Payload>, Duration, mpsc::Sender<Sent>),
+    /// The acknowledgement of the client's event with this id.
+    Ack(Arc<Payload>, i64),
     Disconnect,
 }
 
@@ -73,7 +79,9 @@ enum Sent {
 impl Item {
     fn size_bytes(&self) -> usize {
         match self {
-            Self::Event(payload) | Self::Acknowledged(payload, ..) => ITEM_BYTES + payload.size_bytes(),
+            Self::Event(payload) | Self::Acknowledged(payload, ..) | Self::Ack(payload, _) => {
+                ITEM_BYTES + payload.size_bytes()
+            }
             Self::Disconnect => ITEM_BYTES,
         }
     }
@@ -118,7 +126,17 @@ impl Clients {
             gap_notice,
             runtime,
             backlogs: RwLock::default(),
+            packets: AtomicUsize::new(0),
         }
+    }
+
+    /// Lets the transports and the other namespaces run beside a loop of operations that never has to wait.
+    pub(crate) async fn share_thread(&self) {
+        if self.packets.load(Ordering::Relaxed) < PACKETS_PER_TURN {
+            return consume_budget().await;
+        }
+        self.packets.store(0, Ordering::Relaxed);
+        tokio::task::yield_now().await;
     }
 
     /// Returns false for the payload of another parser, on which socketioxide would panic.
@@ -132,9 +150,19 @@ impl Clients {
         options: BroadcastOptions,
     ) -> Result<(), Vec<SocketError>> {
         if options.has_flag(BroadcastFlags::Volatile) {
+            self.packets.fetch_add(self.local.sockets(options.clone()).len(), Ordering::Relaxed);
             return self.local.broadcast(self.packet(payload), options);
         }
         self.send_all(options, &Item::Event(Arc::new(payload)))
+    }
+
+    pub(crate) fn has(&self, sid: Sid) -> bool {
+        !self.local.fetch_sockets(BroadcastOptions::new(sid)).is_empty()
+    }
+
+    /// Acknowledges a client's event, after the packets that wait for that client.
+    pub(crate) fn ack(self: &Arc<Self>, sid: Sid, id: i64, data: Value) -> Result<(), SocketError> {
+        self.send(sid, &Item::Ack(Arc::new(data.into()), id))
     }
 
     pub(crate) fn join(&self, options: BroadcastOptions, rooms: Vec<Room>) {
@@ -230,9 +258,14 @@ impl Clients {
     }
 
     fn try_send(&self, sid: Sid, item: &Item) -> Result<(), SocketError> {
+        self.packets.fetch_add(1, Ordering::Relaxed);
         let socket = BroadcastOptions::new(sid);
         let result = match item {
             Item::Event(payload) => self.local.broadcast(self.packet(Payload::clone(payload)), socket),
+            Item::Ack(payload, id) => {
+                let packet = Packet::ack(self.local.path().clone(), Payload::clone(payload).into(), *id);
+                self.local.broadcast(packet, socket)
+            }
             Item::Disconnect => self.local.disconnect_socket(socket),
             Item::Acknowledged(payload, timeout, sender) => {
                 let packet = self.packet(Payload::clone(payload));
@@ -268,7 +301,12 @@ impl Clients {
                 }
                 backlogs.by_socket.keys().copied().collect()
             };
-            pause = match sids.into_iter().map(|sid| self.drain_socket(sid)).sum::<usize>() {
+            let mut moved = 0;
+            for sid in sids {
+                moved += self.drain_socket(sid);
+                self.share_thread().await;
+            }
+            pause = match moved {
                 0 => (pause * 2).clamp(Duration::from_millis(1), MAX_PAUSE),
                 _ => Duration::ZERO,
             };

@@ -6,12 +6,14 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 use muster_router::requests::Handler;
 use muster_router::{Delivered, Gap, Group, Membership, Message, Muster, Subscriber};
 use socketioxide_core::Str;
 use socketioxide_core::adapter::BroadcastOptions;
 use tokio::runtime::Handle;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::answers::Answers;
 use crate::call::{Call, HANDLER};
@@ -19,8 +21,30 @@ use crate::clients::Clients;
 use crate::wire::{self, Collect, Frame, Operation, Query, Reply, Selector};
 use crate::{Error, Options, unpoisoned};
 
-/// The group that every server is in. It carries the operations of dynamic namespaces.
-pub(crate) const COMMON_GROUP: &str = "socket.io";
+/// One of the groups that every server is in. They carry the operations of dynamic namespaces.
+///
+/// A group has one order and one congestion window, so in a single group a burst would delay all namespaces.
+#[derive(Clone, Copy)]
+pub(crate) struct Shard(u8);
+
+impl Shard {
+    const COUNT: usize = 1 << u8::BITS;
+
+    fn all() -> impl Iterator<Item = Self> {
+        (0..=u8::MAX).map(Self)
+    }
+
+    /// The hash is part of the wire format.
+    pub(crate) fn of(namespace: &str) -> Self {
+        Self(xxh3_64(namespace.as_bytes()) as u8)
+    }
+
+    pub(crate) fn group(self) -> Group {
+        format!("socket.io:{}", self.0).into()
+    }
+}
+
+type Namespaces = RwLock<HashMap<Str, Arc<Clients>>>;
 
 /// Returns the group of a static namespace.
 pub(crate) fn group_of(namespace: &str) -> Group {
@@ -39,9 +63,10 @@ pub(crate) struct Shared {
     pub(crate) runtime: Handle,
     /// Held while a namespace is added both here and to socketioxide, so that both keep the same one.
     opening: Mutex<()>,
-    namespaces: RwLock<HashMap<Str, Arc<Clients>>>,
+    /// By shard.
+    namespaces: [Namespaces; Shard::COUNT],
     answers: Answers,
-    guards: OnceLock<(Handler, Membership)>,
+    guards: OnceLock<(Handler, Vec<Membership>)>,
 }
 
 impl Cluster {
@@ -63,7 +88,7 @@ impl Cluster {
             options,
             runtime: Handle::current(),
             opening: Mutex::default(),
-            namespaces: RwLock::default(),
+            namespaces: std::array::from_fn(|_| RwLock::default()),
             answers: Answers::default(),
             guards: OnceLock::new(),
         });
@@ -74,14 +99,17 @@ impl Cluster {
             async move { serve(shared, &request.payload).await.unwrap_or_default() }
         })?;
         let weak = Arc::downgrade(&shared);
-        let membership = muster.join(COMMON_GROUP, Receiver { shared: weak.clone(), only: None }).await?;
-        shared.guards.get_or_init(|| (handler, membership));
+        let join =
+            |shard: Shard| muster.join(shard.group(), Receiver { shared: weak.clone(), shard, only: None });
+        let memberships = try_join_all(Shard::all().map(join)).await?;
+        shared.guards.get_or_init(|| (handler, memberships));
 
         // A node that has stopped or been replaced receives nothing more, not even a gap.
         let mut changes = muster.changes();
         tokio::spawn(async move {
             let _ = changes.wait_for(|state| state.stopped || state.superseded).await.map(drop);
-            weak.upgrade().inspect(|shared| shared.announce_gap(|_| true));
+            weak.upgrade()
+                .inspect(|shared| Shard::all().for_each(|shard| shared.announce_gap(shard, |_| true)));
         });
         Ok(Self(shared))
     }
@@ -95,8 +123,8 @@ impl Cluster {
     pub async fn server_count(&self, namespace: &str) -> Result<u16, Error> {
         let Shared { muster, options, .. } = &*self.0;
         let (path, selector) = (Str::copy_from_slice(namespace), Selector::default());
-        let call =
-            Call::start(muster, COMMON_GROUP.into(), path, selector, Query::Servers, options.request_timeout);
+        let group = Shard::of(namespace).group();
+        let call = Call::start(muster, group, path, selector, Query::Servers, options.request_timeout);
         let others = call.await?.answers().await?.len();
         Ok((others + usize::from(self.0.namespace(namespace).is_some())).try_into().unwrap_or(u16::MAX))
     }
@@ -111,7 +139,7 @@ impl fmt::Debug for Cluster {
 async fn serve(shared: Option<Arc<Shared>>, request: &[u8]) -> Option<Bytes> {
     let Collect { namespace, id } = wire::decode(request).ok()?;
     let reply = match shared {
-        Some(shared) => match shared.answers.collect(id).await.ok()? {
+        Some(shared) => match shared.answers.collect(id, shared.muster.max_payload_len()).await.ok()? {
             Some(chunk) => chunk,
             None if shared.namespace(&namespace).is_some() => Reply::NoCall,
             None => Reply::NoNamespace,
@@ -125,31 +153,38 @@ impl Shared {
     /// Adds a namespace, and calls `publish`, which adds it to socketioxide.
     pub(crate) fn open(&self, clients: &Arc<Clients>, publish: impl FnOnce()) {
         let _opening = unpoisoned(self.opening.lock());
-        let replaced =
-            unpoisoned(self.namespaces.write()).insert(clients.local.path().clone(), clients.clone());
+        let path = clients.local.path();
+        let replaced = unpoisoned(self.shard(Shard::of(path)).write()).insert(path.clone(), clients.clone());
         publish();
         // socketioxide leaves the clients of a replaced namespace connected, and they receive nothing more.
         replaced.inspect(|replaced| replaced.announce_gap());
     }
 
     pub(crate) fn close(&self, clients: &Arc<Clients>) {
-        let mut namespaces = unpoisoned(self.namespaces.write());
-        if namespaces.get(clients.local.path()).is_some_and(|open| Arc::ptr_eq(open, clients)) {
-            namespaces.remove(clients.local.path());
+        let path = clients.local.path();
+        let mut namespaces = unpoisoned(self.shard(Shard::of(path)).write());
+        if namespaces.get(path).is_some_and(|open| Arc::ptr_eq(open, clients)) {
+            namespaces.remove(path);
         }
     }
 
     pub(crate) async fn join(self: &Arc<Self>, clients: &Arc<Clients>) -> Result<Membership, Error> {
-        let receiver = Receiver { shared: Arc::downgrade(self), only: Some(clients.clone()) };
-        Ok(self.muster.join(group_of(clients.local.path()), receiver).await?)
+        let path = clients.local.path();
+        let receiver =
+            Receiver { shared: Arc::downgrade(self), shard: Shard::of(path), only: Some(clients.clone()) };
+        Ok(self.muster.join(group_of(path), receiver).await?)
     }
 
-    fn namespace(&self, path: &str) -> Option<Arc<Clients>> {
-        unpoisoned(self.namespaces.read()).get(path).cloned()
+    fn shard(&self, shard: Shard) -> &Namespaces {
+        &self.namespaces[usize::from(shard.0)]
     }
 
-    fn announce_gap(&self, affected: impl Fn(&Clients) -> bool) {
-        let all: Vec<_> = unpoisoned(self.namespaces.read()).values().cloned().collect();
+    pub(crate) fn namespace(&self, path: &str) -> Option<Arc<Clients>> {
+        unpoisoned(self.shard(Shard::of(path)).read()).get(path).cloned()
+    }
+
+    fn announce_gap(&self, shard: Shard, affected: impl Fn(&Clients) -> bool) {
+        let all: Vec<_> = unpoisoned(self.shard(shard).read()).values().cloned().collect();
         all.iter().filter(|clients| affected(clients)).for_each(Clients::announce_gap);
     }
 
@@ -186,10 +221,12 @@ impl Shared {
 /// The member of a group.
 ///
 /// It runs each operation during its delivery. So a receipt shows that the operation has run, and a server that
-/// is behind slows the sender down, where a mailbox would overflow.
+/// is behind slows the sender down, where a mailbox would overflow. The library serves the groups in turn,
+/// by the time that their deliveries take.
 struct Receiver {
     shared: Weak<Shared>,
-    /// The namespace whose group this is, or `None` in the common group.
+    shard: Shard,
+    /// The namespace whose group this is, or `None` in the group of `shard`.
     only: Option<Arc<Clients>>,
 }
 
@@ -210,7 +247,9 @@ impl Subscriber for Receiver {
             }
             Err(error) => {
                 tracing::error!(from = %message.origin(), %error, "dropped a Socket.IO operation");
-                self.only.as_ref().map_or_else(|| shared.announce_gap(|_| true), Clients::announce_gap);
+                self.only
+                    .as_ref()
+                    .map_or_else(|| shared.announce_gap(self.shard, |_| true), Clients::announce_gap);
             }
         }
         Delivered::Accepted
@@ -221,7 +260,9 @@ impl Subscriber for Receiver {
             (Some(clients), _) => clients.announce_gap(),
             // A possible gap goes to all groups, and a static namespace is in its own before it has clients.
             (None, Some(shared)) => {
-                shared.announce_gap(|clients| gap.is_known() || clients.dynamic.load(Ordering::Relaxed));
+                shared.announce_gap(self.shard, |clients| {
+                    gap.is_known() || clients.dynamic.load(Ordering::Relaxed)
+                });
             }
             (None, None) => {}
         }

@@ -1,14 +1,18 @@
 #![doc = include_str!("../README.md")]
 
+mod ack;
 mod adapter;
 mod answers;
 mod call;
 mod clients;
 mod cluster;
 mod error;
+#[cfg(test)]
+mod fuzz;
 mod options;
 mod wire;
 
+pub use ack::Ack;
 pub use adapter::{Init, MusterAdapter};
 pub use call::Acks;
 pub use cluster::Cluster;

@@ -9,14 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use socketioxide::{AckError, SocketError};
 use socketioxide_core::adapter::{BroadcastFlags, BroadcastOptions, Room};
 use socketioxide_core::packet::{Packet, PacketData};
 use socketioxide_core::{Sid, Str, Uid, Value};
 
-use crate::Error;
+use super::Error;
 
 const VERSION: u8 = 1;
+/// The most that an encoded [`Reply::Chunk`] adds to its bytes: the version, the variant, the length and `last`.
+pub(crate) const CHUNK_OVERHEAD: usize = 8;
 
 /// A broadcast to the servers of a namespace.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -84,27 +85,6 @@ pub(crate) enum Failure {
     Timeout,
     Closed,
     Full,
-}
-
-impl From<AckError> for Failure {
-    fn from(error: AckError) -> Self {
-        match error {
-            AckError::Timeout => Self::Timeout,
-            AckError::Socket(SocketError::InternalChannelFull) => Self::Full,
-            // Only the caller decodes an acknowledgement.
-            AckError::Socket(SocketError::Closed) | AckError::Decode(_) => Self::Closed,
-        }
-    }
-}
-
-impl From<Failure> for AckError {
-    fn from(failure: Failure) -> Self {
-        match failure {
-            Failure::Timeout => Self::Timeout,
-            Failure::Closed => Self::Socket(SocketError::Closed),
-            Failure::Full => Self::Socket(SocketError::InternalChannelFull),
-        }
-    }
 }
 
 /// A timeout of at most 49 days, so that adding it to an instant cannot overflow.
@@ -311,37 +291,5 @@ mod tests {
             taken.extend(take_answers(&mut buffer).unwrap());
             assert_eq!((taken, buffer), (answers.to_vec(), Vec::new()));
         }
-    }
-
-    #[test]
-    fn arbitrary_bytes_never_panic() {
-        let mut state = 1u64;
-        let mut random = move || {
-            state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            (state >> 33) as usize
-        };
-        let valid: Vec<_> = frames().iter().map(|frame| encode(frame).unwrap()).collect();
-        let mut accepted = 0;
-        for round in 0..20_000 {
-            // Random bytes rarely get past the first field, so every other input is a damaged frame.
-            let mut bytes = match round % 2 {
-                0 => valid[random() % valid.len()].to_vec(),
-                _ => [VERSION].into_iter().chain((0..1 + random() % 40).map(|_| random() as u8)).collect(),
-            };
-            let at = 1 + random() % (bytes.len() - 1);
-            match random() % 3 {
-                0 => bytes[at] = random() as u8,
-                1 => bytes[at] = (random() % 5) as u8,
-                // The longest length that a varint can claim.
-                _ => drop(bytes.splice(at..=at, [255; 9].into_iter().chain([1]))),
-            }
-            if let Ok(frame) = decode::<Frame>(&bytes) {
-                assert_eq!(decode(&encode(&frame).unwrap()), Ok(frame));
-                accepted += 1;
-            }
-            let _ =
-                (decode::<Collect>(&bytes), decode::<Reply>(&bytes), take_answers(&mut bytes[1..].to_vec()));
-        }
-        assert!((500..10_000).contains(&accepted), "{accepted} inputs were frames");
     }
 }

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all};
 use muster_router::Muster;
 use muster_router::transport::memory::Network;
-use muster_socketio::{Cluster, Error, MusterAdapter, OnGap, Options};
+use muster_socketio::{Ack, Cluster, Error, MusterAdapter, OnGap, Options};
+use socketioxide::extract::SocketRef;
 use socketioxide::{AckError, ParserConfig, SocketError, SocketIo, SocketIoBuilder};
 use support::{Client, Server};
 use tokio::time::{Instant, sleep, timeout};
@@ -34,10 +35,17 @@ impl Node {
 async fn start_with<const N: usize>(
     settings: impl Fn(usize) -> (SocketIoBuilder, Options),
 ) -> (Network, [Node; N]) {
+    start_limited(1 << 20, settings).await
+}
+
+async fn start_limited<const N: usize>(
+    max_payload_len: usize,
+    settings: impl Fn(usize) -> (SocketIoBuilder, Options),
+) -> (Network, [Node; N]) {
     let (network, mut musters, mut nodes) = (Network::new(), Vec::new(), Vec::new());
     for i in 0..N {
         let builder = Muster::builder("s").transport(network.node(format!("n{i}"))).min_nodes(N);
-        musters.push(builder.start().await.unwrap());
+        musters.push(builder.max_payload_len(max_payload_len).start().await.unwrap());
     }
     for (i, muster) in musters.into_iter().enumerate() {
         muster.until_ready(10 * SECOND).await.unwrap();
@@ -268,4 +276,82 @@ async fn a_silent_client_that_fills_the_request_budget_fails_no_other_request() 
     for acks in waiting {
         assert!(matches!(acks.collect::<Vec<_>>().await[..], [(sid, Err(AckError::Timeout))] if sid == id));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn answers_fit_any_payload_limit_and_use_all_of_it() {
+    for (max_payload_len, round_trips) in [(1 << 10, 320), (1 << 20, 3)] {
+        let settings = |_| (SocketIo::builder(), Options::default().request_timeout(600 * SECOND));
+        let (network, [a, b]) = start_limited(max_payload_len, settings).await;
+        let mut client = b.client().await;
+        network.delay("n0", "n1", SECOND / 10..SECOND / 9);
+        let mut acks = a.io.emit_with_ack::<_, String>("q", &0).await.unwrap();
+        text(&mut client).await;
+        let (large, began) = ("x".repeat(300 << 10), Instant::now());
+        client.send(format!(r#"431["{large}"]"#)).await.unwrap();
+        assert!(acks.next().await.unwrap().1.unwrap() == large);
+        assert!(began.elapsed() < round_trips * SECOND / 9, "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_in_one_namespace_does_not_delay_another() {
+    for [busy, quiet] in [["/busy", "/quiet"], ["/team/busy", "/team/quiet"]] {
+        let (network, [a, b]) = start().await;
+        let mut clients = Vec::new();
+        for node in [&a, &b] {
+            node.io.dyn_ns("/team/{name}", async || ()).unwrap();
+            for path in ["/busy", "/quiet"] {
+                node.io.ns(path, async || ()).await.unwrap();
+            }
+            for path in [busy, quiet] {
+                clients.push(node.server.connect(format!("40{path},")).await.unwrap());
+            }
+        }
+        network.delay("n0", "n1", SECOND / 20..SECOND / 19);
+        let filler = Bytes::from(vec![7; 8 << 10]);
+        let burst = tokio::spawn(join_all((0..1000).map(|_| {
+            let (room, filler) = (a.io.of(busy).unwrap().to("empty"), filler.clone());
+            tokio::spawn(async move { room.emit("n", &filler).await.unwrap() })
+        })));
+        sleep(SECOND / 100).await;
+        let began = Instant::now();
+        a.io.of(quiet).unwrap().emit("n", &0).await.unwrap();
+        assert_eq!(text(&mut clients[3]).await, format!(r#"42{quiet},["n",0]"#));
+        assert!(began.elapsed() < SECOND / 8 && !burst.is_finished(), "{quiet}: {:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loop_of_emits_to_many_clients_lets_other_tasks_run() {
+    let (_network, [a]) = start().await;
+    let _clients = join_all([(); 50].map(|()| a.client())).await;
+    for operators in [a.io.broadcast(), a.io.local(), a.io.volatile()] {
+        let (other, mut emits) = (tokio::spawn(async {}), 0);
+        while !other.is_finished() {
+            operators.clone().emit("n", &0).await.unwrap();
+            emits += 1;
+            assert!(emits < 30, "the loop has kept its thread");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acknowledgement_waits_behind_the_events_for_a_full_socket() {
+    let (_network, [a]) = start().await;
+    let (mut client, cluster) = (a.client().await, a.cluster.clone());
+    a.io.sockets()[0].on("q", async move |socket: SocketRef<MusterAdapter>, ack: Ack| {
+        for i in 0..1000 {
+            socket.local().emit("n", &(i, "x".repeat(1000))).await.unwrap();
+        }
+        assert!(socket.emit("refused", &0).is_err());
+        ack.send(&cluster, &("done", Bytes::from_static(&[255]))).unwrap();
+    });
+    client.send(r#"427["q"]"#).await.unwrap();
+    sleep(SECOND).await;
+    for i in 0..1000 {
+        assert!(text(&mut client).await.starts_with(&format!(r#"42["n",{i},"#)));
+    }
+    assert!(text(&mut client).await.starts_with(r#"461-7["done","#));
+    assert_eq!(bytes(&mut client).await, [255][..]);
 }
