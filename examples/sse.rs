@@ -8,8 +8,10 @@
 //!
 //! It has no authorization, and listens on loopback by default. `muster_router::guide::clients` has the settings.
 
+#[path = "support/serving.rs"]
+mod serving;
+
 use std::convert::Infallible;
-use std::env::var;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -17,25 +19,16 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Router, body::Body, routing::get};
 use futures_util::{StreamExt, stream};
-use muster_router::Muster;
 use muster_router::history::{History, HistoryError, HistoryEvent, Position, Start};
-use muster_router::transport::tcp::{Secret, TcpTransport};
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let setting = |name, default: &str| var(name).unwrap_or_else(|_| default.into());
-    let mut mesh = TcpTransport::builder(setting("NODE", "a")).listen(setting("MESH", "127.0.0.1:7001"));
-    if let Ok(file) = var("SECRET_FILE") {
-        mesh = mesh.secret(Secret::from_file(file)?);
-    }
-    let mesh = std::sync::Arc::new(mesh.seeds(var("SEEDS")).build()?);
-    let min_nodes = setting("MIN_NODES", "1").parse().map_err(|error| format!("MIN_NODES: {error}"))?;
-    let muster = Muster::builder("sse").transport(mesh.clone()).min_nodes(min_nodes).start().await?;
+async fn main() -> Result<(), serving::Failure> {
+    let (muster, listener) = serving::start("sse", "127.0.0.1:8001").await?;
+    // The HTTP server waits for a stalled reader forever, so the kernel has to end it. Connections inherit the option.
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(&listener)
+        .set_tcp_user_timeout(Some(Duration::from_millis(serving::setting("SEND_TIMEOUT_MS", "10000")?)))?;
     let history = muster.history("rooms").await?;
-
-    let listener = tokio::net::TcpListener::bind(setting("HTTP", "127.0.0.1:8001")).await?;
-    println!("HTTP={} MESH={}", listener.local_addr()?, mesh.local_addr().ok_or("the mesh has stopped")?);
     muster.until_ready(Duration::from_secs(60)).await?;
     let node = muster.clone();
     let started = async move || match node.health().started {
@@ -46,8 +39,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let app = Router::new().route("/rooms/{room}", get(follow).post(publish)).route("/started", get(started));
     tokio::select! {
         served = axum::serve(listener, app.with_state(history)) => served?,
-        _ = tokio::signal::ctrl_c() => drop(muster.graceful_shutdown(Duration::from_secs(20)).await?),
+        signal = serving::stop_signal() => signal?,
     }
+    muster.graceful_shutdown(Duration::from_secs(20)).await?;
     Ok(())
 }
 

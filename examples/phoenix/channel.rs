@@ -64,7 +64,7 @@ enum PresencePush {
     Untrack,
 }
 
-/// A joined topic. Dropping it removes its presence entry.
+/// A joined topic. Dropping it removes its presence entry, with the leave delay.
 pub(crate) struct Channel {
     join_ref: Option<String>,
     pub(crate) group: String,
@@ -138,7 +138,7 @@ impl Channel {
             (None, _) if event == "presence" => {
                 match payload.parse()? {
                     PresencePush::Track { payload } => self.track(&client.node, payload).await?,
-                    PresencePush::Untrack => self.tracked = None,
+                    PresencePush::Untrack => self.untrack(),
                 }
                 return Ok(true);
             }
@@ -154,6 +154,11 @@ impl Channel {
             .publish(Broadcast { topic, event, payload }, self.private, persist, except, self.ack)
             .await?;
         Ok(self.ack)
+    }
+
+    /// Removes the presence entry of a client that is not about to reconnect.
+    pub(crate) fn untrack(&mut self) {
+        self.tracked.take().into_iter().for_each(Tracked::leave_now);
     }
 
     async fn track(&mut self, node: &Node, fields: Map<String, Value>) -> Result<(), Failure> {

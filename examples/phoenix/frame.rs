@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::Failure;
+use super::Failure;
 
 /// The maximum size of a client's frame or HTTP body, in bytes.
 pub(crate) const MAX_FRAME_LEN: usize = 256 << 10;

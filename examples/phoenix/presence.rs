@@ -5,7 +5,7 @@ use std::future::ready;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::StreamExt;
-use muster_router::presence::{Entry, EntryId, PresenceEvent, WatchOptions};
+use muster_router::presence::{PresenceEvent, WatchOptions};
 use serde_json::{Map, Value, json};
 
 use crate::Failure;
@@ -25,32 +25,29 @@ pub(crate) fn meta(node: &Node, mut fields: Map<String, Value>) -> String {
 pub(crate) async fn watch(node: &Node, group: &str, address: Address) -> Result<Feed, Failure> {
     let options = WatchOptions::default().leave_delay(node.leave_delay);
     let watcher = node.muster.presence(group).watch_with(options).await?;
-    // The client's entries. The diff of an update names the version that it replaces.
-    let mut shown = HashMap::<EntryId, Entry>::new();
-    let mut translate = move |event| {
-        let (joined, left) = match event {
+    let translate = move |event| {
+        let (key, joined, left) = match &event {
             PresenceEvent::Snapshot(all) => {
-                shown = all.entries.iter().map(|entry| (entry.id().clone(), entry.clone())).collect();
-                return Some(address.frame("presence_state", by_key(&all.entries)));
+                let state = by_key(all.entries.iter().map(|entry| (entry.key(), entry.meta())));
+                return Some(address.frame("presence_state", state));
             }
             PresenceEvent::Join { entry, .. } | PresenceEvent::Update { entry } => {
-                let replaced = shown.insert(entry.id().clone(), entry.clone());
-                (Some(entry), replaced)
+                (entry.key(), Some(entry.meta()), entry.previous_meta())
             }
-            PresenceEvent::Leave { entry, .. } => (None, shown.remove(entry.id())),
+            PresenceEvent::Leave { entry, .. } => (entry.key(), None, Some(entry.meta())),
             _ => return None,
         };
-        let diff = json!({ "joins": by_key(joined.as_slice()), "leaves": by_key(left.as_slice()) });
-        (joined != left).then(|| address.frame("presence_diff", diff))
+        let [joins, leaves] = [joined, left].map(|meta| by_key(meta.map(|meta| (key, meta))));
+        Some(address.frame("presence_diff", json!({ "joins": joins, "leaves": leaves })))
     };
     Ok(watcher.filter_map(move |event| ready(translate(event).map(Ok))).boxed())
 }
 
 /// Returns `{ key: { metas: [...] } }`.
-fn by_key(entries: &[Entry]) -> Value {
+fn by_key<'a>(entries: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Value {
     let mut metas = HashMap::<&str, Vec<Value>>::new();
-    for entry in entries {
-        metas.entry(entry.key()).or_default().extend(serde_json::from_slice::<Value>(entry.meta()));
+    for (key, meta) in entries {
+        metas.entry(key).or_default().extend(serde_json::from_slice::<Value>(meta));
     }
     metas.into_iter().map(|(key, metas)| (key, json!({ "metas": metas }))).collect()
 }

@@ -286,17 +286,17 @@ impl Topic {
 /// Handles one push to a topic whose channel is `old`.
 async fn run(client: Arc<Client>, old: Option<Channel>, push: Push) -> Finished {
     let (address, old_group) = (push.address.clone(), old.as_ref().map(|old| old.group.clone()));
-    let (channel, outcome) = match (push.event.as_str(), old) {
+    let (mut channel, outcome) = match (push.event.as_str(), old) {
         ("phx_join", _kept_until_joined) => match Channel::join(&client, &push).await {
             Ok((channel, feed)) => (Some(channel), Outcome::Joined(feed)),
             Err(error) => (None, Outcome::Reply(Err(error))),
         },
-        ("phx_leave", Some(channel)) if channel.owns(&push) => (None, Outcome::Closed(Ok(()))),
+        ("phx_leave", Some(channel)) if channel.owns(&push) => (Some(channel), Outcome::Closed(Ok(()))),
         ("phx_leave", other) => (other, Outcome::Reply(Ok(()))),
         ("access_token", Some(channel)) if channel.owns(&push) => {
             match channel.reauthorize(&client, &push).await {
                 Ok(()) => (Some(channel), Outcome::Reply(Ok(()))),
-                Err(error) => (None, Outcome::Closed(Err(error))),
+                Err(error) => (Some(channel), Outcome::Closed(Err(error))),
             }
         }
         (_, Some(mut channel)) if channel.owns(&push) => match channel.push(&client, push).await {
@@ -305,6 +305,9 @@ async fn run(client: Arc<Client>, old: Option<Channel>, push: Push) -> Finished 
         },
         (_, other) => (other, Outcome::Reply(Err("unmatched topic".into()))),
     };
+    if let Some(mut closed) = channel.take_if(|_| matches!(outcome, Outcome::Closed(_))) {
+        closed.untrack();
+    }
     client.inbox.leave_all(old_group.filter(|old| channel.as_ref().is_none_or(|new| new.group != *old)));
     Finished { address, channel, outcome }
 }

@@ -6,7 +6,7 @@ import { Presence, Socket } from 'phoenix'
 import { WebSocket } from 'ws'
 import {
   ERROR, WATCHDOG, checkBadFrames, failOver, range, rawSocket, run, startBalancer, startCluster, startServer,
-  startTraffic, until,
+  startTraffic, until, untilStarted,
 } from './support.mjs'
 
 const settle = push =>
@@ -119,10 +119,23 @@ async function limits([a]) {
   return closed
 }
 
+/** The leave delay, here an hour, applies only to a lost connection. */
+async function leaves() {
+  const node = await startServer('delaying', { LEAVE_DELAY_MS: '3600000' })
+  await untilStarted([node])
+  const [ada, bob, cy, dee] = await Promise.all(['ada', 'bob', 'cy', 'dee'].map(name => join(node, 'room', name)))
+  await untilOnline([ada], ['ada', 'bob', 'cy', 'dee'])
+  await new Promise(resolve => bob.socket.disconnect(resolve))
+  cy.channel.leave()
+  await dee.push('presence', { event: 'untrack' })
+  await untilOnline([ada], ['ada', 'bob'])
+  for (const member of [ada, cy, dee]) member.socket.disconnect()
+}
+
 /** A silent client and a stop each close the socket, with a reason. */
 async function closes(survivor) {
   const alone = await startServer('alone', { IDLE_TIMEOUT_MS: '200' })
-  await until('the single node', async () => (await fetch(`http://${alone.http}/started`)).ok)
+  await untilStarted([alone])
   const [silent, last] = [await rawSocket(alone), await rawSocket(survivor)]
   survivor.child.kill('SIGTERM')
   assert.deepEqual(await until('the idle timeout', () => silent.closed), { code: 1008, reason: 'no heartbeat' })
@@ -132,6 +145,7 @@ async function closes(survivor) {
 run('phoenix', async () => {
   const nodes = await startCluster({ SEND_TIMEOUT_MS: '1000', LEAVE_DELAY_MS: '300' })
   await pushesAndPresence(nodes)
+  await leaves()
   const badFrames = await limits(nodes)
 
   const [a, b, c] = nodes

@@ -1,9 +1,11 @@
 // Drives `examples/sse.rs` with Chromium's `EventSource`: node sse.mjs PATH_OF_SERVER_BINARY
 import assert from 'node:assert/strict'
 import { execSync } from 'node:child_process'
+import { once } from 'node:events'
+import net from 'node:net'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { chromium } from 'playwright-core'
-import { kill, range, request, run, startBalancer, startCluster, until } from './support.mjs'
+import { kill, range, request, run, startBalancer, startCluster, startServer, until, untilStarted } from './support.mjs'
 
 const post = ({ http }, room, body, headers) => request(`http://${http}/rooms/${room}`, { method: 'POST', body, headers })
 
@@ -70,6 +72,21 @@ async function resets(browser, [a, b]) {
   return cases.length
 }
 
+/** Publishes until the server has dropped a reader that takes no data. */
+async function stalledReader() {
+  const alone = await startServer('alone', { SEND_TIMEOUT_MS: '500' })
+  await untilStarted([alone])
+  const [host, port] = alone.http.split(':')
+  const reader = net.connect({ host, port }).on('error', () => {})
+  reader.write('GET /rooms/stalled HTTP/1.1\r\nHost: localhost\r\n\r\n')
+  await once(reader, 'data')
+  reader.pause()
+  for (const _ of range(7)) await publish(alone, 'stalled', 'x'.repeat(1 << 20))
+  // Only a write shows a paused socket that its peer has gone.
+  await until('the end of the stalled reader', () => (reader.write('\r\n'), reader.destroyed))
+  await kill(alone)
+}
+
 run('sse', async () => {
   // Playwright kills the browser when this process exits.
   const launch = chromium.launch({
@@ -127,7 +144,15 @@ run('sse', async () => {
     assert.deepEqual(data(logs[0]).filter(text => text.startsWith(`${name} `)), range(sent).map(number => `${name} ${number}`))
   }
   assert.deepEqual(data(await early('message', 3)), ['0', '1', '2'])
+
+  balancer.route(a)
+  b.child.kill('SIGTERM')
+  await until('the drain', () => b.child.exitCode !== null || b.child.signalCode)
+  assert.equal(b.child.exitCode, 0, `b has ended by ${b.child.signalCode}`)
+  await publish(a, 'quiet', '3')
+  assert.deepEqual([data(await early('message', 4)), await early('reset')], [['0', '1', '2', '3'], []])
   const moved = (await readers[2]('subscribed')).length - 1 + (await early('subscribed')).length - 1
   await (await launch).close()
+  await stalledReader()
   return { published, 'received in order': logs.flat().length, resumptions: moved, ...counts }
 })
