@@ -135,7 +135,10 @@ impl WriteOp {
     /// Returns [`CacheError::Pattern`] if the pattern lacks the key field.
     pub(crate) fn plan(&self, store: &Store) -> Result<SmallVec<[Write; 1]>, CacheError> {
         let mut writes: SmallVec<[Write; 1]> = match self {
-            WriteOp::Put(records) => records.iter().cloned().map(Write::Put).collect(),
+            WriteOp::Put(records) => match records.as_slice() {
+                [record] => return Ok(SmallVec::from_buf([Write::Put(record.clone())])),
+                records => records.iter().cloned().map(Write::Put).collect(),
+            },
             WriteOp::DeleteKeys(keys) => split_into_entries(keys, Term::encoded_len, Write::DeleteKeys),
             WriteOp::DeleteMatch(pattern) => match store.plan_delete_match(pattern)?.write {
                 Write::DeleteKeys(keys) => split_into_entries(&keys, Term::encoded_len, Write::DeleteKeys),

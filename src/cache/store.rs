@@ -63,6 +63,7 @@ mod expiry;
 mod index;
 mod ledger;
 mod loaded;
+mod pairs;
 mod purge;
 mod purged;
 mod slot;
@@ -557,7 +558,10 @@ impl Store {
             return Err(ApplyError::Gap { expected, given: version.seq });
         }
         self.check(write)?;
-        self.applied = Some(version.clone());
+        match &mut self.applied {
+            Some(applied) if applied.epoch == version.epoch => applied.seq = version.seq,
+            applied => *applied = Some(version.clone()),
+        }
         let removed = self.execute(write, version, now);
         self.removals += removed;
         self.expire(now);

@@ -73,10 +73,11 @@ pub use record::Record;
 pub use ser::to_term;
 
 pub(in crate::cache) use codec::{
-    Reader, ScratchBuffer, Sink, deeper, deserialize, serialize, utf8, write_term, write_varint,
+    Reader, ScratchBuffer, Sink, deeper, deserialize, serialize, utf8, write_byte_string, write_postcard,
+    write_term, write_varint,
 };
 pub(crate) use encoded::EncodedTerm;
-pub(in crate::cache) use encoded::{compare_encoded, encoded_field, encoded_from_field};
+pub(in crate::cache) use encoded::{compare_encoded, encoded_field, encoded_from_field, split_byte_string};
 pub(in crate::cache) use iterative_drop::{Nested, drop_iteratively};
 pub(in crate::cache) use record::Deadline;
 pub(in crate::cache) use ser::{to_compact_term, to_term_within};

@@ -136,8 +136,10 @@ impl Cache {
     ) -> impl Future<Output = Answer> {
         let is_write = operation.is_write();
         let (asked, started) = match self.check_open().and_then(|()| self.options()) {
-            Ok(options) => {
-                let options = self.options_for(partition, &operation, &options);
+            Ok(mut options) => {
+                if self.session.is_some() {
+                    options = self.options_for(partition, &operation, &options);
+                }
                 self.hosted.stats.record_start(&operation);
                 (options.at_least.clone(), self.hosted.begin(&self.driver, partition, operation, options))
             }

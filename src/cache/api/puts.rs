@@ -39,9 +39,11 @@ impl Cache {
     pub async fn put(&self, record: Record) -> Result<(), CacheError> {
         let partition = self.config().checked_partition(&record)?;
         let record = record.with_deadline(self.write_deadline().await?);
-        let record =
+        let mut record =
             if self.uses_stored_form().await? { scope::store_form(record, self.config()) } else { record };
-        self.call(partition, Operation::Write(WriteOp::Put(vec![record]))).await.map(drop)
+        // The record waits for its answer, and only its encoding is needed.
+        record.pack();
+        self.call_and_wait(partition, Operation::Write(WriteOp::Put(vec![record])).into()).await.map(drop)
     }
 
     /// Writes several records, and returns the number written.

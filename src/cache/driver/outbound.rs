@@ -108,13 +108,17 @@ impl Outbound {
         }
         self.queued_bytes.fetch_add(payload_len, Ordering::Relaxed);
         let length = match queue.frames.back_mut() {
-            Some(last) if last.head == *head && last.body.len() < FRAME_BYTES => {
+            Some(last)
+                if (std::ptr::eq(&*last.head, &**head) || last.head == *head)
+                    && last.body.len() < FRAME_BYTES =>
+            {
                 last.payload_len += payload_len;
                 last.body.add(shard, message)
             }
             _ => {
-                let mut body =
-                    BodyWriter::with_capacity(queue.capacity_hint.clamp(MIN_BODY_CAPACITY, FRAME_BYTES));
+                // With a margin, because a frame that outgrows its capacity is copied.
+                let capacity = queue.capacity_hint + queue.capacity_hint / 4;
+                let mut body = BodyWriter::with_capacity(capacity.clamp(MIN_BODY_CAPACITY, FRAME_BYTES));
                 queue.capacity_hint -= queue.capacity_hint / 8;
                 let length = body.add(shard, message);
                 queue.frames.push_back(QueuedFrame { head: head.clone(), body, payload_len });

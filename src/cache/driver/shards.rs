@@ -37,6 +37,8 @@ use crate::wire::{self, CacheHead};
 
 /// The number of shards of a cache. Partition `n` is in shard `n % 16`, which is part of the protocol.
 pub(crate) const SHARDS: u8 = 16;
+/// The most answers to make room for at once, when a frame turns out to hold many.
+const RESERVED_ANSWERS: usize = 64;
 /// No timer is armed.
 const NEVER: u64 = u64::MAX;
 
@@ -171,6 +173,7 @@ impl ShardState {
     }
 
     /// Passes a message to the node, unless the session with its sender has ended.
+    #[inline(always)]
     fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
         if self.links.contains_key(from) {
             self.node.receive(from, message, now);
@@ -180,27 +183,27 @@ impl ShardState {
     /// Drains the node's outputs. This runs under the shard's lock, so that messages are queued in the order of
     /// the node's steps.
     fn collect(&mut self, hosted: &HostedCache, driver: &Driver, shard: u8, effects: &mut Effects) {
-        while let Some(output) = self.node.poll_output() {
+        let mut refused = Vec::new();
+        self.node.drain_outputs(|output| {
             let effect = match output {
-                Output::Effect(effect) => effect,
-                Output::Send { to, lane, mut message } => {
+                Output::Effect(effect) => std::mem::replace(effect, CacheEffect::Changed),
+                Output::Send { to, lane, message } => {
                     // A message to a peer that is down would be lost anyway.
-                    let Some(link) = self.links.get(&to) else { continue };
+                    let Some(link) = self.links.get(to) else { return };
                     if link.is_full() {
                         if let Some(request) = message.forwarded_request() {
-                            self.node.not_sent(&to, request, driver.now());
-                            continue;
+                            return refused.push((to.clone(), request));
                         }
                         if matches!(message, Message::Uses(_)) {
-                            continue;
+                            return;
                         }
                         message.shed_read_result();
                     }
-                    link.push(lane, &hosted.head, shard, &message);
-                    if !effects.destinations.iter().any(|(peer, _)| *peer == to) {
-                        effects.destinations.push((to, link.clone()));
+                    link.push(*lane, &hosted.head, shard, message);
+                    if !effects.destinations.iter().any(|(_, known)| Arc::ptr_eq(known, link)) {
+                        effects.destinations.push((to.clone(), link.clone()));
                     }
-                    continue;
+                    return;
                 }
             };
             match effect {
@@ -208,7 +211,11 @@ impl ShardState {
                 CacheEffect::Send { .. } => {}
                 CacheEffect::Done { ticket, result } => match self.waiters.remove(ticket) {
                     Some(waiter) => {
-                        hosted.pending.fetch_sub(1, Ordering::Relaxed);
+                        let pending = hosted.pending.fetch_sub(1, Ordering::Relaxed);
+                        if effects.answers.len() == effects.answers.capacity() && !effects.answers.is_empty()
+                        {
+                            effects.answers.reserve(pending.min(RESERVED_ANSWERS));
+                        }
                         effects.answers.push((waiter, result));
                     }
                     None => effects.immediate_answer = Some(Box::new(result)),
@@ -218,6 +225,10 @@ impl ShardState {
                 CacheEffect::Event(event) => effects.events.push(event),
                 CacheEffect::Changed => effects.changed = true,
             }
+        });
+        if !refused.is_empty() {
+            refused.into_iter().for_each(|(to, request)| self.node.not_sent(&to, request, driver.now()));
+            self.collect(hosted, driver, shard, effects);
         }
     }
 }
@@ -318,6 +329,7 @@ impl HostedCache {
     }
 
     /// Runs `input` on one shard under its lock, collects the effects and updates the timer.
+    #[inline]
     fn step<R>(
         &self,
         driver: &Driver,

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CacheMessage, CacheNode, Message};
+use super::{CacheMessage, CacheNode, Message, Output};
 use crate::cache::operation::{Operation, Outcome, Reply, WriteOp};
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::Entry;
@@ -90,6 +90,7 @@ impl PeerClock {
 }
 
 /// Calls `visit` for each record of a message that the receiver stores or returns to a caller.
+#[inline]
 fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
     #[cfg(feature = "consensus")]
     use {super::strong::StrongMessage, crate::cache::consensus::CopyMessage};
@@ -124,28 +125,36 @@ fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
 
 impl CacheNode {
     /// Sends a message, with its deadlines on the receiver's clock, and without marks that the receiver cannot read.
+    #[inline(always)]
     pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
-        let (mut message, now) = (message.into(), self.expiry.now);
+        // A message is large, so it is moved only once and then changed in place.
+        self.effects.send(to, lane, message.into());
+        self.adapt_last_message();
+    }
+
+    fn adapt_last_message(&mut self) {
+        let (Some(Output::Send { to, message, .. }), now) = (self.effects.last_mut(), self.expiry.now) else {
+            return;
+        };
         let mut has_deadline = false;
-        for_each_record(&mut message, &mut |record| {
+        for_each_record(message, &mut |record| {
             has_deadline |= record.deadline().is_some();
             if record.is_loaded() {
-                record.set_loaded(self.peers.has(&to, Capability::CacheLoads) == Some(true));
+                record.set_loaded(self.peers.has(to, Capability::CacheLoads) == Some(true));
             }
         });
         // The handshake is unordered, and must also reach a peer that is never asked.
         let is_handshake = matches!(message, Message::Base(CacheMessage::Hello { .. } | CacheMessage::Bye));
-        if is_handshake || !(has_deadline || self.clocks.get(&to).is_some_and(|clock| !clock.held.is_empty()))
+        if is_handshake || !(has_deadline || self.clocks.get(to).is_some_and(|clock| !clock.held.is_empty()))
         {
-            return self.effects.send(to, lane, message);
+            return;
         }
+        let to = to.clone();
         let clock = self.clocks.entry(to.clone()).or_default();
-        match clock.offset(now, MAX_AGE).filter(|_| clock.held.is_empty()) {
-            Some(offset) => {
-                for_each_record(&mut message, &mut |record| record.translate_for_wire(offset));
-                self.effects.send(to.clone(), lane, message);
-            }
-            None => clock.held.push((lane, message)),
+        if let Some(offset) = clock.offset(now, MAX_AGE).filter(|_| clock.held.is_empty()) {
+            for_each_record(message, &mut |record| record.translate_for_wire(offset));
+        } else if let Some(Output::Send { lane, message, .. }) = self.effects.pop_back() {
+            clock.held.push((lane, message));
         }
         self.ask_for_clock(&to, now);
     }

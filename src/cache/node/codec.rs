@@ -10,6 +10,7 @@
 //! single-partition operation fails with one.
 
 use super::message::CacheMessage;
+use crate::cache::term::write_postcard;
 
 pub(crate) mod body;
 pub(super) mod compact;
@@ -46,7 +47,7 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
     let length = out.len();
     let written = match compact::write(message, out) {
         Ok(true) => Ok(()),
-        Ok(false) => postcard::to_io(message, &mut *out).map(drop).map_err(|error| error.to_string()),
+        Ok(false) => write_postcard(message, out).map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     };
     written.map_err(|reason| {
@@ -62,8 +63,7 @@ pub(super) fn write_tagged(
     out: &mut Vec<u8>,
 ) -> Result<(), CodecError> {
     let length = out.len();
-    let written = postcard::to_io(&(tag, body), &mut *out).map(drop);
-    written.map_err(|error| {
+    write_postcard(&(tag, body), out).map_err(|error| {
         out.truncate(length);
         CodecError::Unwritable { reason: error.to_string() }
     })

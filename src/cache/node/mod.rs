@@ -554,6 +554,7 @@ impl CacheNode {
     }
 
     /// Passes an input to a replica, and marks the replica so that [`Self::settle`] polls its effects.
+    #[inline]
     fn with_replica<R>(
         &mut self,
         index: usize,
@@ -568,6 +569,7 @@ impl CacheNode {
     }
 
     /// Passes an input that causes no effect and sets no timer to a replica.
+    #[inline]
     fn input_replica<R>(
         &mut self,
         index: usize,

@@ -215,11 +215,13 @@ impl Peers {
     /// Returns the participants that lack a capability or have not answered.
     pub(super) fn support(&self, capability: Capability) -> Support {
         let mut support = Support::default();
-        for peer in self.participants().chain(self.unknown()) {
-            match self.has(peer, capability) {
-                Some(true) => {}
-                Some(false) if self.takes_part(peer) => support.lacking.push(peer.clone()),
-                Some(false) | None => support.unknown.push(peer.clone()),
+        for peer in self.view.iter().filter(|peer| **peer != self.me) {
+            let known = self.known.get(peer);
+            let has = known.and_then(|known| known.capabilities).map(|it| it.has(capability));
+            match (known.map_or(Announcement::Nothing, |known| known.announced), has) {
+                (Announcement::NotOpen | Announcement::Differs { .. }, _) | (_, Some(true)) => {}
+                (Announcement::Open { .. }, Some(false)) => support.lacking.push(peer.clone()),
+                (Announcement::Open { .. } | Announcement::Nothing, _) => support.unknown.push(peer.clone()),
             }
         }
         support

@@ -112,6 +112,7 @@ impl Message {
     }
 
     /// See [`CacheMessage::payload_len`].
+    #[inline]
     pub(crate) fn payload_len(&self) -> usize {
         match self {
             Message::Base(message) => message.payload_len(),
@@ -155,6 +156,7 @@ pub(crate) enum Output {
 pub(super) struct Outputs(VecDeque<Output>);
 
 impl Outputs {
+    #[inline]
     pub(super) fn push_back(&mut self, effect: CacheEffect) {
         self.0.push_back(Output::Effect(effect));
     }
@@ -162,6 +164,14 @@ impl Outputs {
     #[inline]
     pub(super) fn send(&mut self, to: Peer, lane: Lane, message: Message) {
         self.0.push_back(Output::Send { to, lane, message });
+    }
+
+    pub(super) fn last_mut(&mut self) -> Option<&mut Output> {
+        self.0.back_mut()
+    }
+
+    pub(super) fn pop_back(&mut self) -> Option<Output> {
+        self.0.pop_back()
     }
 
     pub(super) fn ends_with_changed(&self) -> bool {
@@ -175,6 +185,7 @@ impl Outputs {
 
 impl CacheNode {
     /// Handles a message from a peer whose link is up.
+    #[inline(always)]
     pub(crate) fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
         self.expire(now);
         match message {
@@ -191,14 +202,18 @@ impl CacheNode {
         }
     }
 
-    /// Returns the next output. Call it until it returns `None` after every input and command.
+    /// Passes each output to `visit` in place, and then drops them all. That is cheaper than moving each one out
+    /// with [`CacheNode::poll_output`].
     #[inline]
+    pub(crate) fn drain_outputs(&mut self, visit: impl FnMut(&mut Output)) {
+        self.effects.0.iter_mut().for_each(visit);
+        // This also rewinds the ring, so that the next output goes to memory that is still in the CPU cache.
+        self.effects.0.clear();
+        shrink_queue(&mut self.effects.0);
+    }
+
+    /// Returns the next output. Call it until it returns `None` after every input and command.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        if self.effects.0.is_empty() {
-            // Rewinds the ring, so that the next output goes to memory that is still in the CPU cache.
-            self.effects.0.clear();
-            shrink_queue(&mut self.effects.0);
-        }
         self.effects.0.pop_front()
     }
 }

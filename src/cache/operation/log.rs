@@ -56,7 +56,7 @@ use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
 use crate::cache::partition::PartitionId;
 use crate::cache::store::{Store, Write};
-use crate::cache::term::{Record, Term, TermError};
+use crate::cache::term::{Record, ScratchBuffer, Term, TermError, write_postcard};
 use crate::cache::version::Epoch;
 
 use append::Tail;
@@ -255,7 +255,12 @@ impl Slot<'_> {
     const REMOVAL: u32 = 5;
 
     fn key(&self, log: &Bytes) -> Term {
-        encode(&(matches!(self, Slot::Head(_)), log, self))
+        encode(&self.in_log(log))
+    }
+
+    /// Returns the value whose encoding is the key.
+    fn in_log<'a>(&'a self, log: &'a Bytes) -> impl Serialize {
+        (matches!(self, Slot::Head(_)), log, self)
     }
 
     fn message(segment: &Segment, offset: u64) -> Self {
@@ -264,8 +269,22 @@ impl Slot<'_> {
 }
 
 fn encode(value: &impl Serialize) -> Term {
-    // Encoding these types into a vector cannot fail.
-    Term::Bytes(postcard::to_stdvec(value).unwrap_or_default().into())
+    let mut encoding = ScratchBuffer::new();
+    // Encoding these types cannot fail.
+    let _ = write_postcard(value, &mut encoding);
+    Term::Bytes(encoding.into_bytes())
+}
+
+/// Passes the contents of [`encode`]'s result to `read`, without an allocation if they are short.
+fn with_encoding<R>(value: &impl Serialize, read: impl FnOnce(&[u8]) -> R) -> R {
+    let mut encoding = ScratchBuffer::new();
+    let _ = write_postcard(value, &mut encoding);
+    read(encoding.bytes())
+}
+
+/// Returns the contents of a key. All keys are byte strings.
+fn bytes_of(key: &Term) -> &[u8] {
+    if let Term::Bytes(bytes) = key { bytes } else { &[] }
 }
 
 fn decode<T: DeserializeOwned>(term: &Term) -> Option<T> {
@@ -280,8 +299,11 @@ fn pinned(key: &Term, mark: Mark) -> Term {
 }
 
 fn put(key: Term, value: &impl Serialize, deadline: Duration) -> Write {
-    let mut record = Record::new([key, encode(value)]);
-    record.pack();
+    put_at(bytes_of(&key), value, deadline)
+}
+
+fn put_at(key: &[u8], value: &impl Serialize, deadline: Duration) -> Write {
+    let record = with_encoding(value, |value| Record::of_byte_strings(key, value));
     Write::Put(record.with_deadline(Some(deadline)))
 }
 
@@ -405,13 +427,14 @@ impl<'a> Planner<'a> {
     }
 
     fn get<T: DeserializeOwned>(&self, slot: &Slot<'_>) -> Option<T> {
-        self.get_until(&self.key(slot)).map(|(value, _)| value)
+        let pair = with_encoding(&slot.in_log(&self.command.log), |key| self.store.pair(key))?;
+        postcard::from_bytes(pair.value).ok()
     }
 
     /// Returns a record's value and its deadline.
     fn get_until<T: DeserializeOwned>(&self, key: &Term) -> Option<(T, Duration)> {
-        let record = self.store.records_of(key).pop()?;
-        Some((decode(record.get(1)?)?, record.deadline().unwrap_or(Duration::MAX)))
+        let pair = self.store.pair(bytes_of(key))?;
+        Some((postcard::from_bytes(pair.value).ok()?, pair.deadline.unwrap_or(Duration::MAX)))
     }
 
     fn records_with_prefix(&self, prefix: Term) -> impl Iterator<Item = Record> + use<'a> {
@@ -421,7 +444,11 @@ impl<'a> Planner<'a> {
     }
 
     fn put(&mut self, slot: &Slot<'_>, value: &impl Serialize, ttl: Duration) {
-        self.writes.push(put(self.key(slot), value, self.now.saturating_add(ttl)));
+        self.put_until(slot, value, self.now.saturating_add(ttl));
+    }
+
+    fn put_until(&mut self, slot: &Slot<'_>, value: &impl Serialize, deadline: Duration) {
+        self.writes.push(with_encoding(&slot.in_log(&self.command.log), |key| put_at(key, value, deadline)));
     }
 
     fn message(&self, extent: &Extent, offset: u64) -> Option<Stored> {
@@ -450,10 +477,13 @@ impl<'a> Planner<'a> {
     }
 
     fn heads(&self) -> Heads {
-        let records = self.records_with_prefix(encode(&(true, &self.command.log)));
-        let keys: Vec<Term> = records.filter_map(|record| record.get(0).cloned()).collect();
-        // Unlike the scan, a lookup protects a head from eviction.
-        let mut losers: Vec<Head> = keys.iter().filter_map(|key| Some(self.get_until(key)?.0)).collect();
+        let (mut keys, mut losers) = (Vec::with_capacity(1), Vec::<Head>::with_capacity(1));
+        with_encoding(&(true, &self.command.log), |prefix| {
+            for pair in self.store.pairs_with_prefix(prefix) {
+                keys.push(Term::Bytes(Bytes::copy_from_slice(pair.key)));
+                losers.extend(postcard::from_bytes(pair.value));
+            }
+        });
         let is_edited = losers.iter().any(|head| self.is_edited(head));
         let clear_age = |head: &Head| self.clear_age(head).filter(|_| is_edited);
         let mut winner = Head::take_winner(&mut losers, self.command.keeps_both, clear_age);
@@ -481,11 +511,14 @@ impl<'a> Planner<'a> {
         }
         (head.written_in, head.nodes) = (serving.clone(), self.command.nodes);
         head.branch.0.iter_mut().for_each(|branch| branch.in_minority = self.command.in_minority.is_some());
-        let slot = Slot::Head(serving.as_ref());
-        let own = self.key(&slot);
-        obsolete.retain(|key| *key != own);
-        self.put(&slot, &head, max_age.saturating_add(HEAD_TTL));
-        self.writes.extend(split_into_entries(&obsolete, Term::encoded_len, Write::DeleteKeys));
+        let deadline = self.now.saturating_add(max_age.saturating_add(HEAD_TTL));
+        with_encoding(&Slot::Head(serving.as_ref()).in_log(&self.command.log), |own| {
+            obsolete.retain(|key| bytes_of(key) != own);
+            self.writes.push(put_at(own, &head, deadline));
+        });
+        if !obsolete.is_empty() {
+            self.writes.extend(split_into_entries(&obsolete, Term::encoded_len, Write::DeleteKeys));
+        }
     }
 }
 

@@ -264,7 +264,7 @@ impl Replica {
                 None => return self.report_gap(from),
             }
         }
-        if all_have.is_some() {
+        if all_have.is_some() && all_have != following.all_have {
             following.all_have = all_have.clone();
         }
         if let Some(all_have) = all_have.filter(|_| own) {
@@ -276,7 +276,7 @@ impl Replica {
         let fast_path = fast_path && own && !self.changed;
         match &mut self.role {
             Role::Following(following) if fast_path && !awaited => {
-                following.ack_due.get_or_insert(delayed_ack_deadline(ctx.now));
+                following.ack_due.get_or_insert_with(|| delayed_ack_deadline(ctx.now));
                 self.acknowledge_if_due(ctx);
             }
             _ => self.acknowledge(from),

@@ -346,8 +346,9 @@ impl Replica {
         let plan = op.plan(&self.store, ctx.config, ctx.now)?;
         let mut removed = 0;
         for write in plan.writes {
-            removed += self.append(write, ctx)?;
+            removed += self.log_write(write, ctx)?;
         }
+        self.evict_replicated(ctx);
         if let (WriteCommand::Log(command), Tally { reappended, lost }) = (op, plan.tally)
             && plan.tally != Tally::default()
         {
@@ -397,6 +398,11 @@ impl Replica {
 
     /// Applies and logs the next write of the epoch. Returns the number of records removed.
     pub(super) fn append(&mut self, write: Write, ctx: Context<'_>) -> Result<u64, CacheError> {
+        self.log_write(write, ctx).inspect(|_| self.evict_replicated(ctx))
+    }
+
+    /// Like [`Self::append`], but leaves the replicated entries in the log.
+    fn log_write(&mut self, write: Write, ctx: Context<'_>) -> Result<u64, CacheError> {
         let Role::Leading(leading) = &self.role else {
             return Err(CacheError::NotActive { partition: self.id });
         };
@@ -417,9 +423,6 @@ impl Replica {
             Err(_) => return Err(CacheError::NotActive { partition: self.id }),
         };
         self.log.push(version, write, ctx.config.max_log_bytes);
-        if let Some(all_have) = self.stream_watermark(ctx).map(|all_have| all_have.seq) {
-            self.log.evict_through(all_have, leading.settled.then_some(epoch), ctx.config.max_log_bytes);
-        }
         Ok(removed)
     }
 

@@ -22,7 +22,7 @@ use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage, Writes};
 use super::primary::check_expected_nodes;
 use super::snapshot::OutgoingSnapshot;
-use super::{Context, Mutation, Replica, Role};
+use super::{Context, Mutation, Replica, ReplicaEffect, Role};
 use crate::cache::store::SnapshotHeader;
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
@@ -33,6 +33,10 @@ const WINDOW_BYTES: usize = 1 << 20;
 /// The largest partition, in bytes, that an empty follower receives from the log. A larger one is sent as a
 /// rate-limited snapshot, even if the log has all its writes.
 pub(super) const SMALL_PARTITION_BYTES: u64 = 64 << 10;
+
+fn window(ctx: Context<'_>) -> usize {
+    WINDOW_BYTES.min(ctx.config.max_log_bytes)
+}
 
 /// The state of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +136,7 @@ impl Stream {
 
     /// Returns true if there may be something to send.
     fn has_unsent(&self, end: Option<&Version>) -> bool {
-        self.last_sent.as_ref() != end || self.probe || self.snapshot.is_some()
+        self.phase == Phase::Open && (self.last_sent.as_ref() != end || self.probe || self.snapshot.is_some())
     }
 
     fn restart(&mut self) {
@@ -340,64 +344,35 @@ impl Replica {
     pub(super) fn send_pending(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &self.role else { return };
         let end = self.store.applied();
-        let open = leading.streams.iter().filter(|(_, stream)| stream.phase == Phase::Open);
-        let peers: SmallVec<[Peer; 4]> =
-            open.filter(|(_, stream)| stream.has_unsent(end)).map(|(peer, _)| peer.clone()).collect();
-        let all_have = if peers.is_empty() { None } else { self.low_watermark(ctx).cloned() };
-        for peer in peers {
-            self.send_writes(&peer, all_have.as_ref(), ctx);
-            self.send_snapshot(&peer, ctx);
+        if !leading.streams.values().any(|stream| stream.has_unsent(end)) {
+            return;
         }
-    }
-
-    fn send_writes(&mut self, peer: &Peer, all_have: Option<&Version>, ctx: Context<'_>) {
-        let window = WINDOW_BYTES.min(ctx.config.max_log_bytes);
-        loop {
-            let Role::Leading(leading) = &mut self.role else { return };
-            let quiet = leading.waiters.is_empty() && leading.is_steady(&self.wanted, ctx.me);
-            let Some(stream) = leading.streams.get_mut(peer) else { return };
-            if stream.last_sent.as_ref() == self.store.applied() && !stream.probe {
-                return;
-            }
-            let epoch = leading.config.epoch.clone();
-            let Some(after) = self.log.after(stream.last_sent.as_ref()) else {
-                // The log no longer reaches back to the follower's position.
-                stream.restart();
-                stream.last_sent = self.store.applied().cloned();
-                stream.snapshot = Some(OutgoingSnapshot::new(epoch));
-                return;
-            };
-            let prev = stream.last_sent.clone();
-            let mut entries = Writes::new();
-            let mut bytes = 0;
-            for logged in after {
-                // Up to a quarter of the window, no acknowledgement may have been requested. Admit a write of
-                // any size then, or a large one would wait for the delayed acknowledgement.
-                let fits = stream.bytes <= window / 4 || stream.bytes + logged.bytes <= window;
-                if !fits || (bytes > 0 && bytes + logged.bytes > ctx.config.chunk_bytes) {
-                    break;
+        let quiet = leading.waiters.is_empty() && leading.is_steady(&self.wanted, ctx.me);
+        let all_have = self.low_watermark(ctx).cloned();
+        let Role::Leading(leading) = &mut self.role else { return };
+        let (epoch, mut snapshots) = (&leading.config.epoch, Vec::new());
+        for (peer, stream) in leading.streams.iter_mut().filter(|(_, stream)| stream.has_unsent(end)) {
+            while let Some(entries) = stream.next_writes(&self.log, epoch, end, ctx) {
+                let last = entries.last().map(|(version, _)| version.clone());
+                let prev = match last {
+                    Some(last) => stream.last_sent.replace(last),
+                    None => stream.last_sent.clone(),
+                };
+                // Request an acknowledgement well before the window is full, or writes would stall on the
+                // delayed one.
+                let awaited = std::mem::take(&mut stream.probe) || !quiet || stream.bytes > window(ctx) / 4;
+                if stream.sent_watermark != all_have {
+                    stream.sent_watermark.clone_from(&all_have);
                 }
-                bytes += logged.bytes;
-                stream.bytes += logged.bytes;
-                stream.in_flight.push_back((logged.version.seq, logged.bytes));
-                stream.last_sent = Some(logged.version.clone());
-                entries.push((logged.version.clone(), logged.write.clone()));
+                let (epoch, all_have) = (epoch.clone(), all_have.clone());
+                let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited };
+                self.effects.push_back(ReplicaEffect::Send { to: peer.clone(), lane: Lane::Bulk, message });
             }
-            if entries.is_empty() && !stream.probe {
-                return;
-            }
-            // Request an acknowledgement well before the window is full, or writes would stall on the delayed
-            // one.
-            let awaited = !quiet || stream.probe || stream.bytes > window / 4;
-            stream.probe = false;
-            let all_have = all_have.cloned();
-            stream.sent_watermark.clone_from(&all_have);
-            let is_done = stream.last_sent.as_ref() == self.store.applied();
-            self.send(peer, Lane::Bulk, ReplicaMessage::Append { epoch, prev, entries, all_have, awaited });
-            if is_done {
-                return;
+            if stream.snapshot.is_some() {
+                snapshots.push(peer.clone());
             }
         }
+        snapshots.iter().for_each(|peer| self.send_snapshot(peer, ctx));
     }
 
     /// Returns the low watermark: the last write that every owner has. Tombstones up to it may be purged
@@ -466,6 +441,44 @@ impl Replica {
 }
 
 impl Stream {
+    /// Returns the entries of the next `Append` after `last_sent`, if one is due, and counts them as in flight.
+    /// Starts a snapshot instead if the log no longer reaches back that far.
+    #[inline]
+    fn next_writes(
+        &mut self,
+        log: &Log,
+        epoch: &Epoch,
+        end: Option<&Version>,
+        ctx: Context<'_>,
+    ) -> Option<Writes> {
+        if self.last_sent.as_ref() == end && !self.probe {
+            return None;
+        }
+        let Some(after) = log.after(self.last_sent.as_ref()) else {
+            self.restart();
+            self.last_sent = end.cloned();
+            self.snapshot = Some(OutgoingSnapshot::new(epoch.clone()));
+            return None;
+        };
+        let (mut entries, mut bytes, window) = (Writes::new(), 0, window(ctx));
+        for logged in after {
+            // Up to a quarter of the window, no acknowledgement may have been requested. Admit a write of any
+            // size then, or a large one would wait for the delayed acknowledgement.
+            let fits = self.bytes <= window / 4 || self.bytes + logged.bytes <= window;
+            if !fits || (bytes > 0 && bytes + logged.bytes > ctx.config.chunk_bytes) {
+                break;
+            }
+            if entries.len() == 1 {
+                entries.reserve(3);
+            }
+            bytes += logged.bytes;
+            self.bytes += logged.bytes;
+            self.in_flight.push_back((logged.version.seq, logged.bytes));
+            entries.push((logged.version.clone(), logged.write.clone()));
+        }
+        (!entries.is_empty() || self.probe).then_some(entries)
+    }
+
     /// Resumes the stream after `at`: from the log if `by_log` allows it and the log reaches back that far,
     /// and otherwise by a snapshot.
     fn resume_from(

@@ -102,8 +102,14 @@ impl Replica {
     /// Evicts the writes that all followers have from a large log. A partition may stay idle after a bulk
     /// delete.
     pub(super) fn evict_large_log(&mut self, ctx: Context<'_>) {
+        if self.log.heap_bytes() > LARGE_LOG_BYTES {
+            self.evict_replicated(ctx);
+        }
+    }
+
+    /// Evicts the writes that all followers have from a primary's log.
+    pub(super) fn evict_replicated(&mut self, ctx: Context<'_>) {
         if let Role::Leading(leading) = &self.role
-            && self.log.heap_bytes() > LARGE_LOG_BYTES
             && let Some(all_have) = self.stream_watermark(ctx).map(|all_have| all_have.seq)
         {
             let settled = leading.settled.then_some(&leading.config.epoch);

@@ -80,12 +80,10 @@ impl Store {
             self.write_register(key, slot, version)
         } else {
             self.write_bag(key, version, |bag, table, ledger| bag.put(record, version, table, ledger))
+                .inspect(|_| self.schedule_in_bag(record))
         };
-        if let Some((id, _)) = stored {
-            self.schedule(id, record);
-            if let Some(policy) = &mut self.policy {
-                policy.record_put(id, self.slots.hash(key), self.slots.len() > slots_before);
-            }
+        if let (Some((id, _)), Some(policy)) = (stored, &mut self.policy) {
+            policy.record_put(id, self.slots.hash(key), self.slots.len() > slots_before);
         }
         0
     }
@@ -145,12 +143,22 @@ impl Store {
         if self.is_below_floor(version) {
             return None;
         }
-        let Some(id) = self.slots.find(key) else {
-            slot.count(&mut self.ledger);
-            return Some((self.slots.insert(slot, version), 0));
+        let deadline = slot.deadline();
+        let (id, previous, replaced) = match self.slots.find(key) {
+            Some(id) => {
+                let held = self.slots.at(id)?;
+                held.stamp().filter(|held| *held < version)?;
+                (id, held.deadline(), self.replace(id, slot))
+            }
+            None => {
+                slot.count(&mut self.ledger);
+                (self.slots.insert(slot, version), Deadline::NEVER, 0)
+            }
         };
-        self.slots.at(id)?.stamp().filter(|held| *held < version)?;
-        Some((id, self.replace(id, slot)))
+        if deadline < previous {
+            self.schedule_in_set(id, deadline);
+        }
+        Some((id, replaced))
     }
 
     /// Replaces a set's slot with another for the same key. Returns the number of records replaced.

@@ -15,6 +15,9 @@ use crate::cache::term::{Deadline, Record, encoded_field};
 
 /// The deadlines of a store's records, earliest first. An entry becomes stale if its record is replaced or
 /// deleted, so the slot decides whether a record is due.
+///
+/// Invariant: a set's record with a deadline has an entry that is no later. A put that postpones the deadline
+/// therefore adds none, and the entry is renewed when it is due.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Deadlines {
     in_set: BinaryHeap<Reverse<(Deadline, SlotId)>>,
@@ -31,19 +34,12 @@ impl Deadlines {
             + self.in_bag.capacity() * size_of::<(Deadline, Record)>()
     }
 
-    fn push(&mut self, id: SlotId, record: &Record, is_set: bool) {
-        let deadline = record.expiry();
-        if deadline == Deadline::NEVER {
-            return;
-        }
-        if is_set {
-            if self.in_set.len() == self.in_set.capacity() {
-                self.in_set.reserve_exact(self.in_set.len() / 4 + 2);
-            }
-            self.in_set.push(Reverse((deadline, id)));
-        } else {
-            let record = Record::from_parts(record.encoded().clone(), Deadline::NEVER);
-            self.in_bag.push(Reverse((deadline, record)));
+    fn push_in_bag(&mut self, record: &Record) {
+        if record.expiry() != Deadline::NEVER {
+            self.in_bag.push(Reverse((
+                record.expiry(),
+                Record::from_parts(record.encoded().clone(), Deadline::NEVER),
+            )));
         }
     }
 }
@@ -73,6 +69,8 @@ impl Store {
                 let (key, stamp) = (self.slots.key(id).into(), stamp.clone());
                 self.replace(id, Slot::Deleted { key, stamp, serial: self.purge_queue.next_serial() });
                 self.queue_tombstone(id, None, now);
+            } else if *deadline != Deadline::NEVER {
+                self.deadlines.in_set.push(Reverse((*deadline, id)));
             }
         }
         while let Some(record) = pop_due(&mut self.deadlines.in_bag, now) {
@@ -88,9 +86,23 @@ impl Store {
         self.compact();
     }
 
-    /// Schedules the expiry of a record that has just been stored in the slot `id`.
-    pub(super) fn schedule(&mut self, id: SlotId, record: &Record) {
-        self.deadlines.push(id, record, self.table.is_set());
+    /// Schedules the expiry of a set's record that has just been stored in the slot `id`.
+    pub(super) fn schedule_in_set(&mut self, id: SlotId, deadline: Deadline) {
+        let in_set = &mut self.deadlines.in_set;
+        if in_set.len() == in_set.capacity() {
+            in_set.reserve_exact(in_set.len() / 4 + 2);
+        }
+        in_set.push(Reverse((deadline, id)));
+        self.drop_stale_deadlines();
+    }
+
+    /// Schedules the expiry of a record that has just been stored in a bag.
+    pub(super) fn schedule_in_bag(&mut self, record: &Record) {
+        self.deadlines.push_in_bag(record);
+        self.drop_stale_deadlines();
+    }
+
+    fn drop_stale_deadlines(&mut self) {
         // Dropping the stale entries at this size costs constant amortized time.
         if self.deadlines.len() as u64 > (self.ledger.records + self.ledger.tombstones) * 3 / 2 + 16 {
             self.reschedule();
@@ -102,8 +114,47 @@ impl Store {
         if std::mem::take(&mut self.deadlines).len() == 0 {
             return;
         }
+        let mut in_set = Vec::new();
         for (id, slot) in self.slots.iter_from(None) {
-            slot.records().for_each(|record| self.deadlines.push(id, &record, self.table.is_set()));
+            match slot {
+                Slot::Live { deadline: Deadline::NEVER, .. } | Slot::Deleted { .. } => {}
+                Slot::Live { deadline, .. } => in_set.push(Reverse((*deadline, id))),
+                Slot::Bag(_) => slot.records().for_each(|record| self.deadlines.push_in_bag(&record)),
+            }
+        }
+        in_set.shrink_to_fit();
+        self.deadlines.in_set = in_set.into();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::CacheConfig;
+    use crate::cache::store::Write;
+    use crate::cache::version::Epoch;
+
+    // Catches: an entry for each postponement; a postponed record that expires early or never.
+    #[test]
+    fn a_record_expires_at_the_deadline_of_its_last_put() {
+        let at = Duration::from_secs;
+        for (deadlines, entries) in [
+            ([Some(1), Some(2), Some(3)], 1),
+            ([Some(5), Some(4), Some(3)], 3),
+            ([Some(1), None, Some(3)], 2),
+        ] {
+            let mut store = Store::new(&CacheConfig::default());
+            store.open_epoch(&Epoch::new(1, crate::golden::peer("a")), None).unwrap();
+            for deadline in deadlines {
+                let put = Write::Put(crate::record!["k"].with_deadline(deadline.map(at)));
+                store.apply(&put, &store.next_version().unwrap(), Duration::ZERO).unwrap();
+            }
+            assert_eq!(store.deadlines.len(), entries, "{deadlines:?}");
+            let lens = [1, 2, 3].map(|second| {
+                store.expire(at(second));
+                store.len()
+            });
+            assert_eq!(lens, [1, 1, 0], "{deadlines:?}");
         }
     }
 }

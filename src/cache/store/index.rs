@@ -78,9 +78,15 @@ impl Slots {
         key_in(&self.slab, id, self.key_field)
     }
 
+    #[inline]
+    fn key_onwards(&self, id: SlotId) -> &[u8] {
+        self.at(id).map_or(&[], |slot| slot.key_onwards(self.key_field))
+    }
+
     /// Looks up an encoded key.
     pub(super) fn find(&self, key: &[u8]) -> Option<SlotId> {
-        let has_key = |id: &SlotId| self.at(*id).is_some_and(|slot| slot.has_key(key, self.key_field));
+        // No term's encoding is a prefix of another's.
+        let has_key = |id: &SlotId| self.key_onwards(*id).starts_with(key);
         self.by_hash.find(self.hash(key), has_key).copied()
     }
 
@@ -107,9 +113,14 @@ impl Slots {
         &'a self,
         from: Option<&Term>,
     ) -> impl Iterator<Item = (SlotId, &'a Slot)> + use<'a> {
-        let (leaf, place) = from.map_or((0, 0), |key| self.locate(ScratchBuffer::of(key).bytes()));
-        let ids = self.by_key.iter().skip(leaf).flatten().skip(place);
-        ids.filter_map(|id| Some((*id, self.at(*id)?)))
+        self.iter_at(from.map_or((0, 0), |key| self.locate(ScratchBuffer::of(key).bytes())))
+    }
+
+    /// Returns the slots in key order, starting at a result of [`Slots::locate`].
+    pub(super) fn iter_at(&self, (leaf, place): (usize, usize)) -> impl Iterator<Item = (SlotId, &Slot)> {
+        let first = self.by_key.get(leaf).and_then(|ids| ids.get(place..)).unwrap_or_default();
+        let later = self.by_key.get(leaf + 1..).unwrap_or_default();
+        first.iter().chain(later.iter().flatten()).filter_map(|id| Some((*id, self.at(*id)?)))
     }
 
     /// Returns the slots in key order.
@@ -133,8 +144,8 @@ impl Slots {
     }
 
     /// Returns the leaf, and the position in it, at which `key` is or belongs.
-    fn locate(&self, key: &[u8]) -> (usize, usize) {
-        let order = |id: &SlotId| compare_encoded(self.key(*id), key);
+    pub(super) fn locate(&self, key: &[u8]) -> (usize, usize) {
+        let order = |id: &SlotId| compare_encoded(self.key_onwards(*id), key);
         let after = self.by_key.partition_point(|leaf| leaf.first().is_some_and(|id| order(id).is_le()));
         let leaf = after.saturating_sub(1);
         (leaf, self.by_key.get(leaf).map_or(0, |ids| ids.partition_point(|id| order(id).is_lt())))

@@ -52,13 +52,13 @@ impl Slot {
         }
     }
 
-    /// Returns the same as comparing [`Self::key`] with `key`, without finding the end of the key field.
-    pub(super) fn has_key(&self, key: &[u8], key_field: usize) -> bool {
+    /// Returns bytes that begin with [`Self::key`], without finding the end of the key field.
+    #[inline]
+    pub(super) fn key_onwards(&self, key_field: usize) -> &[u8] {
         match self {
-            Slot::Live { record, .. } => {
-                encoded_from_field(record, key_field).is_some_and(|it| it.starts_with(key))
-            }
-            Slot::Deleted { .. } | Slot::Bag(_) => self.key(key_field) == key,
+            Slot::Live { record, .. } => encoded_from_field(record, key_field).unwrap_or_default(),
+            Slot::Deleted { key, .. } => key,
+            Slot::Bag(bag) => bag.key(),
         }
     }
 
@@ -79,6 +79,14 @@ impl Slot {
         match self {
             Slot::Live { stamp, .. } | Slot::Deleted { stamp, .. } => Some(stamp),
             Slot::Bag(_) => None,
+        }
+    }
+
+    /// Returns the deadline of a set's record.
+    pub(super) fn deadline(&self) -> Deadline {
+        match self {
+            Slot::Live { deadline, .. } => *deadline,
+            Slot::Deleted { .. } | Slot::Bag(_) => Deadline::NEVER,
         }
     }
 

@@ -37,7 +37,8 @@ pub(super) struct Epochs(BTreeSet<Arc<Epoch>>);
 
 impl Epochs {
     pub(super) fn stamp(&mut self, version: &Version) -> Stamp {
-        let epoch = self.0.get(&version.epoch).cloned().unwrap_or_else(|| {
+        let latest = self.0.last().filter(|latest| ***latest == version.epoch);
+        let epoch = latest.or_else(|| self.0.get(&version.epoch)).cloned().unwrap_or_else(|| {
             self.0.retain(|epoch| Arc::strong_count(epoch) > 1);
             let epoch = Arc::new(version.epoch.clone());
             self.0.insert(epoch.clone());

@@ -34,6 +34,7 @@ pub(crate) trait Sink {
 }
 
 impl Sink for Vec<u8> {
+    #[inline]
     fn put(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }
@@ -52,12 +53,18 @@ pub(crate) struct ScratchBuffer {
 const INLINE_BYTES: usize = 256;
 
 impl ScratchBuffer {
+    #[inline]
     pub(crate) fn new() -> Self {
         Self { inline: [0; INLINE_BYTES], used: 0, spilled: Vec::new() }
     }
 
+    #[inline]
     pub(crate) fn bytes(&self) -> &[u8] {
         if self.spilled.is_empty() { self.inline.get(..self.used).unwrap_or_default() } else { &self.spilled }
+    }
+
+    pub(crate) fn into_bytes(self) -> Bytes {
+        if self.spilled.is_empty() { Bytes::copy_from_slice(self.bytes()) } else { self.spilled.into() }
     }
 
     #[cold]
@@ -89,6 +96,38 @@ impl Sink for ScratchBuffer {
             _ => self.spill(bytes),
         }
     }
+}
+
+/// Lets postcard write to a sink.
+struct Postcard<'a, S>(&'a mut S);
+
+impl<S: Sink> postcard::ser_flavors::Flavor for Postcard<'_, S> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.put(&[byte]);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        match bytes {
+            // Most varints have one byte, which needs no call to `memcpy`.
+            [byte] => self.0.put(&[*byte]),
+            _ => self.0.put(bytes),
+        }
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}
+
+/// Appends the postcard encoding of `value`. After an error, `out` may hold a part of it.
+pub(crate) fn write_postcard(value: &impl Serialize, out: &mut impl Sink) -> postcard::Result<()> {
+    postcard::serialize_with_flavor(value, Postcard(out))
 }
 
 /// A sink that only counts the bytes.
@@ -126,6 +165,11 @@ fn write_slice(tag: u8, bytes: &[u8], out: &mut impl Sink) {
         }
     }
     out.put(bytes);
+}
+
+/// Appends the encoding of a [`Term::Bytes`] with these contents.
+pub(crate) fn write_byte_string(bytes: &[u8], out: &mut impl Sink) {
+    write_slice(BYTES, bytes, out);
 }
 
 fn write_items(tag: u8, items: &[Term], levels: usize, out: &mut impl Sink) {
@@ -199,15 +243,17 @@ impl<'a> Reader<'a> {
         self.0.first().copied()
     }
 
+    #[inline]
     pub(crate) fn byte(&mut self) -> Result<u8, TermError> {
-        let (first, rest) = self.0.split_first().ok_or(TermError::Truncated)?;
+        let Some((first, rest)) = self.0.split_first() else { return Err(TermError::Truncated) };
         self.0 = rest;
         Ok(*first)
     }
 
+    #[inline]
     pub(super) fn take(&mut self, length: u64) -> Result<&'a [u8], TermError> {
-        let length = usize::try_from(length).map_err(|_| TermError::Truncated)?;
-        let (taken, rest) = self.0.split_at_checked(length).ok_or(TermError::Truncated)?;
+        let split = usize::try_from(length).ok().and_then(|length| self.0.split_at_checked(length));
+        let Some((taken, rest)) = split else { return Err(TermError::Truncated) };
         self.0 = rest;
         Ok(taken)
     }
@@ -245,6 +291,7 @@ impl<'a> Reader<'a> {
 
     /// Reads an element count, and checks that the remaining input can hold that many elements of at least
     /// `bytes_each` bytes.
+    #[inline]
     pub(crate) fn count(&mut self, bytes_each: usize) -> Result<usize, TermError> {
         let count = usize::try_from(self.varint()?).map_err(|_| TermError::Truncated)?;
         if count > self.0.len() / bytes_each { Err(TermError::Truncated) } else { Ok(count) }
@@ -274,8 +321,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a little-endian `u64`.
+    #[inline]
     pub(crate) fn u64_le(&mut self) -> Result<u64, TermError> {
-        let (bytes, rest) = self.0.split_first_chunk::<8>().ok_or(TermError::Truncated)?;
+        let Some((bytes, rest)) = self.0.split_first_chunk::<8>() else { return Err(TermError::Truncated) };
         self.0 = rest;
         Ok(u64::from_le_bytes(*bytes))
     }

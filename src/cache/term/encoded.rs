@@ -69,7 +69,13 @@ impl<'a> Reader<'a> {
             LIST | TUPLE => {
                 let inner = deeper(levels)?;
                 for _ in 0..self.count(1)? {
-                    self.validate(inner)?;
+                    // The most common fields need no recursion.
+                    match split_string(self.rest()) {
+                        Some((tag, text, rest)) if tag == BYTES || text.is_ascii() => {
+                            *self = Reader::new(rest)
+                        }
+                        _ => _ = self.validate(inner)?,
+                    }
                 }
             }
             MAP => {
@@ -132,23 +138,53 @@ impl<'a> Reader<'a> {
 }
 
 /// Compares the valid terms with which `a` and `b` begin.
+#[inline(always)]
 pub(crate) fn compare_encoded(a: &[u8], b: &[u8]) -> Ordering {
+    match (split_string(a), split_string(b)) {
+        (Some((tag, a, _)), Some((other, b, _))) if tag == other => a.cmp(b),
+        _ => compare_any(a, b),
+    }
+}
+
+#[inline(never)]
+fn compare_any(a: &[u8], b: &[u8]) -> Ordering {
     Reader::new(a).compare(&mut Reader::new(b)).unwrap_or(Ordering::Equal)
 }
 
-/// Splits a varint off valid input.
+/// If `bytes` begins with a string or a byte string, returns its tag, its unvalidated contents and the rest.
+#[inline(always)]
+fn split_string(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
+    let (tag @ (STR | BYTES), rest) = bytes.split_first().map(|(tag, rest)| (*tag, rest))? else {
+        return None;
+    };
+    let (length, rest) = split_varint(rest)?;
+    let (contents, rest) = rest.split_at_checked(length)?;
+    Some((tag, contents, rest))
+}
+
+/// If `bytes` begins with a byte string, returns its contents and the rest.
 #[inline]
+pub(crate) fn split_byte_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    split_string(bytes).filter(|(tag, ..)| *tag == BYTES).map(|(_, contents, rest)| (contents, rest))
+}
+
+/// Splits a varint off the input.
+#[inline(always)]
 fn split_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     if let (short @ 0..0x80, rest) = bytes.split_first()? {
         return Some((usize::from(*short), rest));
     }
+    split_long_varint(bytes)
+}
+
+#[inline(never)]
+fn split_long_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut reader = Reader::new(bytes);
-    // An integer's value may be truncated, but is not used. A length is bounded by the input.
-    Some((reader.varint().ok()? as usize, reader.rest()))
+    // An integer's value may be out of range, but is not used. Such a length exceeds any input.
+    Some((usize::try_from(reader.varint().ok()?).unwrap_or(usize::MAX), reader.rest()))
 }
 
 /// Returns what follows the first `terms` terms of valid input.
-#[inline]
 fn skip(mut bytes: &[u8], mut terms: usize) -> Option<&[u8]> {
     while terms > 0 {
         let (tag, rest) = bytes.split_first()?;
@@ -172,14 +208,16 @@ fn skip(mut bytes: &[u8], mut terms: usize) -> Option<&[u8]> {
 
 /// Returns the end of a valid record's encoding, starting at one field, or `None` if the record is too short.
 /// No term's encoding is a prefix of another's, so this begins with a key exactly if the field equals it.
-#[inline]
+#[inline(always)]
 pub(crate) fn encoded_from_field(record: &[u8], field: usize) -> Option<&[u8]> {
     let (_, fields) = split_varint(record.get(1..)?).filter(|(count, _)| field < *count)?;
-    skip(fields, field)
+    if field == 0 { Some(fields) } else { skip(fields, field) }
 }
 
 /// Returns the encoding of one field of a valid record, or `None` if the record is too short.
+#[inline]
 pub(crate) fn encoded_field(record: &[u8], field: usize) -> Option<&[u8]> {
     let start = encoded_from_field(record, field)?;
-    start.get(..start.len() - skip(start, 1)?.len())
+    let rest = split_string(start).map(|(.., rest)| rest).or_else(|| skip(start, 1))?;
+    start.get(..start.len() - rest.len())
 }

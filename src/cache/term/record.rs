@@ -26,7 +26,9 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::codec::{self, NEWTYPE_NAME, Reader, ScratchBuffer, TUPLE, write_tuple, write_varint};
+use super::codec::{
+    self, NEWTYPE_NAME, Reader, ScratchBuffer, Sink, TUPLE, write_byte_string, write_tuple, write_varint,
+};
 use super::{
     MAX_TERM_DEPTH, Term, TermError, check_fields, compare_encoded, encoded_field, encoded_from_field, tuple,
 };
@@ -120,12 +122,14 @@ impl Record {
     }
 
     /// Returns the number of fields, and a reader at the first.
+    #[inline]
     fn header(&self) -> (usize, Reader<'_>) {
         let mut reader = Reader::new(self.encoded.get(1..).unwrap_or_default());
         (reader.count(1).unwrap_or(0), reader)
     }
 
     /// Returns the number of fields (the arity).
+    #[inline]
     pub fn len(&self) -> usize {
         self.header().0
     }
@@ -146,6 +150,7 @@ impl Record {
     /// * [`TermError::NotANumber`] if a field contains NaN.
     /// * [`TermError::TooDeep`] if the record, which counts as one level, is nested more than
     ///   [`MAX_TERM_DEPTH`] levels deep.
+    #[inline]
     pub fn check(&self) -> Result<(), TermError> {
         if self.valid { Ok(()) } else { check_fields(self.fields()) }
     }
@@ -166,9 +171,9 @@ impl Record {
     /// [`Term::decode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, TermError> {
         let mut reader = Reader::new(bytes);
-        let record = reader.tuple()?;
+        let encoded = reader.tuple()?;
         reader.end()?;
-        Ok(record)
+        Ok(Self::from_parts(encoded.into(), Deadline::NEVER))
     }
 
     /// Returns the length of the encoding in bytes, in constant time.
@@ -200,6 +205,15 @@ impl Record {
         Ok(Self::from_parts(encoding.bytes().into(), Deadline::NEVER))
     }
 
+    /// Creates a record of two byte strings, and keeps only the encoding.
+    pub(crate) fn of_byte_strings(key: &[u8], value: &[u8]) -> Self {
+        let mut encoding = ScratchBuffer::new();
+        encoding.put(&[TUPLE, 2]);
+        write_byte_string(key, &mut encoding);
+        write_byte_string(value, &mut encoding);
+        Self::from_parts(encoding.bytes().into(), Deadline::NEVER)
+    }
+
     /// Like [`Record::get`], but decodes no other field and caches nothing.
     pub(crate) fn decode_field(&self, field: usize) -> Option<Cow<'_, Term>> {
         match self.fields.get() {
@@ -224,6 +238,7 @@ impl Record {
     }
 
     /// Drops the decoded fields, which take several times the memory of the encoding.
+    #[inline]
     pub(crate) fn pack(&mut self) {
         if self.valid {
             self.fields.take();
@@ -280,31 +295,29 @@ impl Record {
     }
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
     /// Reads a record with its metadata.
+    #[inline]
     pub(crate) fn record(&mut self) -> Result<Record, TermError> {
-        if self.peek() != Some(LOADED) {
-            return self.record_with_deadline();
+        let (mut flags, mut deadline) = (0, Deadline::NEVER);
+        if self.peek() == Some(LOADED) {
+            self.byte()?;
+            flags = IS_LOADED;
         }
-        self.byte()?;
-        Ok(Record { flags: IS_LOADED, ..self.record_with_deadline()? })
+        if self.peek() == Some(DEADLINE) {
+            self.byte()?;
+            deadline = Deadline::from_millis(self.varint()?.into());
+        }
+        Ok(Record { flags, ..Record::from_parts(self.tuple()?.into(), deadline) })
     }
 
-    fn record_with_deadline(&mut self) -> Result<Record, TermError> {
-        if self.peek() != Some(DEADLINE) {
-            return self.tuple();
-        }
-        self.byte()?;
-        let deadline = Deadline::from_millis(self.varint()?.into());
-        Ok(Record { deadline, ..self.tuple()? })
-    }
-
-    fn tuple(&mut self) -> Result<Record, TermError> {
+    /// Validates a tuple, and returns its encoding.
+    fn tuple(&mut self) -> Result<&'a [u8], TermError> {
         if self.peek() != Some(TUPLE) {
             let given = self.term(MAX_TERM_DEPTH)?.kind().into();
             return Err(TermError::NotARecord { given });
         }
-        Ok(Record::from_parts(self.validate(MAX_TERM_DEPTH)?.into(), Deadline::NEVER))
+        self.validate(MAX_TERM_DEPTH)
     }
 }
 

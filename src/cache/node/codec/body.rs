@@ -9,8 +9,9 @@
 //! not know must therefore be the last of its group, and may go only to a peer with the capability
 //! `CacheSkipsUnknown`; release 0.1.0 discards the whole frame.
 
-use super::{CodecError, MAX_MESSAGES, malformed};
+use super::{CodecError, MAX_MESSAGES, compact, malformed};
 use crate::cache::node::Message;
+use crate::cache::term::Reader;
 
 /// Length of a group's shard number and length field.
 const PREFIX: usize = 5;
@@ -99,9 +100,18 @@ impl<'a> Body<'a> {
         let (mut messages, mut skipped) = (0, 0);
         while let Some((shard, mut group)) = self.next_group() {
             while !group.is_empty() && messages < MAX_MESSAGES {
-                let Ok((message, rest)) = Message::decode(group) else { break };
-                (group, messages) = (rest, messages + 1);
-                visit(shard, message);
+                // The frequent messages go to `visit` without the moves that `Message::decode` adds.
+                if group.first().copied().is_some_and(compact::begins_with) {
+                    let mut reader = Reader::new(group);
+                    let Ok(message) = compact::read(&mut reader) else { break };
+                    group = reader.rest();
+                    visit(shard, message);
+                } else {
+                    let Ok((message, rest)) = Message::decode(group) else { break };
+                    group = rest;
+                    visit(shard, message);
+                }
+                messages += 1;
             }
             skipped += u64::from(!group.is_empty());
         }

@@ -262,7 +262,7 @@ pub(in crate::cache::node) fn read(reader: &mut Reader<'_>) -> Result<Message, T
             if count > super::MAX_MESSAGES {
                 return Err(TermError::malformed("too many writes in one message"));
             }
-            let mut entries = Writes::new();
+            let mut entries = Writes::with_capacity(count.min(MAX_PREALLOC));
             for _ in 0..count {
                 let version =
                     decoder.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?;
@@ -286,6 +286,7 @@ pub(in crate::cache::node) fn read(reader: &mut Reader<'_>) -> Result<Message, T
 /// The most items to preallocate for, since counts are untrusted.
 const MAX_PREALLOC: usize = 4;
 
+#[inline]
 fn read_replica_header(reader: &mut Reader<'_>) -> Result<(PartitionId, u32, Epoch), TermError> {
     Ok((PartitionId::new(read_u32(reader)?), read_u32(reader)?, read_epoch(reader)?))
 }
@@ -353,6 +354,7 @@ fn read_records(reader: &mut Reader<'_>) -> Result<Vec<Record>, TermError> {
     Ok(records)
 }
 
+#[inline]
 fn read_flag(reader: &mut Reader<'_>) -> Result<bool, TermError> {
     match reader.byte()? {
         0 => Ok(false),
@@ -361,6 +363,7 @@ fn read_flag(reader: &mut Reader<'_>) -> Result<bool, TermError> {
     }
 }
 
+#[inline]
 fn read_u32(reader: &mut Reader<'_>) -> Result<u32, TermError> {
     u32::try_from(reader.varint()?).map_err(|_| TermError::malformed("integer is out of range for u32"))
 }
@@ -382,6 +385,7 @@ fn read_node_id(name: &[u8]) -> Result<NodeId, TermError> {
 struct VersionDecoder<'a>(Option<(Cow<'a, Epoch>, u64)>);
 
 impl VersionDecoder<'_> {
+    #[inline(always)]
     fn version(&mut self, reader: &mut Reader<'_>) -> Result<Option<Version>, TermError> {
         let kind = reader.byte()?;
         match kind {

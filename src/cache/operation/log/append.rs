@@ -81,6 +81,8 @@ impl Planner<'_> {
         obsolete: &mut Vec<Term>,
     ) -> Appended {
         let (writer, number, retention) = (self.command.writer, append.number, append.retention);
+        // The messages, the writer's record and the head.
+        self.writes.reserve_exact(append.messages.len() + 2);
         let (mut tail, mut keys) = (self.open_tail(head, retention), BTreeMap::new());
         for (index, (key, payload)) in append.messages.iter().enumerate() {
             let known = |key| keys.get(key).copied().or_else(|| self.original(key, head));
@@ -125,7 +127,7 @@ impl Planner<'_> {
 
     pub(super) fn put_key(&mut self, key: &Bytes, mark: Mark, deadline: Duration) {
         for epoch in [None, Some(mark.epoch)] {
-            self.writes.push(put(self.key(&Slot::Key(key, epoch)), &mark, deadline));
+            self.put_until(&Slot::Key(key, epoch), &mark, deadline);
         }
     }
 
@@ -148,9 +150,9 @@ impl Planner<'_> {
         let (is_removed, payload) = (payload.is_none(), payload.unwrap_or_default());
         head.total_bytes = bytes_before.saturating_add(payload.len() as u64);
         let origin = Trailer(self.command.keeps_both.then_some(origin));
-        let key = self.key(&Slot::message(&tail.segment, offset));
+        let slot = Slot::message(&tail.segment, offset);
         let stored = Stored { offset, bytes_before, payload, origin };
-        self.writes.push(put(key, &if is_removed { stored.into_tombstone() } else { stored }, deadline));
+        self.put_until(&slot, &if is_removed { stored.into_tombstone() } else { stored }, deadline);
     }
 
     /// Adds the new messages to `head`, and trims the log.

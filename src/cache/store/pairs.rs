@@ -1,0 +1,43 @@
+//! Reads that borrow from the stored encoding, for a set whose records are a key and a value, both byte strings.
+//!
+//! Each counts as a use of the keys that it returns, which protects them from eviction.
+
+use std::time::Duration;
+
+use super::Store;
+use super::slot::Slot;
+use crate::cache::term::{ScratchBuffer, split_byte_string, write_byte_string};
+
+/// A record of two byte strings.
+pub(crate) struct Pair<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a [u8],
+    pub(crate) deadline: Option<Duration>,
+}
+
+impl Store {
+    pub(crate) fn pair(&self, key: &[u8]) -> Option<Pair<'_>> {
+        let mut encoded = ScratchBuffer::new();
+        write_byte_string(key, &mut encoded);
+        self.as_pair(self.use_slot(encoded.bytes())?)
+    }
+
+    /// Returns the pairs whose key starts with `prefix`, in key order.
+    pub(crate) fn pairs_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Pair<'_>> {
+        let mut encoded = ScratchBuffer::new();
+        write_byte_string(prefix, &mut encoded);
+        let slots = self.slots.iter_at(self.slots.locate(encoded.bytes())).take_while(|(_, slot)| {
+            split_byte_string(slot.key_onwards(self.key_field))
+                .is_some_and(|(key, _)| key.starts_with(prefix))
+        });
+        slots.filter_map(|(id, slot)| {
+            self.as_pair(slot).inspect(|_| self.policy.iter().for_each(|policy| policy.record_use(id)))
+        })
+    }
+
+    fn as_pair<'a>(&self, slot: &'a Slot) -> Option<Pair<'a>> {
+        let Slot::Live { deadline, .. } = slot else { return None };
+        let (key, rest) = split_byte_string(slot.key_onwards(self.key_field))?;
+        Some(Pair { key, value: split_byte_string(rest)?.0, deadline: deadline.time() })
+    }
+}
