@@ -21,6 +21,8 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use super::cursor::{Verdict, judge};
 use super::notice::{Batch, Notice};
 use super::rules::{Mutation, Rules};
@@ -34,6 +36,8 @@ pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between rounds in an undisturbed cluster, and the time that a message stays in the window.
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(30);
 const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
+
+type Wakers = SmallVec<[Waker; 2]>;
 
 /// The next step of a subscriber.
 #[derive(Debug)]
@@ -71,7 +75,7 @@ pub(super) struct Feed {
     idle: BTreeMap<u64, Waker>,
     requests: BTreeMap<u64, Request>,
     answers: BTreeMap<u64, Arc<LogPage>>,
-    wakers: Vec<Waker>,
+    wakers: Wakers,
     check_at: Duration,
     interval: Duration,
     /// When to stop waiting for the notice that extends the window.
@@ -155,11 +159,15 @@ impl Feed {
     }
 
     /// Returns the subscribers to wake. Call it after each input.
-    pub(super) fn take_wakers(&mut self) -> Vec<Waker> {
+    pub(super) fn take_wakers(&mut self) -> Wakers {
         std::mem::take(&mut self.wakers)
     }
 
     fn wake_idle(&mut self) {
+        if self.idle.len() == 1 {
+            // This keeps the map's node, which the subscriber is about to need again.
+            return self.wakers.extend(self.idle.pop_first().map(|(_, waker)| waker));
+        }
         self.wakers.extend(std::mem::take(&mut self.idle).into_values());
     }
 }
@@ -189,6 +197,16 @@ impl Feed {
             }
         };
         let before = self.end();
+        if let Some(window) = &mut self.window
+            && self.early.is_empty()
+            && before == Some(batch.previous)
+        {
+            for payload in batch.payloads {
+                let mark = Mark { epoch: batch.epoch, offset: window.end().next() };
+                window.push(mark, Content { payload, former: None, is_removed: false }, now);
+            }
+            return self.settle(before, now);
+        }
         self.early_bytes += batch_cost(&batch);
         if let Some(rival) = self.early.insert(batch.previous.offset, batch) {
             self.early_bytes -= batch_cost(&rival);

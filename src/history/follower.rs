@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep_until;
 
@@ -220,7 +221,7 @@ impl Task {
     fn receive(&self, first: Received, inbox: &mut Subscription) {
         let now = self.inner.shared.driver.now();
         let queued = std::iter::from_fn(|| inbox.try_recv_or_gap());
-        let notices: Vec<Notice> = (std::iter::once(first).chain(queued).take(NOTICES_PER_TURN))
+        let notices: SmallVec<[Notice; 1]> = (std::iter::once(first).chain(queued).take(NOTICES_PER_TURN))
             .filter_map(|received| match received {
                 Received::Message(message) => Some(Notice::decode(message.payload())),
                 Received::Gap(gap) if gap.is_known() => Some(Notice::Check),

@@ -7,6 +7,10 @@ use crate::cache::operation::log::Mark;
 use crate::node::relay::{Audience, NewCast};
 use crate::types::Group;
 
+/// Upper bounds on the encoding of a notice without its payloads, and of the length of a payload.
+const FIXED_BYTES: usize = 40;
+const LENGTH_BYTES: usize = 4;
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Notice {
     /// The log may have grown: a merge has moved messages, or an append has an unknown outcome or is too large
@@ -29,8 +33,10 @@ pub(super) struct Batch {
 
 impl Notice {
     pub(super) fn encode(&self) -> Bytes {
+        let payloads = if let Notice::Batch(batch) = self { batch.payloads.as_slice() } else { &[] };
+        let capacity = FIXED_BYTES + payloads.iter().map(|it| LENGTH_BYTES + it.len()).sum::<usize>();
         // An empty body would be read as `Check`.
-        postcard::to_stdvec(self).unwrap_or_default().into()
+        postcard::to_io(self, Vec::with_capacity(capacity)).unwrap_or_default().into()
     }
 
     /// Decodes a notice. An unknown one counts as `Check`, which is always safe.

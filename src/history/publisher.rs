@@ -5,6 +5,7 @@
 //! * The task, not the caller, appends and broadcasts. A cancelled call therefore never leaves an append
 //!   without its notice.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,8 +69,9 @@ impl Queues {
     /// Queues a call. Returns `true` if the group needs a task.
     fn push(&self, group: &Group, call: Call) -> bool {
         let mut queues = self.by_group.lock();
-        let is_new = !queues.contains_key(group);
-        queues.entry(group.clone()).or_default().push_back(call);
+        let entry = queues.entry(group.clone());
+        let is_new = matches!(entry, Entry::Vacant(_));
+        entry.or_default().push_back(call);
         is_new
     }
 }
@@ -109,20 +111,34 @@ struct Task {
 impl Task {
     async fn run(mut self) {
         let notices = self.shared.notice_group(&self.group);
-        while let Some(calls) = self.take_batch() {
-            let now = self.shared.driver.now();
-            let (calls, late): (Vec<Call>, Vec<Call>) =
-                calls.into_iter().partition(|call| now < call.deadline && !call.reply.is_closed());
-            late.into_iter().for_each(|call| call.finish(Err(NOT_STARTED.into())));
+        while let Some(mut calls) = self.take_batch() {
+            let (now, is_alone) = (self.shared.driver.now(), calls.len() == 1);
+            let late = calls.extract_if(.., |call| now >= call.deadline || call.reply.is_closed());
+            late.for_each(|call| call.finish(Err(NOT_STARTED.into())));
             if !calls.is_empty() {
                 self.append(calls, &notices).await;
             }
             if self.shared.driver.node.with_published(|published| published.draining) {
                 self.shared.driver.pulse.notify_waiters();
             }
+            if is_alone && self.end_if_idle() {
+                return;
+            }
             // Lets the callers that were just answered join the next batch.
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Removes the queue if it is empty, and returns `true` then.
+    fn end_if_idle(&mut self) -> bool {
+        let mut queues = self.shared.queues.by_group.lock();
+        if let Entry::Occupied(queue) = queues.entry(self.group.clone())
+            && queue.get().is_empty()
+        {
+            queue.remove();
+            self.has_queue = false;
+        }
+        !self.has_queue
     }
 
     /// Takes as many calls as fit in one append and in the retention limits, or removes the empty queue.
@@ -140,7 +156,7 @@ impl Task {
             bytes <= BATCH_BYTES.min(config.max_bytes)
         });
         let count = fitting.count().max(1);
-        Some(queue.drain(..count).collect())
+        Some(if count == queue.len() { std::mem::take(queue).into() } else { queue.drain(..count).collect() })
     }
 
     async fn append(&self, calls: Vec<Call>, notices: &Group) {
@@ -166,7 +182,8 @@ impl Task {
         calls.into_iter().zip(results).for_each(|(call, result)| call.finish(result));
         if let Some(body) = unsent {
             // If this fails too, the subscribers find the messages by the next notice or check.
-            drop(timeout(shared.config.timeout, driver.broadcast(broadcast(notices, &body))).await);
+            // Boxed, so that every task need not have room for it.
+            drop(Box::pin(timeout(shared.config.timeout, driver.broadcast(broadcast(notices, &body)))).await);
         }
     }
 }

@@ -95,7 +95,7 @@ impl Shared {
         let command = self.command(group, Action::Merge(self.config.retention()));
         let mut may_have_moved = false;
         let result = loop {
-            let step = self.cache.call_log(command.clone(), deadline).await;
+            let step = self.cache.call_log(&command, deadline).await;
             may_have_moved |= !step.as_ref().is_err_and(|error| error.applied() == Applied::No);
             match step {
                 Ok(Some(true)) | Err(_) => break step.map(drop),
@@ -122,7 +122,7 @@ impl Shared {
         let deadline = self.driver.now() + self.config.timeout;
         let mut in_doubt = false;
         loop {
-            let error = match self.cache.call_log(command.clone(), deadline).await {
+            let error = match self.cache.call_log(&command, deadline).await {
                 Ok(Some(result)) => return Ok(result),
                 Ok(None) => {
                     // The cache may have made an earlier attempt.
@@ -152,7 +152,7 @@ impl Shared {
             {
                 append.number = self.next_number();
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            Box::pin(tokio::time::sleep(RETRY_DELAY)).await;
         }
     }
 }

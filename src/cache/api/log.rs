@@ -23,15 +23,18 @@ impl Cache {
     /// After [`CacheError::Busy`] an append may have been applied, because a congested link drops the result.
     pub(crate) async fn call_log<T: DeserializeOwned>(
         &self,
-        command: LogCommand,
+        command: &LogCommand,
         deadline: Duration,
     ) -> Result<Option<T>, CacheError> {
-        self.until_deadline(deadline)?.require_new_format("history").await?;
+        if !self.hosted.has_new_format() {
+            self.until_deadline(deadline)?.require_new_format("history").await?;
+        }
         let (cache, partition) = (self.until_deadline(deadline)?, command.partition(self.config()));
         let is_edit = command.is_edit();
         let check = || if is_edit { self.require_edits(partition) } else { Ok(()) };
         check()?;
-        let reply = match cache.call(partition, WriteCommand::Log(Box::new(command))).await {
+        let answer = cache.call_and_wait(partition, WriteCommand::Log(Box::new(command.clone())).into());
+        let reply = match answer.await {
             // The primary may have refused because of an old node that was not known here yet.
             Err(error) if error.applied() == Applied::No => return check().and(Err(error)),
             result => result?,
