@@ -2,9 +2,20 @@
 
 #![no_main]
 
+mod phoenix;
+mod socketio;
+#[allow(dead_code, reason = "parts are used only by the adapter")]
+#[path = "../../examples/socketio/src/wire.rs"]
+mod wire;
+
 use std::sync::LazyLock;
 
 use muster_router::testing::fuzz;
+
+/// The part of the adapter's error that `wire` uses.
+enum Error {
+    Encode(#[allow(dead_code, reason = "read only by the adapter")] String),
+}
 
 type Target = fn(&[u8]) -> bool;
 

@@ -11,6 +11,10 @@ targets! {
     config, 50_000, |input| {
         fuzz::config(input, |text| serde_json::from_slice(text).ok(), |config| serde_json::to_vec(config).ok())
     };
+    phoenix_text, 20_000, phoenix::text;
+    phoenix_binary, 20_000, phoenix::binary;
+    // It needs socketioxide's types, so the tests of `examples/socketio` run its mutations.
+    #[cfg(false)] socketio_wire, 0, socketio::messages;
     #[cfg(feature = "cache")] cache_term, 60_000, fuzz::cache_term;
     #[cfg(feature = "cache")] cache_pattern, 60_000, fuzz::cache_pattern;
     #[cfg(feature = "cache")] cache_store, 20_000, fuzz::cache_store;

@@ -5,6 +5,9 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
+#[path = "../fuzz/phoenix.rs"]
+mod phoenix;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
