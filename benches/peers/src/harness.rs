@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use crate::plan::{Call, Case, System, Workload};
+use crate::plan::{Call, Case, SPARSE_NODES, System, Workload};
 use crate::{Res, clock, now, parse_numbers};
 
 const SECOND: u64 = 1_000_000_000;
@@ -95,9 +95,14 @@ fn request_each(nodes: &mut [Process], command: impl Fn(usize) -> String) -> Res
         .collect()
 }
 
-/// The CPU time of the applications and the servers, in ns.
-fn cpu(nodes: &[Process], servers: &[(Process, u16)]) -> u64 {
-    nodes.iter().chain(servers.iter().map(|server| &server.0)).map(Process::cpu).sum()
+/// The CPU time of each application and each server, in ns.
+fn cpu(nodes: &[Process], servers: &[(Process, u16)]) -> Vec<u64> {
+    nodes.iter().chain(servers.iter().map(|server| &server.0)).map(Process::cpu).collect()
+}
+
+/// The CPU time that each of them has used since `before`, in ns.
+fn cpu_since(before: &[u64], nodes: &[Process], servers: &[(Process, u16)]) -> Vec<u64> {
+    cpu(nodes, servers).iter().zip(before).map(|(after, before)| after - before).collect()
 }
 
 /// The bytes sent on the loopback interface, by any process and with TCP/IP headers.
@@ -131,7 +136,7 @@ fn join(case: Case, nodes: &mut [Process], servers: &[(Process, u16)]) -> Res<Jo
     let joins = case.row.groups as f64 * case.row.holders() as f64;
     Ok(Joins {
         seconds: (now() - started) as f64 / 1e9,
-        cpu_us: (cpu(nodes, servers) - cpu_before) as f64 / 1e3 / joins,
+        cpu_us: cpu_since(&cpu_before, nodes, servers).iter().sum::<u64>() as f64 / 1e3 / joins,
         node_mib: mean(nodes) - memory_before,
         server_mib: servers.iter().fold(0.0, |sum, server| sum + memory(&server.0)),
     })
@@ -146,6 +151,7 @@ enum Broker {
     Nats,
     Redis,
     RedisWithReplica,
+    RedisShards,
 }
 
 /// Runs measurements. Servers start on first use and are reused; each measurement has new application
@@ -160,12 +166,15 @@ pub struct Harness {
 pub struct Sample {
     pub rate: f64,
     pub cpu_us: f64,
+    /// The part of `cpu_us` that the busiest process used.
+    pub busiest_us: f64,
     pub p50_us: f64,
     pub p99_us: f64,
     pub peak_mib: f64,
     pub drain_ms: f64,
     pub expected: u64,
     pub lost: u64,
+    pub gaps: u64,
     /// Loopback bytes per message.
     pub bytes: f64,
     pub joins: Joins,
@@ -222,6 +231,7 @@ impl Harness {
                 vec![(server, port)]
             }
             Broker::Redis => vec![self.redis(None)?],
+            Broker::RedisShards => (0..SPARSE_NODES).map(|_| self.redis(None)).collect::<Res<_>>()?,
             Broker::RedisWithReplica => {
                 let primary = self.redis(None)?;
                 let replica = self.redis(Some(primary.1))?;
@@ -242,14 +252,20 @@ impl Harness {
 
     pub fn measure(&mut self, case: Case) -> Res<Sample> {
         self.serial += 1;
+        // Twelve idle servers would take CPU time from other measurements.
+        self.servers.remove(&Broker::RedisShards);
+        if let Call::Threads(count) = case.call {
+            return crate::threads::measure(count, case.row.size);
+        }
         let broker = match case.system {
             System::Nats | System::MusterNats => Some(Broker::Nats),
             System::Redis if case.is_cache() || case.call == Call::Ordered => Some(Broker::RedisWithReplica),
             System::Redis => Some(Broker::Redis),
+            System::RedisSharded => Some(Broker::RedisShards),
             _ => None,
         };
-        if case.row.workload == Workload::Sparse {
-            // The row reports the memory of its server, which must therefore be new.
+        if matches!(case.row.workload, Workload::Sparse | Workload::Chat) {
+            // The sparse row reports the memory of its server, and leaves it with large tables.
             self.servers.clear();
         }
         if let Some(broker) = broker.filter(|broker| !self.servers.contains_key(broker)) {
@@ -275,6 +291,10 @@ impl Harness {
         }
         if case.is_cache() {
             request_all(&mut nodes[..1], "fill")?;
+        } else if case.row.workload == Workload::Chat {
+            greet(&mut nodes)?;
+            request_all(&mut nodes[..1], "stall")?;
+            run(case, &mut nodes, servers, SECOND / 4, 0)?;
         } else {
             greet(&mut nodes)?;
             run(case, &mut nodes, servers, SECOND / 25, 1000 / case.row.callers as u64)?;
@@ -298,6 +318,19 @@ impl Drop for Harness {
     }
 }
 
+/// Returns the p50 and p99 latency in µs, from each node's pairs of send and receive times. The chat row counts
+/// every delivery, and the latency row each message's slowest.
+fn percentiles(case: Case, times: &[Vec<u64>]) -> [f64; 2] {
+    let pairs = times.iter().flat_map(|node| node.chunks(2));
+    let mut latencies: Vec<_> = pairs.map(|pair| (pair[0], pair[1].saturating_sub(pair[0]))).collect();
+    if case.row.workload == Workload::Latency {
+        latencies.sort_unstable_by(|a, b| b.cmp(a));
+        latencies.dedup_by_key(|(sent, _)| *sent);
+    }
+    latencies.sort_unstable_by_key(|(_, ns)| *ns);
+    [50, 99].map(|p| latencies.get(latencies.len() * p / 100).map_or(0.0, |&(_, ns)| ns as f64 / 1e3))
+}
+
 fn run(
     case: Case,
     nodes: &mut [Process],
@@ -306,13 +339,13 @@ fn run(
     max_calls: u64,
 ) -> Res<Sample> {
     let (bytes_before, cpu_before, started) = (loopback_bytes()?, cpu(nodes, servers), now());
-    let callers = request_all(nodes, &format!("run {} {max_calls}", started + duration_ns))?;
+    let callers = request_all(nodes, &format!("run {started} {} {max_calls}", started + duration_ns))?;
     let sent: u64 = callers.iter().map(|caller| caller[0]).sum();
     let sum = callers.iter().fold(0u64, |sum, caller| sum.wrapping_add(caller[1]));
     let mut sample = Sample::default();
-    let (done, ended, cpu_after);
+    let (done, ended, cpu_used);
     if case.is_cache() {
-        (ended, cpu_after) = (callers[0][2], cpu(nodes, servers));
+        (ended, cpu_used) = (callers[0][2], cpu_since(&cpu_before, nodes, servers));
         let mut found = sum;
         while case.row.workload == Workload::Put && found != sent && now() - ended < 3 * SECOND {
             found = request_all(&mut nodes[1..2], "audit")?[0][0];
@@ -321,11 +354,11 @@ fn run(
     } else {
         let timeout = if case.guarantees_delivery() { 10 * SECOND } else { SECOND * 7 / 10 };
         let expected = |node: usize| match case.row.workload {
-            Workload::Sparse => callers.iter().map(|caller| caller[3 + node]).sum(),
+            Workload::Sparse | Workload::Chat => callers.iter().map(|caller| caller[3 + node]).sum(),
             _ => sent,
         };
         let received = request_each(nodes, |node| format!("collect {} {timeout}", expected(node)))?;
-        cpu_after = cpu(nodes, servers);
+        cpu_used = cpu_since(&cpu_before, nodes, servers);
         let counts: Vec<_> = received.iter().map(|node| node[0]).collect();
         sample.expected = sent * case.row.holders();
         let (deliveries, ids) =
@@ -338,23 +371,20 @@ fn run(
             eprintln!("    sent {sent}, received {counts:?}");
         }
         done = match case.row.workload {
-            Workload::Sparse => deliveries / case.row.holders(),
+            Workload::Sparse | Workload::Chat => deliveries / case.row.holders(),
             _ => counts.iter().copied().min().unwrap_or(0),
         };
         ended = received.iter().map(|node| node[2]).max().unwrap_or(started);
         sample.lost = sample.expected - deliveries;
-        let mut slowest = HashMap::new();
-        for times in received.iter().flat_map(|node| node[3..].chunks(2)) {
-            let latency = slowest.entry(times[0]).or_insert(0);
-            *latency = times[1].saturating_sub(times[0]).max(*latency);
-        }
-        let mut latencies: Vec<u64> = slowest.into_values().collect();
-        latencies.sort_unstable();
-        [sample.p50_us, sample.p99_us] =
-            [50, 99].map(|p| latencies.get(latencies.len() * p / 100).map_or(0.0, |&ns| ns as f64 / 1e3));
+        sample.gaps = received.iter().map(|node| node[3]).sum();
+        [sample.p50_us, sample.p99_us] = percentiles(case, &request_all(nodes, "times")?);
+    }
+    if done == 0 {
+        return Err(format!("nothing arrived, of {sent} sent").into());
     }
     sample.rate = done as f64 * 1e9 / (ended - started) as f64;
-    sample.cpu_us = (cpu_after - cpu_before) as f64 / 1e3 / done as f64;
+    sample.cpu_us = cpu_used.iter().sum::<u64>() as f64 / 1e3 / done as f64;
+    sample.busiest_us = cpu_used.into_iter().max().unwrap_or(0) as f64 / 1e3 / done as f64;
     sample.bytes = (loopback_bytes()? - bytes_before) as f64 / done as f64;
     sample.drain_ms = ended.saturating_sub(started + duration_ns) as f64 / 1e6;
     sample.peak_mib = nodes.iter().map(|node| node.memory_mib("VmHWM")).fold(0.0, f64::max);

@@ -1,25 +1,27 @@
 //! An application process, which runs the same loops for every system. It reads one command per line and
 //! replies with a line of numbers.
 
-use std::fs::File;
-use std::io::Read;
-use std::os::fd::FromRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 
-use crate::plan::{Call, Case, KEYS, Row, SPARSE_NODES, Workload};
+use crate::plan::{Call, Case, KEYS, Row, SPARSE_NODES, System, Workload};
+use crate::readers::CAPACITY;
+use crate::rooms::{LAYOUT, fill_room};
 use crate::systems::{Client, connect};
+use crate::timer::Timer;
 use crate::{Res, now};
 
 static ROW: OnceLock<Row> = OnceLock::new();
 static GREETED_BY: AtomicU64 = AtomicU64::new(0);
 static RECEIVED: AtomicU64 = AtomicU64::new(0);
+/// The gaps that healthy inboxes have reported.
+pub static GAPS: AtomicU64 = AtomicU64::new(0);
 /// The sum of the received ids, so that a duplicate cannot hide a loss.
 static SUM: AtomicU64 = AtomicU64::new(0);
-/// In the sparse row, the messages that this node has sent to each holder.
+/// In the sparse and chat rows, the deliveries that this node's messages must cause on each node.
 static SENT_TO: [AtomicU64; SPARSE_NODES] = [const { AtomicU64::new(0) }; SPARSE_NODES];
 /// The send time and the receive time of each message, alternating.
 static TIMES: Mutex<Vec<u64>> = Mutex::new(Vec::new());
@@ -51,8 +53,9 @@ pub fn on_message(payload: &[u8]) {
     if let [node] = payload {
         GREETED_BY.fetch_or(1 << node, Relaxed);
     } else if payload.len() == row.size {
-        if row.workload == Workload::Latency {
-            TIMES.lock().unwrap().extend([id_of(payload), now()]);
+        if matches!(row.workload, Workload::Latency | Workload::Chat) {
+            let times = [id_of(payload), now()];
+            TIMES.lock().unwrap().extend(times);
         }
         SUM.fetch_add(id_of(payload), Relaxed);
         RECEIVED.fetch_add(1, std::sync::atomic::Ordering::Release);
@@ -73,7 +76,8 @@ async fn run_caller(
         return run_paced(case, client, stop).await;
     }
     let yields = std::env::var_os("PEERS_NO_YIELD").is_none();
-    let depth = ((512 << 10) / size).min(1024 / callers).max(16);
+    let servers = if case.system == System::RedisSharded { SPARSE_NODES } else { 1 };
+    let depth = ((512 << 10) / size).min(1024 / callers).max(16) * servers;
     let (mut count, mut sum, mut batch) = (0u64, 0u64, Vec::new());
     let mut id = (index as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     while count < max_calls && !stop.load(Relaxed) {
@@ -117,28 +121,13 @@ async fn run_caller(
     Ok((count, sum))
 }
 
-/// Publishes at a fixed rate. It uses a kernel timer, because Tokio's is too coarse, and a task per message, so
-/// that a slow response does not delay later messages.
+/// Publishes at a fixed rate. It uses a task per message, so that a slow response does not delay later messages.
 async fn run_paced(case: Case, client: Client, stop: &AtomicBool) -> Res<(u64, u64)> {
-    let tick = libc::timespec { tv_sec: 0, tv_nsec: 1_000_000 };
-    // SAFETY: the descriptor is new, checked, and owned by the file alone
-    #[allow(deprecated)]
-    let timer = tokio::io::unix::AsyncFd::new(unsafe {
-        let fd = libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_NONBLOCK);
-        assert!(fd >= 0);
-        libc::timerfd_settime(
-            fd,
-            0,
-            &libc::itimerspec { it_interval: tick, it_value: tick },
-            std::ptr::null_mut(),
-        );
-        File::from_raw_fd(fd)
-    })?;
+    let timer = Timer::new()?;
+    timer.set(now() + 1_000_000, 1_000_000);
     let (mut calls, mut sum, mut id) = (Vec::new(), 0u64, 0);
     while !stop.load(Relaxed) {
-        let mut ticks = [0; 8];
-        timer.async_io(tokio::io::Interest::READABLE, |mut file| file.read(&mut ticks)).await?;
-        for _ in 0..u64::from_ne_bytes(ticks) {
+        for _ in 0..timer.ticks().await? {
             let mut client = client.clone();
             id = now().max(id + 1);
             sum = sum.wrapping_add(id);
@@ -148,6 +137,35 @@ async fn run_paced(case: Case, client: Client, stop: &AtomicBool) -> Res<(u64, u
         }
     }
     let count = calls.len() as u64;
+    for call in calls {
+        call.await??;
+    }
+    Ok((count, sum))
+}
+
+/// Sends node `me`'s part of the chat row's schedule, with a task per message. A message's id is its scheduled
+/// time. Returns the number of deliveries to healthy readers that must follow, and the sum of their ids.
+async fn run_chat(case: Case, client: Client, me: usize, from: u64, until: u64) -> Res<(u64, u64)> {
+    /// The time for the command to reach every node, in ns.
+    const LEAD: u64 = 10_000_000;
+    let (timer, interval) = (Timer::new()?, LAYOUT.fan_out() * 1e9 / crate::chat_rate());
+    let times = (0u64..).map(|n| from + LEAD + (n as f64 * interval) as u64);
+    let schedule = times.take_while(|&due| due < until + LEAD).zip(LAYOUT.messages());
+    let (mut calls, mut count, mut sum) = (Vec::new(), 0, 0u64);
+    for (due, (room, _)) in schedule.filter(|(_, (_, sender))| *sender == me) {
+        for (node, &members) in LAYOUT.healthy[room].iter().enumerate() {
+            SENT_TO[node].fetch_add(members, Relaxed);
+            (count, sum) = (count + members, sum.wrapping_add(due.wrapping_mul(members)));
+        }
+        if now() < due {
+            timer.set(due, 0);
+            timer.ticks().await?;
+        }
+        let mut client = client.clone();
+        calls.push(tokio::spawn(async move {
+            client.publish(case.call, room, payload(due, case.row.size)).await
+        }));
+    }
     for call in calls {
         call.await??;
     }
@@ -188,7 +206,14 @@ pub fn main(case: Case, me: usize, ports: &[u16]) -> Res<()> {
             }
             ("fill", []) => vec![runtime.block_on(fill_or_sum_keys(&clients[0], Some(case.row.size)))?],
             ("audit", []) => vec![runtime.block_on(fill_or_sum_keys(&clients[0], None))?],
-            ("run", &[until, max_calls]) => {
+            ("stall", []) => {
+                let calls = vec![clients[0].clone(); CAPACITY].into_iter().map(|mut client| async move {
+                    client.publish(case.call, fill_room(), payload(0, case.row.size)).await
+                });
+                runtime.block_on(try_join_all(calls))?;
+                vec![]
+            }
+            ("run", &[from, until, max_calls]) => {
                 let stop: &AtomicBool = Box::leak(Box::default());
                 std::thread::spawn(move || {
                     std::thread::sleep(Duration::from_nanos(until.saturating_sub(now())));
@@ -197,7 +222,10 @@ pub fn main(case: Case, me: usize, ports: &[u16]) -> Res<()> {
                 let local_callers = (0..case.row.callers)
                     .filter(|index| me == if case.is_cache() { 0 } else { index % case.row.nodes() });
                 let tasks: Vec<_> = local_callers
-                    .map(|i| runtime.spawn(run_caller(case, clients[i].clone(), i, max_calls, stop)))
+                    .map(|i| match case.row.workload {
+                        Workload::Chat => runtime.spawn(run_chat(case, clients[i].clone(), me, from, until)),
+                        _ => runtime.spawn(run_caller(case, clients[i].clone(), i, max_calls, stop)),
+                    })
                     .collect();
                 let (mut count, mut sum) = (0, 0u64);
                 for task in tasks {
@@ -218,10 +246,9 @@ pub fn main(case: Case, me: usize, ports: &[u16]) -> Res<()> {
                         (seen, last) = (count(), now());
                     }
                 }
-                let mut reply = vec![RECEIVED.swap(0, Relaxed), SUM.swap(0, Relaxed), last];
-                reply.append(&mut TIMES.lock().unwrap());
-                reply
+                vec![RECEIVED.swap(0, Relaxed), SUM.swap(0, Relaxed), last, GAPS.swap(0, Relaxed)]
             }
+            ("times", []) => std::mem::take(&mut *TIMES.lock().unwrap()),
             ("account", []) => {
                 clients[0].counters().inspect(|counters| eprintln!("    n{me}: {counters}"));
                 vec![]

@@ -1,6 +1,8 @@
 //! The measurements: rows (a workload) and their candidates (a system and a way to call it).
 
-/// The number of nodes in every row but the sparse one.
+use crate::rooms::{CHAT_NODES, fill_room};
+
+/// The number of nodes, unless a row has its own.
 pub const NODES: usize = 3;
 pub const SPARSE_NODES: usize = 12;
 pub const KEYS: usize = 4096;
@@ -13,6 +15,10 @@ pub enum Workload {
     Sparse,
     /// Publishing at a fixed rate, to measure latency.
     Latency,
+    /// Publishing at a fixed rate to rooms with many readers. Its unit is a delivery to a healthy reader.
+    Chat,
+    /// Like `Throughput`, within one node.
+    Local,
     Put,
     Get,
 }
@@ -22,8 +28,12 @@ pub enum System {
     MusterSecret,
     MusterPlain,
     MusterNats,
+    /// One node without peers.
+    MusterAlone,
     Nats,
     Redis,
+    /// As many servers as nodes, with the channels hashed over them.
+    RedisSharded,
     Zenoh,
 }
 
@@ -48,6 +58,8 @@ pub enum Call {
     AsyncWrite,
     /// `SET` and `WAIT 1`. Each caller has its own connection, because `WAIT` blocks it.
     WaitReplica,
+    /// Awaited, on this many threads.
+    Threads(usize),
 }
 
 #[derive(Clone, Copy)]
@@ -108,9 +120,22 @@ pub fn cases() -> Vec<Case> {
     // Zenoh declares each subscription to every peer, and does not finish these joins in two minutes on two cores.
     row("7-sparse100k", "12 nodes, 100,000 groups with members on two nodes each, 256 publisher tasks, 100 B", Sparse, 256, 100_000, 100, &[
         (MusterSecret, Standard), (MusterSecret, Publisher), (Nats, Standard), (Redis, Standard), (Redis, Pipeline),
+        (RedisSharded, Standard), (RedisSharded, Pipeline),
     ]);
     row("7-sparse10k", "the same with 10,000 groups", Sparse, 256, 10_000, 100, &[
         (MusterSecret, Standard), (MusterSecret, Publisher), (Nats, Standard), (Redis, Pipeline), (Zenoh, Standard),
+        (RedisSharded, Standard), (RedisSharded, Pipeline),
+    ]);
+    let chat = format!(
+        "{CHAT_NODES} nodes, {} inboxes in {} rooms of Zipf-distributed sizes, 1 % stalled, {} deliveries/s of 100 B",
+        crate::chat_inboxes(), fill_room(), crate::chat_rate(),
+    );
+    // The last two groups are the fill room and that of the greetings.
+    row("8-chat", chat.leak(), Chat, CHAT_NODES, fill_room() + 2, 100, &[
+        (MusterSecret, Standard), (Nats, Standard), (Redis, Standard),
+    ]);
+    row("9-threads", "one node, each thread awaits broadcasts of 100 B to its own local group", Local, 0, 0, 100, &[
+        (MusterAlone, Threads(1)), (MusterAlone, Threads(2)),
     ]);
     cases.retain(|case| case.system != Zenoh || cfg!(feature = "zenoh"));
     cases
@@ -118,30 +143,43 @@ pub fn cases() -> Vec<Case> {
 
 impl Row {
     pub fn nodes(&self) -> usize {
-        if self.workload == Sparse { SPARSE_NODES } else { NODES }
+        match self.workload {
+            Sparse => SPARSE_NODES,
+            Chat => CHAT_NODES,
+            Local => 1,
+            _ => NODES,
+        }
     }
 
     /// Returns the group in which the nodes exchange greetings. Every node holds it and joins it last.
     pub fn greeting_group(&self) -> usize {
-        if self.workload == Sparse { self.groups } else { self.groups - 1 }
+        if self.workload == Sparse { self.groups } else { self.groups.saturating_sub(1) }
     }
 
+    /// Returns `true` if the node itself is a member. In the chat row, the members of rooms are its readers.
     pub fn holds(&self, node: usize, group: usize) -> bool {
         let offset = 1 + group / SPARSE_NODES % (SPARSE_NODES - 1);
-        self.workload != Sparse
-            || group == self.greeting_group()
-            || [group, group + offset].map(|n| n % SPARSE_NODES).contains(&node)
+        match self.workload {
+            _ if group == self.greeting_group() => true,
+            Sparse => [group, group + offset].map(|n| n % SPARSE_NODES).contains(&node),
+            Chat => false,
+            _ => true,
+        }
     }
 
-    /// Returns the number of deliveries per message.
+    /// Returns the number of deliveries per unit of work.
     pub fn holders(&self) -> u64 {
-        if self.workload == Sparse { 2 } else { NODES as u64 }
+        match self.workload {
+            Sparse => 2,
+            Chat => 1,
+            _ => self.nodes() as u64,
+        }
     }
 }
 
 impl Case {
     pub fn is_muster(&self) -> bool {
-        matches!(self.system, MusterSecret | MusterPlain | MusterNats)
+        matches!(self.system, MusterSecret | MusterPlain | MusterNats | MusterAlone)
     }
 
     pub fn is_cache(&self) -> bool {
@@ -154,10 +192,10 @@ impl Case {
         match self.row.workload {
             Throughput | Sparse => {
                 matches!(self.call, Standard | Except | Header | Ordered)
-                    && (self.is_muster() || self.system == Redis)
+                    && (self.is_muster() || matches!(self.system, Redis | RedisSharded))
             }
             Put => self.call == WaitReplica || (self.is_muster() && self.call == Standard),
-            Latency | Get => false,
+            Latency | Chat | Local | Get => false,
         }
     }
 
@@ -172,8 +210,10 @@ impl Case {
             MusterSecret => "muster-tcp-secret",
             MusterPlain => "muster-tcp-plain",
             MusterNats => "muster-nats",
+            MusterAlone => "muster",
             Nats => "nats",
             Redis => "redis",
+            RedisSharded => "redis-sharded",
             Zenoh => "zenoh",
         };
         let call = match (self.call, self.row.workload, self.system) {
@@ -193,6 +233,7 @@ impl Case {
             (Pipeline, ..) => "pipeline",
             (AsyncWrite, ..) => "async",
             (WaitReplica, ..) => "set+wait",
+            (Threads(count), ..) => &format!("await-on-{count}"),
         };
         format!("{system}/{call}")
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use muster_router::cache::{CacheConfig, KeyValue, WriteMode};
 use muster_router::history::{History, HistoryEvent, Start};
 use muster_router::transport::nats::NatsTransport;
@@ -17,6 +18,7 @@ use redis::aio::MultiplexedConnection;
 use crate::Res;
 use crate::node::{on_message, wait_for_join_command};
 use crate::plan::{Call, Case, KEYS, NODES, System, Workload};
+use crate::readers::{Rooms, start_channels, start_inboxes};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -26,6 +28,7 @@ pub enum Client {
     Muster(MusterCaller),
     Nats(async_nats::Client, &'static [async_nats::Subject]),
     Redis(MultiplexedConnection, &'static [String]),
+    RedisSharded(Vec<MultiplexedConnection>, &'static [String]),
     #[cfg(feature = "zenoh")]
     Zenoh(&'static [zenoh::pubsub::Publisher<'static>]),
     /// For the sparse row, where a publisher for each group would be declared to every peer.
@@ -93,9 +96,25 @@ fn names(case: Case) -> Res<&'static [String]> {
     Ok(names.leak())
 }
 
-/// Returns the groups that node `me` joins.
+/// Returns the groups that node `me` joins, apart from the rooms of the chat row's readers.
 fn joined_groups(case: Case, me: usize, names: &'static [String]) -> impl Iterator<Item = &'static String> {
     names.iter().enumerate().filter(move |(group, _)| case.row.holds(me, *group)).map(|(_, name)| name)
+}
+
+/// For a broker's client, starts the chat row's readers, if any. Returns their rooms, and all subscriptions.
+fn subscriptions(
+    case: Case,
+    me: usize,
+    names: &'static [String],
+) -> (Option<&'static Rooms>, Vec<&'static str>) {
+    let rooms = (case.row.workload == Workload::Chat).then(|| start_channels(me, names));
+    let held = rooms.into_iter().flat_map(|rooms| rooms.keys().copied());
+    (rooms, held.chain(joined_groups(case, me, names).map(String::as_str)).collect())
+}
+
+/// Returns the index of the Redis server that has a channel.
+fn shard(name: &str, servers: usize) -> usize {
+    if servers == 1 { 0 } else { (xxhash_rust::xxh3::xxh3_64(name.as_bytes()) % servers as u64) as usize }
 }
 
 /// Connects, subscribes and returns a client for each caller. Prints `up` as soon as the next node may dial
@@ -105,7 +124,7 @@ pub async fn connect(case: Case, me: usize, ports: &[u16]) -> Res<Vec<Client>> {
     let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let client = match case.system {
         System::Nats => nats(case, me, &addresses[0], names).await?,
-        System::Redis => return redis(case, me, &addresses, names).await,
+        System::Redis | System::RedisSharded => return redis(case, me, &addresses, names).await,
         #[cfg(feature = "zenoh")]
         System::Zenoh => zenoh(case, me, &addresses, names).await?,
         _ => muster(case, me, &addresses, names).await?,
@@ -156,6 +175,9 @@ async fn muster(case: Case, me: usize, addresses: &[String], names: &'static [St
         std::mem::forget(muster);
         return Ok(Client::History(history, Vec::leak(names.iter().map(Group::from).collect())));
     }
+    if case.row.workload == Workload::Chat {
+        start_inboxes(&muster, me, names).await?;
+    }
     if case.call == Call::PublisherMailbox {
         for name in names {
             let mut inbox = muster.subscribe(name).await?;
@@ -169,7 +191,7 @@ async fn muster(case: Case, me: usize, addresses: &[String], names: &'static [St
         for names in joined_groups(case, me, names).collect::<Vec<_>>().chunks(1000) {
             let joins =
                 names.iter().map(|name| muster.join_fn(*name, |message| on_message(message.payload())));
-            std::mem::forget(futures_util::future::try_join_all(joins).await?);
+            std::mem::forget(try_join_all(joins).await?);
         }
     }
     Ok(Client::Muster(MusterCaller::new(muster, Vec::leak(names.iter().map(Group::from).collect()))))
@@ -181,11 +203,15 @@ async fn nats(case: Case, me: usize, address: &str, names: &'static [String]) ->
     println!("up");
     let reader = async_nats::connect(address).await?;
     wait_for_join_command(case.row)?;
-    for name in joined_groups(case, me, names) {
-        let mut inbox = reader.subscribe(name.as_str()).await?;
+    let (rooms, subjects) = subscriptions(case, me, names);
+    for name in subjects {
+        let (mut inbox, room) = (reader.subscribe(name).await?, rooms.and_then(|rooms| rooms.get(name)));
         tokio::spawn(async move {
             while let Some(message) = inbox.next().await {
-                on_message(&message.payload);
+                match room {
+                    Some(room) => room.deliver(message.payload),
+                    None => on_message(&message.payload),
+                }
             }
         });
     }
@@ -197,32 +223,51 @@ async fn nats(case: Case, me: usize, address: &str, names: &'static [String]) ->
 async fn redis(case: Case, me: usize, addresses: &[String], names: &'static [String]) -> Res<Vec<Client>> {
     println!("up");
     // Node 1 verifies the puts of node 0 by reading from the replica.
-    let address = &addresses[usize::from(case.is_cache() && me == 1)];
-    let tcp = redis::io::tcp::TcpSettings::default().set_nodelay(true);
-    let client =
-        redis::Client::open(format!("redis://{address}").into_connection_info()?.set_tcp_settings(tcp))?;
-    if !case.is_cache() {
-        let mut reader = client.get_async_pubsub().await?;
-        wait_for_join_command(case.row)?;
-        for names in joined_groups(case, me, names).collect::<Vec<_>>().chunks(1000) {
+    let first = usize::from(case.is_cache() && me == 1);
+    let addresses = if case.system == System::RedisSharded { addresses } else { &addresses[first..=first] };
+    let (mut servers, mut readers) = (Vec::new(), Vec::new());
+    for address in addresses {
+        let tcp = redis::io::tcp::TcpSettings::default().set_nodelay(true);
+        let server =
+            redis::Client::open(format!("redis://{address}").into_connection_info()?.set_tcp_settings(tcp))?;
+        if !case.is_cache() {
+            readers.push(server.get_async_pubsub().await?);
+        }
+        servers.push(server);
+    }
+    wait_for_join_command(case.row)?;
+    let ((rooms, all), mut channels) = (subscriptions(case, me, names), vec![Vec::new(); servers.len()]);
+    all.into_iter().for_each(|name| channels[shard(name, servers.len())].push(name));
+    let joins = readers.into_iter().zip(channels).map(|(mut reader, channels)| async move {
+        for names in channels.chunks(1000) {
             reader.subscribe(names).await?;
         }
         tokio::spawn(async move {
             let mut inbox = reader.on_message();
             while let Some(message) = inbox.next().await {
-                on_message(message.get_payload_bytes());
+                match rooms.and_then(|rooms| rooms.get(message.get_channel_name())) {
+                    Some(room) => room.deliver(Bytes::copy_from_slice(message.get_payload_bytes())),
+                    None => on_message(message.get_payload_bytes()),
+                }
             }
         });
-    }
+        Res::Ok(())
+    });
+    try_join_all(joins).await?;
     let config = redis::AsyncConnectionConfig::new()
         .set_connection_timeout(Some(TIMEOUT))
         .set_response_timeout(None)
         .set_pipeline_buffer_size(1024);
+    let open = |index: usize| servers[index].get_multiplexed_async_connection_with_config(&config);
+    if case.system == System::RedisSharded {
+        let connections = try_join_all((0..servers.len()).map(open)).await?;
+        return Ok(vec![Client::RedisSharded(connections, names); case.row.callers]);
+    }
     let mut clients: Vec<Client> = Vec::new();
     while clients.len() < case.row.callers {
         clients.push(match clients.first() {
             Some(first) if case.call != Call::WaitReplica || me != 0 => first.clone(),
-            _ => Client::Redis(client.get_multiplexed_async_connection_with_config(&config).await?, names),
+            _ => Client::Redis(open(0).await?, names),
         });
     }
     Ok(clients)
@@ -283,6 +328,14 @@ impl Client {
             Self::Redis(connection, names) => {
                 redis::cmd("PUBLISH").arg(&names[group]).arg(payload).exec_async(connection).await?
             }
+            Self::RedisSharded(connections, names) => {
+                let (name, servers) = (&names[group], connections.len());
+                redis::cmd("PUBLISH")
+                    .arg(name)
+                    .arg(payload)
+                    .exec_async(&mut connections[shard(name, servers)])
+                    .await?
+            }
             #[cfg(feature = "zenoh")]
             Self::Zenoh(publishers) => publishers[group].put(payload).await?,
             #[cfg(feature = "zenoh")]
@@ -303,13 +356,23 @@ impl Client {
         Ok(())
     }
 
+    /// Sends one pipeline to each server that has a part of the batch, and waits for them together.
     pub async fn pipeline(&mut self, batch: Vec<(usize, Vec<u8>)>) -> Res<()> {
-        let Self::Redis(connection, names) = self else { unreachable!() };
-        let mut pipe = redis::Pipeline::with_capacity(batch.len());
+        let (connections, names) = match self {
+            Self::Redis(connection, names) => (std::slice::from_mut(connection), *names),
+            Self::RedisSharded(connections, names) => (&mut connections[..], *names),
+            _ => unreachable!(),
+        };
+        let servers = connections.len();
+        let mut pipes: Vec<_> =
+            (0..servers).map(|_| redis::Pipeline::with_capacity(batch.len() / servers)).collect();
         for (group, payload) in batch {
-            pipe.cmd("PUBLISH").arg(&names[group]).arg(payload);
+            pipes[shard(&names[group], servers)].cmd("PUBLISH").arg(&names[group]).arg(payload);
         }
-        Ok(pipe.exec_async(connection).await?)
+        let used = pipes.iter().zip(connections).filter(|(pipe, _)| !pipe.is_empty());
+        let calls: Vec<_> = used.map(|(pipe, connection)| pipe.exec_async(connection)).collect();
+        try_join_all(calls).await?;
+        Ok(())
     }
 
     pub async fn put(&mut self, call: Call, key: usize, value: Vec<u8>) -> Res<()> {
