@@ -47,8 +47,16 @@ async fn main() {
     let options = command().get_matches();
     let workload: &String = options.get_one("workload").unwrap();
     let [per_caller, groups] = ["count", "groups"].map(|name| *options.get_one::<usize>(name).unwrap());
+    let (done, took) = run(workload, per_caller, groups).await;
+    println!("{done} {workload}, {:.2} us each", took.as_secs_f64() * 1e6 / done as f64);
+    // Exit without a shutdown, which would appear in the profile.
+    std::process::exit(0);
+}
+
+/// Runs a workload. Returns the number of its operations, and the time that they took.
+pub(crate) async fn run(workload: &str, per_caller: usize, groups: usize) -> (usize, Duration) {
     let began;
-    let done = match workload.as_str() {
+    let done = match workload {
         "broadcasts" => {
             let nodes = start(&["a", "b", "c"]).await;
             began = Instant::now();
@@ -71,9 +79,7 @@ async fn main() {
         }
         other => unreachable!("clap accepted the workload {other:?}"),
     };
-    println!("{done} {workload}, {:.2} us each", began.elapsed().as_secs_f64() * 1e6 / done as f64);
-    // Exit without a shutdown, which would appear in the profile.
-    std::process::exit(0);
+    (done, began.elapsed())
 }
 
 /// Starts a cluster with very long link timeouts, as a profiler slows nodes enough to make them suspect.

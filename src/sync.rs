@@ -215,6 +215,37 @@ impl<T: fmt::Debug> fmt::Debug for Cell<T> {
     }
 }
 
+/// The number of [`Stripes`].
+pub(crate) const STRIPES: usize = 16;
+
+/// One value for each of several classes of threads, so that threads seldom write to the same cache line.
+#[derive(Debug, Default)]
+pub(crate) struct Stripes<T>(Box<[Padded<T>; STRIPES]>);
+
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct Padded<T>(T);
+
+/// Returns the index of the calling thread's stripe.
+#[inline]
+pub(crate) fn stripe() -> usize {
+    static THREADS: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
+    thread_local!(static STRIPE: usize = THREADS.fetch_add(1, std::sync::atomic::Ordering::Relaxed));
+    STRIPE.with(|stripe| *stripe % STRIPES)
+}
+
+impl<T> Stripes<T> {
+    #[inline]
+    #[allow(clippy::indexing_slicing, reason = "the index is a remainder of the length")]
+    pub(crate) fn get(&self, stripe: usize) -> &T {
+        &self.0[stripe % STRIPES].0
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.0.iter().map(|padded| &padded.0)
+    }
+}
+
 /// An atomic counter that starts at 1 and returns each number once.
 pub(crate) struct Counter(AtomicU64);
 

@@ -7,6 +7,7 @@
 mod group;
 pub(crate) mod intern;
 mod lane;
+mod node_map;
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -15,10 +16,12 @@ use std::hash::{Hash, Hasher};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use xxhash_rust::xxh3::xxh3_64;
 
 pub use group::Group;
 pub use lane::Lane;
+pub(crate) use node_map::NodeMap;
 
 /// The maximum length of a [`NodeId`], in bytes.
 pub const MAX_NODE_ID_LEN: usize = 255;
@@ -52,23 +55,29 @@ pub enum NameError {
 /// assert!(NodeId::new("").is_err());
 /// # Ok::<(), muster_router::NameError>(())
 /// ```
-#[derive(Clone, Eq, Serialize)]
-#[serde(transparent)]
-pub struct NodeId(Arc<str>);
+#[derive(Clone)]
+pub struct NodeId(Arc<Name>);
+
+struct Name {
+    hash: u64,
+    text: Box<str>,
+}
 
 // Comparisons are frequent and usually between clones of one name, so they check pointer identity first.
 
 impl PartialEq for NodeId {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
+        Arc::ptr_eq(&self.0, &other.0) || (self.0.hash == other.0.hash && self.0.text == other.0.text)
     }
 }
+
+impl Eq for NodeId {}
 
 impl Ord for NodeId {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        if Arc::ptr_eq(&self.0, &other.0) { Ordering::Equal } else { self.0.cmp(&other.0) }
+        if Arc::ptr_eq(&self.0, &other.0) { Ordering::Equal } else { self.0.text.cmp(&other.0.text) }
     }
 }
 
@@ -81,7 +90,7 @@ impl PartialOrd for NodeId {
 
 impl Hash for NodeId {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.0.hash(state);
+        self.0.text.hash(state);
     }
 }
 
@@ -95,22 +104,39 @@ impl NodeId {
         if name.is_empty() || name.len() > MAX_NODE_ID_LEN {
             return Err(NameError::NodeIdLength { given: name.len() });
         }
-        Ok(Self(name.into()))
+        Ok(Self::unchecked(name))
+    }
+
+    fn unchecked(name: &str) -> Self {
+        Self(Arc::new(Name { hash: xxh3_64(name.as_bytes()), text: name.into() }))
+    }
+
+    #[inline]
+    fn cached_hash(&self) -> u64 {
+        self.0.hash
     }
 
     /// A placeholder for use where no valid name is available.
     pub(crate) fn placeholder() -> Self {
-        Self("?".into())
+        Self::unchecked("?")
     }
 
     /// Returns the name as a string slice.
+    #[inline]
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.0.text
     }
 
     /// Returns the name's UTF-8 bytes, which determine its order and its ring tokens.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
-        self.0.as_bytes()
+        self.0.text.as_bytes()
+    }
+}
+
+impl Serialize for NodeId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
     }
 }
 
@@ -133,25 +159,25 @@ impl<'de> Deserialize<'de> for NodeId {
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(self.as_str())
     }
 }
 
 impl fmt::Debug for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", &*self.0)
+        write!(f, "{:?}", self.as_str())
     }
 }
 
 impl Borrow<str> for NodeId {
     fn borrow(&self) -> &str {
-        &self.0
+        self.as_str()
     }
 }
 
 impl AsRef<str> for NodeId {
     fn as_ref(&self) -> &str {
-        &self.0
+        self.as_str()
     }
 }
 
@@ -208,7 +234,7 @@ impl fmt::Debug for Incarnation {
 
 /// One incarnation of a node. Protocol state is attributed to a peer rather than a name, so a restarted node
 /// inherits none.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
     /// The name, which is stable across restarts.
     pub node: NodeId,
@@ -222,10 +248,22 @@ impl Peer {
         Self { node, incarnation }
     }
 
-    /// A fast equality check by pointer identity of the name. `false` is inconclusive: equal names can have
-    /// different allocations.
-    pub(crate) fn ptr_eq(&self, other: &Self) -> bool {
-        self.incarnation == other.incarnation && Arc::ptr_eq(&self.node.0, &other.node.0)
+    /// Returns a clone whose reference count no other thread updates.
+    pub(crate) fn clone_for_thread(&self) -> Self {
+        Self { node: intern::clone_for_thread(&self.node), incarnation: self.incarnation }
+    }
+}
+
+impl PartialEq for Peer {
+    #[inline]
+    fn eq(&self, other: &Self) -> bool {
+        self.incarnation == other.incarnation && self.node == other.node
+    }
+}
+
+impl Hash for Peer {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u128(u128::from(self.node.cached_hash()) << 64 | u128::from(self.incarnation.get()));
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use loom::thread;
 use muster_router::node::message::{Cast, DataMessage, Message};
-use muster_router::node::relay::{Sent, Wire};
+use muster_router::node::relay::{Audience, NewCast, Sent, Wire};
 use muster_router::node::{
     Effect, JoinStart, Mutation, Node, NodeEvent, Outbound, Rules, Settings, Status, Ticket,
 };
@@ -164,6 +164,69 @@ fn decide_while_a_source_goes_down(rules: Rules) {
         decided.iter().all(|count| count.load(Ordering::Relaxed) > 0),
         "both outcomes must occur: {decided:?}"
     );
+}
+
+/// Notes whether a broadcast was sent, or recorded for the peers that are absent.
+struct Witness {
+    is_recording: Arc<loom::sync::atomic::AtomicBool>,
+    is_covered: bool,
+}
+
+impl Wire for Witness {
+    fn try_send(&mut self, _: &Peer, _: DataMessage<&Cast>, _: &Bytes) -> Sent {
+        self.is_covered = true;
+        Sent::Accepted
+    }
+
+    fn broadcast_accepted(&mut self, _: &Group) {
+        self.is_covered |= self.is_recording.load(Ordering::SeqCst);
+    }
+}
+
+/// A broadcast looks its holders up before it takes the relay's lock. A peer that connects meanwhile gets the
+/// broadcast, or else finds it in the record of its absence.
+#[test]
+fn a_peer_that_connects_during_a_lookup_gets_the_broadcast_or_a_gap() {
+    broadcast_while_a_peer_connects(Rules::all());
+}
+
+#[test]
+#[should_panic(expected = "neither sent nor recorded")]
+fn a_lookup_must_be_rechecked_under_the_lock() {
+    broadcast_while_a_peer_connects(Rules::broken(Mutation::NoSecondLook));
+}
+
+fn broadcast_while_a_peer_connects(rules: Rules) {
+    let seen = explore_bounded(3, move || {
+        let node = Arc::new(node_under(rules));
+        node.handle_discovery_settled(NOW);
+        while node.work(NOW) {}
+        assert_eq!(node.with_published(|p| p.status), Status::Ready);
+        let is_recording = Arc::new(loom::sync::atomic::AtomicBool::new(true));
+        let mut wire = Witness { is_recording: is_recording.clone(), is_covered: false };
+        let connector = {
+            let node = node.clone();
+            thread::spawn(move || {
+                node.handle_peer_up(peer("b"), &mut NullWire, NOW);
+                is_recording.store(false, Ordering::SeqCst);
+            })
+        };
+        let (group, body, headers) = (Group::from("g"), Bytes::new(), Vec::new());
+        let cast = NewCast {
+            group,
+            body,
+            except: None,
+            headers,
+            at_most_once: false,
+            audience: Audience::Group,
+            ticket: None,
+        };
+        node.broadcast(cast, &mut wire);
+        connector.join().unwrap();
+        assert!(wire.is_covered, "neither sent nor recorded");
+    });
+    println!("{seen} interleavings");
+    assert!(seen > 1);
 }
 
 /// A join that races with a view commit reaches the new router, by a claim or by the transfer.

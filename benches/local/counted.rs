@@ -37,12 +37,16 @@ const MAILBOXES: usize = 100;
 const BACKLOG: u64 = 100;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// If this process is a child under callgrind, returns its case and its number of calls.
+pub fn case() -> Option<(String, u64)> {
+    let spec = std::env::var(CASE_VAR).ok()?;
+    let (case, calls) = spec.split_once(' ').expect("expected a case and a call count");
+    Some((case.to_owned(), calls.parse().expect("invalid call count")))
+}
+
 /// If this process is a child under callgrind, runs its case and returns true.
 pub fn counted() -> bool {
-    let Ok(spec) = std::env::var(CASE_VAR) else { return false };
-    let (case, calls) = spec.split_once(' ').expect("expected a case and a call count");
-    run(case, calls.parse().expect("invalid call count"));
-    true
+    case().inspect(|(case, calls)| run(case, *calls)).is_some()
 }
 
 /// True if valgrind is installed. With `MUSTER_REQUIRE_ALL=1`, panics if it is not.
@@ -120,6 +124,8 @@ fn run(case: &str, calls: u64) {
             });
         }
         "fan_out" | "bare_fan_out" => fan_out(case == "fan_out", calls),
+        // `examples/cost.rs` has these.
+        "lone-broadcasts" | "lone-publishes" => {}
         other => panic!("unknown case {other}"),
     }
 }

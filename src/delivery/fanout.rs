@@ -1,8 +1,9 @@
 //! The queue of deliveries to local members: FIFO within a group, deficit round robin between groups.
 //!
-//! While the queue is empty, a frame is delivered *inline* by the thread that received it. The queue takes
-//! over when that thread has done its share of work, or when a mailbox asks it to yield. A group then has a
-//! *lane* until its backlog is gone.
+//! While the queue is empty, a frame is delivered *inline* by the thread that received it. Several threads can do
+//! that at once if each frame is for a single group, and the groups differ. The queue takes over when they do not, when
+//! a thread has done its share of work, or when a mailbox asks it to yield. A group then has a *lane* until its backlog
+//! is gone.
 //!
 //! ```text
 //!   (no lane) ──▶ Ready ──▶ Running ──▶ Ready, or (no lane)
@@ -41,6 +42,11 @@ const MAX_SKIPPED_TURNS: usize = 100;
 /// The slots that the ring keeps while it is empty.
 const KEPT_SLOTS: usize = 64;
 
+/// Returns the group of a frame that has only one.
+fn sole_group(frame: &Received) -> Option<&Group> {
+    frame.cast.turns.is_empty().then_some(&frame.cast.group)
+}
+
 /// See the [module documentation](self). `T` identifies one of this node's own broadcasts to its caller.
 #[derive(Clone, Debug)]
 pub(crate) struct FanOut<T> {
@@ -49,8 +55,8 @@ pub(crate) struct FanOut<T> {
     ring: VecDeque<Slot>,
     parked: BTreeSet<(Time, Group)>,
     sweeps: VecDeque<Sweep>,
-    /// True while a frame is being delivered inline.
-    inline: bool,
+    /// The [`sole_group`] of each frame that is being delivered inline.
+    inline: Vec<Option<Group>>,
     jobs: usize,
     bytes: usize,
     next_own_id: u64,
@@ -133,7 +139,7 @@ impl<T> FanOut<T> {
             ring: VecDeque::new(),
             parked: BTreeSet::new(),
             sweeps: VecDeque::new(),
-            inline: false,
+            inline: Vec::new(),
             jobs: 0,
             bytes: 0,
             next_own_id: 0,
@@ -155,7 +161,7 @@ impl<T> FanOut<T> {
 
     /// True if [`FanOut::next`] has work.
     pub(crate) fn is_runnable(&self) -> bool {
-        !self.inline && !self.ring.is_empty()
+        self.inline.is_empty() && !self.ring.is_empty()
     }
 
     /// True if an inline delivery to `group` would overtake a broadcast or a gap.
@@ -204,8 +210,14 @@ impl<T> FanOut<T> {
     ) -> bool {
         let (node, rules) = (recipients.node(), recipients.node().settings().rules);
         let may_inline = may_inline && !frame.cast.has_list();
-        if may_inline && !self.inline && (self.is_empty() || rules.breaks(Mutation::FanOutOvertakes)) {
-            self.inline = true;
+        let group = sole_group(frame);
+        let is_apart =
+            |other: &Option<Group>| other.as_ref().zip(group).is_some_and(|(other, group)| other != group);
+        if may_inline
+            && self.inline.iter().all(is_apart)
+            && (self.is_empty() || rules.breaks(Mutation::FanOutOvertakes))
+        {
+            self.inline.push(group.cloned());
             return true;
         }
         if rules.breaks(Mutation::DuplicateAckedEarly) {
@@ -239,7 +251,9 @@ impl<T> FanOut<T> {
         rest: Option<Remainder>,
         recipients: &impl Recipients,
     ) {
-        self.inline = false;
+        if let Some(place) = self.inline.iter().position(|group| group.as_ref() == sole_group(frame)) {
+            self.inline.swap_remove(place);
+        }
         let Some(rest) = rest else { return };
         for (group, job) in Job::split(frame, rest, recipients).into_iter().rev() {
             self.lane_for(&group, &job).jobs.push_front(job);

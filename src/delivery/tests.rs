@@ -10,7 +10,8 @@ use bytes::Bytes;
 use super::mailbox::{BURST_TIME, YIELDS};
 use super::*;
 use crate::Config;
-use crate::node::relay::{Audience, Blocker, NewCast};
+use crate::node::message::{Cast, DataMessage};
+use crate::node::relay::{Arrival, Audience, Blocker, NewCast};
 use crate::node::{MemberRef, Node, Settings, Ticket, Time};
 use crate::types::{BroadcastId, Group, Incarnation, NodeId, Peer};
 
@@ -326,6 +327,29 @@ fn another_group_gets_a_turn_inside_one_delivery() {
     let expected = large(1..101).chain([(301, 2)]).chain(large(101..200)).chain(large(201..301));
     assert_eq!(members.received, expected.collect::<Vec<_>>());
     assert_eq!((queue.is_empty(), queue.len()), (true, 0));
+}
+
+// Catches: one inline frame at a time; two threads in one group; a turn beside an inline frame
+#[test]
+fn frames_of_different_groups_are_delivered_inline_at_once() {
+    let frame = |groups: &[&str]| {
+        let (id, group) = (BroadcastId::new(peer("b"), 1), groups[0].into());
+        let (headers, lengths, turns) = Default::default();
+        let mut cast =
+            Cast { hop: 1, id, floor: 1, group, except: None, at_most_once: false, headers, lengths, turns };
+        groups.iter().zip(1..).for_each(|(group, seq)| cast.push(seq, &Group::from(group), 0));
+        Arrival::new(&peer("b"), DataMessage::Deliver { cast, targeted: false }, Bytes::new()).frame
+    };
+    let (members, [small, large]) = (Recorder::new(), [frame(&["small"]), frame(&["large"])]);
+    for third in [frame(&["small"]), frame(&["other", "small"])] {
+        let mut queue = FanOut::<()>::new(100, usize::MAX, 0);
+        assert!(queue.receive(&small, true, &members) && queue.receive(&large, true, &members));
+        assert!(!queue.receive(&third, true, &members));
+        queue.end_inline(&large, None, &members);
+        assert!(!queue.is_runnable());
+        queue.end_inline(&small, None, &members);
+        assert!(queue.is_runnable());
+    }
 }
 
 // Catches: a wait for a reader that stops other groups or refuses its own

@@ -131,7 +131,7 @@ impl Driver {
         let accepted = if reentry::is_delivering() || self.broadcasts.has_queued(&cast.group) {
             self.enqueue(cast, Caller::Detached, Mode::Detached).is_ok()
         } else {
-            match self.start_broadcast(cast, Local::Detached) {
+            match self.start_broadcast(cast, Local::Detached, false) {
                 Err(NotStarted::Refused(cast, refusal)) if !refusal.is_pressure() => {
                     self.enqueue(*cast, Caller::Detached, Mode::Paced).is_ok()
                 }
@@ -149,7 +149,7 @@ impl Driver {
     ) -> Result<(BroadcastId, Option<Outcome>), BroadcastError> {
         let receipt = (!cast.at_most_once).then(|| self.broadcasts.receipts.expect_one());
         cast.ticket = receipt.as_ref().map(|receipt| receipt.ticket);
-        let started = match self.begin_broadcast(cast)? {
+        let started = match self.begin_broadcast(cast, true)? {
             Beginning::Started(started) => started,
             Beginning::Queued(queued) => queued.await?,
         };
@@ -196,10 +196,14 @@ impl Driver {
     }
 
     /// Starts a broadcast of a caller that can wait, or queues it.
-    pub(super) fn begin_broadcast(self: &Arc<Self>, mut cast: NewCast) -> Result<Beginning, BroadcastError> {
+    pub(super) fn begin_broadcast(
+        self: &Arc<Self>,
+        mut cast: NewCast,
+        look_ahead: bool,
+    ) -> Result<Beginning, BroadcastError> {
         let group = &cast.group;
         if !reentry::is_delivering() && !self.broadcasts.has_queued(group) && !self.should_yield_for(group) {
-            match self.start_broadcast(cast, Local::Awaited) {
+            match self.start_broadcast(cast, Local::Awaited, look_ahead) {
                 Ok(started) => return Ok(Beginning::Started(started)),
                 Err(NotStarted::Failed(error)) => return Err(error),
                 Err(NotStarted::Refused(refused, refusal)) => {
@@ -232,7 +236,12 @@ impl Driver {
     }
 
     /// Passes a broadcast to the relay and to the local members.
-    fn start_broadcast(&self, mut cast: NewCast, terms: Local) -> Result<Started, NotStarted> {
+    fn start_broadcast(
+        &self,
+        mut cast: NewCast,
+        terms: Local,
+        look_ahead: bool,
+    ) -> Result<Started, NotStarted> {
         let for_here = !matches!(&cast.audience, Audience::Node(peer) if peer != self.node.me());
         if for_here && !self.deliveries.accepts_own(&cast.group) {
             return Err(NotStarted::Refused(Box::new(cast), Refusal::FanOut));
@@ -240,10 +249,7 @@ impl Driver {
         // Only this node delivers to its own members, so the other nodes need not know of the exclusion.
         let is_fence = cast.is_fence();
         let local_except = cast.except.take_if(|member| member.peer == *self.node.me() && !is_fence);
-        let attempt = self.update_if(|node, wire| {
-            let attempt = node.try_broadcast(&cast, wire);
-            (attempt.effects, attempt)
-        });
+        let attempt = self.pass_to_relay(&cast, look_ahead);
         let (id, deliver_here) = match attempt.begun {
             Begun::Sent { id, deliver_here } => (id, deliver_here),
             Begun::Busy(mut cast) => {
@@ -324,8 +330,8 @@ impl Driver {
             Caller::Waiting(reply) if reply.is_closed() || self.is_stopped() => {
                 Err(NotStarted::Failed(BroadcastError::Stopped))
             }
-            Caller::Waiting(_) => self.start_broadcast(cast, Local::Awaited),
-            Caller::Detached => self.start_broadcast(cast, Local::Detached),
+            Caller::Waiting(_) => self.start_broadcast(cast, Local::Awaited, false),
+            Caller::Detached => self.start_broadcast(cast, Local::Detached, false),
             Caller::Local if self.deliveries.accepts_own(&cast.group) => {
                 self.start_local(cast, Local::Detached);
                 Ok(Started { id: BroadcastId::new(self.node.me().clone(), 0), delivered: Vec::new() })

@@ -8,8 +8,9 @@ use super::events::Event;
 use super::member::Member;
 use super::{Driver, ScopeState};
 use crate::node::message::{Cast, DataMessage};
-use crate::node::relay::{Sent, Wire};
-use crate::node::{Action, Effect, Node, NodeEvent, Time};
+use crate::node::relay::{Attempt, NewCast, Sent, Wire};
+use crate::node::{Action, Actions, Effect, Node, NodeEvent, Time};
+use crate::transport::Cork;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::{Group, Peer};
 use crate::wire;
@@ -58,37 +59,38 @@ impl Wire for Out<'_> {
 impl Driver {
     /// Gives the node one or more inputs, and carries out their effects. Wakers run, so the caller must hold no lock.
     pub(crate) fn update<R>(&self, act: impl FnOnce(&Node<Member>, &mut Out<'_>) -> R) -> R {
-        self.update_if(|node, wire| (true, act(node, wire)))
-    }
-
-    /// Like [`Driver::update`], for an input that also returns whether it has effects.
-    pub(super) fn update_if<R>(&self, act: impl FnOnce(&Node<Member>, &mut Out<'_>) -> (bool, R)) -> R {
-        let (has_effects, result) = act(&self.node, &mut Out(self));
-        if has_effects {
-            self.drain_effects();
+        let result = act(&self.node, &mut Out(self));
+        let mut actions = Actions::new();
+        let events = self.node.poll_actions(&mut actions);
+        self.carry_out_all(&actions);
+        if events {
+            self.publish_events();
         }
+        self.report_progress();
         result
     }
 
-    fn drain_effects(&self) {
-        let mut actions = Vec::new();
-        loop {
-            let events = self.node.poll_actions(&mut actions);
-            let more = !actions.is_empty();
-            let receipts = actions.iter().filter_map(|action| match action {
-                Action::Receipt(receipt) => Some(receipt),
-                Action::Effect(_) | Action::Acknowledge(_) | Action::Retry(_) => None,
-            });
-            self.broadcasts.receipts.record(receipts);
-            actions.drain(..).for_each(|action| self.carry_out(action));
-            if events {
-                self.publish_events();
-            }
-            if !more {
-                break;
-            }
+    /// Starts a broadcast and carries out its effects; see [`Node::start_broadcast`].
+    pub(super) fn pass_to_relay(&self, cast: &NewCast, look_ahead: bool) -> Attempt {
+        let (mut actions, cork) = (Actions::new(), Cork::all());
+        let attempt = self.node.start_broadcast(cast, look_ahead, &mut Out(self), &mut actions);
+        drop(cork);
+        if !actions.is_empty() {
+            self.carry_out_all(&actions);
+            self.report_progress();
         }
-        self.report_progress();
+        attempt
+    }
+
+    fn carry_out_all(&self, actions: &[Action]) {
+        let receipts = actions.iter().filter_map(|action| match action {
+            Action::Receipt(receipt) => Some(receipt),
+            Action::Effect(_) | Action::Acknowledge(_) | Action::Retry(_) => None,
+        });
+        if receipts.clone().next().is_some() {
+            self.broadcasts.receipts.record(receipts);
+        }
+        actions.iter().for_each(|action| self.carry_out(action));
     }
 
     /// Notifies [`Driver::pulse`] if a drain or a shutdown has begun.
@@ -98,17 +100,17 @@ impl Driver {
         }
     }
 
-    fn carry_out(&self, action: Action) {
+    fn carry_out(&self, action: &Action) {
         match action {
-            Action::Effect(Effect::Transmit(peer)) => self.wake_senders(&peer),
-            Action::Acknowledge(peer) => self.send_control_now(&peer),
+            Action::Effect(Effect::Transmit(peer)) => self.wake_senders(peer),
+            Action::Acknowledge(peer) => self.send_acks(peer),
             Action::Effect(Effect::Work) => self.work.notify_one(),
-            Action::Effect(Effect::Joined { ticket, result }) => self.joins.answer(ticket, result),
+            Action::Effect(Effect::Joined { ticket, result }) => self.joins.answer(*ticket, result.clone()),
             Action::Effect(Effect::Changed) => self.publish_change(),
             Action::Effect(Effect::Release) => self.broadcasts.release_due.notify_one(),
             Action::Effect(Effect::Room) => self.retry_broadcasts(),
             Action::Retry(group) => {
-                _ = self.broadcasts.with(&self.deliveries, |queue| queue.retry_group(&group))
+                _ = self.broadcasts.with(&self.deliveries, |queue| queue.retry_group(group))
             }
             // `poll_actions` returns receipts as such, and leaves the events to `publish_events`.
             Action::Receipt(_) | Action::Effect(Effect::Settled(_) | Effect::Event(_)) => {}

@@ -20,10 +20,10 @@ use crate::config::Config;
 use crate::delivery::{
     FanOut, Gap, Mailbox, MailboxOptions, Next, OwnDelivery, Recipients, SharedMemory, Work, deliver_frame,
 };
-use crate::node::message::DataMessage;
+use crate::node::relay::Arrival;
 use crate::node::{LocalMembers, MemberRef, Time};
 use crate::sync::Mutex;
-use crate::types::{Group, Peer};
+use crate::types::Group;
 
 /// The deliveries in one scheduling slice, which is about 1 ms of work.
 const SLICE: usize = 10_000;
@@ -137,25 +137,18 @@ pub(super) enum Local {
 
 impl Driver {
     /// Routes a data frame, and delivers or queues its broadcasts.
-    pub(super) fn receive_broadcasts(
-        &self,
-        peer: &Peer,
-        message: DataMessage,
-        body: bytes::Bytes,
-        now: Time,
-    ) {
+    pub(super) fn receive_broadcasts(&self, arrival: &mut Arrival, now: Time) {
         reentry::delivering(|| {
             let (mut members, allowance) = (Members::new(self, now), self.deliveries.remaining());
             // Under the lock, so that frames from all peers are queued in the order of their deduplication.
-            let received = self.deliveries.with(|queue| {
-                let frame = self.node.receive_frame(peer, message, body, &mut Out(self), now)?;
-                let inline = queue.receive(&frame, allowance > 0, &members);
-                Some((frame, inline))
+            let inline = self.deliveries.with(|queue| {
+                self.node.receive(arrival, &mut Out(self), now)
+                    && queue.receive(&arrival.frame, allowance > 0, &members)
             });
-            if let Some((frame, true)) = received {
-                let mut work = Work::up_to(allowance);
-                let rest = self.contain("delivery", || deliver_frame(&frame, &mut work, &mut members));
-                self.deliveries.with(|queue| queue.end_inline(&frame, rest.flatten(), &members));
+            if inline {
+                let (frame, mut work) = (&arrival.frame, Work::up_to(allowance));
+                let rest = self.contain("delivery", || deliver_frame(frame, &mut work, &mut members));
+                self.deliveries.with(|queue| queue.end_inline(frame, rest.flatten(), &members));
                 self.deliveries.spend(work.done);
             }
         });

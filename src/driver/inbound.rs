@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::{Driver, Out, session};
 use crate::majority::Fate;
 use crate::node::Time;
+use crate::node::relay::Arrival;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
 use crate::wire::{self, CacheHead};
@@ -81,14 +82,14 @@ impl Driver {
             self.stats.frames_in.add(count);
             self.stats.bytes_in.add(bytes);
         });
-        self.cache_frames(peer, cache_frames);
+        if !cache_frames.is_empty() {
+            self.cache_frames(peer, cache_frames);
+        }
     }
 
     fn data_frame(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time) {
-        match wire::decode(&frame) {
-            Ok(wire::Incoming::Data(message)) => self.receive_broadcasts(peer, message, frame.body, now),
-            // Other kinds are valid on the other lanes only.
-            Ok(_) => {}
+        match wire::decode_data(&frame) {
+            Ok(message) => self.receive_broadcasts(&mut Arrival::new(peer, message, frame.body), now),
             Err(error) => {
                 self.undecodable_broadcast(peer, error);
                 // The frame had a number, and the frames behind it must not wait for it.
@@ -159,10 +160,8 @@ impl Driver {
 
     /// Passes the cache frames of a batch on together, so that their responses share frames.
     fn cache_frames(self: &Arc<Self>, peer: &Peer, mut frames: Vec<(CacheHead, Bytes)>) {
-        if !frames.is_empty() {
-            self.extensions().for_each(|extension| extension.cache_frames(self, peer, &mut frames));
-            frames.into_iter().for_each(|(head, _)| self.no_such_cache(peer, head));
-        }
+        self.extensions().for_each(|extension| extension.cache_frames(self, peer, &mut frames));
+        frames.into_iter().for_each(|(head, _)| self.no_such_cache(peer, head));
     }
 
     /// Tells the peer that this build has no caches. The peer's cache waits for that answer.

@@ -52,6 +52,7 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::delivery::ClosedReason;
 use crate::error::StartError;
+use crate::node::hashing::SeededState;
 use crate::node::relay::MIN_WINDOW;
 use crate::node::{JoinRefused, Node, Published, Settings, Status, Ticket, Time};
 use crate::sync::Mutex;
@@ -142,7 +143,7 @@ pub(crate) struct Driver {
     gate: Mutex<readiness::Gate>,
     pub(crate) runtime: tokio::runtime::Handle,
     start: Instant,
-    sessions: DashMap<Peer, Arc<Session>>,
+    sessions: DashMap<Peer, Arc<Session>, SeededState>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     tickets: AtomicU64,
     work: Notify,
@@ -219,7 +220,7 @@ impl Driver {
             gate: Mutex::default(),
             runtime,
             start,
-            sessions: DashMap::new(),
+            sessions: DashMap::with_hasher(SeededState(seed)),
             tasks: Mutex::default(),
             tickets: AtomicU64::new(1),
             work: Notify::new(),

@@ -57,7 +57,7 @@ impl Pipeline {
         self.streak += 1;
         cast.ticket = (!cast.at_most_once).then_some(self.ticket);
         let acknowledged = !cast.at_most_once;
-        match self.driver.begin_broadcast(cast)? {
+        match self.driver.begin_broadcast(cast, false)? {
             Beginning::Started(started) => return self.record(started, acknowledged),
             Beginning::Queued(queued) => self.queued = Some((queued, acknowledged)),
         }

@@ -2,20 +2,22 @@
 //!
 //! A caller has one slot, whose ticket its broadcasts carry: one for a single call, and any number for a pipeline.
 //! Receipts arrive in batches, so one lock serves a whole batch, and a slot needs no allocation of its own.
+//! The slots are striped by the thread that adds them.
 //!
 //! No waker is woken or dropped under the lock.
 
 use std::task::{Context, Poll, Waker, ready};
 
 use slab::Slab;
+use smallvec::SmallVec;
 
 use crate::error::BroadcastError;
 use crate::node::Ticket;
 use crate::node::relay::{Confirmed, Reach};
-use crate::sync::Mutex;
+use crate::sync::{Mutex, STRIPES, Stripes, stripe};
 use crate::types::NodeId;
 
-/// The unused slots that the table keeps.
+/// The unused slots that a stripe keeps.
 const SPARE_SLOTS: usize = 4096;
 
 /// The summary of a caller's receipts.
@@ -39,13 +41,13 @@ struct Slot {
 struct Table {
     slots: Slab<Slot>,
     /// The upper half of the next ticket, so that a late receipt does not match the slot's next caller. The lower
-    /// half is the slot's index.
+    /// half has the slot's index and its stripe.
     serial: u32,
     closed: bool,
 }
 
 fn index(ticket: Ticket) -> usize {
-    ticket.0 as u32 as usize
+    ticket.0 as u32 as usize / STRIPES
 }
 
 impl Table {
@@ -75,21 +77,27 @@ impl Table {
 
 /// The slots of one scope. Once it is closed, every wait for a missing receipt fails.
 #[derive(Default)]
-pub(super) struct Receipts(Mutex<Table>);
+pub(super) struct Receipts(Stripes<Mutex<Table>>);
 
 impl Receipts {
+    fn table(&self, ticket: Ticket) -> &Mutex<Table> {
+        self.0.get(ticket.0 as usize)
+    }
+
     /// Adds a slot, which the caller must [`remove`](Self::remove).
     pub(super) fn insert(&self) -> Ticket {
-        let mut table = self.0.lock();
+        let stripe = stripe();
+        let mut table = self.0.get(stripe).lock();
         table.serial = table.serial.wrapping_add(1);
-        let ticket = Ticket(u64::from(table.serial) << 32 | table.slots.vacant_key() as u64);
+        let ticket =
+            Ticket(u64::from(table.serial) << 32 | (table.slots.vacant_key() * STRIPES + stripe) as u64);
         let outcome = Outcome { reach: Reach::Targeted, nodes: 0, skipped: Vec::new() };
         table.slots.insert(Slot { ticket, receipts: 0, outcome, waiter: None });
         ticket
     }
 
     pub(super) fn remove(&self, ticket: Ticket) {
-        let slot = self.0.lock().slots.try_remove(index(ticket));
+        let slot = self.table(ticket).lock().slots.try_remove(index(ticket));
         drop(slot);
     }
 
@@ -106,20 +114,25 @@ impl Receipts {
         cx: &Context<'_>,
     ) -> Poll<Result<(), BroadcastError>> {
         let mut replaced = None;
-        self.0.lock().poll(ticket, due, cx, &mut replaced)
+        self.table(ticket).lock().poll(ticket, due, cx, &mut replaced)
     }
 
     pub(super) fn take_skipped(&self, ticket: Ticket) -> Vec<NodeId> {
-        self.0.lock().slot(ticket).map(|slot| std::mem::take(&mut slot.outcome.skipped)).unwrap_or_default()
+        self.table(ticket)
+            .lock()
+            .slot(ticket)
+            .map(|slot| std::mem::take(&mut slot.outcome.skipped))
+            .unwrap_or_default()
     }
 
     /// Records receipts and wakes their callers. A receipt whose caller was cancelled is ignored.
     pub(super) fn record<'a>(&self, receipts: impl Iterator<Item = &'a Confirmed>) {
-        let (mut receipts, mut wakers) = (receipts.peekable(), Vec::new());
-        if receipts.peek().is_some() {
-            wakers.reserve(receipts.size_hint().1.unwrap_or(0));
-            let mut table = self.0.lock();
-            for Confirmed { settled, skipped } in receipts {
+        let (mut receipts, mut wakers) = (receipts.peekable(), SmallVec::<[Waker; 2]>::new());
+        while let Some(stripe) = receipts.peek().map(|next| self.table(next.settled.ticket)) {
+            let mut table = stripe.lock();
+            while let Some(Confirmed { settled, skipped }) =
+                receipts.next_if(|next| std::ptr::eq(self.table(next.settled.ticket), stripe))
+            {
                 let Some(Slot { receipts, outcome, waiter, .. }) = table.slot(settled.ticket) else {
                     continue;
                 };
@@ -130,7 +143,9 @@ impl Receipts {
                         outcome.skipped.insert(place, peer.node.clone());
                     }
                 }
-                wakers.extend(waiter.take_if(|(due, _)| *due <= *receipts).map(|(_, waker)| waker));
+                if let Some((_, waker)) = waiter.take_if(|(due, _)| *due <= *receipts) {
+                    wakers.push(waker);
+                }
             }
         }
         wakers.into_iter().for_each(Waker::wake);
@@ -138,18 +153,21 @@ impl Receipts {
 
     /// Frees the memory that a past burst of callers has left behind.
     pub(super) fn trim(&self) {
-        let slots = &mut self.0.lock().slots;
-        if slots.capacity() > 4 * slots.len() + SPARE_SLOTS {
-            slots.shrink_to_fit();
+        for table in self.0.iter() {
+            let slots = &mut table.lock().slots;
+            if slots.capacity() > 4 * slots.len() + SPARE_SLOTS {
+                slots.shrink_to_fit();
+            }
         }
     }
 
     pub(super) fn close(&self) {
-        let waiters: Vec<_> = {
-            let mut table = self.0.lock();
+        let mut waiters = Vec::new();
+        for table in self.0.iter() {
+            let mut table = table.lock();
             table.closed = true;
-            table.slots.iter_mut().filter_map(|(_, slot)| slot.waiter.take()).collect()
-        };
+            waiters.extend(table.slots.iter_mut().filter_map(|(_, slot)| slot.waiter.take()));
+        }
         waiters.into_iter().for_each(|(_, waker)| waker.wake());
     }
 }
@@ -166,7 +184,7 @@ impl Expected<'_> {
     pub(super) fn poll(&mut self, cx: &Context<'_>) -> Poll<Result<Outcome, BroadcastError>> {
         let mut replaced = None;
         let slot = {
-            let mut table = self.receipts.0.lock();
+            let mut table = self.receipts.table(self.ticket).lock();
             ready!(table.poll(self.ticket, 1, cx, &mut replaced))?;
             table.slots.try_remove(index(self.ticket))
         };
@@ -216,7 +234,7 @@ mod tests {
         let (receipts, cx) = (Receipts::default(), Context::from_waker(Waker::noop()));
         drop((0..50_000).map(|_| receipts.expect_one()).collect::<Vec<_>>());
         receipts.trim();
-        assert!(receipts.0.lock().slots.capacity() < 100);
+        assert!(receipts.0.get(stripe()).lock().slots.capacity() < 100);
         receipts.close();
         assert!(matches!(receipts.expect_one().poll(&cx), Poll::Ready(Err(BroadcastError::Interrupted))));
     }

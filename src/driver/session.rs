@@ -59,7 +59,7 @@ struct Sender {
     ended: bool,
     /// True while the lane's task has a frame, or is about to take `refused`. No other frame may overtake it.
     busy: bool,
-    /// The frame that the transport has refused in [`Driver::send_control_now`].
+    /// The frame that the transport has refused in [`Driver::send_acks`].
     refused: Option<Frame>,
 }
 
@@ -174,14 +174,16 @@ impl Driver {
         }
     }
 
-    /// Sends the node's control-lane messages for `peer` from this thread, or else leaves them to the lane's task.
-    pub(super) fn send_control_now(&self, peer: &Peer) {
+    /// Sends the relay's acknowledgements for `peer` from this thread, or else leaves them to the lane's task.
+    pub(super) fn send_acks(&self, peer: &Peer) {
         let Some(session) = self.session(peer) else { return };
         let lane = &session.control;
         if let Some(mut sender) = lane.sender.try_lock().filter(|sender| !sender.ended) {
             while !sender.busy {
-                let Some(frame) = self.poll_frame(peer, Lane::Control) else { return };
-                match self.try_send(peer, frame) {
+                let Some((message, more)) = self.node.poll_acks(peer) else { return };
+                let Some(head) = wire::encode_outbound(&message) else { continue };
+                match self.try_send(peer, Frame { lane: Lane::Control, head, body: Bytes::new() }) {
+                    Ok(()) if !more => return,
                     Ok(()) => {}
                     Err(SendError::TooLarge(frame)) => self.refused_as_too_large(peer, &frame),
                     Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::Driver;
 use crate::delivery::GapCause;
+use crate::sync::{Stripes, stripe};
 
 /// A monotonic counter.
 #[derive(Debug, Default)]
@@ -29,11 +30,28 @@ impl Count {
     }
 }
 
+/// A [`Count`] that many threads add to, for every broadcast or frame.
+#[derive(Debug, Default)]
+pub(crate) struct HotCount(Stripes<Count>);
+
+impl HotCount {
+    #[inline]
+    pub(crate) fn add(&self, by: u64) {
+        self.0.get(stripe()).add(by);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.0.iter().map(Count::get).sum()
+    }
+}
+
 macro_rules! counters {
-    ($($(#[doc = $doc:literal])+ $name:ident),* $(,)?) => {
+    (@type) => { Count };
+    (@type $type:ty) => { $type };
+    ($($(#[doc = $doc:literal])+ $name:ident $(: $type:ty)?),* $(,)?) => {
         #[derive(Debug, Default)]
         pub(crate) struct Stats {
-            $(pub(crate) $name: Count,)*
+            $(pub(crate) $name: counters!(@type $($type)?),)*
         }
 
         /// A scope's monotonic counters on this node since it started.
@@ -53,7 +71,7 @@ macro_rules! counters {
 
 counters! {
     /// Broadcasts started on this node.
-    broadcasts,
+    broadcasts: HotCount,
     /// The subset of `broadcasts` whose target nodes were known to this node or to the router.
     targeted,
     /// The subset of `broadcasts` that were flooded to all connected nodes.
@@ -63,7 +81,7 @@ counters! {
     /// Queued broadcasts that had not started when the scope stopped.
     broadcasts_discarded,
     /// Messages accepted by local members.
-    delivered,
+    delivered: HotCount,
     /// Messages dropped because a local member or the delivery queue had no capacity, once per member.
     dropped,
     /// Members removed because their subscriber closed or panicked.
@@ -73,11 +91,11 @@ counters! {
     /// Calls to a subscriber that took more than 10 ms.
     slow_deliveries,
     /// Frames received from peers.
-    frames_in,
+    frames_in: HotCount,
     /// Bytes in the frames received from peers, without the transport's own overhead.
-    bytes_in,
+    bytes_in: HotCount,
     /// Bytes in the frames that the transport accepted.
-    bytes_out,
+    bytes_out: HotCount,
     /// Handshakes that this node or its peer refused.
     links_refused,
     /// Frames dropped because they had a newer version or an unknown kind, or were malformed.

@@ -11,6 +11,7 @@ use super::member::report_panic;
 use super::port::Port;
 use crate::bounded_yield::BoundedYield;
 use crate::panics::catch_future;
+use crate::transport::Cork;
 
 /// The delay before a task that panicked is restarted, so that repeated panics do not occupy a thread.
 const RESTART_DELAY: Duration = Duration::from_millis(10);
@@ -95,7 +96,10 @@ async fn release_batches(driver: Arc<Driver>) {
     loop {
         driver.broadcasts.release_due.notified().await;
         turn.yield_now().await;
-        driver.update(|node, wire| node.release(wire));
+        driver.update(|node, wire| {
+            let _cork = Cork::all();
+            node.release(wire);
+        });
     }
 }
 

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 
 use super::message::{Cast, DataMessage, SelectiveProgress};
-use super::relay::{Attempt, Drops, Features, FrameId, NewCast, Places, Received, Wire};
+use super::outputs::Actions;
+use super::relay::{
+    Arrival, Attempt, Destination, Drops, Features, FrameId, NewCast, Places, Received, Relay, Wire,
+};
 use super::{Node, Time};
 use crate::types::{Group, NodeId, Peer};
 
@@ -22,7 +25,44 @@ impl<M: Clone> Node<M> {
 
     /// Starts a broadcast, or returns the cause of its refusal.
     pub(crate) fn try_broadcast(&self, cast: &NewCast, wire: &mut impl Wire) -> Attempt {
-        self.relay.with(|relay| relay.try_broadcast(cast, self, wire))
+        self.begin_broadcast(cast, true, wire, |_| {})
+    }
+
+    /// Like [`Node::try_broadcast`], and passes the relay to `then` before it is unlocked.
+    ///
+    /// With `look_ahead`, the lookups are made before the lock is taken. A caller that streams leaves them to the
+    /// relay, which needs none to extend a batch.
+    fn begin_broadcast(
+        &self,
+        cast: &NewCast,
+        look_ahead: bool,
+        wire: &mut impl Wire,
+        then: impl FnOnce(&mut Relay),
+    ) -> Attempt {
+        let begin = |known: Option<&Destination<'_>>| {
+            self.relay.with(|relay| {
+                let attempt = relay.try_broadcast(cast, known, self, wire);
+                then(relay);
+                attempt
+            })
+        };
+        if !look_ahead || cast.at_most_once {
+            return begin(None);
+        }
+        self.with_published(|published| {
+            begin(Some(&Destination::look_up(cast.group.as_bytes(), published, self)))
+        })
+    }
+
+    /// Like [`Node::try_broadcast`], and appends its effects to `actions`.
+    pub(crate) fn start_broadcast(
+        &self,
+        cast: &NewCast,
+        look_ahead: bool,
+        wire: &mut impl Wire,
+        actions: &mut Actions,
+    ) -> Attempt {
+        self.begin_broadcast(cast, look_ahead, wire, |relay| relay.take_actions(actions))
     }
 
     /// Sends the broadcasts that were held for batching. Call it in response to [`Effect::Release`](super::Effect).
@@ -106,6 +146,11 @@ impl<M: Clone> Node<M> {
         now: Time,
     ) -> Option<Received> {
         self.relay.with(|relay| relay.receive_frame(from, message, body, self, wire, now))
+    }
+
+    /// Like [`Node::receive_frame`], in place. Returns `false` if the frame must be ignored.
+    pub(crate) fn receive(&self, arrival: &mut Arrival, wire: &mut impl Wire, now: Time) -> bool {
+        self.relay.with(|relay| relay.receive(arrival, self, wire, now))
     }
 
     /// Records that the local members have the broadcasts at `places` of a frame. Frames and places may

@@ -178,6 +178,7 @@ impl Effects {
     }
 
     /// Returns the next effect that is not an event.
+    #[inline]
     pub(crate) fn poll_action(&mut self) -> Option<Effect> {
         if let Some((ticket, result)) = self.joined.pop_front() {
             return Some(Effect::Joined { ticket, result });
@@ -185,7 +186,9 @@ impl Effects {
         if std::mem::take(&mut self.changed) {
             return Some(Effect::Changed);
         }
-        if let Some(peer) = self.transmit.pop_first() {
+        if !self.transmit.is_empty()
+            && let Some(peer) = self.transmit.pop_first()
+        {
             return Some(Effect::Transmit(peer));
         }
         std::mem::take(&mut self.work).then_some(Effect::Work)

@@ -6,9 +6,9 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::message::{Cast, DataMessage};
+use super::message::{Cast, DataMessage, Message};
 use super::relay::{Audience, Begun, Blocker, Confirmed, FrameId, NewCast, Places, Sent, Wire};
-use super::{Action, Effect, Node, Outbound, Settings, Status, Ticket, Time};
+use super::{Action, Actions, Effect, Node, Outbound, Settings, Status, Ticket, Time};
 use crate::config::Config;
 use crate::types::{Group, Incarnation, Lane, NodeId, Peer};
 
@@ -56,6 +56,8 @@ struct Net {
     arrived: Vec<u64>,
     receipts: Vec<Confirmed>,
     next_name: u64,
+    /// The acknowledgement messages that a has received.
+    acks: usize,
 }
 
 impl Net {
@@ -76,6 +78,7 @@ impl Net {
             arrived: Vec::new(),
             receipts: Vec::new(),
             next_name: 0,
+            acks: 0,
         };
         for (at, node) in net.nodes.iter().enumerate() {
             (0..3).filter(|to| *to != at).for_each(|to| node.handle_peer_up(peer(to), &mut net.out[at], NOW));
@@ -169,8 +172,8 @@ impl Net {
 
     /// Carries out one node's effects and delivers its output. Returns `false` if it was idle.
     fn step(&mut self, at: usize) -> bool {
-        let mut actions = Vec::new();
-        self.nodes[at].poll_actions::<Action>(&mut actions);
+        let mut actions = Actions::new();
+        self.nodes[at].poll_actions(&mut actions);
         let busy = !actions.is_empty() || !self.out[at].queue.is_empty();
         for action in actions {
             match action {
@@ -197,6 +200,13 @@ impl Net {
         let (sender, node, out) = (peer(from), &self.nodes[to], &mut self.out[to]);
         for lane in Lane::ALL {
             while let Some(outbound) = self.nodes[from].poll_outbound(node.me(), lane, NOW) {
+                self.acks += usize::from(
+                    to == A
+                        && matches!(
+                            outbound,
+                            Outbound::Message(Message::Progress(_)) | Outbound::Selective(_)
+                        ),
+                );
                 match outbound {
                     Outbound::Message(message) => node.handle_message(&sender, message, out, NOW),
                     Outbound::Selective(acks) => node.handle_selective(&sender, acks, out),
@@ -247,6 +257,25 @@ fn a_receipt_does_not_wait_for_the_backlog_of_another_group() {
         net.catch_up();
         assert!(net.skipped(first).is_empty());
     }
+}
+
+// Catches: a frame of its own for each acknowledgement; one that a slow holder withholds from the origin's window
+#[test]
+fn the_response_to_a_lone_request_acknowledges_it() {
+    let mut net = Net::new(Config::default());
+    let (quiet, slow) = (net.group(B, &[C]), net.slow_group(B, C));
+    let acks_for = |net: &mut Net, group, bytes| {
+        net.acks = 0;
+        net.send(group, bytes).unwrap();
+        net.acks
+    };
+    assert_eq!((acks_for(&mut net, &quiet, 10), acks_for(&mut net, &quiet, 10_000)), (1, 2));
+    assert_eq!((acks_for(&mut net, &slow, 10), acks_for(&mut net, &slow, 10)), (0, 1));
+    assert_eq!(acks_for(&mut net, &slow, 10), 0);
+    net.nodes[B].handle_timeout(&mut net.out[B], NOW);
+    net.run();
+    assert_eq!(net.acks, 1);
+    net.catch_up();
 }
 
 // Catches: selective acknowledgements to a released peer, or none for the frames before its capability is known

@@ -18,6 +18,9 @@ pub(crate) enum Action {
     Retry(Group),
 }
 
+/// The effects of one input, which are usually few.
+pub(crate) type Actions = SmallVec<[Action; 4]>;
+
 impl From<Action> for Effect {
     fn from(action: Action) -> Self {
         match action {
@@ -42,15 +45,14 @@ pub enum Outbound {
 impl<M: Clone> Node<M> {
     /// Appends all pending effects except events to `into`, taking each lock once. Returns `true` if events
     /// are pending.
-    pub(crate) fn poll_actions<T: From<Action>>(&self, into: &mut Vec<T>) -> bool {
+    pub(crate) fn poll_actions(&self, into: &mut Actions) -> bool {
         let events = self.effects.with(|effects| {
-            into.extend(std::iter::from_fn(|| effects.poll_action()).map(|it| Action::Effect(it).into()));
+            while let Some(effect) = effects.poll_action() {
+                into.push(Action::Effect(effect));
+            }
             effects.has_events()
         });
-        self.relay.with(|relay| {
-            into.reserve(relay.effects());
-            into.extend(std::iter::from_fn(|| relay.poll_action()).map(T::from));
-        });
+        self.relay.with(|relay| relay.take_actions(into));
         events
     }
 
@@ -66,8 +68,8 @@ impl<M: Clone> Node<M> {
 
     /// Takes all pending effects as the driver does, for a checker: the events come last.
     #[cfg(feature = "testing")]
-    pub(crate) fn take_actions(&self) -> Vec<Action> {
-        let mut actions = Vec::new();
+    pub(crate) fn take_actions(&self) -> Actions {
+        let mut actions = Actions::new();
         if self.poll_actions(&mut actions) {
             actions.extend(self.poll_events().1.into_iter().map(|it| Action::Effect(Effect::Event(it))));
         }
@@ -80,7 +82,13 @@ impl<M: Clone> Node<M> {
     /// The node treats a returned message as sent. The caller must pass it to the transport or report the
     /// peer as down.
     pub fn poll_outbound(&self, to: &Peer, lane: Lane, now: Time) -> Option<Outbound> {
-        self.poll_lane(to, lane, now, |relay| relay.poll_acks(to), Outbound::Message)
+        self.poll_lane(to, lane, now, |relay| Some(relay.poll_acks(to)?.0), Outbound::Message)
+    }
+
+    /// Like [`Node::poll_outbound`], for the messages of an [`Action::Acknowledge`] only. Also returns `true` if
+    /// another may be pending.
+    pub(crate) fn poll_acks(&self, to: &Peer) -> Option<(Outbound, bool)> {
+        self.relay.with(|relay| relay.poll_acks(to))
     }
 
     /// Polls the coordinator, the relay and the outbox, in that order of priority.

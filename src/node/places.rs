@@ -29,7 +29,11 @@ impl Places {
     }
 
     /// Returns the set of the indices in `range`.
+    #[inline]
     pub fn range(range: Range<usize>) -> Self {
+        if range == (0..1) {
+            return Self([1, 0, 0, 0]);
+        }
         Self::below(range.end) - Self::below(range.start)
     }
 
@@ -60,6 +64,9 @@ impl Places {
     /// Returns the number of members.
     pub fn len(&self) -> usize {
         let [a, b, c, d] = self.0;
+        if (a >> 1) | b | c | d == 0 {
+            return a as usize;
+        }
         (a.count_ones() + b.count_ones() + c.count_ones() + d.count_ones()) as usize
     }
 

@@ -105,7 +105,11 @@ impl<M: Clone> Node<M> {
     /// # Errors
     /// [`Flood`] under the same conditions as [`Node::targets`].
     pub fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood> {
-        self.decide(group, sender, Peer::clone)
+        self.decide(
+            group,
+            sender,
+            |peer| if *peer == self.me { peer.clone_for_thread() } else { peer.clone() },
+        )
     }
 
     fn may_decide(&self, published: &Published, sender: ViewHash) -> bool {

@@ -13,6 +13,7 @@
 
 #[cfg(any(feature = "tcp-no-provider", feature = "nats-no-provider"))]
 mod address;
+mod cork;
 mod driver;
 pub mod endpoint;
 pub mod link;
@@ -35,6 +36,7 @@ use bytes::Bytes;
 use crate::types::{NodeId, Peer};
 
 pub use crate::types::Lane;
+pub(crate) use cork::Cork;
 pub use problem::Problem;
 
 /// One message to or from a peer.

@@ -43,6 +43,18 @@ pub(crate) fn intern_node_id(name: &str) -> Result<NodeId, NameError> {
     known.unwrap_or_else(|_| NodeId::new(name))
 }
 
+/// Returns this thread's allocation of `node`. Threads that clone the same one contend for its reference count.
+pub(super) fn clone_for_thread(node: &NodeId) -> NodeId {
+    let find = |known: &RefCell<[Option<NodeId>; SLOTS]>| {
+        let mut known = known.try_borrow_mut().ok()?;
+        Some(match known.get_mut(node.cached_hash() as usize % SLOTS)? {
+            Some(known) if known == node => known.clone(),
+            slot => slot.insert(NodeId::unchecked(node.as_str())).clone(),
+        })
+    };
+    CACHE.try_with(find).ok().flatten().unwrap_or_else(|| node.clone())
+}
+
 /// Tests of slot collisions and invalid names.
 #[cfg(test)]
 mod tests {

@@ -81,10 +81,12 @@ const MAX_VARINT_LEN: usize = 10;
 
 /// Appends an LEB128 varint: seven bits per byte, least significant first, with the high bit set if more
 /// follow.
-fn write_varint(mut number: u64, to: &mut Vec<u8>) {
-    if number < 0x80 {
-        return to.push(number as u8);
-    }
+#[inline]
+fn write_varint(number: u64, to: &mut Vec<u8>) {
+    if number < 0x80 { to.push(number as u8) } else { write_long_varint(number, to) }
+}
+
+fn write_long_varint(mut number: u64, to: &mut Vec<u8>) {
     // Encode on the stack, because `Vec::push` would check the capacity for every byte.
     let (mut bytes, mut length) = ([0; MAX_VARINT_LEN], 0);
     for byte in &mut bytes {
@@ -96,20 +98,24 @@ fn write_varint(mut number: u64, to: &mut Vec<u8>) {
             break;
         }
     }
-    to.extend_from_slice(bytes.get(..length).unwrap_or_default());
+    // A copy of fixed size needs no call.
+    to.extend_from_slice(&bytes);
+    to.truncate(to.len() - (MAX_VARINT_LEN - length));
 }
 
 /// Decodes one message. Trailing bytes are an error.
+#[inline]
 pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
     let mut rest = message;
-    let message = match read_byte(&mut rest)? {
+    let kind @ (ROUTE | DELIVER) = read_byte(&mut rest)? else { return Err(WireError::Malformed) };
+    let cast = read_cast(&mut rest)?;
+    let message = match kind {
         ROUTE => DataMessage::Route {
-            cast: read_cast(&mut rest)?,
+            cast,
             hash: ViewHash::from_raw(read_varint(&mut rest)?),
             sent_to: if read_bool(&mut rest)? { Some(PeersMark(read_varint(&mut rest)?)) } else { None },
         },
-        DELIVER => DataMessage::Deliver { cast: read_cast(&mut rest)?, targeted: read_bool(&mut rest)? },
-        _ => return Err(WireError::Malformed),
+        _ => DataMessage::Deliver { cast, targeted: read_bool(&mut rest)? },
     };
     if rest.is_empty() { Ok(message) } else { Err(WireError::Malformed) }
 }
@@ -137,6 +143,7 @@ fn read_cast(rest: &mut &[u8]) -> Result<Cast, WireError> {
     })
 }
 
+#[inline]
 fn read_list<T>(
     rest: &mut &[u8],
     read_item: impl Fn(&mut &[u8]) -> Result<T, WireError>,
@@ -180,7 +187,12 @@ fn read_byte(rest: &mut &[u8]) -> Result<u8, WireError> {
     Ok(*byte)
 }
 
+#[inline]
 fn read_varint(rest: &mut &[u8]) -> Result<u64, WireError> {
+    if let Some((&byte @ ..0x80, tail)) = rest.split_first() {
+        *rest = tail;
+        return Ok(u64::from(byte));
+    }
     read_varint_bits::<{ u64::BITS }>(rest)
 }
 

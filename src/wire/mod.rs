@@ -181,6 +181,29 @@ pub(crate) fn is_groups(frame: &Frame) -> bool {
 
 /// Decodes a frame's head, after checking its version, kind and lane.
 pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
+    let (family, kind, message) = open(frame)?;
+    match family {
+        FAMILY_DATA => decode_data(frame).map(Incoming::Data),
+        FAMILY_CALL => fields(message).map(Incoming::Call),
+        FAMILY_CACHE => fields(message).map(Incoming::Cache),
+        _ if kind == SelectiveProgress::KIND => {
+            fields(message).map(|(_, it): (u8, _)| Incoming::Selective(it))
+        }
+        _ => fields(message).map(Incoming::Control),
+    }
+}
+
+/// Like [`decode`], for a frame of the data lane.
+#[inline]
+pub(crate) fn decode_data(frame: &Frame) -> Result<DataMessage, WireError> {
+    let message = data::read(open(frame)?.2)?;
+    let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = &message;
+    if cast.fits(frame.body.len()) { Ok(message) } else { Err(WireError::Malformed) }
+}
+
+/// Checks a frame's version, kind and lane. Returns its family, its kind and its encoded message.
+#[inline]
+fn open(frame: &Frame) -> Result<(u8, u8, &[u8]), WireError> {
     let head: &[u8] = &frame.head;
     let Some((&[major, minor, family], message)) = head.split_first_chunk::<PREFIX>() else {
         return Err(WireError::Truncated);
@@ -205,19 +228,7 @@ pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
     if on_data != (frame.lane == Lane::Data) {
         return Err(WireError::WrongLane { family, lane: frame.lane });
     }
-    match family {
-        FAMILY_DATA => {
-            let message = data::read(message)?;
-            let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = &message;
-            if cast.fits(frame.body.len()) { Ok(Incoming::Data(message)) } else { Err(WireError::Malformed) }
-        }
-        FAMILY_CALL => fields(message).map(Incoming::Call),
-        FAMILY_CACHE => fields(message).map(Incoming::Cache),
-        _ if kind == SelectiveProgress::KIND => {
-            fields(message).map(|(_, it): (u8, _)| Incoming::Selective(it))
-        }
-        _ => fields(message).map(Incoming::Control),
-    }
+    Ok((family, kind, message))
 }
 
 fn fields<T: DeserializeOwned>(message: &[u8]) -> Result<T, WireError> {

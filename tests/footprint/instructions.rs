@@ -36,3 +36,29 @@ fn instructions_per_call_are_bounded() {
         assert!(counted <= most, "{what} takes {counted:.0} instructions, {most} at most");
     }
 }
+
+#[cfg(all(feature = "history", feature = "tcp"))]
+#[path = "../../examples/cost.rs"]
+#[allow(dead_code, reason = "the example's `main`")]
+mod cost;
+
+/// The counts cover all nodes. They include the links' timers, of which a slower machine runs more.
+#[cfg(all(feature = "history", feature = "tcp"))]
+#[tokio::test]
+async fn lone_operations_over_tcp_are_bounded() {
+    if let Some((case, calls)) = counted::case() {
+        if case.starts_with("lone") {
+            // The first calls fill the tables.
+            cost::run(&case, 1000 + calls as usize, 1).await;
+        }
+        return;
+    }
+    if cfg!(debug_assertions) || !counted::available() {
+        return println!("instructions are not counted: that needs a release build and valgrind");
+    }
+    for (case, most) in [("lone-broadcasts", 66_000.0), ("lone-publishes", 150_000.0)] {
+        let counted = counted::instructions(case, counted::CALLS);
+        println!("instructions: {case}: {counted:.0}, {most} at most");
+        assert!(counted <= most, "{case} takes {counted:.0} instructions, {most} at most");
+    }
+}

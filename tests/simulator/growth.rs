@@ -620,7 +620,7 @@ fn broadcast(c: &mut Cluster, caller: usize, name: &Group, holders: usize) {
             ("Deliver", Cost::of(holders, cast + 1)),
             // One of them carries the router's result: sequence number, outcome, holder count and two empty
             // lists.
-            ("Progress", Cost::of(holders + 2, SMALL_LEN + 1).plus(5)),
+            ("Progress", Cost::of(holders + 1, SMALL_LEN + 1).plus(5)),
         ],
     );
 }

@@ -1,6 +1,7 @@
 //! The conformance suite on TCP, with relays on loopback to inject faults.
 
 mod mesh;
+mod readers;
 mod relay;
 
 use std::sync::Arc;

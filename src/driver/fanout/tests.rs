@@ -8,8 +8,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::*;
+use crate::node::message::DataMessage;
 use crate::node::message::{self, Cast};
 use crate::transport::{Frame, Inbound, Lane, SendError, Transport, TransportError};
+use crate::types::Peer;
 use crate::types::{BroadcastId, Incarnation, NodeId};
 use crate::view::ViewHash;
 use crate::{GapCause, Membership, Message, Muster, Received, Subscription, wire};

@@ -36,12 +36,24 @@ fn take_fitting<T>(mut next: impl FnMut() -> Option<T>, bytes: impl Fn(&T) -> us
 impl Link {
     /// Takes the cumulative acknowledgement and the routing results, if either is pending.
     pub(super) fn poll_progress(&mut self) -> Option<Progress> {
-        (self.inbox.owes_cumulative() || !self.answers.is_empty() || self.probe_due)
-            .then(|| self.take_progress())
+        self.owes_progress().then(|| self.take_progress())
+    }
+
+    fn owes_progress(&self) -> bool {
+        self.inbox.owes_cumulative() || !self.answers.is_empty() || self.probe_due
+    }
+
+    fn may_owe_selective(&self) -> bool {
+        let has_results = !self.interim_due.is_empty() || !self.last_interims.is_empty();
+        has_results || self.inbox.has_unreported() || !self.queries.is_empty() || !self.replies.is_empty()
     }
 
     fn take_progress(&mut self) -> Progress {
         self.probe_due = false;
+        let hop = self.inbox.take_cumulative();
+        if self.answers.len() <= 1 {
+            return Progress { hop, routed: self.answers.pop_front().map(|it| vec![it]).unwrap_or_default() };
+        }
         let mut names = 0;
         let fit = |answer: &&Routed| {
             names += answer.named();
@@ -53,7 +65,7 @@ impl Link {
         let ready = self.answers.iter().take(MAX_PROGRESS_RESULTS).take_while(|it| Some(it.seq) != unsent);
         let count = ready.take_while(fit).count();
         let routed = self.answers.drain(..count.max(1).min(self.answers.len())).collect();
-        Progress { hop: self.inbox.take_cumulative(), routed }
+        Progress { hop, routed }
     }
 
     fn take_interim(&mut self) -> Vec<Interim> {
@@ -66,32 +78,38 @@ impl Link {
         };
         take_fitting(|| results.next(), bytes)
     }
-}
 
-impl Relay {
-    /// Returns the pending acknowledgements and routing results for `to`. Call it until it returns `None`.
-    pub(in crate::node) fn poll_acks(&mut self, to: &Peer) -> Option<Outbound> {
-        let link = self.link_mut(to)?;
-        let mut message = SelectiveProgress {
+    #[cold]
+    fn poll_selective(&mut self) -> Option<SelectiveProgress> {
+        let message = SelectiveProgress {
             progress: Progress::default(),
-            frames: link.inbox.take_selective(),
-            interim: link.take_interim(),
-            queries: take_fitting(|| link.queries.pop_front(), |group| group.as_bytes().len() + 4),
+            frames: self.inbox.take_selective(),
+            interim: self.take_interim(),
+            queries: take_fitting(|| self.queries.pop_front(), |group| group.as_bytes().len() + 4),
             replies: take_fitting(
-                || link.replies.pop_front(),
+                || self.replies.pop_front(),
                 |(group, holders)| group.as_bytes().len() + 8 + holders.iter().map(peer_bytes).sum::<usize>(),
             ),
         };
-        if message == SelectiveProgress::default() {
-            return link.poll_progress().map(|progress| Outbound::Message(Message::Progress(progress)));
-        }
-        message.progress = link.take_progress();
-        Some(Outbound::Selective(message))
+        (message != SelectiveProgress::default())
+            .then(|| SelectiveProgress { progress: self.take_progress(), ..message })
+    }
+}
+
+impl Relay {
+    /// Returns the pending acknowledgements and routing results for `to`, and `true` if more may be pending.
+    pub(in crate::node) fn poll_acks(&mut self, to: &Peer) -> Option<(Outbound, bool)> {
+        let link = self.link_mut(to)?;
+        let message = match link.may_owe_selective().then(|| link.poll_selective()).flatten() {
+            Some(message) => Outbound::Selective(message),
+            None => Outbound::Message(Message::Progress(link.poll_progress()?)),
+        };
+        Some((message, link.owes_progress() || link.may_owe_selective()))
     }
 
     /// Handles a peer's cumulative acknowledgement and its routing results.
     pub fn handle_progress(&mut self, from: &Peer, progress: Progress, wire: &mut impl Wire) {
-        self.handle_acks(from, SelectiveProgress { progress, ..SelectiveProgress::default() }, wire);
+        self.handle_acks(from, progress, None, wire);
     }
 
     /// Handles a peer's selective acknowledgements, and answers its holder lookups.
@@ -103,11 +121,17 @@ impl Relay {
         wire: &mut impl Wire,
     ) {
         self.handle_queries(from, std::mem::take(&mut message.queries), world);
-        self.handle_acks(from, message, wire);
+        self.handle_acks(from, std::mem::take(&mut message.progress), Some(&mut message), wire);
     }
 
-    fn handle_acks(&mut self, from: &Peer, message: SelectiveProgress, wire: &mut impl Wire) {
-        let SelectiveProgress { progress, frames, interim, queries: _, replies } = message;
+    fn handle_acks(
+        &mut self,
+        from: &Peer,
+        progress: Progress,
+        mut selective: Option<&mut SelectiveProgress>,
+        wire: &mut impl Wire,
+    ) {
+        let frames = selective.as_ref().map_or(&[][..], |message| &message.frames);
         let Some(link) = self.link_mut(from) else { return };
         // Reject an acknowledgement of frames that were never sent: it could close broadcasts that the peer
         // has not received.
@@ -122,20 +146,29 @@ impl Relay {
                 wire.now()
             });
         }
-        while let Some(owner) = self.link_mut(from).and_then(Link::pop_confirmed) {
+        let mut confirmed = link.pop_confirmed();
+        while let Some(owner) = confirmed {
             self.handle_frame_ack(from, owner, Places::NONE);
+            confirmed = self.link_mut(from).and_then(Link::pop_confirmed);
         }
-        for (hop, pending) in frames {
+        for &(hop, pending) in frames {
             let pending =
                 if self.rules.breaks(Mutation::PartialAckCompletes) { Places::NONE } else { pending };
             if let Some(owner) = self.link_mut(from).and_then(|link| link.owner(hop, pending.is_empty())) {
                 self.handle_frame_ack(from, owner, pending);
             }
         }
-        self.capacity_freed |= advanced || !interim.is_empty();
-        interim.into_iter().for_each(|result| self.handle_interim(from, result));
-        progress.routed.into_iter().for_each(|answer| self.handle_routed(from, answer, wire));
-        replies.into_iter().for_each(|(group, holders)| self.handle_reply(&group, holders));
+        self.capacity_freed |= advanced;
+        if let Some(message) = &mut selective {
+            self.capacity_freed |= !message.interim.is_empty();
+            message.interim.drain(..).for_each(|result| self.handle_interim(from, result));
+        }
+        for answer in progress.routed {
+            self.handle_routed(from, answer, wire);
+        }
+        if let Some(message) = selective {
+            message.replies.drain(..).for_each(|(group, holders)| self.handle_reply(&group, holders));
+        }
         if advanced && self.link(from).is_some_and(Link::is_backlogged) {
             self.handle_room(from, wire);
         }

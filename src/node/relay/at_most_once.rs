@@ -19,7 +19,7 @@ impl Relay {
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
-        let mut plan = self.plan(cast, world);
+        let mut plan = self.plan(cast, None, world);
         self.link_congestion(&cast.group, load_of(cast), &plan, wire)?;
         if let Some((router, request)) = plan.router() {
             match self.offer(cast, &plan, router, FrameKind::Route(request), wire) {

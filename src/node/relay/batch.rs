@@ -87,12 +87,12 @@ impl Relay {
 
     /// True if this broadcast may be held or appended to a held batch.
     pub(super) fn may_batch(&self, cast: &NewCast, plan: &Plan) -> bool {
-        let first_link = plan.frames.first().and_then(|(peer, _)| self.link(peer));
+        let first_link = || plan.frames.first().and_then(|(peer, _)| self.link(peer));
         plan.reach == Reach::Targeted
             && self.open_load.count >= self.run_from
             && self.is_batchable(cast)
             && plan.frames.iter().all(|(peer, _)| !self.is_stalled(peer))
-            && first_link.is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES)
+            && first_link().is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES)
     }
 
     /// Fast path: appends to the newest batch if that is held for a router and ends with the same group.

@@ -12,7 +12,7 @@ impl Relay {
     ///
     /// The relay does not deliver to this node's members; see [`Begun::Sent`].
     pub fn broadcast(&mut self, cast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
-        self.try_broadcast(&cast, world, wire).begun
+        self.try_broadcast(&cast, None, world, wire).begun
     }
 
     /// Handles a data-lane frame: forwards it if it is a route request, and returns the broadcasts that are
@@ -53,7 +53,7 @@ impl Relay {
 
     /// Returns the next peer for which [`Relay::poll_progress`] should be called.
     pub fn poll_wake(&mut self) -> Option<Peer> {
-        self.wake.pop_first()
+        self.wake.pop()
     }
 
     /// Returns the pending cumulative acknowledgement and routing results for `to`. Call it until it returns

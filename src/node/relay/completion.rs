@@ -147,6 +147,13 @@ impl OpenBatch {
 
     /// Removes newly settled and finished broadcasts from their groups, with one lookup per segment.
     fn leave_streams(&self, settled: Places, finished: Places, streams: &mut Streams) {
+        if self.cast.lengths.is_empty() {
+            let load =
+                |set: Places| if set.is_empty() { Load::default() } else { Load::one(self.bytes_at(0)) };
+            let completed =
+                Completed { settled: load(settled), finished: load(finished), ordered: self.path.is_some() };
+            return streams.remove(&self.cast.group, completed);
+        }
         for (places, group) in self.cast.segments() {
             let mut completed = Completed { ordered: self.path.is_some(), ..Completed::default() };
             for place in places {
@@ -165,7 +172,7 @@ impl OpenBatch {
     /// The number of deliveries of the `finished` broadcasts that were given up.
     fn given_up(&self, finished: Places) -> usize {
         let lost = self.receivers.iter().filter(|it| it.lost).map(|it| (it.pending & finished).len());
-        lost.sum::<usize>() + self.unreachable().len() * finished.len()
+        lost.chain(self.unreachable().iter().map(|_| finished.len())).sum()
     }
 }
 

@@ -211,8 +211,10 @@ impl LinkWindow {
 
     /// Records that frame `hop` has arrived. The link is FIFO, so all earlier ones have too.
     pub(super) fn handle_arrived(&mut self, hop: u64, now: impl Fn() -> Time) {
-        let arrived = self.frames.partition_point(|(frame, _)| *frame <= hop);
-        self.in_flight -= self.frames.drain(..arrived).map(|(_, bytes)| bytes).sum::<usize>();
+        while let Some(&(_, bytes)) = self.frames.front().filter(|(frame, _)| *frame <= hop) {
+            self.in_flight -= bytes;
+            self.frames.pop_front();
+        }
         self.window.handle_progress(self.in_flight, now);
     }
 
@@ -291,10 +293,12 @@ impl Relay {
             return;
         }
         let is_idle = |link: &&mut Link| link.unconfirmed() == 0 && link.unsent.is_empty() && !link.suspect;
+        let mut probed = Vec::new();
         for link in self.links.iter_mut().filter(is_idle) {
             link.probe_due = true;
-            self.wake.insert(link.peer.clone());
+            probed.push(link.peer.clone());
         }
+        probed.iter().rev().for_each(|peer| self.wake(peer));
     }
 }
 

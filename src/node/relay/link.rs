@@ -80,7 +80,7 @@ pub(super) struct Link {
     /// Routing results that have not been sent to the peer yet.
     pub(super) answers: VecDeque<Routed>,
     /// The peer's batches that this node is relaying, by their first number.
-    pub(super) relayed: SeqMap<RelayedBatch>,
+    pub(super) relayed: SeqMap<Box<RelayedBatch>>,
     /// The peer's groups for which this node has left a holder to it.
     pub(super) detours: Detours,
     /// The sum of `relayed`.
@@ -221,8 +221,10 @@ impl Link {
         if hop > self.sent {
             return None;
         }
-        let spans = self.at_most_once.partition_point(|(last, _)| *last <= hop);
-        self.at_most_once_bytes -= self.at_most_once.drain(..spans).map(|(_, bytes)| bytes).sum::<usize>();
+        while let Some(&(_, bytes)) = self.at_most_once.front().filter(|(last, _)| *last <= hop) {
+            self.at_most_once_bytes -= bytes;
+            self.at_most_once.pop_front();
+        }
         let new = hop > self.confirmed;
         self.confirmed = self.confirmed.max(hop);
         Some(new)
@@ -230,8 +232,8 @@ impl Link {
 
     /// Takes the owner of the oldest frame that the cumulative acknowledgement covers.
     pub(super) fn pop_confirmed(&mut self) -> Option<FrameOwner> {
-        let first = self.in_flight.first().filter(|first| *first <= self.confirmed)?;
-        self.in_flight.remove(first)
+        self.in_flight.first().filter(|first| *first <= self.confirmed)?;
+        self.in_flight.pop_first()
     }
 
     /// Returns the owner of frame `hop`, and forgets the frame if it is `complete`.

@@ -1,66 +1,45 @@
-//! The links to all connected peers, in a vector sorted by node name with at most one link per name.
+//! The links to all connected peers, sorted by node name and with at most one link per name.
 //!
 //! A lookup by [`Peer`] matches the incarnation too, so a stale peer never finds its successor's link.
 
 use super::link::Link;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, NodeMap, Peer};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Links(Vec<Link>);
-
-/// Number of leading links that a lookup checks by pointer identity before it falls back to binary search.
-/// This avoids string comparisons and covers most clusters entirely.
-const POINTER_SCAN_LEN: usize = 8;
+pub(super) struct Links(NodeMap<Link>);
 
 impl Links {
+    #[inline]
     pub(super) fn get(&self, peer: &Peer) -> Option<&Link> {
-        self.0.get(self.index(peer)?)
+        self.0.get(&peer.node).filter(|link| link.peer.incarnation == peer.incarnation)
     }
 
+    #[inline]
     pub(super) fn get_mut(&mut self, peer: &Peer) -> Option<&mut Link> {
-        let index = self.index(peer)?;
-        self.0.get_mut(index)
+        self.0.get_mut(&peer.node).filter(|link| link.peer.incarnation == peer.incarnation)
     }
 
     /// Returns the link to `node`, whatever its incarnation.
     pub(super) fn by_node(&self, node: &NodeId) -> Option<&Link> {
-        self.0.get(self.search(node).ok()?)
+        self.0.get(node)
     }
 
     /// Adds a link, replacing any link to the same node.
     pub(super) fn insert(&mut self, link: Link) {
-        match self.search(&link.peer.node) {
-            Ok(index) => {
-                if let Some(there) = self.0.get_mut(index) {
-                    *there = link;
-                }
-            }
-            Err(index) => self.0.insert(index, link),
-        }
+        self.0.insert(link.peer.node.clone(), link);
     }
 
     pub(super) fn remove(&mut self, peer: &Peer) -> Option<Link> {
-        self.index(peer).map(|index| self.0.remove(index))
+        self.get(peer)?;
+        self.0.remove(&peer.node)
     }
 
-    pub(super) fn iter(&self) -> std::slice::Iter<'_, Link> {
-        self.0.iter()
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &Link> {
+        self.0.values()
     }
 
-    pub(super) fn iter_mut(&mut self) -> std::slice::IterMut<'_, Link> {
-        self.0.iter_mut()
-    }
-
-    fn index(&self, peer: &Peer) -> Option<usize> {
-        let near = self.0.iter().take(POINTER_SCAN_LEN).position(|link| link.peer.ptr_eq(peer));
-        near.or_else(|| {
-            let index = self.search(&peer.node).ok()?;
-            self.0.get(index).is_some_and(|link| link.peer == *peer).then_some(index)
-        })
-    }
-
-    fn search(&self, node: &NodeId) -> Result<usize, usize> {
-        self.0.binary_search_by(|link| link.peer.node.cmp(node))
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Link> {
+        self.0.values_mut()
     }
 }
 

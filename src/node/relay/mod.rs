@@ -85,7 +85,7 @@ mod tests;
 mod types;
 mod window;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::types::{Group, NodeId, Peer};
 
@@ -94,7 +94,7 @@ use super::hashing::shrink_queue;
 use super::message::Cast;
 use super::rules::{Mutation, Rules};
 use super::settings::Settings;
-use super::{Action, Time};
+use super::{Action, Actions, Time};
 
 use budget::{Budget, Load};
 use congestion::LinkWindow;
@@ -111,6 +111,8 @@ pub(crate) use budget::Blocker;
 #[cfg(feature = "testing")]
 pub(crate) use budget::DISTANCE_FACTOR;
 pub(crate) use congestion::MIN_WINDOW;
+pub(super) use origin::Destination;
+pub(crate) use receiver::Arrival;
 pub(crate) use types::{Attempt, Confirmed, Drops, Features, Skipped};
 pub use types::{
     Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,
@@ -160,8 +162,8 @@ pub struct Relay {
     /// True if the peers have been probed since the last timer tick.
     probed: bool,
     settled: VecDeque<Confirmed>,
-    /// Peers for which an acknowledgement is pending.
-    wake: BTreeSet<Peer>,
+    /// Peers for which an acknowledgement is pending, in descending order.
+    wake: Vec<Peer>,
     /// True if an [`Effect::Room`] is due.
     capacity_freed: bool,
     drops: Drops,
@@ -199,7 +201,7 @@ impl Relay {
             hash_seed: settings.hash_seed,
             probed: false,
             settled: VecDeque::new(),
-            wake: BTreeSet::new(),
+            wake: Vec::new(),
             capacity_freed: false,
             drops: Drops::default(),
             reach_counts: (0, 0),
@@ -353,7 +355,7 @@ impl Relay {
     /// stop waiting for it.
     pub fn handle_peer_down(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.links.remove(peer) else { return };
-        self.wake.remove(peer);
+        self.wake.retain(|woken| woken != peer);
         // Copies of the peer's broadcasts can still be on their way through a router, however long it has been silent.
         if let Some(origin) = self.origins.get_mut(peer) {
             origin.window.last_used = origin.window.last_used.max(wire.now());
@@ -419,6 +421,8 @@ impl Relay {
         let waiting = self.links.iter().filter(|link| link.has_unsent());
         let waiting: Vec<Peer> = waiting.map(|link| link.peer.clone()).collect();
         waiting.iter().for_each(|peer| self.handle_room(peer, wire));
+        let owed = self.links.iter().filter(|link| link.inbox.owes_cumulative() && link.relayed.len() > 0);
+        owed.map(|link| link.peer.clone()).collect::<Vec<_>>().iter().for_each(|peer| self.wake(peer));
         self.open.shrink();
         shrink_queue(&mut self.settled);
         self.links.iter_mut().for_each(Link::handle_tick);
@@ -426,27 +430,37 @@ impl Relay {
     }
 
     fn wake(&mut self, peer: &Peer) {
-        if !self.wake.contains(peer) {
-            self.wake.insert(peer.clone());
+        if let Err(place) = self.wake.binary_search_by(|woken| peer.cmp(woken)) {
+            self.wake.insert(place, peer.clone());
         }
     }
 }
 
 // Outputs.
 impl Relay {
-    /// Number of pending effects.
-    pub(super) fn effects(&self) -> usize {
-        self.wake.len()
-            + self.settled.len()
-            + self.streams.reopened.len()
-            + usize::from(self.capacity_freed)
-            + usize::from(self.release_due)
+    /// Appends all effects to `into`, in the order of [`Relay::poll_action`].
+    #[inline]
+    pub(super) fn take_actions(&mut self, into: &mut Actions) {
+        while let Some(peer) = self.wake.pop() {
+            into.push(Action::Acknowledge(peer));
+        }
+        if self.release_due
+            || self.capacity_freed
+            || !self.settled.is_empty()
+            || !self.streams.reopened.is_empty()
+        {
+            into.reserve(self.settled.len());
+            while let Some(action) = self.poll_action() {
+                into.push(action);
+            }
+        }
     }
 
     /// Returns the next effect: transmit requests first, then the release request, retries, receipts and the
     /// capacity notification.
+    #[inline]
     pub(super) fn poll_action(&mut self) -> Option<Action> {
-        if let Some(peer) = self.wake.pop_first() {
+        if let Some(peer) = self.wake.pop() {
             return Some(Action::Acknowledge(peer));
         }
         if std::mem::take(&mut self.release_due) {

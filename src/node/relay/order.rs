@@ -47,6 +47,10 @@ impl Detours {
         self.floor = self.floor.max(floor);
     }
 
+    pub(super) fn is_active(&self) -> bool {
+        self.all || !self.groups.is_empty()
+    }
+
     /// True if forwarding the broadcasts at `places` to `holder` could overtake one that the origin sends.
     pub(super) fn covers(&self, cast: &Cast, places: Places, holder: &Peer) -> bool {
         let applies =

@@ -21,7 +21,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::node::group_list::{self, is_list};
 use crate::node::message::PeersMark;
-use crate::node::published::Status;
+use crate::node::published::{Flood, Published, Status};
 use crate::node::rules::Mutation;
 use crate::types::{BroadcastId, Peer};
 use crate::view::ViewHash;
@@ -30,7 +30,9 @@ use super::budget::{Blocker, Load};
 use super::link::Link;
 use super::open::{OpenBatch, content_bytes};
 use super::streams::Path;
-use super::{Attempt, Audience, Begun, NewCast, Reach, Relay, Sent, Wire, World};
+use super::{
+    Attempt, Audience, Begun, Confirmed, NewCast, Reach, Relay, Sent, Settled, Skipped, Wire, World,
+};
 
 /// The kind of data frame to send, with its fields other than the broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -85,6 +87,23 @@ impl Plan {
     }
 }
 
+/// The result of the ring and table lookups for a broadcast, which need not wait for the relay's lock. It is valid
+/// while its state is still the published one.
+pub(in crate::node) struct Destination<'a> {
+    published: &'a Published,
+    router: &'a Peer,
+    /// The holders, if this node is the router.
+    holders: Option<Result<Vec<Peer>, Flood>>,
+}
+
+impl<'a> Destination<'a> {
+    pub(in crate::node) fn look_up(group: &[u8], published: &'a Published, world: &impl World) -> Self {
+        let router = published.router(group);
+        let holders = (*router == published.me).then(|| world.target_peers(group, published.hash));
+        Self { published, router, holders }
+    }
+}
+
 /// The amount that a new broadcast counts against a budget.
 pub(super) fn load_of(cast: &NewCast) -> Load {
     Load::one(cast.group.as_bytes().len() + content_bytes(&cast.headers, &cast.body))
@@ -100,6 +119,7 @@ impl Relay {
     pub(in crate::node) fn try_broadcast(
         &mut self,
         cast: &NewCast,
+        known: Option<&Destination<'_>>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Attempt {
@@ -112,7 +132,7 @@ impl Relay {
         let (begun, blocker) = if remote.is_some_and(|peer| self.link(peer).is_none()) {
             (Begun::NoLink(Box::new(cast.clone())), None)
         } else {
-            match self.admit(cast, world, wire) {
+            match self.admit(cast, known, world, wire) {
                 Ok(id) => (Begun::Sent { id, deliver_here }, None),
                 Err(blocker) => (Begun::Busy(Box::new(cast.clone())), Some(blocker)),
             }
@@ -123,7 +143,7 @@ impl Relay {
                 false => wire.broadcast_accepted(&cast.group),
             }
         }
-        Attempt { begun, blocker, effects: self.effects() > 0 }
+        Attempt { begun, blocker }
     }
 
     /// Discards the receipt of broadcast `seq`. The broadcast itself still completes.
@@ -143,6 +163,7 @@ impl Relay {
     fn admit(
         &mut self,
         cast: &NewCast,
+        known: Option<&Destination<'_>>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
@@ -150,7 +171,7 @@ impl Relay {
             return self.send_at_most_once(cast, world, wire);
         }
         self.group_congestion(&cast.group, wire)?;
-        let id = self.admit_acknowledged(cast, world, wire)?;
+        let id = self.admit_acknowledged(cast, known, world, wire)?;
         let weight = Load::one(content_bytes(&cast.headers, &cast.body)).weight();
         self.streams.handle_sent(&cast.group, weight, &self.links, || wire.now());
         self.advance_streams(wire);
@@ -160,6 +181,7 @@ impl Relay {
     fn admit_acknowledged(
         &mut self,
         cast: &NewCast,
+        known: Option<&Destination<'_>>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
@@ -168,7 +190,10 @@ impl Relay {
         if spare && let Some(id) = self.append_to_newest(cast, world) {
             return Ok(id);
         }
-        let mut plan = self.plan(cast, world);
+        let mut plan = self.plan(cast, known, world);
+        if spare && let Some(id) = self.settle_at_once(cast, &plan, wire) {
+            return Ok(id);
+        }
         self.add_hot_holders(&cast.group, &mut plan);
         if let (true, Some((_, kind)), Some(path)) =
             (self.is_lagging(&cast.group), plan.frames.first_mut(), &mut plan.path)
@@ -202,12 +227,28 @@ impl Relay {
         if batching { Ok(self.hold(cast, &plan, wire)) } else { self.send_now(cast, &plan, wire) }
     }
 
+    /// Accepts a broadcast that has no other recipient and nothing to wait for, and issues its receipt.
+    fn settle_at_once(&mut self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> Option<BroadcastId> {
+        let is_local = plan.frames.is_empty() && plan.unreachable.is_empty() && plan.reach == Reach::Targeted;
+        if !is_local || self.streams.has_entry(&cast.group) || !wire.absent_peers().is_empty() {
+            return None;
+        }
+        let id = self.next_id();
+        self.next_seq += 1;
+        self.reach_counts.0 += 1;
+        if let Some(ticket) = cast.ticket {
+            let settled = Settled { ticket, id: id.clone(), reach: plan.reach, nodes: plan.nodes };
+            self.settled.push_back(Confirmed { settled, skipped: Skipped::default() });
+        }
+        Some(id)
+    }
+
     /// Chooses the first hop. Uses a router only if this node is `Ready` and the router's link is not suspect.
-    pub(super) fn plan(&self, cast: &NewCast, world: &impl World) -> Plan {
+    pub(super) fn plan(&self, cast: &NewCast, known: Option<&Destination<'_>>, world: &impl World) -> Plan {
         if let Audience::Node(peer) = &cast.audience {
             // An exclusion leaves no place for the mark of an unordered broadcast.
             let path = cast.except.as_ref().map(|_| Path::Direct);
-            return Plan { path, ..self.plan_targets(vec![peer.clone()]) };
+            return Plan { path, ..self.plan_targets(std::slice::from_ref(peer)) };
         }
         if is_list(&cast.group) {
             let mut plan = self.plan_flood();
@@ -221,11 +262,23 @@ impl Relay {
             if published.status != Status::Ready && !(mutated && published.status == Status::Converging) {
                 return None;
             }
-            let (group, hash) = (cast.group.as_bytes(), published.hash);
-            let router = published.router(group);
-            if *router == self.me {
-                return world.target_peers(group, hash).ok().map(|targets| self.plan_targets(targets));
+            let looked_up;
+            let Destination { router, holders, .. } = match known {
+                Some(known)
+                    if std::ptr::eq(known.published, published)
+                        || self.rules.breaks(Mutation::NoSecondLook) =>
+                {
+                    known
+                }
+                Some(_) | None => {
+                    looked_up = Destination::look_up(cast.group.as_bytes(), published, world);
+                    &looked_up
+                }
+            };
+            if let Some(holders) = holders {
+                return holders.as_ref().ok().map(|holders| self.plan_targets(holders));
             }
+            let hash = published.hash;
             let link = self.link(router).filter(|link| !link.suspect)?;
             Some(Plan {
                 frames: smallvec![(
@@ -241,12 +294,12 @@ impl Relay {
         routed.unwrap_or_else(|| self.plan_flood())
     }
 
-    fn plan_targets(&self, targets: Vec<Peer>) -> Plan {
+    fn plan_targets(&self, targets: &[Peer]) -> Plan {
         let (nodes, mut frames, mut unreachable) = (targets.len(), SmallVec::new(), Vec::new());
-        for peer in targets.into_iter().filter(|peer| *peer != self.me) {
-            match self.link(&peer) {
-                Some(_) => frames.push((peer, FrameKind::Deliver { targeted: true })),
-                None => unreachable.push(peer),
+        for peer in targets.iter().filter(|peer| **peer != self.me) {
+            match self.link(peer) {
+                Some(_) => frames.push((peer.clone(), FrameKind::Deliver { targeted: true })),
+                None => unreachable.push(peer.clone()),
             }
         }
         Plan { frames, path: Some(Path::Direct), reach: Reach::Targeted, nodes, unreachable }
@@ -263,7 +316,7 @@ impl Relay {
 impl Relay {
     /// The id that the next accepted broadcast gets.
     pub(super) fn next_id(&self) -> BroadcastId {
-        BroadcastId::new(self.me.clone(), self.next_seq)
+        BroadcastId::new(self.me.clone_for_thread(), self.next_seq)
     }
 
     /// Creates the batch for the next acknowledged broadcast.

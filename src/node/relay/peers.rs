@@ -9,8 +9,8 @@ use super::Places;
 use super::origin::FrameKind;
 use crate::types::Peer;
 
-/// Number of leading items that a lookup checks by pointer identity before it falls back to binary search.
-const POINTER_SCAN_LEN: usize = 4;
+/// Up to this many items, a scan is faster than a binary search.
+const SCAN_LEN: usize = 8;
 
 /// The origin's state for one recipient of a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -57,9 +57,10 @@ impl Receivers {
     }
 
     fn index(&self, peer: &Peer) -> Option<usize> {
-        // Most sets are small and hold a clone of the same name, so pointer identity avoids string comparisons.
-        let near = self.0.iter().take(POINTER_SCAN_LEN).position(|receiver| receiver.peer.ptr_eq(peer));
-        near.or_else(|| self.0.binary_search_by(|receiver| receiver.peer.cmp(peer)).ok())
+        match self.0.len() {
+            ..=SCAN_LEN => self.0.iter().position(|receiver| receiver.peer == *peer),
+            _ => self.0.binary_search_by(|receiver| receiver.peer.cmp(peer)).ok(),
+        }
     }
 
     pub(super) fn iter(&self) -> std::slice::Iter<'_, Receiver> {

@@ -29,6 +29,24 @@ const MAX_WINDOWS: usize = 65_536;
 /// Maximum number of frames in one selective acknowledgement.
 const MAX_SELECTIVE_FRAMES: usize = 512;
 
+/// A data frame on its way into the relay, which completes it in place.
+pub(crate) struct Arrival {
+    pub(crate) frame: Received,
+    request: Option<RouteRequest>,
+}
+
+impl Arrival {
+    #[inline]
+    pub(crate) fn new(from: &Peer, message: DataMessage, body: Bytes) -> Self {
+        let (cast, targeted, request) = match message {
+            DataMessage::Deliver { cast, targeted } => (cast, targeted, None),
+            DataMessage::Route { cast, hash, sent_to } => (cast, false, Some(RouteRequest { hash, sent_to })),
+        };
+        let frame = FrameId { peer: from.clone(), session: 0, hop: 0 };
+        Self { frame: Received { frame, cast, body, targeted, duplicates: Places::NONE }, request }
+    }
+}
+
 /// What this node has received of one origin's broadcasts, on all links.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Origin {
@@ -104,6 +122,15 @@ impl Inbox {
         cumulative || self.selective
     }
 
+    /// Returns the number of the last frame if all earlier ones have been acknowledged.
+    pub(super) fn sole_unacknowledged(&self) -> Option<u64> {
+        (self.acknowledged + 1 == self.received).then_some(self.received)
+    }
+
+    pub(super) fn has_unreported(&self) -> bool {
+        !self.unreported.is_empty()
+    }
+
     pub(super) fn owes_cumulative(&self) -> bool {
         self.delivered() > self.acknowledged
     }
@@ -124,6 +151,31 @@ impl Inbox {
 }
 
 impl Relay {
+    /// Checks the number of a frame, forwards it if it is a route request, and marks its duplicates. Returns `false`
+    /// if the frame must be ignored.
+    pub(in crate::node) fn receive(
+        &mut self,
+        Arrival { frame: received, request }: &mut Arrival,
+        world: &impl World,
+        wire: &mut impl Wire,
+        now: Time,
+    ) -> bool {
+        let Received { frame, cast, body, duplicates, .. } = received;
+        let Some(link) = self.links.get_mut(&frame.peer) else { return false };
+        if cast.hop != link.inbox.received + 1 {
+            // A frame behind a gap is never acknowledged, so its sender cannot mistake it for delivered.
+            self.drops.violations += u64::from(cast.hop > link.inbox.received);
+            return false;
+        }
+        (frame.session, frame.hop) = (link.session, link.inbox.push(cast.lengths.len().max(1)));
+        let keeps_order = link.features.is_some_and(|features| features.keeps_order);
+        if let Some(request) = *request {
+            self.route(&frame.peer, cast, request, body, world, wire);
+        }
+        *duplicates = self.find_duplicates(&frame.peer, keeps_order, cast, now);
+        true
+    }
+
     /// See [`Node::receive_frame`](crate::node::Node::receive_frame).
     pub(in crate::node) fn receive_frame(
         &mut self,
@@ -134,9 +186,8 @@ impl Relay {
         wire: &mut impl Wire,
         now: Time,
     ) -> Option<Received> {
-        let (frame, cast, targeted) = self.accept(from, message, &body, world, wire)?;
-        let duplicates = self.find_duplicates(from, &cast, now);
-        Some(Received { frame, cast, body, targeted, duplicates })
+        let mut arrival = Arrival::new(from, message, body);
+        self.receive(&mut arrival, world, wire, now).then_some(arrival.frame)
     }
 
     /// Acknowledges and drops an undecodable frame. It still consumes a frame number, so that later frames
@@ -159,8 +210,12 @@ impl Relay {
 
     /// See [`Node::complete`](crate::node::Node::complete).
     pub(in crate::node) fn complete(&mut self, frame: &FrameId, places: Places) {
-        let link = self.link_mut(&frame.peer).filter(|link| link.session == frame.session);
-        if link.is_some_and(|link| link.inbox.complete(frame.hop, places)) {
+        let Some(link) = self.link_mut(&frame.peer).filter(|link| link.session == frame.session) else {
+            return;
+        };
+        let rides = link.inbox.received == frame.hop
+            && link.relayed.last().is_some_and(|(_, relayed)| relayed.acknowledges == Some(frame.hop));
+        if link.inbox.complete(frame.hop, places) && !rides {
             self.wake(&frame.peer);
         }
     }
@@ -176,35 +231,8 @@ impl Relay {
         }
     }
 
-    /// Checks the frame number, and forwards a route request.
-    fn accept(
-        &mut self,
-        from: &Peer,
-        message: DataMessage,
-        body: &Bytes,
-        world: &impl World,
-        wire: &mut impl Wire,
-    ) -> Option<(FrameId, Cast, bool)> {
-        let (mut cast, targeted, request) = match message {
-            DataMessage::Deliver { cast, targeted } => (cast, targeted, None),
-            DataMessage::Route { cast, hash, sent_to } => (cast, false, Some(RouteRequest { hash, sent_to })),
-        };
-        let link = self.links.get_mut(from)?;
-        if cast.hop != link.inbox.received + 1 {
-            // A frame behind a gap is never acknowledged, so its sender cannot mistake it for delivered.
-            self.drops.violations += u64::from(cast.hop > link.inbox.received);
-            return None;
-        }
-        let hop = link.inbox.push(cast.lengths.len().max(1));
-        let frame = FrameId { peer: link.peer.clone(), session: link.session, hop };
-        if let Some(request) = request {
-            self.route(&frame.peer, &mut cast, request, body, world, wire);
-        }
-        Some((frame, cast, targeted))
-    }
-
     /// Records the broadcasts of a frame in their origin's state, and returns those that are duplicates or late.
-    fn find_duplicates(&mut self, from: &Peer, cast: &Cast, now: Time) -> Places {
+    fn find_duplicates(&mut self, from: &Peer, keeps_order: bool, cast: &Cast, now: Time) -> Places {
         // The origin has already delivered to its own members.
         if cast.id.origin == self.me {
             return Places::range(0..cast.lengths.len().max(1));
@@ -213,10 +241,12 @@ impl Relay {
         if cast.at_most_once || self.rules.breaks(Mutation::NoDedupe) {
             return Places::NONE;
         }
-        let keeps_order =
-            |peer| self.links.get(peer).and_then(|link| link.features).is_some_and(|it| it.keeps_order);
         let origin = &cast.id.origin;
-        let (enforced, in_order) = (keeps_order(origin), from == origin || keeps_order(from));
+        let in_order = keeps_order || from == origin;
+        let enforced = match from == origin {
+            true => keeps_order,
+            false => self.links.get(origin).and_then(|link| link.features).is_some_and(|it| it.keeps_order),
+        };
         let checks_order = !self.rules.breaks(Mutation::LateBroadcastDelivered);
         let Origin { window, latest } = match self.origins.get_mut(origin) {
             Some(state) => state,

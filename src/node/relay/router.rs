@@ -5,6 +5,9 @@
 //! the target's capabilities is queued instead, which also keeps the order of an older origin. The origin's budgets
 //! bound that queue, and the router enforces the same limit itself.
 //!
+//! The response to a lone request also acknowledges it, which saves a frame. The origin's next frame, or the next timer
+//! tick, ends that wait.
+//!
 //! An origin with the capability also gets *interim results*: when some groups of a batch are complete before the
 //! others, and when a holder is slow. For a hot group the router only verifies the origin's holder list; see the
 //! `hot` module.
@@ -34,6 +37,9 @@ use super::order::Detours;
 use super::origin::RouteRequest;
 use super::{Places, Relay, Sent, Wire, World};
 
+/// The largest broadcast whose acknowledgement waits for its response.
+const MAX_UNACKNOWLEDGED_BYTES: usize = 2 << 10;
+
 /// Another node's batch that this node has forwarded and not yet responded to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RelayedBatch {
@@ -52,6 +58,8 @@ pub(super) struct RelayedBatch {
     /// The first index and the group of each segment. Several may complete at different times.
     segments: SmallVec<[(usize, Group); 1]>,
     last_seq: u64,
+    /// The number of the origin's frame, if its acknowledgement may wait for the response.
+    pub(super) acknowledges: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -99,16 +107,18 @@ impl RelayedBatch {
     }
 
     fn index(&self, peer: &Peer) -> Option<usize> {
-        let near = self.targets.iter().take(2).position(|target| target.peer.ptr_eq(peer));
+        let near = self.targets.iter().take(2).position(|target| target.peer == *peer);
         near.or_else(|| self.targets.binary_search_by(|target| target.peer.cmp(peer)).ok())
     }
 
-    fn into_outcome(mut self, me: &Peer) -> RoutedOutcome {
-        match self.holders {
-            Some((nodes, turns)) => RoutedOutcome::Targeted { nodes, turns, failed: self.failed },
+    fn take_outcome(&mut self, me: &Peer) -> RoutedOutcome {
+        match self.holders.take() {
+            Some((nodes, turns)) => {
+                RoutedOutcome::Targeted { nodes, turns, failed: std::mem::take(&mut self.failed) }
+            }
             None => {
                 self.reached.insert(0, me.clone());
-                RoutedOutcome::Flooded { covered: self.reached }
+                RoutedOutcome::Flooded { covered: std::mem::take(&mut self.reached) }
             }
         }
     }
@@ -200,16 +210,19 @@ impl Relay {
         });
         // The origin delivers to its own members, and ours are served from the route request itself.
         decision.targets.retain(|peer| peer != origin && *peer != self.me);
-        let relayed = self.forward(cast, body, decision, wire);
+        let mut relayed = self.forward(cast, body, decision, wire);
         if cast.at_most_once {
             return;
         }
         if relayed.targets.is_empty() {
-            return self.respond(origin, seq, relayed);
+            return self.respond(origin, seq, &mut relayed);
         }
         let has_news = relayed.targets.iter().any(|target| target.slow)
             || (relayed.is_mixed() && relayed.pending().len() < relayed.load.count);
         if let Some(link) = self.link_mut(origin) {
+            // The origin's congestion window waits for acknowledgements, and one small frame does not fill it.
+            let is_small = relayed.load.count == 1 && relayed.load.bytes <= MAX_UNACKNOWLEDGED_BYTES;
+            relayed.acknowledges = link.inbox.sole_unacknowledged().filter(|_| is_small);
             link.relayed_load += relayed.load;
             link.relayed.insert(seq, relayed);
         }
@@ -239,7 +252,7 @@ impl Relay {
         body: &Bytes,
         decision: Decision,
         wire: &mut impl Wire,
-    ) -> RelayedBatch {
+    ) -> Box<RelayedBatch> {
         let Decision { mut targets, per_segment, holders } = decision;
         let (batch_seq, targeted) = (cast.id.seq, holders.is_some());
         let load = Load { bytes: content_bytes(&cast.headers, body), count: cast.lengths.len().max(1) };
@@ -251,23 +264,28 @@ impl Relay {
         let mutations = [Mutation::ForwardOvertakesResend, Mutation::FullQueueSkipsHolder];
         let checked = !cast.at_most_once && !mutations.into_iter().any(|it| self.rules.breaks(it));
         let origin = self.links.get_mut(&cast.id.origin).filter(|_| checked).filter(ordered);
-        let mut detours = origin.map(|link| std::mem::take(&mut link.detours));
+        let has_detours = origin.as_ref().map(|link| link.detours.is_active());
         let limit = self.budget.total(true);
         let may_queue = used.bytes < limit.bytes && !self.rules.breaks(Mutation::FullQueueSkipsHolder);
-        let mut relayed = RelayedBatch {
+        let mut relayed = Box::new(RelayedBatch {
             targets: SmallVec::new(),
             reached: Vec::new(),
             failed: Vec::new(),
             failed_places: Places::NONE,
             holders,
             load,
-            segments: cast.segments().map(|(places, group)| (places.start, group.clone())).collect(),
+            segments: match cast.turns.is_empty() {
+                true => [(0, cast.group.clone())].into(),
+                false => cast.segments().map(|(places, group)| (places.start, group.clone())).collect(),
+            },
             last_seq: cast.last_seq(),
-        };
+            acknowledges: None,
+        });
         targets.sort_unstable();
         for peer in targets {
             let places = places_for(&peer, cast, &per_segment);
-            let detoured = detours.as_ref().is_some_and(|detours| detours.covers(cast, places, &peer));
+            let detoured = has_detours == Some(true)
+                && self.link(&cast.id.origin).is_some_and(|link| link.detours.covers(cast, places, &peer));
             let mut part =
                 (places.len() < load.count).then(|| cast.only(body, |at| places.contains(at))).flatten();
             let (cast, body) = part.as_mut().map_or((&mut *cast, body), |(cast, body)| (cast, &*body));
@@ -291,19 +309,16 @@ impl Relay {
                 let slow = self.budget.is_slow(link.forwarded);
                 relayed.targets.push(Target { peer, sent: places, pending: places, slow });
             } else {
-                detours.iter_mut().for_each(|detours| relayed.add_detours(places, Some(&peer), detours));
+                if let Some(link) = has_detours.and_then(|_| self.links.get_mut(&cast.id.origin)) {
+                    relayed.add_detours(places, Some(&peer), &mut link.detours);
+                }
                 relayed.failed.push(peer);
                 relayed.failed_places = relayed.failed_places | places;
             }
         }
-        if let Some((mut detours, link)) =
-            detours.and_then(|it| Some((it, self.links.get_mut(&cast.id.origin)?)))
-        {
-            if !targeted {
-                // The origin may have peers that this node meets only later.
-                relayed.add_detours(Places::ALL, None, &mut detours);
-            }
-            link.detours = detours;
+        if !targeted && let Some(link) = has_detours.and_then(|_| self.links.get_mut(&cast.id.origin)) {
+            // The origin may have peers that this node meets only later.
+            relayed.add_detours(Places::ALL, None, &mut link.detours);
         }
         relayed
     }
@@ -420,10 +435,10 @@ impl Relay {
         let Some((load, last)) = link.relayed.get(seq).map(|it| (it.load, it.targets.is_empty())) else {
             return false;
         };
-        if last && let Some(relayed) = link.relayed.remove(seq) {
+        if last && let Some(mut relayed) = link.relayed.remove(seq) {
             link.relayed_load -= load;
             link.interim_due.remove(&seq);
-            self.respond(origin, seq, relayed);
+            self.respond(origin, seq, &mut relayed);
         }
         if let Some(link) = self.link_mut(target) {
             link.forwarded -= load;
@@ -440,12 +455,12 @@ impl Relay {
 
     /// Sends the result of a batch. A failed holder gets the whole batch from the origin, so a last interim result
     /// first completes the groups that it does not hold.
-    fn respond(&mut self, origin: &Peer, seq: u64, relayed: RelayedBatch) {
+    fn respond(&mut self, origin: &Peer, seq: u64, relayed: &mut RelayedBatch) {
         let partly_failed = !relayed.failed.is_empty() && relayed.pending().len() < relayed.load.count;
-        if let Some(link) = self.link_mut(origin).filter(|link| partly_failed && link.inbox.selective) {
+        if partly_failed && let Some(link) = self.link_mut(origin).filter(|link| link.inbox.selective) {
             link.last_interims.extend(relayed.interim(seq));
         }
-        let outcome = relayed.into_outcome(&self.me);
+        let outcome = relayed.take_outcome(&self.me);
         self.reply(origin, Routed { seq, outcome });
     }
 

@@ -86,6 +86,12 @@ impl<T> SeqMap<T> {
         Some(value)
     }
 
+    pub(super) fn pop_first(&mut self) -> Option<T> {
+        let value = self.entries.pop_front()?.1;
+        self.removed();
+        value
+    }
+
     /// Like [`SeqMap::remove`], but drops the value in place instead of moving it out.
     pub(super) fn discard(&mut self, number: u64) {
         let index = self.index(number).ok();
@@ -100,6 +106,9 @@ impl<T> SeqMap<T> {
     /// Restores the invariants after an entry became a gap.
     fn removed(&mut self) {
         self.count -= 1;
+        if self.count == 0 {
+            return self.entries.clear();
+        }
         while self.entries.front().is_some_and(|(_, entry)| entry.is_none()) {
             self.entries.pop_front();
         }
@@ -129,8 +138,16 @@ impl<T> SeqMap<T> {
     }
 
     /// Returns the index of `number`, or the index at which to insert it.
+    #[inline]
     fn index(&self, number: u64) -> Result<usize, usize> {
-        let ahead = self.first().map_or(0, |first| number.saturating_sub(first));
+        match self.first() {
+            Some(first) if first == number => Ok(0),
+            Some(first) => self.search(number, number.saturating_sub(first)),
+            None => Err(0),
+        }
+    }
+
+    fn search(&self, number: u64, ahead: u64) -> Result<usize, usize> {
         // If the keys are consecutive, the offset from the first key is the index.
         let index = usize::try_from(ahead).unwrap_or(usize::MAX).min(self.entries.len());
         match self.entries.get(index) {

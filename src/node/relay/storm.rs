@@ -222,7 +222,9 @@ impl Storm {
                 Action::Acknowledge(peer) => {
                     let channel = &mut self.net.channels[n][index(&peer)];
                     let open = channel.connected && !channel.dying;
-                    channel.control.extend(std::iter::from_fn(|| relay.poll_acks(&peer)).filter(|_| open));
+                    channel
+                        .control
+                        .extend(std::iter::from_fn(|| Some(relay.poll_acks(&peer)?.0)).filter(|_| open));
                 }
                 Action::Receipt(Confirmed { settled, .. }) => {
                     let by = self.tickets.remove(&settled.ticket.0);
@@ -296,7 +298,7 @@ impl Storm {
             .collect();
         let world = self.world(n);
         // The ticket was registered above, because this step may already issue the receipt.
-        match self.step(n, |relay, out| relay.try_broadcast(&cast, &world, out).begun) {
+        match self.step(n, |relay, out| relay.try_broadcast(&cast, None, &world, out).begun) {
             Some(Begun::Sent { id, deliver_here }) => {
                 assert!(deliver_here);
                 self.begun += 1;

@@ -132,6 +132,10 @@ impl Streams {
         self.groups.0.get_index_mut(self.recent).map(|(_, stream)| stream)
     }
 
+    pub(super) fn has_entry(&self, group: &Group) -> bool {
+        self.get(group).is_some()
+    }
+
     /// True if one of the group's broadcasts is unfinished.
     pub(super) fn contains(&self, group: &Group) -> bool {
         self.get(group).is_some_and(|stream| stream.unfinished.count > 0)

@@ -189,8 +189,6 @@ pub(crate) struct Attempt {
     pub(crate) begun: Begun,
     /// The limit that caused a [`Begun::Busy`].
     pub(crate) blocker: Option<Blocker>,
-    /// True if the relay has pending effects. It usually has none, and the caller can skip polling.
-    pub(crate) effects: bool,
 }
 
 /// A receipt with the nodes that it did not wait for.

@@ -73,7 +73,9 @@ impl Window {
         let passed = low_watermark / WORD_BITS - self.low_watermark / WORD_BITS;
         self.low_watermark = low_watermark;
         let passed = usize::try_from(passed).unwrap_or(usize::MAX).min(self.seen.len());
-        self.seen.drain(..passed);
+        if passed > 0 {
+            self.seen.drain(..passed);
+        }
         if let Some(first) = self.seen.front_mut() {
             *first &= u64::MAX << (low_watermark % WORD_BITS);
             // Masking can leave a zero last word only if the first word is also the last.

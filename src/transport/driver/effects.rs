@@ -2,9 +2,12 @@
 
 use std::collections::VecDeque;
 
+use tokio::sync::futures::Notified;
+
 use super::{Event, LinkDriver, State, Stop};
 use crate::sync::MutexGuard;
-use crate::transport::link::{DownReason, Effect, Links, Time};
+use crate::transport::link::{DownReason, Effect, Links, Packet, RawId, Time};
+use crate::transport::{Cork, Frame};
 
 impl LinkDriver {
     /// Feeds input to the link layer, and leaves the effects to the driver's task. Never calls the router.
@@ -15,44 +18,87 @@ impl LinkDriver {
         result
     }
 
-    /// Feeds input to the link layer and waits until the effects have run, on this task if no other is
-    /// running effects. This applies backpressure from the router to a reader.
+    /// Handles the packets that have arrived on a connection, and waits until their effects have run. This applies
+    /// backpressure from the router to a reader. `frames` is an empty buffer.
     ///
     /// Must not be called from `send` or `try_send`, because the effects would re-enter the router.
-    pub(crate) async fn input(&self, apply: impl FnOnce(&mut Links, Time)) {
-        let quiet = {
-            let mut state = self.state.lock();
-            apply(&mut state.links, self.now());
-            if !state.running {
-                self.run_effects(state);
-                return;
+    pub(crate) async fn receive(&self, raw: RawId, packets: &mut Vec<Packet>, frames: &mut Vec<Frame>) {
+        if let Some(quiet) = self.handle_packets(raw, packets, frames) {
+            quiet.await;
+        }
+    }
+
+    fn handle_packets(
+        &self,
+        raw: RawId,
+        packets: &mut Vec<Packet>,
+        frames: &mut Vec<Frame>,
+    ) -> Option<Notified<'_>> {
+        let (now, _cork) = (self.now(), Cork::of(self));
+        let mut state = self.state.lock();
+        // Waiting tasks go first, or overlapping readers could keep them waiting for ever.
+        let may_share = !state.running && !state.awaited && !state.links.has_effects();
+        for packet in packets.drain(..) {
+            state.links.handle_packet(raw, packet, now);
+        }
+        if may_share && let Some(peer) = state.links.take_frames(frames) {
+            state.readers += 1;
+            drop(state);
+            let guard = PanicGuard { driver: self, is_reader: true };
+            match frames.len() {
+                _ if self.is_halted() => frames.clear(),
+                1 => frames.pop().into_iter().for_each(|frame| self.inbound.frame(&peer, frame)),
+                _ => self.inbound.frames(&peer, std::mem::take(frames)),
             }
-            // Register under the lock, so that the notification cannot be missed.
-            self.quiet.notified()
+            std::mem::forget(guard);
+            state = self.state.lock();
+            state.readers -= 1;
+            state.links.handle_reported(&peer);
+        } else if state.running || (state.readers > 0 && state.links.has_effects()) {
+            return Some(self.wait_for_quiet(state));
+        }
+        self.run_effects(state);
+        None
+    }
+
+    /// Registers under the lock, so that the notification cannot be missed.
+    fn wait_for_quiet(&self, mut state: MutexGuard<'_, State>) -> Notified<'_> {
+        state.awaited = true;
+        self.quiet.notified()
+    }
+
+    /// Waits until the pending effects have run and the reports in progress have ended.
+    pub(super) async fn finish_reports(&self) {
+        let quiet = {
+            let state = self.state.lock();
+            if !state.is_reporting() {
+                return self.run_effects(state);
+            }
+            self.wait_for_quiet(state)
         };
         quiet.await;
     }
 
-    /// Runs effects until none is pending, unless another task is doing so.
+    /// Runs effects until none is pending, unless another task is reporting and will do so.
     pub(super) fn run_effects<'a>(&'a self, mut state: MutexGuard<'a, State>) {
-        if state.running {
-            return;
+        if state.is_reporting() {
+            return self.unlock(state);
         }
-        state.running = true;
-        loop {
+        while state.links.has_effects() {
+            state.running = true;
             let effects = state.links.take_effects();
-            if effects.is_empty() {
-                break;
-            }
             drop(state);
-            let guard = PanicGuard(self);
+            let guard = PanicGuard { driver: self, is_reader: false };
             self.carry_out(effects);
             std::mem::forget(guard);
             state = self.state.lock();
         }
         state.running = false;
+        let awaited = std::mem::take(&mut state.awaited);
         self.unlock(state);
-        self.quiet.notify_waiters();
+        if awaited {
+            self.quiet.notify_waiters();
+        }
     }
 
     /// Carries out effects in order. Consecutive frames from one peer are delivered as a batch.
@@ -121,12 +167,17 @@ impl LinkDriver {
 
 /// Dropped only if an effect panics. It is then unknown which effects reached the router, so the transport
 /// cannot continue.
-struct PanicGuard<'a>(&'a LinkDriver);
+struct PanicGuard<'a> {
+    driver: &'a LinkDriver,
+    is_reader: bool,
+}
 
 impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
-        self.0.halted.store(true, std::sync::atomic::Ordering::Release);
-        self.0.state.lock().running = false;
-        self.0.stop(Stop::Abort);
+        self.driver.halted.store(true, std::sync::atomic::Ordering::Release);
+        let mut state = self.driver.state.lock();
+        (state.running, state.readers) = (false, state.readers - usize::from(self.is_reader));
+        drop(state);
+        self.driver.stop(Stop::Abort);
     }
 }

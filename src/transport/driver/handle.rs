@@ -4,12 +4,15 @@
 //! writer task. The tasks end by a shared deadline, which is set when the connection starts to close and can only
 //! move earlier.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use smallvec::SmallVec;
 use tokio::sync::{Notify, watch};
+use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use super::{LinkDriver, State};
@@ -29,6 +32,8 @@ pub(crate) struct RawHandle {
     woken: AtomicBool,
     /// The time by which the tasks must end; `None` until the connection starts to close.
     deadline: watch::Sender<Option<Instant>>,
+    /// Set before the first deadline.
+    ending: AtomicBool,
 }
 
 /// Writes a connection's output on the thread that has produced it, which saves a hand-off to the writer task.
@@ -58,7 +63,7 @@ pub(crate) fn is_dialled(raw: RawId) -> bool {
 
 impl RawHandle {
     /// Has the connection's output written. The driver must not be locked.
-    pub(super) fn write(&self) {
+    pub(in crate::transport) fn write(&self) {
         if !self.direct.get().and_then(Weak::upgrade).is_some_and(|writer| writer.try_write()) {
             self.wake.notify_one();
         }
@@ -74,6 +79,7 @@ impl RawHandle {
     }
 
     fn end_at(&self, at: Instant) {
+        self.ending.store(true, Ordering::Release);
         self.deadline.send_if_modified(|deadline| {
             let earlier = deadline.is_none_or(|there| at < there);
             if earlier {
@@ -83,8 +89,27 @@ impl RawHandle {
         });
     }
 
+    /// Runs `work` until the deadline has passed, and then returns `None`.
+    pub(crate) async fn until_expired<F: Future>(&self, work: F) -> Option<F::Output> {
+        let (mut work, mut expired, mut registered) = (pin!(work), pin!(self.expired()), None::<Waker>);
+        poll_fn(|context| {
+            // Without a deadline, `expired` only has to know whom to wake.
+            let is_known = registered.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
+            let mut is_over = false;
+            if !is_known || self.ending.load(Ordering::Acquire) {
+                registered = Some(context.waker().clone());
+                is_over = pin!(unconstrained(expired.as_mut())).poll(context).is_ready();
+            }
+            match work.as_mut().poll(context) {
+                Poll::Pending if is_over => Poll::Ready(None),
+                polled => polled.map(Some),
+            }
+        })
+        .await
+    }
+
     /// Completes when the deadline has passed.
-    pub(crate) async fn expired(&self) {
+    async fn expired(&self) {
         let mut deadline = self.deadline.subscribe();
         loop {
             let at = *deadline.borrow_and_update();
@@ -98,20 +123,26 @@ impl RawHandle {
 }
 
 impl State {
-    /// Returns the connections that have output and whose writers have not been woken yet.
-    pub(super) fn take_writers(&mut self) -> SmallVec<[Arc<RawHandle>; 4]> {
-        let mut writers = SmallVec::new();
-        while let Some(raw) = self.links.poll_dirty().or_else(|| self.take_waiting()) {
+    /// Returns a connection that has output and whose writer has not been woken yet.
+    #[inline]
+    pub(super) fn take_writer(&mut self) -> Option<Arc<RawHandle>> {
+        let has_none =
+            self.handles.is_empty() || (!self.links.has_output() && self.waiting_writers.is_empty());
+        if has_none { None } else { self.find_writer() }
+    }
+
+    fn find_writer(&mut self) -> Option<Arc<RawHandle>> {
+        loop {
+            let raw = self.links.poll_dirty().or_else(|| self.take_waiting())?;
             let Some(handle) = self.handles.get(&raw) else { continue };
             if self.links.is_closing(raw) {
                 handle.end_soon();
             }
             if !handle.woken.load(Ordering::Relaxed) {
                 handle.woken.store(true, Ordering::Relaxed);
-                writers.push(handle.clone());
+                return Some(handle.clone());
             }
         }
-        writers
     }
 
     fn take_waiting(&mut self) -> Option<RawId> {
@@ -130,8 +161,8 @@ impl LinkDriver {
         state.last_raw += 1;
         let raw = RawId((state.last_raw << 1) | u64::from(dialled));
         let deadline = watch::Sender::new(None);
-        let (wake, direct, woken) = Default::default();
-        let handle = Arc::new(RawHandle { raw, wake, direct, woken, deadline });
+        let (wake, direct, woken, ending) = Default::default();
+        let handle = Arc::new(RawHandle { raw, wake, direct, woken, deadline, ending });
         state.handles.insert(raw, handle.clone());
         match node {
             Some(node) => state.links.handle_opened_as(raw, node, self.now()),

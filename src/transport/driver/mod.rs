@@ -11,11 +11,12 @@
 //! driver's task (memory, NATS), or gives each connection a [`RawHandle`] and tasks of its own (TCP,
 //! endpoint).
 //!
-//! Any task may feed input to the link layer. That task then runs the resulting effects, unless another task
-//! is already running effects and will pick them up (a combining lock). Invariants:
-//! * Reports about peers are ordered and never overlap, and the lock is not held during a report.
-//! * Nothing is written while effects are pending or running, because an acknowledgement must not be sent
-//!   before the router has received the frame.
+//! Any task may feed input to the link layer. A reader whose input has only frames reports them itself, beside the
+//! readers of other connections. Every other effect runs alone: on the task that has caused it, unless another is
+//! still reporting and will pick it up (a combining lock). Invariants:
+//! * The reports about one peer are ordered and never overlap, and the lock is not held during a report.
+//! * Nothing is written while effects are pending or running alone, because a peer must not hear of a session before
+//!   the router has. While a reader reports, only its peer's acknowledgement waits.
 //! * Nothing is reported once the driver has halted.
 
 mod effects;
@@ -30,13 +31,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use smallvec::SmallVec;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::link::{LinkConfig, Links, RawId, Refusal, Time};
 use super::waiters::SendWaiters;
-use super::{Frame, Inbound, SendError, TransportError};
+use super::{Frame, Inbound, SendError, TransportError, cork};
 use crate::sync::{Mutex, MutexGuard};
 use crate::types::{Incarnation, NodeId, Peer};
 #[cfg(feature = "tcp-no-provider")]
@@ -103,8 +103,12 @@ struct State {
     refused: BTreeSet<NodeId>,
     last_raw: u64,
     events: Vec<Event>,
-    /// True while a task is running effects.
+    /// True while a task is running effects alone.
     running: bool,
+    /// The number of readers that are reporting frames.
+    readers: usize,
+    /// True if a task waits for [`LinkDriver::quiet`].
+    awaited: bool,
     /// True if the driver's task will look at this state again before it sleeps.
     awake: bool,
     /// The time until which the driver's task sleeps.
@@ -114,7 +118,12 @@ struct State {
 impl State {
     /// Returns whether the driver's task has work other than timers.
     fn has_work(&self) -> bool {
-        !self.events.is_empty() || (!self.running && (self.links.has_effects() || self.links.has_output()))
+        let has_effects = self.readers == 0 && self.links.has_effects();
+        !self.events.is_empty() || (!self.running && (has_effects || self.links.has_output()))
+    }
+
+    fn is_reporting(&self) -> bool {
+        self.running || self.readers > 0
     }
 }
 
@@ -125,7 +134,7 @@ pub(crate) struct LinkDriver {
     state: Mutex<State>,
     /// Wakes the driver's task.
     wake: Arc<Notify>,
-    /// Notified when all pending effects have run.
+    /// Notified when all pending effects have run and no report is in progress.
     quiet: Notify,
     stop: watch::Sender<Option<Stop>>,
     /// True after an abort, and once a graceful stop is complete.
@@ -149,6 +158,8 @@ impl LinkDriver {
             last_raw: 0,
             events: Vec::new(),
             running: false,
+            readers: 0,
+            awaited: false,
             awake: true,
             alarm: None,
         };
@@ -253,12 +264,20 @@ impl LinkDriver {
         if state.running {
             return;
         }
-        let writers = if state.handles.is_empty() { SmallVec::new() } else { state.take_writers() };
+        let (first, mut others) = (state.take_writer(), Vec::new());
+        while first.is_some()
+            && let Some(writer) = state.take_writer()
+        {
+            others.push(writer);
+        }
         let is_early = |due| state.alarm.is_none_or(|alarm| due < alarm);
         let wake = !state.awake && (state.has_work() || state.links.poll_timeout().is_some_and(is_early));
         state.awake |= wake;
         drop(state);
-        writers.iter().for_each(|writer| writer.write());
+        if let Some(first) = first {
+            cork::write(self, first);
+            others.into_iter().for_each(|writer| cork::write(self, writer));
+        }
         if wake {
             self.wake.notify_one();
         }

@@ -141,8 +141,8 @@ impl<I: Io> Task<I> {
         }
         // Another task may be in the middle of a report.
         driver.stop(Stop::Abort);
-        while driver.state.lock().running {
-            driver.input(|_, _| {}).await;
+        while driver.state.lock().is_reporting() {
+            driver.finish_reports().await;
         }
     }
 
@@ -217,7 +217,7 @@ impl<I: Io> Task<I> {
     /// Ends all sessions, and waits in bounded time until their queued frames are written.
     async fn goodbye(&mut self, driver: &LinkDriver) {
         // The link layer's shutdown would discard pending effects.
-        driver.input(|_, _| {}).await;
+        driver.finish_reports().await;
         self.io.leave();
         driver.feed(Links::shutdown);
         driver.waiters.close();

@@ -55,18 +55,20 @@ pub(super) async fn carry<R, W, E>(
             std::future::pending::<()>().await;
         }
     };
-    tokio::select! {
-        biased;
-        () = handle.expired() => {}
-        () = write => {}
-        () = read(driver, handle.raw, stream) => {}
-    }
+    let both = async {
+        tokio::select! {
+            biased;
+            () = write => {}
+            () = read(driver, handle.raw, stream) => {}
+        }
+    };
+    handle.until_expired(both).await;
 }
 
 /// Passes the messages that have arrived to the driver in batches, until the stream ends.
 async fn read<R: Stream<Item = Result<Bytes, E>>, E>(driver: &LinkDriver, raw: RawId, stream: R) {
     let mut stream = pin!(stream);
-    let (mut packets, mut ended) = (Vec::new(), false);
+    let (mut packets, mut frames, mut ended) = (Vec::new(), Vec::new(), false);
     while !ended {
         let mut size = 0;
         poll_fn(|context| {
@@ -87,7 +89,7 @@ async fn read<R: Stream<Item = Result<Bytes, E>>, E>(driver: &LinkDriver, raw: R
             Poll::Ready(())
         })
         .await;
-        driver.input(|links, now| packets.drain(..).for_each(|p| links.handle_packet(raw, p, now))).await;
+        driver.receive(raw, &mut packets, &mut frames).await;
         // The start waits for the peer's confirmation of a session, which has no effect of its own.
         if driver.is_starting() {
             driver.waker().notify_one();

@@ -28,10 +28,9 @@ impl AckDelay {
         }
     }
 
-    /// Returns the next multiple of the delay, so that all sessions share their timer's wake-up.
-    fn deadline(&self, now: Time) -> Option<Time> {
-        let elapsed = now.as_nanos().checked_rem(self.time.as_nanos())?;
-        Some(now + self.time - Time::from_nanos(u64::try_from(elapsed).ok()?))
+    /// Returns when a chunk that arrives `now` must be acknowledged.
+    pub(super) fn deadline(&self, now: Time) -> Time {
+        now + self.time
     }
 }
 
@@ -40,16 +39,12 @@ impl AckDelay {
 pub(super) struct PendingAck {
     chunks: usize,
     bytes: usize,
-    /// When to write the acknowledgement if no other output has carried it.
-    pub(super) deadline: Option<Time>,
 }
 
 impl PendingAck {
     /// Records a chunk. Returns `true` if the acknowledgement must not wait.
-    pub(super) fn add(&mut self, bytes: usize, delay: &AckDelay, now: Time) -> bool {
+    pub(super) fn add(&mut self, bytes: usize, delay: &AckDelay) -> bool {
         (self.chunks, self.bytes) = (self.chunks.saturating_add(1), self.bytes.saturating_add(bytes));
-        let may_wait = self.chunks < delay.chunks && self.bytes < delay.bytes;
-        self.deadline = may_wait.then(|| self.deadline.or_else(|| delay.deadline(now))).flatten();
-        self.deadline.is_none()
+        self.chunks >= delay.chunks || self.bytes >= delay.bytes || delay.time.is_zero()
     }
 }

@@ -49,6 +49,11 @@ pub(crate) struct Reassembler {
 pub(crate) struct TooLong;
 
 impl Reassembler {
+    /// Returns `true` between frames.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.begun
+    }
+
     /// Appends the next chunk, and returns the frame if it is complete. A frame that was not split is
     /// returned without copying.
     pub(crate) fn add(&mut self, chunk: Chunk, max_frame: usize) -> Result<Option<Frame>, TooLong> {

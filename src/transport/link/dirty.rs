@@ -11,7 +11,9 @@ pub(super) struct Dirty(VecDeque<RawId>);
 
 impl Dirty {
     pub(super) fn insert(&mut self, raw: RawId) {
-        if let Err(place) = self.0.binary_search(&raw) {
+        if self.0.is_empty() {
+            self.0.push_back(raw);
+        } else if let Err(place) = self.0.binary_search(&raw) {
             self.0.insert(place, raw);
         }
     }

@@ -30,7 +30,7 @@ impl Links {
         let known = self.known.entry(peer.node.clone()).or_insert(peer.incarnation);
         *known = (*known).max(peer.incarnation);
         if self.known.len() > KNOWN_NAMES {
-            let idle = self.known.keys().find(|node| !self.sessions.contains_key(*node)).cloned();
+            let idle = self.known.keys().find(|node| self.sessions.get(node).is_none()).cloned();
             if let Some(idle) = idle {
                 self.known.remove(&idle);
             }
@@ -151,17 +151,13 @@ impl Links {
                 return;
             };
             session.received[lane] = number.max(session.received[lane]);
-            let is_first = session.pending_ack.is_none_or(|ack| ack.deadline.is_none());
-            if session.pending_ack.get_or_insert_default().add(bytes, &self.ack_delay, now) {
-                self.dirty.insert(raw);
-            } else if is_first {
-                arm(&mut self.timers, &self.config, session);
-            }
+            let urgent = session.pending_ack.get_or_insert_default().add(bytes, &self.ack_delay);
             let suspect = session.suspect;
             if let Some(frame) = frame {
                 let peer = session.peer.clone();
                 self.effects.push_back(Effect::Frame(peer, frame));
             }
+            self.schedule_ack(raw, urgent);
             if suspect {
                 self.clear_suspicion_if_idle(raw);
             }
@@ -230,10 +226,6 @@ impl Links {
         let now = self.now;
         let Some(session) = self.sessions.get_mut(node) else { return };
         session.armed = None;
-        let expired = session.pending_ack.as_mut().and_then(|ack| ack.deadline.take_if(|at| *at <= now));
-        if let Some((_, raw)) = expired.zip(session.raw) {
-            self.dirty.insert(raw);
-        }
         let due = session.due(&self.config, now);
         match due {
             Due::Nothing => {}

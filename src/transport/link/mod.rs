@@ -125,10 +125,10 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 
 use crate::transport::{Frame, SendError, Terms};
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::types::{Incarnation, NodeId, NodeMap, Peer};
 use ack::AckDelay;
 use dirty::Dirty;
 use live::arm;
@@ -139,6 +139,8 @@ use session::Session;
 
 pub use config::LinkConfig;
 pub use effect::{DownReason, Effect, LinkStats, Output, Refusal};
+#[cfg(feature = "tcp-no-provider")]
+pub(crate) use output::SessionSink;
 pub use packet::Packet;
 pub use rules::{LinkMutation, LinkRules};
 
@@ -178,10 +180,12 @@ pub struct Links {
     parked: BTreeMap<NodeId, RawId>,
     /// Names that lost their selected connection during the current input. Empty between inputs.
     vacant: BTreeSet<NodeId>,
-    sessions: BTreeMap<NodeId, Session>,
+    sessions: NodeMap<Session>,
     /// The highest incarnation that has had a session, per name.
     known: BTreeMap<NodeId, Incarnation>,
     timers: BTreeSet<(Time, Timer)>,
+    /// When the delayed acknowledgements of all sessions are written, if no other output has carried them.
+    acks_due: Option<Time>,
     dirty: Dirty,
     effects: VecDeque<Effect>,
     /// The number of [`Effect::Up`] entries in `effects`.
@@ -212,9 +216,10 @@ impl Links {
             current: BTreeMap::new(),
             parked: BTreeMap::new(),
             vacant: BTreeSet::new(),
-            sessions: BTreeMap::new(),
+            sessions: NodeMap::default(),
             known: BTreeMap::new(),
             timers: BTreeSet::new(),
+            acks_due: None,
             dirty: Dirty::default(),
             effects: VecDeque::new(),
             pending_ups: 0,
@@ -333,14 +338,46 @@ impl Links {
     pub fn handle_packet(&mut self, raw: RawId, packet: Packet, now: Time) {
         self.tick(now);
         self.on_packet(raw, packet);
-        self.readmit();
+        if !self.vacant.is_empty() {
+            self.readmit();
+        }
     }
 
     fn on_packet(&mut self, raw: RawId, packet: Packet) {
-        let Some(state) = self.raws.get(&raw) else { return };
-        if state.phase == Phase::Closing {
-            return;
+        let Some(state) = self.raws.get(&raw).filter(|state| state.phase != Phase::Closing) else { return };
+        let peer = state.peer.as_ref().filter(|_| state.phase == Phase::Live);
+        let session =
+            peer.and_then(|peer| self.sessions.get_mut(&peer.node)).filter(|it| it.raw == Some(raw));
+        // The two usual packets need no further lookup.
+        if let Some(session) = session.filter(|it| !it.suspect && packet.len() <= self.config.max_frame) {
+            if let Some(lane) = session.expects(&packet) {
+                let Packet { mut head, body } = packet;
+                head.advance(packet::FRAME_PREFIX);
+                let urgent = session.receive(lane, head.len() + body.len(), &self.ack_delay, self.now);
+                self.effects.push_back(Effect::Frame(session.peer.clone(), Frame { lane, head, body }));
+                return self.schedule_ack(raw, urgent);
+            }
+            if !session.wants_capacity
+                && let Some(received) = packet.acknowledgement()
+                && session.acknowledge(received, self.now).is_ok()
+            {
+                return session.record_received(self.now);
+            }
         }
+        self.on_any_packet(raw, packet);
+    }
+
+    /// Has the acknowledgement of a chunk written, at once if it is `urgent`.
+    fn schedule_ack(&mut self, raw: RawId, urgent: bool) {
+        if urgent {
+            self.dirty.insert(raw);
+        } else if self.acks_due.is_none() {
+            self.acks_due = Some(self.ack_delay.deadline(self.now));
+        }
+    }
+
+    #[inline(never)]
+    fn on_any_packet(&mut self, raw: RawId, packet: Packet) {
         match packet::decode(packet, self.config.max_frame) {
             Ok(Decoded::Chunk { number, chunk }) => self.on_chunk(raw, number, chunk),
             Ok(Decoded::Control(message)) => self.on_control(raw, message),
@@ -379,6 +416,10 @@ impl Links {
     /// Fires the timers that are due. Call this whenever `now` has reached [`Links::poll_timeout`].
     pub fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
+        if self.acks_due.take_if(|at| *at <= self.now).is_some() {
+            let owing = self.sessions.values().filter(|session| session.pending_ack.is_some());
+            owing.filter_map(|session| session.raw).for_each(|raw| self.dirty.insert(raw));
+        }
         while let Some((_, timer)) = self.timers.first().filter(|(at, _)| *at <= self.now).cloned() {
             self.timers.pop_first();
             match timer {
@@ -441,7 +482,7 @@ impl Links {
             self.dirty.insert(raw);
         }
         // If frames were already outstanding, one more changes no deadline.
-        if !waits {
+        if !waits && !session.is_armed_for_send(&self.config, self.now) {
             arm(&mut self.timers, &self.config, session);
         }
         Ok(())
@@ -482,6 +523,7 @@ impl Links {
             self.dirty.insert(*id);
         }
         self.timers.clear();
+        self.acks_due = None;
         self.current.clear();
         self.parked.clear();
         self.effects.clear();

@@ -6,8 +6,20 @@ use std::collections::VecDeque;
 use super::chunks::Chunk;
 use super::packet::ControlMessage;
 use super::raw::Phase;
+use super::session::Report;
 use super::{Effect, Links, Output, Packet, RawId, Time, packet};
+use crate::timing::earliest;
+use crate::transport::Frame;
 use crate::types::Peer;
+
+/// The destination of [`Links::write_session`].
+#[cfg(feature = "tcp-no-provider")]
+pub(crate) trait SessionSink {
+    /// Takes the head of a control packet.
+    fn control(&mut self, head: &[u8]);
+    /// Takes a chunk with its sequence number. Returns `true` if there is space for another.
+    fn chunk(&mut self, number: u64, chunk: &Chunk) -> bool;
+}
 
 impl Links {
     pub(crate) fn has_effects(&self) -> bool {
@@ -49,6 +61,38 @@ impl Links {
             self.mark_reported(peer);
         }
         taken
+    }
+
+    /// Takes the effects if they are all frames of one peer, and returns that peer. It gets no acknowledgement until
+    /// [`Links::handle_reported`], so that it suspects a router that is stuck in a report.
+    #[inline]
+    pub(crate) fn take_frames(&mut self, into: &mut Vec<Frame>) -> Option<Peer> {
+        let Effect::Frame(first, _) = self.effects.front()? else { return None };
+        if self.effects.len() > 1
+            && !self.effects.iter().all(|it| matches!(it, Effect::Frame(from, _) if from == first))
+        {
+            return None;
+        }
+        into.reserve(self.effects.len());
+        let mut sender = None;
+        while let Some(Effect::Frame(peer, frame)) = self.effects.pop_front() {
+            sender = Some(peer);
+            into.push(frame);
+        }
+        if let Some(session) = sender.as_ref().and_then(|peer| self.sessions.get_mut(&peer.node)) {
+            session.report = Report::Running;
+        }
+        sender
+    }
+
+    /// Records that the router has the frames of [`Links::take_frames`].
+    #[inline]
+    pub(crate) fn handle_reported(&mut self, peer: &Peer) {
+        if let Some(session) = self.sessions.get_mut(&peer.node)
+            && std::mem::replace(&mut session.report, Report::None) == Report::Awaited
+        {
+            session.raw.into_iter().for_each(|raw| self.dirty.insert(raw));
+        }
     }
 
     /// Lets the session accept frames, now that the driver has taken its `Up`. If another `Up` for the name
@@ -102,32 +146,36 @@ impl Links {
 
     /// Returns when [`Links::handle_timeout`] must be called next, or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Time> {
-        self.timers.first().map(|(at, _)| *at)
+        earliest(self.timers.first().map(|(at, _)| *at), self.acks_due)
     }
 
-    /// Passes the chunks that [`Links::poll_output`] would return to `write`, with their sequence numbers,
-    /// until `write` returns `false`. The chunk of that last call also counts as written.
-    ///
-    /// This lets a driver encode chunks in place, without a [`Packet`] for each. Drain the
-    /// control messages first, with `frames: false`.
+    /// Passes the acknowledgement and the chunks that [`Links::poll_output`] would return to `sink`, which can encode
+    /// them in place. Returns `false`, and passes nothing, while `poll_output` has something else to return.
     #[cfg(feature = "tcp-no-provider")]
-    pub(crate) fn poll_chunks(&mut self, raw: RawId, mut write: impl FnMut(u64, &Chunk) -> bool) {
-        if self.raws.get(&raw).is_none_or(|state| state.phase != Phase::Live) {
-            return;
+    pub(crate) fn write_session(&mut self, raw: RawId, sink: &mut impl SessionSink) -> bool {
+        let Some(state) = self.raws.get(&raw) else { return true };
+        if !state.out.is_empty() || state.pong.is_some() || state.phase == Phase::Closing {
+            return false;
         }
-        let Some(session) = self.session_on(raw).filter(|session| session.confirmed) else { return };
-        while let Some((number, chunk)) = session.next_chunk() {
-            if !write(number, chunk) {
-                return;
-            }
+        let peer = state.peer.as_ref().filter(|_| state.phase == Phase::Live);
+        let session = peer.and_then(|peer| self.sessions.get_mut(&peer.node));
+        let Some(session) = session.filter(|session| session.raw == Some(raw)) else { return true };
+        if session.claim_ack() {
+            sink.control(packet::encode_ack(session.received, &mut [0; packet::MAX_ACK_LEN]));
         }
+        while session.confirmed
+            && let Some((number, chunk)) = session.next_chunk()
+            && sink.chunk(number, chunk)
+        {}
+        true
     }
 
     fn poll_session(&mut self, raw: RawId, frames: bool) -> Option<Packet> {
         let node = &self.raws.get(&raw)?.peer.as_ref()?.node;
         let session = self.sessions.get_mut(node).filter(|session| session.raw == Some(raw))?;
-        if session.pending_ack.is_some() || !frames || !session.confirmed {
-            return session.take_ack();
+        let ack = session.take_ack();
+        if ack.is_some() || !frames || !session.confirmed {
+            return ack;
         }
         let (number, chunk) = session.next_chunk()?;
         Some(packet::encode_chunk(number, chunk, &mut self.scratch))

@@ -87,6 +87,19 @@ impl Packet {
         1 + self.len() / 1024
     }
 
+    /// Returns the lane and the sequence number of a frame, or of the last chunk of one.
+    #[inline]
+    pub(super) fn last_chunk(&self) -> Option<(Lane, u64)> {
+        let &[FRAME, lane, number @ ..] = self.head.first_chunk::<FRAME_PREFIX>()? else { return None };
+        Some((*Lane::ALL.get(usize::from(lane))?, u64::from_le_bytes(number)))
+    }
+
+    /// Returns the numbers of a valid `Ack`.
+    #[inline]
+    pub(super) fn acknowledgement(&self) -> Option<PerLane> {
+        fields(self.head.strip_prefix(&[ACK])?).ok()
+    }
+
     /// Returns `true` for an `Ack`. Acknowledgements are cumulative, so a later one replaces a lost one.
     pub(crate) fn is_acknowledgement(&self) -> bool {
         self.head.first() == Some(&ACK)
@@ -164,6 +177,16 @@ pub(crate) fn encode_control(message: &ControlMessage) -> Packet {
         head.splice(1..1, MAGIC.into_iter().chain([LINK_VERSION]));
     }
     Packet { head: head.into(), body: Bytes::new() }
+}
+
+/// The longest encoding of an `Ack`.
+#[cfg(feature = "tcp-no-provider")]
+pub(crate) const MAX_ACK_LEN: usize = 31;
+
+/// Returns the head that [`encode_control`] gives an `Ack`, without an allocation.
+#[cfg(feature = "tcp-no-provider")]
+pub(crate) fn encode_ack(received: PerLane, buffer: &mut [u8; MAX_ACK_LEN]) -> &[u8] {
+    postcard::to_slice(&(ACK, received), buffer).map_or(&[], |head| head)
 }
 
 /// Returns the link header that precedes the head of a frame or chunk.

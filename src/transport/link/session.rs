@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use super::ack::PendingAck;
+use super::ack::{AckDelay, PendingAck};
 use super::chunks::{Chunk, Reassembler, split};
 use super::packet::{ControlMessage, Packet, PerLane, encode_control};
 use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
@@ -50,6 +50,7 @@ pub(crate) struct Session {
     /// The partly received frame of each lane.
     pub(crate) incoming: [Reassembler; 3],
     pub(super) pending_ack: Option<PendingAck>,
+    pub(super) report: Report,
     pub(crate) suspect: bool,
     /// True once the peer has announced its shutdown, with no frame missing.
     pub(crate) leaving: bool,
@@ -74,6 +75,15 @@ pub(crate) struct Session {
     last_ping_at: Time,
     /// When the connection was lost, while the session has none.
     detached_at: Option<Time>,
+}
+
+/// The state of a report of the session's frames, during which its connection can be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Report {
+    None,
+    Running,
+    /// Running, and an acknowledgement waits for its end.
+    Awaited,
 }
 
 /// The action that a session's timer requires.
@@ -101,6 +111,7 @@ impl Session {
             received: [0; 3],
             incoming: Default::default(),
             pending_ack: None,
+            report: Report::None,
             suspect: false,
             leaving: false,
             wants_capacity: false,
@@ -115,6 +126,12 @@ impl Session {
             last_ping_at: now,
             detached_at: None,
         }
+    }
+
+    /// Returns `true` if the timer is due no later than any deadline that a frame queued at `now` can cause.
+    pub(crate) fn is_armed_for_send(&self, config: &LinkConfig, now: Time) -> bool {
+        let shortest = config.suspect_after.min(config.ping_timeout).min(config.stall_timeout);
+        !self.suspect && self.armed.is_some_and(|armed| armed <= now + shortest)
     }
 
     /// Returns `true` if any chunk is queued or unacknowledged.
@@ -178,6 +195,7 @@ impl Session {
     ///
     /// The control lane has strict priority. Data precedes bulk, but yields to it after [`MAX_OVERTAKES`]
     /// chunks.
+    #[inline]
     pub(crate) fn next_chunk(&mut self) -> Option<(u64, &Chunk)> {
         let mut waiting = self.out.iter().enumerate().filter(|(_, lane)| lane.written < lane.frames.len());
         let first = waiting.next()?.0;
@@ -193,9 +211,33 @@ impl Session {
         Some((lane.acked + lane.written as u64, chunk))
     }
 
+    /// Returns the lane of `packet` if it holds a whole frame that is the next one there.
+    #[inline]
+    pub(crate) fn expects(&self, packet: &Packet) -> Option<Lane> {
+        let (lane, number) = packet.last_chunk()?;
+        (number == self.received[lane.index()] + 1 && self.incoming[lane.index()].is_idle()).then_some(lane)
+    }
+
+    /// Records the next chunk of `lane`. Returns `true` if its acknowledgement must not wait.
+    pub(super) fn receive(&mut self, lane: Lane, bytes: usize, delay: &AckDelay, now: Time) -> bool {
+        self.record_received(now);
+        self.received[lane.index()] += 1;
+        self.pending_ack.get_or_insert_default().add(bytes, delay)
+    }
+
     /// Takes the pending acknowledgement, if there is one.
     pub(crate) fn take_ack(&mut self) -> Option<Packet> {
-        self.pending_ack.take().map(|_| encode_control(&ControlMessage::Ack { received: self.received }))
+        self.claim_ack().then(|| encode_control(&ControlMessage::Ack { received: self.received }))
+    }
+
+    /// Returns `true` if an acknowledgement is pending and may be written now, which the caller must do.
+    #[inline]
+    pub(crate) fn claim_ack(&mut self) -> bool {
+        if self.report != Report::None {
+            self.report = Report::Awaited;
+            return false;
+        }
+        self.pending_ack.take().is_some()
     }
 
     /// Applies a cumulative acknowledgement, and returns whether it covered any new chunk.
@@ -316,10 +358,9 @@ impl Session {
             return earliest(Some(at + config.reconnect_grace), self.total_stall_deadline(config));
         }
         let silence = self.silent_since(config).map(|at| at + config.ping_timeout);
-        let ack = self.pending_ack.and_then(|ack| ack.deadline);
         let liveness =
             earliest(silence, earliest(self.suspect_deadline(config), self.stall_deadline(config)));
-        earliest(ack, earliest(self.next_ping(config), liveness))
+        earliest(self.next_ping(config), liveness)
     }
 
     /// Returns the most severe action that is due at `now`.

@@ -24,7 +24,7 @@ use crate::transport::driver::{RawHandle, TaskGuard};
 use crate::transport::link::Packet;
 use crate::types::NodeId;
 
-/// Minimum free space in the buffer before each read, in bytes.
+/// The space that is reserved in the buffer when less than half as much is free, in bytes.
 const READ_SIZE: usize = 64 << 10;
 /// Maximum space reserved per read, so that a length prefix alone cannot cause a large allocation.
 const MAX_RESERVE: usize = 1 << 20;
@@ -119,7 +119,12 @@ impl Drop for Reader {
 
 impl Reader {
     async fn run(mut self) {
-        let (mut packets, mut messages) = (Vec::new(), Vec::new());
+        let handle = self.connection.handle.clone();
+        handle.until_expired(self.read_all()).await;
+    }
+
+    async fn read_all(&mut self) {
+        let (mut packets, mut frames, mut messages) = (Vec::new(), Vec::new(), Vec::new());
         loop {
             // decode before the first read too: the handshake may have read past its last message
             if let Err(error) = self.decode(&mut packets, &mut messages) {
@@ -128,24 +133,20 @@ impl Reader {
                 return;
             }
             if !packets.is_empty() {
-                let (raw, packets) = (self.connection.handle.raw, packets.drain(..));
-                self.mesh
-                    .driver
-                    .input(|links, now| packets.for_each(|p| links.handle_packet(raw, p, now)))
-                    .await;
+                self.mesh.driver.receive(self.connection.handle.raw, &mut packets, &mut frames).await;
             }
             // after the packets' effects: a link's first messages often arrive in the same read as the packet
             // that completes its handshake
-            for message in messages.drain(..) {
-                self.mesh.push(Input::Message(self.connection.node.clone(), message));
+            if !messages.is_empty() {
+                messages
+                    .drain(..)
+                    .for_each(|it| self.mesh.push(Input::Message(self.connection.node.clone(), it)));
             }
-            let more = record::missing(&self.buffer).clamp(READ_SIZE, MAX_RESERVE);
-            self.buffer.reserve(more);
-            let result = tokio::select! {
-                biased;
-                result = self.io.read_buf(&mut self.buffer) => result,
-                () = self.connection.handle.expired() => return,
-            };
+            let missing = record::missing(&self.buffer).min(MAX_RESERVE);
+            if self.buffer.capacity() - self.buffer.len() < missing.max(READ_SIZE / 2) {
+                self.buffer.reserve(missing.max(READ_SIZE));
+            }
+            let result = self.io.read_buf(&mut self.buffer).await;
             if let Err(error) = &result {
                 self.mesh.log_broken(&self.connection, error, "read failed");
             }

@@ -75,6 +75,7 @@ pub(super) fn split_whole(buffer: &mut BytesMut, max_frame: usize) -> Result<Byt
 }
 
 /// Removes the next record from the output of [`split_whole`]. Returns `None` after the last one.
+#[inline]
 pub(super) fn decode(whole: &mut Bytes) -> Result<Option<Record>, Malformed> {
     let Some((length, rest)) = whole.split_first_chunk::<LENGTH>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;
@@ -96,7 +97,8 @@ pub(super) fn decode(whole: &mut Bytes) -> Result<Option<Record>, Malformed> {
     }
     whole.advance(LENGTH + PACKET_PREFIX);
     let body = length - PACKET_PREFIX - head;
-    let packet = Packet { head: whole.split_to(head), body: whole.split_to(body) };
+    let head = whole.split_to(head);
+    let packet = Packet { head, body: if body == 0 { Bytes::new() } else { whole.split_to(body) } };
     Ok(Some(Record::Packet(packet)))
 }
 
@@ -106,6 +108,14 @@ pub(super) fn missing(buffer: &BytesMut) -> usize {
         Some((length, rest)) => (u32::from_le_bytes(*length) as usize).saturating_sub(rest.len()),
         None => LENGTH,
     }
+}
+
+/// Returns a packet record's prefix. The builder limits frames to less than 4 GiB, so the lengths fit.
+#[inline]
+fn packet_prefix(head: usize, body: usize) -> Option<[u8; LENGTH + PACKET_PREFIX]> {
+    let [a, b, c, d] = u32::try_from(PACKET_PREFIX + head + body).ok()?.to_le_bytes();
+    let [e, f, g, h] = u32::try_from(head).ok()?.to_le_bytes();
+    Some([a, b, c, d, PACKET, e, f, g, h])
 }
 
 /// Encoded records that are waiting for a vectored write. Small parts are copied into `tail`; large ones are
@@ -118,33 +128,33 @@ pub(super) struct Batch {
 
 impl Batch {
     pub(super) fn packet(&mut self, packet: Packet) {
-        if self.packet_prefix(packet.head.len(), packet.body.len()) {
+        if let Some(prefix) = packet_prefix(packet.head.len(), packet.body.len()) {
+            self.reserve(prefix.len());
+            self.tail.extend_from_slice(&prefix);
             self.part(&packet.head);
             self.part(&packet.body);
+        }
+    }
+
+    /// Appends a packet with a short head and no body.
+    pub(super) fn control(&mut self, head: &[u8]) {
+        if let Some(prefix) = packet_prefix(head.len(), 0) {
+            self.reserve(prefix.len() + head.len());
+            self.tail.extend_from_slice(&prefix);
+            self.tail.extend_from_slice(head);
         }
     }
 
     /// Appends a frame fragment. The bytes are the same as for its encoded [`Packet`], which is not built.
     pub(super) fn chunk(&mut self, number: u64, chunk: &Chunk) {
         let Frame { head, body, .. } = &chunk.part;
-        if self.packet_prefix(FRAME_PREFIX + head.len(), body.len()) {
-            self.reserve(FRAME_PREFIX);
+        if let Some(prefix) = packet_prefix(FRAME_PREFIX + head.len(), body.len()) {
+            self.reserve(prefix.len() + FRAME_PREFIX);
+            self.tail.extend_from_slice(&prefix);
             self.tail.extend_from_slice(&chunk_prefix(number, chunk));
             self.part(head);
             self.part(body);
         }
-    }
-
-    /// Appends a packet record's prefix. Returns `false`, appending nothing, if the length overflows a `u32`.
-    fn packet_prefix(&mut self, head: usize, body: usize) -> bool {
-        let (Ok(length), Ok(head)) = (u32::try_from(PACKET_PREFIX + head + body), u32::try_from(head)) else {
-            // unreachable: the builder limits frames to less than 4 GiB
-            return false;
-        };
-        self.reserve(LENGTH + PACKET_PREFIX);
-        let ([a, b, c, d], [e, f, g, h]) = (length.to_le_bytes(), head.to_le_bytes());
-        self.tail.extend_from_slice(&[a, b, c, d, PACKET, e, f, g, h]);
-        true
     }
 
     /// Appends a discovery message, or drops it if it exceeds [`MAX_MESSAGE`].
@@ -167,7 +177,11 @@ impl Batch {
         }
     }
 
+    #[inline]
     fn part(&mut self, part: &Bytes) {
+        if part.is_empty() {
+            return;
+        }
         if part.len() < COPY_BELOW {
             self.reserve(part.len());
             self.tail.extend_from_slice(part);
@@ -181,6 +195,11 @@ impl Batch {
         if !self.tail.is_empty() {
             self.parts.push_back(self.tail.split().freeze());
         }
+    }
+
+    /// Returns the whole batch if it is a single slice. Report the bytes written with [`Batch::written`].
+    pub(super) fn contiguous(&self) -> Option<&[u8]> {
+        self.parts.is_empty().then_some(&self.tail)
     }
 
     /// Collects the slices for the next write. Report the bytes written with [`Batch::written`], and repeat
@@ -199,6 +218,7 @@ impl Batch {
             bytes -= first.len();
             self.parts.pop_front();
         }
+        if bytes >= self.tail.len() { self.tail.clear() } else { self.tail.advance(bytes) }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -235,7 +255,10 @@ mod tests {
         let mut bytes = Vec::new();
         while !batch.is_empty() {
             let mut slices = Vec::new();
-            batch.slices(&mut slices);
+            match batch.parts.is_empty() {
+                true => slices.extend(batch.contiguous().map(IoSlice::new)),
+                false => batch.slices(&mut slices),
+            }
             let now: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).take(at_once).collect();
             batch.written(now.len());
             bytes.extend(now);

@@ -21,7 +21,8 @@ use super::socket::WriteHalf;
 use crate::bounded_yield::BoundedYield;
 use crate::sync::Mutex;
 use crate::transport::driver::{DirectWriter, TaskGuard, WriterStep};
-use crate::transport::link::{Links, Output, RawId};
+use crate::transport::link::chunks::Chunk;
+use crate::transport::link::{Links, Output, RawId, SessionSink};
 
 /// The bytes taken from the link layer per write. This bounds the delay of a more urgent frame behind them.
 const OUTPUT_BYTES: usize = 128 << 10;
@@ -29,7 +30,7 @@ const OUTPUT_BYTES: usize = 128 << 10;
 const OUTPUT_PACKETS: usize = 1024;
 /// Output within this time of the last write is part of a stream, and more is likely to follow.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
-/// After this time without a write, the connection is idle or its task has missed every pause between effects.
+/// After this time without a write, the connection is idle or its task is overdue.
 const OVERDUE: Duration = Duration::from_millis(10);
 /// A longer read or write probably holds several frames, which shows that the connection is under load.
 const LONE_FRAME_BYTES: usize = 512;
@@ -60,7 +61,8 @@ pub(super) async fn run(mesh: Arc<Mesh>, connection: Arc<Connection>, io: WriteH
         let direct: Weak<Writer> = Arc::downgrade(&writer);
         writer.connection.handle.direct.get_or_init(|| direct);
     }
-    if let Err(error) = writer.write_all(Socket::new(io)).await {
+    let written = writer.connection.handle.until_expired(writer.write_all(Socket::new(io))).await;
+    if let Some(Err(error)) = written {
         writer.mesh.log_broken(&writer.connection, &error, "write failed");
     }
 }
@@ -88,19 +90,15 @@ impl Writer {
             } else {
                 messages.into_iter().for_each(|message| socket.batch.message(message));
             }
-            self.until_expired(std::future::poll_fn(|cx| self.poll_write(&mut socket, cx))).await?;
+            std::future::poll_fn(|cx| self.poll_write(&mut socket, cx)).await?;
             match step {
                 WriterStep::More => {}
                 // Half-close after the final records. The reader continues until the peer closes too: closing
                 // with unread input would reset the connection and could discard those records.
-                WriterStep::Closed => return self.until_expired(socket.io.shutdown()).await,
+                WriterStep::Closed => return socket.io.shutdown().await,
                 WriterStep::Idle | WriterStep::Later => {
                     *self.lent.lock() = Some(socket);
-                    tokio::select! {
-                        biased;
-                        () = handle.wake.notified() => {}
-                        () = handle.expired() => return Ok(()),
-                    }
+                    handle.wake.notified().await;
                     let Some(returned) = self.lent.lock().take() else { return Ok(()) };
                     socket = returned;
                     if socket.last_write.elapsed() < BUSY_THRESHOLD {
@@ -109,14 +107,6 @@ impl Writer {
                     }
                 }
             }
-        }
-    }
-
-    async fn until_expired(&self, io: impl Future<Output = io::Result<()>>) -> io::Result<()> {
-        tokio::select! {
-            biased;
-            result = io => result,
-            () = self.connection.handle.expired() => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
@@ -131,10 +121,16 @@ impl Writer {
     /// Writes and flushes the batch.
     fn poll_write(&self, socket: &mut Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !socket.batch.is_empty() {
-            let mut slices: Vec<IoSlice<'_>> = Vec::new();
-            socket.batch.slices(&mut slices);
             self.connection.read_since_write.store(0, Ordering::Relaxed);
-            let written = ready!(Pin::new(&mut socket.io).poll_write_vectored(cx, &slices))?;
+            let io = Pin::new(&mut socket.io);
+            let written = ready!(match socket.batch.contiguous() {
+                Some(bytes) => io.poll_write(cx, bytes),
+                None => {
+                    let mut slices: Vec<IoSlice<'_>> = Vec::new();
+                    socket.batch.slices(&mut slices);
+                    io.poll_write_vectored(cx, &slices)
+                }
+            })?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
@@ -182,17 +178,19 @@ impl Socket {
 
     /// True if waiting for more output is unlikely to pay. `read` is the bytes received since the last write.
     fn should_write_now(&self, read: usize) -> bool {
-        let idle = self.last_write.elapsed();
-        let is_light = read.max(self.last_bytes) <= LONE_FRAME_BYTES;
-        idle >= OVERDUE || (is_light && (read > 0 || idle >= BUSY_THRESHOLD))
+        match read.max(self.last_bytes) <= LONE_FRAME_BYTES {
+            true => read > 0 || self.last_write.elapsed() >= BUSY_THRESHOLD,
+            false => self.last_write.elapsed() >= OVERDUE,
+        }
     }
 
     /// Moves a bounded amount of output into the batch, most urgent first.
     fn fill(&mut self, links: &mut Links, raw: RawId) -> WriterStep {
+        let mut sink = Sink { batch: &mut self.batch, bytes: 0, chunks: 0 };
         // Link control packets are few and precede the frames.
-        loop {
+        while !links.write_session(raw, &mut sink) {
             match links.poll_output(raw, false) {
-                Output::Packet(packet) => self.batch.packet(packet),
+                Output::Packet(packet) => sink.batch.packet(packet),
                 Output::Close => {
                     self.closed = true;
                     return WriterStep::Closed;
@@ -200,15 +198,33 @@ impl Socket {
                 Output::Idle => break,
             }
         }
-        let (mut bytes, mut count) = (0, 0);
-        self.has_more = false;
-        links.poll_chunks(raw, |number, chunk| {
-            self.batch.chunk(number, chunk);
-            (bytes, count) = (bytes + chunk.part.len(), count + 1);
-            self.has_more = bytes >= OUTPUT_BYTES || count >= OUTPUT_PACKETS;
-            !self.has_more
-        });
+        self.has_more = sink.is_full();
         if self.batch.is_empty() { WriterStep::Idle } else { WriterStep::More }
+    }
+}
+
+/// Adds the output for one write to a batch.
+struct Sink<'a> {
+    batch: &'a mut Batch,
+    bytes: usize,
+    chunks: usize,
+}
+
+impl Sink<'_> {
+    fn is_full(&self) -> bool {
+        self.bytes >= OUTPUT_BYTES || self.chunks >= OUTPUT_PACKETS
+    }
+}
+
+impl SessionSink for Sink<'_> {
+    fn control(&mut self, head: &[u8]) {
+        self.batch.control(head);
+    }
+
+    fn chunk(&mut self, number: u64, chunk: &Chunk) -> bool {
+        self.batch.chunk(number, chunk);
+        (self.bytes, self.chunks) = (self.bytes + chunk.part.len(), self.chunks + 1);
+        !self.is_full()
     }
 }
 

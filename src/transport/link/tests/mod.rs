@@ -251,8 +251,9 @@ impl Links {
             let state = self.raws.get(raw).expect("a parked connection exists");
             assert!(matches!(state.phase, Phase::Probing { .. }), "{node}: {state:?}");
         }
-        for (node, session) in &self.sessions {
-            assert_eq!(session.peer.node, *node);
+        for session in self.sessions.values() {
+            let node = &session.peer.node;
+            assert_eq!(self.sessions.get(node).map(|session| session.id), Some(session.id));
             if let Some(armed) = session.armed {
                 assert!(self.timers.contains(&(armed, Timer::Session(node.clone()))));
             }
