@@ -39,7 +39,7 @@ pub(crate) enum Target {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Row {
-    /// The row's label. Keep it equal to the label in `src/guide/performance.md`.
+    /// The row's label.
     pub(crate) what: String,
     pub(crate) unit: Unit,
     pub(crate) value: f64,

@@ -24,6 +24,7 @@ mod memory;
 mod queue;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 
 use smallvec::SmallVec;
@@ -89,6 +90,8 @@ pub(crate) struct Mailbox {
     max_bytes: usize,
     /// True if the mailbox may exceed `max_bytes` out of the shared memory.
     borrows: bool,
+    /// True once it has had a burst buffer.
+    has_burst: AtomicBool,
     overflow: Overflow,
     memory: Arc<SharedMemory>,
 }
@@ -159,6 +162,7 @@ impl Mailbox {
             capacity: options.capacity.max(1),
             max_bytes: options.byte_limit(),
             borrows: options.has_default_byte_limit(),
+            has_burst: AtomicBool::new(false),
             overflow: options.overflow,
             memory,
         }
@@ -170,7 +174,7 @@ impl Mailbox {
     }
 
     /// Buffers a message. Without a `scheduler`, a full mailbox applies its overflow policy at once.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn offer(&self, message: &Message, scheduler: Option<&Scheduler>) -> Offer {
         let mut state = self.state.lock();
         if state.closed.is_some() {
@@ -205,6 +209,7 @@ impl Mailbox {
             if !scheduler.single_threaded || *thread != this_thread() {
                 if self.memory.bursts.has(weight(message)) {
                     self.memory.bursts.update(0, weight(message));
+                    self.has_burst.store(true, Ordering::Relaxed);
                     state.burst.get_or_insert_default().queue.push_message(message.clone());
                     return if std::mem::replace(&mut state.ticking, true) {
                         Offer::Accepted
@@ -337,6 +342,9 @@ impl Mailbox {
     #[inline]
     pub(crate) fn poll_message(&self, waker: Option<&Waker>) -> Poll<Option<Message>> {
         self.poll(waker, |queue| {
+            if queue.has_had_no_gap() {
+                return queue.take_front();
+            }
             let (gap, mut message) = queue.pop_message()?;
             if let Some(gap) = gap {
                 message.set_gap(gap.missed());
@@ -347,9 +355,11 @@ impl Mailbox {
 
     /// Takes the next gap or message. Registers `waker` if there is neither.
     pub(crate) fn poll_item(&self, waker: Option<&Waker>) -> Poll<Option<Received>> {
-        self.poll(waker, |queue| match queue.pop_gap() {
-            Some(gap) => Some(Received::Gap(gap)),
-            None => queue.pop_message().map(|(_, message)| Received::Message(message)),
+        self.poll(waker, |queue| {
+            if queue.has_had_no_gap() {
+                return queue.take_front().map(Received::Message);
+            }
+            queue.pop_gap().map(Received::Gap).or_else(|| Some(Received::Message(queue.pop_message()?.1)))
         })
     }
 
@@ -384,7 +394,13 @@ impl Mailbox {
 
     /// Applies the overflow policy to the burst buffer of a mailbox that has never been read. Call it when the
     /// application uses the mailbox without waiting on it: it is running, and is no reader that has yet to start.
+    #[inline]
     pub(crate) fn handle_inspection(&self) -> Option<Offer> {
+        if self.has_burst.load(Ordering::Relaxed) { self.overflow_if_unread() } else { None }
+    }
+
+    #[cold]
+    fn overflow_if_unread(&self) -> Option<Offer> {
         let state = self.state.lock();
         (state.reader == Reader::New && state.burst.is_some()).then(|| self.overflow(state, None))
     }

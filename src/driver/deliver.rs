@@ -98,8 +98,16 @@ impl Recipients for Members<'_> {
         member.prefetch();
     }
 
-    #[inline]
+    #[inline(always)]
     fn offer(&mut self, member: &MemberRef<Member>, message: &Message) -> Result<usize, Time> {
+        if let Some(Target::Mailbox(mailbox)) = member.handle.target() {
+            self.clock = None;
+            match mailbox.offer(message, Some(&self.scheduler)) {
+                Offer::Accepted => self.accepted += 1,
+                other => self.record(&member.handle, other)?,
+            }
+            return Ok(1);
+        }
         let (offer, took) = member.handle.offer(message, Some(&self.scheduler), &mut self.clock);
         self.record(&member.handle, offer)?;
         Ok(if took.is_some_and(|took| took > CHARGE_BY_TIME_ABOVE) { self.charge_elapsed() } else { 1 })

@@ -137,6 +137,7 @@ impl Member {
         self.0.generation
     }
 
+    #[inline]
     pub(crate) fn target(&self) -> Option<&Target> {
         self.0.target.as_ref()
     }

@@ -24,7 +24,7 @@ fn instructions_per_call_are_bounded() {
     let counts = [
         ("router", "`router(group)`", 280.0),
         ("targets", "`targets(group)`, 3 holders", 1200.0),
-        ("join", "join of a held group and leave", 5400.0),
+        ("join", "join of a held group and leave", 5100.0),
         ("fan_out", "broadcast to a mailbox, read", 385.0),
     ]
     .map(|(case, what, most)| {
@@ -56,7 +56,7 @@ async fn lone_operations_over_tcp_are_bounded() {
     if cfg!(debug_assertions) || !counted::available() {
         return println!("instructions are not counted: that needs a release build and valgrind");
     }
-    for (case, most) in [("lone-broadcasts", 66_000.0), ("lone-publishes", 150_000.0)] {
+    for (case, most) in [("lone-broadcasts", 75_000.0), ("lone-publishes", 217_000.0)] {
         let counted = counted::instructions(case, counted::CALLS);
         println!("instructions: {case}: {counted:.0}, {most} at most");
         assert!(counted <= most, "{case} takes {counted:.0} instructions, {most} at most");

@@ -115,18 +115,29 @@ impl Queue {
     }
 
     /// Removes the first message and the gap that precedes it. With several groups, remove the gaps first.
-    #[inline]
     pub(super) fn pop_message(&mut self) -> Option<(Option<Gap>, Message)> {
-        let message = self.messages.pop_front()?;
-        self.bytes -= message.size();
+        let message = self.take_front()?;
         let gap = self.pop_gap();
         if let Some(gaps) = &mut self.gaps {
             gaps.head += 1;
         }
+        Some((gap, message))
+    }
+
+    #[inline]
+    pub(super) fn has_had_no_gap(&self) -> bool {
+        self.gaps.is_none()
+    }
+
+    /// Removes the first message, without regard to the gaps.
+    #[inline(always)]
+    pub(super) fn take_front(&mut self) -> Option<Message> {
+        let message = self.messages.pop_front()?;
+        self.bytes -= message.size();
         if self.messages.is_empty() && self.messages.capacity() > KEPT_WHEN_DRAINED {
             self.messages = VecDeque::new();
         }
-        Some((gap, message))
+        Some(message)
     }
 
     /// Replaces the first message with a gap, which merges with the gaps on both sides of it.
