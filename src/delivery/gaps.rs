@@ -255,6 +255,8 @@ impl Gaps {
 
     /// Records broadcasts, one per item, that the relay will not deliver to `peer`.
     pub(crate) fn handle_abandoned(&mut self, peer: &Peer, groups: impl Iterator<Item: Borrow<Group>>) {
+        // The record may be forgotten, and a broadcast to one node has not passed `handle_broadcast`.
+        self.has_broadcast = true;
         let record = match (self.connected.get_mut(peer), self.absent.get_mut(peer)) {
             (Some(connected), _) => &mut connected.unsent,
             (None, Some(absent)) => &mut absent.record,

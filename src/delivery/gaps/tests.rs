@@ -71,6 +71,17 @@ fn an_older_release_raises_gaps_only_where_a_broadcast_may_be_missing() {
     assert_eq!((reports(&mut gaps), gaps.awaited().count()), (vec![], 0));
 }
 
+// Catches: a node whose only broadcast went to one node, and was lost with a session in which that said nothing
+#[test]
+fn a_forgotten_broadcast_to_one_node_is_reported_at_the_first_meeting() {
+    let mut gaps = gaps();
+    gaps.handle_peer_up(&peer("b"), at(0, 0));
+    gaps.handle_peer_down(&peer("b"), 0, at(1, 0));
+    gaps.handle_abandoned(&peer("b"), [Group::from("room")].into_iter());
+    meet(&mut gaps, "b", true, at(2, 0));
+    assert_eq!(reports(&mut gaps), [report(false, Unlisted::BeforeSession, &[])]);
+}
+
 // Catches: trusting the transport's goodbye, which says nothing of broadcasts that never reached a link
 #[test]
 fn a_goodbye_without_a_last_report_is_a_possible_gap_but_no_absence() {
