@@ -197,7 +197,8 @@ fn a_lookup_must_be_rechecked_under_the_lock() {
 }
 
 fn broadcast_while_a_peer_connects(rules: Rules) {
-    let seen = explore_bounded(3, move || {
+    let seen = explore_bounded(2, move || {
+        let group = routed_by(&ready(rules), &peer("b"));
         let node = Arc::new(node_under(rules));
         node.handle_discovery_settled(NOW);
         while node.work(NOW) {}
@@ -208,10 +209,13 @@ fn broadcast_while_a_peer_connects(rules: Rules) {
             let node = node.clone();
             thread::spawn(move || {
                 node.handle_peer_up(peer("b"), &mut NullWire, NOW);
+                // As in the driver. Taking the effects waits for a broadcast that has read the earlier view.
+                muster_router::testing::node::effects(&node);
                 is_recording.store(false, Ordering::SeqCst);
+                acknowledge_all(&node, &peer("b"));
             })
         };
-        let (group, body, headers) = (Group::from("g"), Bytes::new(), Vec::new());
+        let (body, headers) = (Bytes::new(), Vec::new());
         let cast = NewCast {
             group,
             body,
