@@ -24,10 +24,6 @@ use muster_router::history::{History, HistoryError, HistoryEvent, Position, Star
 #[tokio::main]
 async fn main() -> Result<(), serving::Failure> {
     let (muster, listener) = serving::start("sse", "127.0.0.1:8001").await?;
-    // The HTTP server waits for a stalled reader forever, so the kernel has to end it. Connections inherit the option.
-    #[cfg(target_os = "linux")]
-    socket2::SockRef::from(&listener)
-        .set_tcp_user_timeout(Some(Duration::from_millis(serving::setting("SEND_TIMEOUT_MS", "10000")?)))?;
     let history = muster.history("rooms").await?;
     muster.until_ready(Duration::from_secs(60)).await?;
     let node = muster.clone();

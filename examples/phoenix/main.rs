@@ -23,7 +23,6 @@ mod socket;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::serve::ListenerExt;
 use serving::{Failure, setting};
 use tokio::sync::watch;
 
@@ -37,11 +36,9 @@ async fn main() -> Result<(), Failure> {
         origins: setting::<String>("ORIGINS", "")?.split([',', ' ']).map(String::from).collect(),
         leave_delay: millis("LEAVE_DELAY_MS", "2000")?,
         idle_timeout: millis("IDLE_TIMEOUT_MS", "90000")?,
-        send_timeout: millis("SEND_TIMEOUT_MS", "10000")?,
         stopping: watch::Sender::new(false),
     });
 
-    let listener = listener.tap_io(|stream| _ = stream.set_nodelay(true));
     tokio::select! {
         served = axum::serve(listener, http::router(node.clone())) => served?,
         signal = serving::stop_signal() => signal?,

@@ -29,8 +29,6 @@ pub(crate) struct Node {
     pub(crate) leave_delay: Duration,
     /// Closes a socket that sends nothing, not even heartbeats.
     pub(crate) idle_timeout: Duration,
-    /// Closes a socket that does not take a frame.
-    pub(crate) send_timeout: Duration,
     pub(crate) stopping: watch::Sender<bool>,
 }
 

@@ -135,7 +135,7 @@ pub(crate) async fn serve(mut ws: WebSocket, node: Arc<Node>, caller: Caller) {
             }
             ws.flush().await
         };
-        if !matches!(timeout(node.send_timeout, write).await, Ok(Ok(()))) {
+        if write.await.is_err() {
             break None;
         }
     };
