@@ -32,6 +32,8 @@ use crate::types::{NodeId, Peer};
 
 /// The most peers that are remembered as absent, and as gone.
 const MAX_REMEMBERED: usize = 1024;
+/// The longest time by which a disagreement about the view postpones giving a peer up, before it is checked again.
+const DISPUTE_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason for which nothing waits for a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +76,19 @@ impl Voters {
     }
 }
 
+/// What the scope knows of its side, for a layer that counts only some of its nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Side {
+    /// True unless all nodes in the view are known to agree on it.
+    pub(crate) disputed: bool,
+    /// True if this node has joined although the others disagree, because a link between them is broken.
+    pub(crate) joined_in_dispute: bool,
+    /// Outside the majority: the number of voters in the view, and the number that a majority needs.
+    pub(crate) minority: Option<(usize, usize)>,
+    /// The absent nodes. A minority that has started alone knows none.
+    pub(crate) absent: Vec<Peer>,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Absence {
     since: Duration,
@@ -102,6 +117,7 @@ pub(crate) struct StableView {
     gone: VecDeque<(Peer, Fate)>,
     /// True while the nodes in the view do not agree on it.
     disputed: bool,
+    joined_in_dispute: bool,
     was_agreed: bool,
     absence_count: u64,
 }
@@ -197,6 +213,15 @@ impl StableView {
         !self.stable.contains(&peer.node)
     }
 
+    /// Returns the scope's minority, unless all its absent nodes are known here. The others may have become members on
+    /// their side, so this view cannot count them.
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches count some of the nodes"))]
+    pub(crate) fn minority_of_scope(&self, scope: &Side) -> Option<(usize, usize)> {
+        let is_known =
+            |peer: &Peer| self.absent.contains_key(peer) || self.gone.iter().any(|(gone, _)| gone == peer);
+        scope.minority.filter(|_| scope.absent.is_empty() || !scope.absent.iter().all(is_known))
+    }
+
     fn was_given_up(&self, peer: &Peer) -> bool {
         self.gone.iter().any(|(gone, fate)| gone == peer && *fate == Fate::GivenUp)
     }
@@ -204,10 +229,9 @@ impl StableView {
 
 // Inputs and commands.
 impl StableView {
-    /// Records whether the nodes agree on the view that is passed to [`StableView::handle_members`] next. Returns
-    /// `true` if that has changed.
-    pub(crate) fn handle_agreement(&mut self, agreed: bool) -> bool {
-        std::mem::replace(&mut self.disputed, !agreed) == agreed
+    /// Records whether the nodes agree on the view that is passed to [`StableView::handle_members`] next.
+    pub(crate) fn handle_agreement(&mut self, agreed: bool, joined_in_dispute: bool) {
+        (self.disputed, self.joined_in_dispute) = (!agreed, joined_in_dispute);
     }
 
     /// Handles the current view, and the `members` among its nodes.
@@ -240,7 +264,7 @@ impl StableView {
             (self.nominated, self.shrunk) = Default::default();
             self.gone.retain(|(peer, _)| !members.contains(peer));
         }
-        self.was_agreed |= !self.disputed && !members.is_empty();
+        self.was_agreed |= (!self.disputed || self.joined_in_dispute) && !members.is_empty();
     }
 
     /// Adds the knowledge of the peer `from`, except about the members. This node is `me`. Returns `true` if it has
@@ -320,8 +344,9 @@ impl StableView {
 
     fn take_overdue(&mut self, may: bool, now: Duration) -> Vec<Peer> {
         let mut overdue = Vec::new();
+        let delay = if self.disputed { self.grace.min(DISPUTE_DELAY) } else { self.grace };
         for (peer, absence) in self.absent.iter_mut().filter(|(_, absence)| absence.due <= now) {
-            absence.due = now.saturating_add(self.grace);
+            absence.due = now.saturating_add(delay);
             overdue.extend(may.then(|| peer.clone()));
         }
         overdue
@@ -379,7 +404,7 @@ mod tests {
         let mut stable = StableView::default();
         for view in views {
             let members = peers(view.trim_end_matches('?'));
-            stable.handle_agreement(!view.ends_with('?'));
+            stable.handle_agreement(!view.ends_with('?'), false);
             stable.handle_members(&members, &members, Duration::ZERO);
         }
         stable

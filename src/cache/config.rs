@@ -330,18 +330,20 @@ pub struct CacheConfig {
     /// `None`.
     #[serde(deserialize_with = "input::optional_bytes")]
     pub max_memory: Option<u64>,
-    /// Whether a node outside the [majority](crate::guide::cache#network-splits-and-pauses) refuses writes, with
-    /// [`CacheError::NoQuorum`]. Once all nodes have it set, a network split loses no acknowledged `Sync` write or
-    /// atomic operation. A rolling restart can change it.
+    /// Whether a node outside the [majority](crate::guide::cache#network-splits-and-pauses) refuses writes, and all reads
+    /// but `Local` ones, with [`CacheError::NoQuorum`]. Once all nodes have it set, a network split loses no acknowledged
+    /// `Sync` write or atomic operation. A rolling restart can change it.
     ///
-    /// Also set [`min_nodes`](crate::MusterBuilder::min_nodes): a node that starts while it is cut off would otherwise
-    /// take itself for the whole cluster. The survivors of crashes can be a minority too. They then wait for
-    /// [`Muster::accept_loss`](crate::Muster::accept_loss).
+    /// A node that reaches none of its seeds is outside the majority, and so can the survivors of crashes be. They wait
+    /// for other nodes, or for [`Muster::accept_loss`](crate::Muster::accept_loss).
     ///
     /// Default: `false`.
     pub require_majority: bool,
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
+    /// True for a cache without data, whose user decides what to do outside the scope's majority.
+    #[serde(skip)]
+    pub(crate) ignores_scope: bool,
 }
 
 impl Default for CacheConfig {
@@ -373,6 +375,7 @@ impl Default for CacheConfig {
             max_memory: None,
             require_majority: false,
             merge_rules: MergeRules::all(),
+            ignores_scope: false,
         }
     }
 }
@@ -699,6 +702,7 @@ impl CacheConfig {
             max_memory,
             require_majority,
             merge_rules: _,
+            ignores_scope: _,
         } = self;
         let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 25] = [
             ("name", name, &other.name),

@@ -67,6 +67,7 @@ mod pairs;
 mod purge;
 mod purged;
 mod slot;
+mod spared;
 mod stamp;
 #[cfg(test)]
 mod tests;
@@ -270,6 +271,8 @@ pub struct Store {
     purge_queue: PurgeQueue,
     /// `None` unless a merge may be due.
     purged_keys: Option<Box<PurgedKeys>>,
+    /// `None` unless this side may lose that merge.
+    spared: Option<Box<spared::Spared>>,
     deadlines: Deadlines,
     /// `None` while nothing is evicted.
     policy: Option<Box<Policy>>,
@@ -292,6 +295,7 @@ impl Store {
             purged_through: None,
             purge_queue: PurgeQueue::default(),
             purged_keys: None,
+            spared: None,
             deadlines: Deadlines::default(),
             policy: config.max_memory.map(|_| Box::default()),
             removals: 0,

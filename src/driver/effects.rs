@@ -161,6 +161,7 @@ impl Driver {
             (lost > 0).then_some(Event::Lagged(lost)).into_iter().chain(events.into_iter().map(Event::from))
         });
         for (peer, missing) in partitioned {
+            self.gate.lock().lacks_link = true;
             tracing::warn!(%peer, %missing, "a node in a peer's view is unreachable; flooding broadcasts");
         }
     }

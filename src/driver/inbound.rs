@@ -56,6 +56,7 @@ impl Driver {
         self.calls.handle_timeout(self.now());
         self.update(|node, wire| node.handle_timeout(wire, self.now()));
         self.gap_timers();
+        self.dispute_timer();
         self.majority_timers();
         self.expire_bursts();
         // A transport does not report that a full queue has space again.

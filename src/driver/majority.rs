@@ -14,7 +14,7 @@ use super::events::Event;
 use super::readiness::Reason;
 use super::session::Session;
 use crate::majority::{Departures, Fate, StableView};
-use crate::node::{Settings, Status};
+use crate::node::{Published, Settings, Status};
 use crate::sync::Mutex;
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -27,6 +27,8 @@ const REPLACED_AFTER: Duration = Duration::from_secs(3600);
 /// The scope's stable view, with flags that keep its lock off the path of a join.
 pub(super) struct Majority {
     stable: Mutex<StableView>,
+    /// True from a start at which no seed answered, until this node meets another.
+    started_alone: AtomicBool,
     lost: AtomicBool,
     /// True while some absent peer must not be presumed dead.
     cut_off: AtomicBool,
@@ -39,6 +41,7 @@ impl Majority {
         let stable = Mutex::new(StableView::new(settings.tombstone_ttl));
         Self {
             stable,
+            started_alone: AtomicBool::new(false),
             lost: AtomicBool::new(false),
             cut_off: AtomicBool::new(false),
             shared: AtomicU64::new(0),
@@ -53,29 +56,66 @@ impl Majority {
     pub(super) fn is_cut_off(&self) -> bool {
         self.cut_off.load(Ordering::Acquire)
     }
-}
 
-/// Returns the reason why a node with this view is outside the majority, if it is.
-fn minority(stable: &StableView) -> Option<Reason> {
-    let (present, needed) = stable.minority().filter(|_| stable.was_agreed())?;
-    Some(Reason::Minority {
-        present,
-        needed,
-        absent: stable.absent().map(|(peer, _)| peer.clone()).collect(),
-    })
+    /// Returns the reason why a node with this view is outside the majority, if it is.
+    fn reason(&self, stable: &StableView) -> Option<Reason> {
+        if self.started_alone.load(Ordering::Acquire) {
+            return Some(Reason::StartedAlone);
+        }
+        let (present, needed) = stable.minority().filter(|_| stable.was_agreed())?;
+        Some(Reason::Minority {
+            present,
+            needed,
+            absent: stable.absent().map(|(peer, _)| peer.clone()).collect(),
+        })
+    }
 }
 
 impl Driver {
     /// Returns the reason why this node is outside the majority, if it is.
     pub(crate) fn minority(&self) -> Option<Reason> {
-        minority(&self.majority.stable.lock())
+        self.majority.reason(&self.majority.stable.lock())
     }
 
-    /// Returns `true` if a former member of the current view may still be running, and has not been given up.
+    pub(super) fn started_alone(&self) {
+        self.majority.started_alone.store(true, Ordering::Release);
+    }
+
+    /// Returns the current view, and this node's side in that view.
+    #[cfg(feature = "cache")]
+    pub(crate) fn view_and_side(&self) -> (Arc<Published>, crate::majority::Side) {
+        let mut stable = self.majority.stable.lock();
+        let published = self.follow_view(&mut stable);
+        let (minority, absent) = match self.majority.reason(&stable).filter(|_| !self.is_stopped()) {
+            Some(Reason::Minority { present, needed, absent }) => (Some((present, needed)), absent),
+            other => (other.map(|_| (1, 2)), Vec::new()),
+        };
+        let (disputed, joined_in_dispute) = (!stable.is_agreed(), self.is_past_waiting());
+        (published, crate::majority::Side { disputed, joined_in_dispute, minority, absent })
+    }
+
+    /// Gives the stable view the current view, and returns that.
+    fn follow_view(&self, stable: &mut StableView) -> Arc<Published> {
+        let published = self.node.published();
+        let view: BTreeSet<Peer> = published.view.peers().cloned().collect();
+        // A goodbye precedes the view change.
+        let mut members = view.clone();
+        stable.with_fate(Fate::Ended).for_each(|peer| _ = members.remove(peer));
+        let (agreed, is_past_waiting) = (self.status_of(&published) == Status::Ready, self.is_past_waiting());
+        stable.handle_agreement(agreed, is_past_waiting);
+        stable.handle_members(&view, &members, self.now());
+        if view.len() > 1 {
+            self.majority.started_alone.store(false, Ordering::Release);
+        }
+        published
+    }
+
+    /// Returns `true` if a seed or a former member of the view may still be running, and has not been given up.
     #[cfg(feature = "cache")]
     pub(crate) fn misses_nodes(&self) -> bool {
-        self.update_majority(|_| {});
-        self.majority.absent().iter().any(|peer| !self.gaps.is_dead(peer))
+        self.follow_view(&mut self.majority.stable.lock());
+        self.majority.started_alone.load(Ordering::Acquire)
+            || self.majority.absent().iter().any(|peer| !self.gaps.is_dead(peer))
     }
 
     /// Gives the stable view an input and then the current view, and reports a change of sides.
@@ -84,15 +124,9 @@ impl Driver {
         self.events.publish_all(|| {
             let mut stable = self.majority.stable.lock();
             input(&mut stable);
-            let published = self.node.published();
-            let view: BTreeSet<Peer> = published.view.peers().cloned().collect();
-            // A goodbye precedes the view change.
-            let mut members = view.clone();
-            stable.with_fate(Fate::Ended).for_each(|peer| _ = members.remove(peer));
-            stable.handle_agreement(self.status_of(&published) == Status::Ready);
-            stable.handle_members(&view, &members, self.now());
+            self.follow_view(&mut stable);
             // A node that stops loses all its peers.
-            let reason = minority(&stable).filter(|_| !self.is_stopped());
+            let reason = self.majority.reason(&stable).filter(|_| !self.is_stopped());
             let lost = reason.is_some();
             // The nodes disagree for as long as one of them reaches an absent peer.
             let may_run = |peer: &&Peer| lost || (!stable.is_agreed() && self.gaps.has_vanished(peer));
@@ -104,10 +138,14 @@ impl Driver {
             changed.then_some(if lost { Event::MajorityLost { absent } } else { Event::MajorityRegained })
         });
         let (scope, node) = (&self.scope, &self.node.me().node);
-        match change {
+        match &change {
+            // The transport has warned, with the seeds.
+            Some(Some(Reason::StartedAlone)) | None => {}
             Some(Some(reason)) => tracing::warn!(scope, %node, %reason, "possible network split"),
             Some(None) => tracing::info!(scope, %node, "this node is in the majority again"),
-            None => {}
+        }
+        if change.is_some() {
+            self.extensions().for_each(|extension| extension.view_changed(self));
         }
     }
 
@@ -134,6 +172,7 @@ impl Driver {
 
     /// Makes this side the majority, in the scope and in every cache.
     pub(crate) fn accept_loss(self: &Arc<Self>) {
+        self.majority.started_alone.store(false, Ordering::Release);
         self.give_up(StableView::give_up_absent);
         self.extensions().for_each(|extension| extension.accept_loss(self));
     }

@@ -22,6 +22,7 @@ enum Input {
     Problem(Option<Problem>),
     Refused,
     Discovering,
+    StartedAlone,
     Settled,
     Frame(Peer, Frame),
     /// The number of the peer's broadcast frames that did not fit the buffer.
@@ -127,6 +128,7 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
         Input::Down(peer) => driver.peer_down(&peer),
         Input::Refused => driver.stats.links_refused.add(1),
         Input::Discovering => driver.gate.lock().expects_discovery = true,
+        Input::StartedAlone => driver.started_alone(),
         Input::Settled => driver.discovery_settled(),
         Input::Frame(peer, frame) => driver.frames(&peer, [frame]),
         Input::Missed(peer, count) => driver.missed_data(&peer, count),
@@ -168,6 +170,10 @@ impl Receiver for Port {
 
     fn discovery_started(&self) {
         self.take(Input::Discovering);
+    }
+
+    fn started_alone(&self) {
+        self.take(Input::StartedAlone);
     }
 
     fn discovery_settled(&self) {

@@ -5,6 +5,7 @@
 //! the core, so joins and broadcasts keep working.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
 
@@ -13,7 +14,11 @@ use crate::delivery::ClosedReason;
 use crate::node::{Published, Status};
 use crate::transport::Problem;
 use crate::types::Peer;
-use crate::view::{Standing, View};
+use crate::view::{Standing, View, ViewHash};
+
+/// The heartbeat intervals after which a disagreement about the view counts as lasting. Peers that disagree send their
+/// views after two.
+const DISPUTE_HEARTBEATS: u32 = 4;
 
 /// A reason why a node is not ready, or why a check of [`Health`](crate::Health) fails.
 ///
@@ -106,6 +111,9 @@ pub enum Reason {
         /// The nodes that have vanished without a goodbye.
         absent: Vec<Peer>,
     },
+    /// This node has met no other, although it has seeds. It may have started on the smaller side of a split.
+    #[error("no seed has answered since this node started")]
+    StartedAlone,
 }
 
 fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
@@ -122,6 +130,12 @@ pub(super) struct Gate {
     /// two nodes that start together could otherwise agree on a view before either has met the running
     /// cluster.
     pub(super) expects_discovery: bool,
+    /// The view on which the nodes disagree, and since when.
+    dispute: Option<(ViewHash, Duration)>,
+    /// True if a peer has named a node that this one does not reach, since they last agreed.
+    pub(super) lacks_link: bool,
+    /// See [`Driver::is_past_waiting`].
+    past_waiting: bool,
 }
 
 impl Driver {
@@ -131,11 +145,38 @@ impl Driver {
             return published.status;
         }
         let mut gate = self.gate.lock();
+        (gate.dispute, gate.lacks_link, gate.past_waiting) = (None, false, false);
         let discovered = published.settled || !gate.expects_discovery;
         let joined = gate.started || (discovered && published.view.len() >= self.config.min_nodes);
         let ready = joined && gate.problem.is_none();
         gate.started |= ready;
         if ready { Status::Ready } else { Status::Converging }
+    }
+
+    /// Returns `true` if the nodes keep disagreeing about the view, although this one reaches them all. A link between
+    /// two others is then broken, and waiting for the agreement cannot help.
+    pub(crate) fn is_past_waiting(&self) -> bool {
+        self.gate.lock().past_waiting
+    }
+
+    /// Lets a node that [is past waiting](Driver::is_past_waiting) serve.
+    pub(super) fn dispute_timer(&self) {
+        let (published, now) = (self.node.published(), self.now());
+        if published.status == Status::Ready || !published.settled || published.superseded {
+            return;
+        }
+        let mut gate = self.gate.lock();
+        gate.dispute.take_if(|(view, _)| *view != published.hash);
+        let (_, since) = *gate.dispute.get_or_insert((published.hash, now));
+        let has_lasted = now >= since + self.config.heartbeat_interval * DISPUTE_HEARTBEATS;
+        let has_nodes = gate.started || published.view.len() >= self.config.min_nodes;
+        let past_waiting = has_lasted && has_nodes && !gate.lacks_link && gate.problem.is_none();
+        gate.started |= past_waiting;
+        let changed = std::mem::replace(&mut gate.past_waiting, past_waiting) != past_waiting;
+        drop(gate);
+        if changed {
+            self.publish_change();
+        }
     }
 
     /// Returns the reasons why this node cannot take part in the cluster. A view change is not one of them.

@@ -103,7 +103,7 @@ impl ServiceConfig {
     /// Returns the options of the empty cache whose participants are the serving nodes.
     pub(super) fn cache_config(&self) -> CacheConfig {
         // Without `require_majority`, both ends of a cut link would drop each other from the voters.
-        CacheConfig::new(control_name(&self.name))
+        CacheConfig { ignores_scope: true, ..CacheConfig::new(control_name(&self.name)) }
             .partitions(self.partitions)
             .max_record_len(1 << 10)
             .require_majority(true)

@@ -15,11 +15,12 @@ use crate::node::Status;
 pub struct Health {
     /// For a liveness probe. Fails only once the scope has stopped.
     pub live: Check,
-    /// For a load balancer. Passes once the node has been ready, until it drains, stops, loses its name or its
+    /// For a load balancer. Passes once the node has joined, until it drains, stops, loses its name or its
     /// transport goes offline. Another node's start, drain or death does not fail it.
     pub serving: Check,
     /// For a startup probe. Passes when the node is serving, the cluster is stable, and every cache has finished the
-    /// hand-overs that it can finish. Unlike `safe_to_restart`, it does not wait for more nodes or for an operator.
+    /// hand-overs that it can finish. Unlike `safe_to_restart`, it does not wait for more nodes, for an operator
+    /// or for a broken link between two other nodes.
     /// It covers only the caches and histories that are open, so open them before you answer the probe.
     pub started: Check,
     /// For a rollout. Passes when the cluster is stable and every cache is fully replicated on its assigned
@@ -104,6 +105,7 @@ pub(crate) fn health(driver: &Driver) -> Health {
         }
     }
     let mut started = if published.draining { serving.clone() } else { restart.clone() };
+    started.retain(|reason| *reason != Reason::ViewChange || !driver.is_past_waiting());
     driver.extensions().for_each(|extension| extension.check_started(driver, &mut started));
     driver.extensions().for_each(|extension| extension.check_restart(driver, &mut restart));
     Health {

@@ -298,6 +298,9 @@ pub trait Receiver: Send + Sync + 'static {
     /// Reports that initial discovery has begun, and promises that [`Receiver::discovery_settled`] follows.
     /// The node is then not ready before that report, even if it has peers.
     fn discovery_started(&self) {}
+    /// Reports, before [`Receiver::discovery_settled`], that other nodes or seeds are known and none has answered. The
+    /// node is then outside the [majority](crate::guide::operations#network-splits) until it meets another.
+    fn started_alone(&self) {}
     /// Reports that initial discovery is complete: every known address has been tried. If none answered, the
     /// transport should first retry them for [`Inbound::singleton_timeout`].
     fn discovery_settled(&self);
@@ -410,6 +413,11 @@ impl Inbound {
     /// Reports that initial discovery has begun. See [`Receiver::discovery_started`].
     pub fn discovery_started(&self) {
         self.report(|receiver| receiver.discovery_started());
+    }
+
+    /// Reports that no seed has answered. See [`Receiver::started_alone`].
+    pub fn started_alone(&self) {
+        self.report(|receiver| receiver.started_alone());
     }
 
     /// Reports that initial discovery is complete. See [`Receiver::discovery_settled`].

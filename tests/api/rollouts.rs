@@ -88,6 +88,32 @@ async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
     assert_eq!(count_keys(set.cache(2, "triples")).await, KEYS);
 }
 
+// Catches: a new pod that waits for an agreement which only the replacement of an old pod can bring
+#[tokio::test(start_paused = true)]
+async fn a_rollout_passes_a_broken_link_between_two_old_pods() {
+    let caches = [config("pairs"), config("triples").replicas(3), config("majority").require_majority(true)];
+    let caches = caches.map(|cache| cache.partitions(4));
+    for (replicas, ends) in [(3, [0, 1]), (4, [0, 2])] {
+        let mut manifest = Manifest { replicas, ..Manifest::from_guide() };
+        manifest.startup.failure_threshold = 70;
+        let mut set = cold_start(manifest, &caches).await.unwrap();
+        for cache in &caches {
+            fill(set.cache(0, &cache.name), "value").await;
+        }
+        set.break_link(ends);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(set.apply(|_| {}).await, Ok(()), "{replicas} {ends:?}");
+        for cache in &caches {
+            assert_eq!(
+                count_keys(set.cache(0, &cache.name)).await,
+                KEYS,
+                "{} {replicas} {ends:?}",
+                cache.name
+            );
+        }
+    }
+}
+
 /// Rolls a cache whose transfer outlasts the drain's timeout, and returns the number of keys that remain.
 async fn keys_after_a_slow_rollout(manifest: Manifest) -> i64 {
     let mut set = cold_start(manifest, &[config("large").transfer_rate(64 << 10)]).await.unwrap();

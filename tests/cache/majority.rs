@@ -2,14 +2,15 @@
 //!
 //! Each test cuts off every node in turn, because the nodes' epochs start from their incarnations.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, Record};
+use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, Record, Table};
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, Reason, record};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::*;
 use crate::support::*;
@@ -194,7 +195,7 @@ async fn a_node_that_has_started_alone_is_the_minority() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn require_majority_refuses_the_minoritys_writes_until_the_heal() {
+async fn require_majority_refuses_the_minoritys_calls_until_the_heal() {
     for cut_off in 0..3 {
         let split = Split::prepare(config().require_majority(true), cut_off).await;
         split.cut().await;
@@ -203,6 +204,10 @@ async fn require_majority_refuses_the_minoritys_writes_until_the_heal() {
         for key in 0..KEYS {
             let error = split.minority.put(user(key, "alone")).await.unwrap_err();
             assert_eq!((error.applied(), error), (Applied::No, CacheError::NoQuorum { got: 1, need: 2 }));
+            assert_eq!(
+                split.minority.get_key(format!("user:{key}")).await.err(),
+                Some(CacheError::NoQuorum { got: 1, need: 2 })
+            );
         }
         heal(&split.network, &split.nodes, &split.all).await;
         assert_eq!(count_readable(&split.minority, KEYS, "new").await, KEYS);
@@ -323,4 +328,111 @@ async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {
     let (report, ()) = tokio::join!(split.nodes[0].graceful_shutdown(WATCHDOG), heal);
     assert!(report.unwrap().discarded_caches.is_empty() && !written.is_empty());
     assert_eq!(count_readable(&split.majority, KEYS, "alone").await, written.len());
+}
+
+// Catches: a minority that purges its tombstones by age, so that the merge restores the records; one that keeps them all
+#[tokio::test(start_paused = true)]
+async fn the_minoritys_deletes_outlast_a_split_that_is_longer_than_tombstone_ttl() {
+    for table in [Table::Set, Table::Bag] {
+        let config = config().partitions(8).table(table).tombstone_ttl(Duration::from_secs(2));
+        let split = Split::prepare(config, 2).await;
+        split.cut().await;
+        let (minority, deleted) = (&split.minority, split.held_by_minority(0..KEYS));
+        for key in &deleted {
+            if key % 2 == 0 {
+                minority.put(user(*key, "old")).await.unwrap();
+                sleep(Duration::from_millis(500)).await;
+            }
+            match key % 3 {
+                0 => minority.delete(&user(*key, "old")).await.unwrap(),
+                _ => minority.delete_key(format!("user:{key}")).await.unwrap(),
+            };
+        }
+        let bytes = |cache: &Cache| partitions(cache).map(|status| status.bytes).sum::<u64>();
+        let needed = bytes(minority);
+        for key in split.held_by_minority(1000..1200) {
+            minority.put(user(key, "brief")).await.unwrap();
+            minority.delete(&user(key, "brief")).await.unwrap();
+        }
+        sleep(Duration::from_secs(20)).await;
+        assert!(deleted.len() > 3 && bytes(minority) <= needed, "{table:?}");
+        heal(&split.network, &split.nodes, &split.all).await;
+        assert_eq!(count_readable(&split.majority, KEYS, "old").await, KEYS - deleted.len(), "{table:?}");
+        let is_purged = |cache| partitions(cache).all(|status| status.records > 0 || status.bytes == 0);
+        eventually("the tombstones are purged", || split.all.iter().all(is_purged)).await;
+    }
+}
+
+// Catches: a restarted node that takes itself for the whole cluster although no seed has answered
+#[tokio::test(start_paused = true)]
+async fn require_majority_refuses_writes_on_a_node_that_restarts_while_it_is_cut_off() {
+    let strict = config().partitions(8).require_majority(true);
+    let Split { network, mut nodes, mut all, .. } = Split::prepare(strict.clone(), 0).await;
+    split(&network, &nodes, &["a"], &["b", "c"]).await;
+    nodes[0].shutdown().await;
+    nodes[0] = start(&network, "a").await;
+    all[0] = open(&nodes[0], &strict).await;
+    nodes[0].until_ready(WATCHDOG).await.unwrap();
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(all[0].put(user(0, "alone")).await, Err(CacheError::NoQuorum { got: 1, need: 2 }));
+    assert!(nodes[0].health().started.ok && !nodes[0].health().majority.ok);
+    heal(&network, &nodes, &all).await;
+    assert_eq!(count_readable(&all[0], KEYS, "old").await, KEYS);
+    assert!(nodes[0].health().majority.ok);
+
+    // A node without seeds is a cluster of one.
+    let only = start(&Network::new(), "a").await;
+    open(&only, &strict).await.put(user(0, "only")).await.unwrap();
+}
+
+// Catches: a cache that counts only the nodes that it has met, although the other side can open it too
+#[tokio::test(start_paused = true)]
+async fn a_cache_that_each_side_opens_by_itself_belongs_to_the_majority() {
+    for (strict, opens_before_the_cut) in [(true, false), (true, true), (false, false)] {
+        let (network, config) = (Network::new(), config().partitions(4).require_majority(strict));
+        let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
+        let early = if opens_before_the_cut { open_all(&nodes[..2], &config).await } else { Vec::new() };
+        split(&network, &nodes, &["a", "b"], &["c", "d", "e"]).await;
+        let mut all = open_all(&nodes[2..], &config).await;
+        fill(&all[0], KEYS, "majority").await;
+        all.extend(early);
+        for node in nodes[..2].iter().filter(|_| !opens_before_the_cut) {
+            all.push(open(node, &config).await);
+        }
+        sleep(Duration::from_secs(2)).await;
+        for key in 0..KEYS {
+            let refused = strict.then_some(CacheError::NoQuorum { got: 2, need: 3 });
+            assert_eq!(all[3].put(user(key, "minority")).await.err(), refused);
+        }
+        heal(&network, &nodes, &all).await;
+        assert_eq!(count_readable(&all[3], KEYS, "majority").await, KEYS, "{strict}");
+    }
+}
+
+// Catches: two owners that both continue a partition, each in a majority; giving up a node that others still reach
+#[tokio::test(start_paused = true)]
+async fn one_broken_link_loses_no_acknowledged_increment() {
+    for (replicas, ends) in [(2, ["a", "b"]), (2, ["b", "c"]), (1, ["a", "c"])] {
+        let split = Split::prepare(config().partitions(8).replicas(replicas), 0).await;
+        let count = |cache: Cache, key: i64| async move {
+            let (cache, mut acknowledged) = (with_timeout(&cache, Duration::from_millis(500)), Vec::new());
+            let end = Instant::now() + Duration::from_secs(20);
+            while Instant::now() < end {
+                let sum = cache.increment(key, 1).await;
+                acknowledged.extend(sum.ok().map(|sum| (key, sum)));
+                sleep(Duration::from_millis(100)).await;
+            }
+            acknowledged
+        };
+        let callers = split.all.iter().flat_map(|cache| (0..12).map(|key| count(cache.clone(), key)));
+        let callers: tokio::task::JoinSet<_> = callers.collect();
+        split.network.cut(ends[0], ends[1]);
+        let acknowledged = callers.join_all().await.concat();
+        let distinct: BTreeSet<&(i64, i64)> = acknowledged.iter().collect();
+        assert!(distinct.len() > 2000 && distinct.len() == acknowledged.len(), "{replicas} {ends:?}");
+        heal(&split.network, &split.nodes, &split.all).await;
+        for (key, sum) in BTreeMap::from_iter(distinct.into_iter().copied()) {
+            assert!(split.majority.increment(key, 1).await.unwrap() > sum, "{replicas} {ends:?}");
+        }
+    }
 }

@@ -22,6 +22,8 @@ const SHARED: std::ops::Range<i64> = 0..8;
 const ONCE: std::ops::Range<i64> = 100..140;
 /// Counters that only a lone cut-off node increments, also through the heal.
 const OWN: std::ops::Range<i64> = 200..208;
+/// Keys that only a lone cut-off node deletes.
+const DELETED: std::ops::Range<i64> = 300..308;
 /// The minority's increment of a shared counter.
 const HIGH: i64 = 1 << 32;
 
@@ -49,7 +51,7 @@ struct Run {
     counts: BTreeMap<(i64, i64), Count>,
     /// The keys of `ONCE` that the majority has yet to write.
     unwritten: Vec<i64>,
-    /// The results of the majority's acknowledged writes to them.
+    /// The results of the majority's acknowledged writes to them, and of the deletes of `DELETED`.
     written: BTreeMap<i64, Option<i64>>,
     /// The latest value read of each key.
     read: BTreeMap<i64, Option<i64>>,
@@ -145,11 +147,13 @@ impl Run {
             }
         }
         self.read.clear();
-        for key in SHARED.chain(ONCE).chain(OWN) {
+        for key in SHARED.chain(ONCE).chain(OWN).chain(DELETED) {
             self.begin(0, key, KeyOp::Get, ms(4000))?;
         }
         self.wait(ms(4100))?;
-        if !self.cluster.is_stable() || self.read.len() != SHARED.chain(ONCE).chain(OWN).count() {
+        if !self.cluster.is_stable()
+            || self.read.len() != SHARED.chain(ONCE).chain(OWN).chain(DELETED).count()
+        {
             return Err(Violation::new("convergence", self.cluster.describe()));
         }
         self.cluster.compare_replicas()?;
@@ -161,11 +165,7 @@ impl Run {
             }
         }
         for (key, value) in self.written.iter().filter(|(key, value)| self.read[*key] != **value) {
-            self.wrong.push((
-                *key,
-                "majority",
-                format!("{:?} instead of the majority's {value:?}", self.read[key]),
-            ));
+            self.wrong.push((*key, "majority", format!("{:?} instead of {value:?}", self.read[key])));
         }
         Ok(())
     }
@@ -212,20 +212,32 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         read: BTreeMap::new(),
         wrong: Vec::new(),
     };
-    ONCE.into_iter().try_for_each(|key| run.begin(0, key, KeyOp::Put(0), ms(4000)))?;
+    ONCE.chain(DELETED).try_for_each(|key| run.begin(0, key, KeyOp::Put(0), ms(4000)))?;
     run.wait(ms(1000))?;
     if strict && nodes > 2 {
         // Arbitrary links fail and return, so that several nodes take themselves for the majority.
         for _ in 0..run.random.below(4) {
             let (links, time) = (run.random.next(), run.random.between(200, 4000));
             run.cluster.set_cut(|a, b| links >> (a * 8 + b) & 1 == 1);
-            run.increments_everywhere(ms(time))?;
+            run.increments_everywhere(HIGH, ms(time))?;
         }
         run.cluster.set_cut(|_, _| false);
         run.check_the_end()?;
     }
+    if !strict && nodes == 3 && policy == LossPolicy::Auto && seed % 3 == 1 {
+        // Both ends of one broken link see a majority.
+        let spared = run.random.below(nodes);
+        run.cluster.set_cut(|a, b| a != spared && b != spared);
+        run.increments_everywhere(1, ms(4500))?;
+        run.cluster.set_cut(|_, _| false);
+        run.check_the_end()?;
+    }
     run.cut();
-    let time = run.random.between(5000, 9000);
+    let time = run.random.between(2500, 6500);
+    run.traffic(ms(2500), true, true)?;
+    for key in DELETED.filter(|_| nodes <= 3 && policy == LossPolicy::Auto) {
+        run.begin(run.minority[0], key, KeyOp::Delete, ms(1000))?;
+    }
     run.traffic(ms(time), true, true)?;
     // Between two splits, both sides would execute the minority's increments, which is a conflict.
     run.traffic(ms(1200), false, !splits_again)?;
@@ -262,12 +274,12 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
 
 impl Run {
     /// Increments the shared counters from every node, without reading them.
-    fn increments_everywhere(&mut self, time: Duration) -> Result<(), Violation> {
+    fn increments_everywhere(&mut self, delta: i64, time: Duration) -> Result<(), Violation> {
         let end = self.cluster.now() + time;
         while self.cluster.now() < end {
             let (place, key) =
                 (self.random.below(self.majority.len() + self.minority.len()), self.pick(SHARED));
-            self.begin(place, key, KeyOp::Increment(HIGH), ms(1000))?;
+            self.begin(place, key, KeyOp::Increment(delta), ms(1000))?;
             self.wait(ms(15))?;
         }
         Ok(())

@@ -77,6 +77,11 @@ impl Leases {
         held.into_iter().any(|lease| now < lease.until && lease.applied_index <= applied_index)
     }
 
+    /// Returns the peer's applied Raft index as of its latest grant.
+    pub(crate) fn applied_by(&self, peer: &Peer) -> Option<u64> {
+        Some(self.held.get(peer)?.back()?.applied_index)
+    }
+
     /// Records that requests were sent, and schedules the next ones.
     pub(crate) fn schedule_renewal(&mut self, now: Duration) {
         self.next_renewal = Some(now + RENEW_INTERVAL);

@@ -29,7 +29,6 @@ use crate::cache::{
 };
 use crate::driver::Driver;
 use crate::muster::FOREVER;
-use crate::node::Status;
 use crate::sync::{Mutex, MutexGuard};
 use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
@@ -165,11 +164,10 @@ impl ShardState {
     /// Passes the current view to the node. It is read under the shard's lock, so that an older view cannot
     /// follow a newer one.
     fn read_view(&mut self, driver: &Driver) {
-        let (members, settled, agreed) = driver.node.with_published(|published| {
-            let members: Vec<Peer> = published.view.peers().cloned().collect();
-            (members, published.settled, driver.status_of(published) == Status::Ready)
-        });
-        self.node.handle_view_and_agreement(&members, settled, agreed, driver.now());
+        let (published, mut side) = driver.view_and_side();
+        side.minority.take_if(|_| self.node.config().ignores_scope);
+        let members: Vec<Peer> = published.view.peers().cloned().collect();
+        self.node.handle_view_and_side(&members, published.settled, side, driver.now());
     }
 
     /// Passes a message to the node, unless the session with its sender has ended.

@@ -67,13 +67,13 @@ impl CacheNode {
                 .replicas
                 .iter()
                 .all(|replica| replica.config().is_some_and(|known| all_live(&known.owners)));
+        // Two nodes that only cannot reach each other must not give each other up.
+        let may = self.stable.has_majority() && self.stable.is_agreed();
         if self.config.require_majority {
-            // Two nodes that only cannot reach each other must not both drop the other from the voters.
-            let may = self.stable.has_majority() && self.stable.is_agreed();
             let has_nominated = self.stable.nominate_overdue(may, now);
             self.follow_nominations(has_nominated);
         } else {
-            let given_up = self.stable.handle_timeout(self.stable.has_majority() || recovered, now);
+            let given_up = self.stable.handle_timeout(may || (recovered && !self.stable.has_majority()), now);
             if !given_up.is_empty() {
                 self.share_departures(None, &given_up);
             }

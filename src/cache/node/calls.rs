@@ -235,7 +235,8 @@ impl CacheNode {
         }
         let (is_write, read_mode) = (pending.is_write(), pending.options.read_mode);
         let new_feature = pending.operation.new_feature();
-        if is_write && let Err(error) = check_majority(self.context(now).base) {
+        let promises_latest = is_write || (read_mode != ReadMode::Local && !self.is_strong());
+        if promises_latest && let Err(error) = check_majority(self.context(now).base) {
             self.finish_reconciled(id, Err(error));
             return;
         }

@@ -104,6 +104,7 @@ impl CacheNode {
             returning,
             voters: self.stable.voters(),
             minority: self.stable.minority(),
+            outside: self.stable.minority().or_else(|| self.stable.minority_of_scope(&self.side)),
             has_joined: self.stable.was_agreed(),
             all_rank_sides: self.support(Capability::CacheSplits).lacking.is_empty(),
         };

@@ -55,7 +55,7 @@ use super::replica::{Budget, CacheEvent, Context, Coverage, Members, Mutation, O
 use super::store::Store;
 use super::term::{EncodedTerm, Record};
 use super::version::Version;
-use crate::majority::StableView;
+use crate::majority::{Side, StableView};
 use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
@@ -120,6 +120,7 @@ pub struct CacheNode {
     draining: bool,
     peers: Peers,
     stable: StableView,
+    side: Side,
     members: Members,
     /// The nodes from which `wanted` was last computed.
     ring: Vec<NodeId>,
@@ -192,6 +193,7 @@ impl CacheNode {
             strong,
             peers: Peers::new(me.clone(), shard.of, opened as u32),
             stable: StableView::new(config.loss_grace),
+            side: Side::default(),
             members,
             ring: Vec::new(),
             replicas,
@@ -312,7 +314,10 @@ impl CacheNode {
         let replica = self.replica(partition)?;
         let may = match read_mode {
             // A `Strong` primary also needs unexpired leases, which cannot be checked without the time.
-            ReadMode::Primary => replica.serving().is_some() && !replica.is_strong(),
+            ReadMode::Primary => {
+                let is_refused = self.config.require_majority && self.members.outside.is_some();
+                replica.serving().is_some() && !replica.is_strong() && !is_refused
+            }
             ReadMode::Local => {
                 replica.serving().is_some()
                     || (replica.is_active() && replica.end() >= self.own_write(partition))
@@ -401,18 +406,20 @@ impl CacheNode {
     /// `settled` is `false` while a newly started node is still discovering its peers. Until then, the node
     /// does not start any partition empty.
     pub fn handle_view(&mut self, members: &[Peer], settled: bool, now: Duration) {
-        self.handle_view_and_agreement(members, settled, true, now);
+        self.handle_view_and_side(members, settled, Side::default(), now);
     }
 
-    /// Like [`CacheNode::handle_view`]. `agreed` is `false` unless all members are known to have the same view.
-    pub(crate) fn handle_view_and_agreement(
+    /// Like [`CacheNode::handle_view`], with what the scope knows of a split.
+    pub(crate) fn handle_view_and_side(
         &mut self,
         members: &[Peer],
         settled: bool,
-        agreed: bool,
+        side: Side,
         now: Duration,
     ) {
-        if !self.closed && (self.stable.handle_agreement(agreed) | self.peers.handle_view(members, settled)) {
+        if !self.closed && ((side != self.side) | self.peers.handle_view(members, settled)) {
+            self.stable.handle_agreement(!side.disputed, side.joined_in_dispute);
+            self.side = side;
             self.members_changed(now);
             self.settle(now);
         }

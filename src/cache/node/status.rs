@@ -116,7 +116,7 @@ impl CacheNode {
             }
             WriteMode::Strong => reachable == owners || self.may_change_owners(),
         };
-        let is_outside = config.require_majority && self.members.minority.is_some();
+        let is_outside = config.require_majority && self.members.outside.is_some();
         can_commit && reachable >= config.min_copies && !is_outside && self.outvoted.is_none()
     }
 
@@ -152,6 +152,11 @@ impl CacheNode {
         let may_change_owners = self.may_change_owners();
         let is_moving = |(replica, wanted): &(&Replica, &Vec<Peer>)| {
             let is_placed = self.served_config(replica, &[]).is_some_and(|known| {
+                // The ends of a broken link place the partitions by other rings, and may have too few nodes for a copy.
+                if self.side.joined_in_dispute {
+                    let has_copy = replica.is_active() && known.owners.contains(&self.me);
+                    return has_copy || (!wanted.contains(&self.me) && known.owners.len() >= wanted.len());
+                }
                 known.owners.len() == wanted.len()
                     && wanted.iter().all(|peer| known.owners.contains(peer))
                     && self.is_complete(replica, known, wanted, &[])
@@ -169,7 +174,7 @@ impl CacheNode {
             let (present, majority) = consensus.quorum();
             return consensus.is_viable() && present >= majority;
         }
-        !self.config.require_majority || self.members.minority.is_none()
+        !self.config.require_majority || self.members.outside.is_none()
     }
 
     /// Returns `true` if the shard is closed, or has nothing left to hand over after [`CacheNode::drain`].

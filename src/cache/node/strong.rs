@@ -147,15 +147,25 @@ impl CacheNode {
     }
 
     /// Returns `true` if a drain must wait for the consensus group to do without this node. A leader of release
-    /// 0.1.0 never arranges that. Nor is it needed if all nodes leave, but a missing node may be one that stays.
+    /// 0.1.0 never arranges that. Nor is it needed if all nodes leave, but a missing node may be one that stays, and a
+    /// successor group inherits only the decisions that its founders know.
     pub(super) fn is_needed_as_voter(&self, has_taker: bool) -> bool {
         let is_missing = |voter: &Peer| !self.members.live.contains(voter) && !self.members.has_ended(voter);
         self.strong.as_ref().is_some_and(|strong| strong.needs_me())
-            && (has_taker || self.is_any_absent() || self.voters().iter().any(is_missing))
+            && (has_taker || self.is_any_absent() || self.voters().iter().any(is_missing) || self.is_ahead())
             && self
                 .peers
                 .participants()
                 .all(|peer| self.peers.has(peer, Capability::CacheHeals) != Some(false))
+    }
+
+    /// Returns `true` until every other participant has reported that it has applied as much as this node.
+    fn is_ahead(&self) -> bool {
+        let Some(Strong { consensus, leases, .. }) = self.strong.as_ref().map(|strong| &**strong) else {
+            return false;
+        };
+        let lags = |peer: &Peer| *peer != self.me && leases.applied_by(peer) < Some(consensus.heard());
+        self.draining && self.members.live.iter().any(lags)
     }
 
     /// Returns `true` if the consensus group would lose its majority if one more voter stopped.
@@ -243,6 +253,7 @@ impl CacheNode {
                 if strong.draining_since.is_some_and(|since| since < asked) {
                     strong.drain_confirmed.entry(from.clone()).or_insert(heard);
                     strong.touched = true;
+                    self.changed = true;
                 }
                 // The lease may unblock waiting reads.
                 self.ready.extend(self.pending.waiting());
@@ -295,7 +306,7 @@ impl CacheNode {
     }
 
     /// Requests a lease from every other owner of the partitions that this node leads or has a proposal for.
-    /// A draining node also asks the voters, whose grants confirm the drain.
+    /// A draining node asks all participants, whose grants confirm the drain and report their progress.
     fn ask_for_leases(&mut self, now: Duration) {
         let leads =
             |replica: &&Replica| replica.config().is_some_and(|config| config.epoch.primary == self.me);
@@ -306,9 +317,9 @@ impl CacheNode {
             .iter()
             .flat_map(|strong| strong.consensus.wishes())
             .flat_map(|proposal| &proposal.config.owners);
-        let voters = if self.draining { self.voters() } else { Vec::new() };
+        let all = self.members.live.iter().filter(|_| self.draining);
         let asked: BTreeSet<Peer> =
-            owners.chain(proposed).chain(&voters).filter(|owner| **owner != self.me).cloned().collect();
+            owners.chain(proposed).chain(all).filter(|owner| **owner != self.me).cloned().collect();
         let Some(strong) = &mut self.strong else { return };
         strong.leases.remove_expired(now);
         strong.leases.schedule_renewal(now);

@@ -85,7 +85,7 @@ pub enum CacheEvent {
     /// A replica was not merged completely, because tombstones had been purged on one side of the split.
     ///
     /// Its records that the surviving side may have deleted are reported as [`CacheEvent::Conflict`]. Deletes that
-    /// only it applied, and whose tombstones it has purged, are undone; no other event reports them.
+    /// only it applied are undone if `max_memory` has displaced their tombstones; no other event reports them.
     Discarded {
         /// The partition that was merged.
         partition: PartitionId,

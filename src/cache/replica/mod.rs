@@ -170,7 +170,9 @@ pub(crate) struct Members {
     pub(crate) voters: Voters,
     /// Outside the majority: the number of voters in the view, and the number that a majority needs.
     pub(crate) minority: Option<(usize, usize)>,
-    /// True once this node has been in an agreed view.
+    /// Like `minority`, or else the scope's numbers if it is a minority and the other side may have opened the cache.
+    pub(crate) outside: Option<(usize, usize)>,
+    /// True once this node has joined the cluster.
     pub(crate) has_joined: bool,
     /// True unless a participant runs a release in which versions alone decide a merge.
     pub(crate) all_rank_sides: bool,

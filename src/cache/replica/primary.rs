@@ -497,6 +497,10 @@ impl Replica {
                     self.step_down(ctx);
                 }
             }
+            // The rival may be behind a broken link. Immediate inquiries would let the two depose each other forever.
+            if matches!(self.role, Role::Idle) && !ctx.members.missing.is_empty() {
+                self.back_off(ctx);
+            }
         }
         self.observe_config(config, effective, ctx);
     }

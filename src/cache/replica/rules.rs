@@ -74,6 +74,10 @@ mutations! {
         PurgedDeletesForgotten in SPLITS,
         /// With `require_majority`, a config becomes effective without witnesses.
         UnwitnessedConfig in SPLITS,
+        /// A primary that has replaced an owner behind a broken link commits without witnesses.
+        BothEndsContinue in SPLITS,
+        /// A minority purges its tombstones by their age alone.
+        MinorityPurges in SPLITS,
         /// A primary stores a loaded record although its key was written or deleted during the load.
         InvalidationIgnored in UPKEEP,
         /// A full partition purges tombstones although the other side of a split needs them.

@@ -4,10 +4,11 @@
 //! Both sides may begin epochs, and the later epoch survives. So only the majority takes large steps:
 //!
 //! * **A primary is *contested*** if another node may be continuing its partition: it has replaced a missing owner, or
-//!   is in a minority. It serves as usual, in epochs that count up by one.
+//!   is in a minority. Its epochs count up by one.
 //! * **It asks every member to adopt its config as a *witness*.** Its own view proves nothing, because a node that is
 //!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it skips [`STRIDE`]
-//!   epochs, which no minority catches up with.
+//!   epochs, which no minority catches up with. Until then it commits only if it knows that it is in a minority: the
+//!   two ends of a broken link each see a majority, and the witnesses choose one of them.
 //! * **A new partition is contested too**, until all of several members have adopted it. It then skips
 //!   [`ESTABLISHED`] epochs, and so outranks what a node that starts alone creates later.
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
@@ -22,7 +23,7 @@ use std::time::Duration;
 use super::message::next_counter;
 use super::primary::Leading;
 use super::stream::Phase;
-use super::{Context, Mutation, Replica, Role, initial_counter};
+use super::{Context, Members, Mutation, Replica, Role, initial_counter};
 use crate::cache::config::LossPolicy;
 use crate::cache::error::CacheError;
 use crate::types::Peer;
@@ -54,7 +55,7 @@ pub(super) struct Contest {
 
 /// Fails with `NoQuorum` if the cache requires a majority and this node knows that it is outside it.
 pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
-    match ctx.members.minority.filter(|_| ctx.config.require_majority) {
+    match ctx.members.outside.filter(|_| ctx.config.require_majority) {
         Some((got, need)) => Err(CacheError::NoQuorum { got, need }),
         None => Ok(()),
     }
@@ -62,7 +63,7 @@ pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
 
 /// Returns `true` unless the cache requires a majority, and this node lacks one or is still joining.
 pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
-    !ctx.config.require_majority || (ctx.members.has_joined && ctx.members.minority.is_none())
+    !ctx.config.require_majority || (ctx.members.has_joined && ctx.members.outside.is_none())
 }
 
 /// Returns the peers that have just connected.
@@ -83,9 +84,18 @@ impl Leading {
 
     /// Returns `true` if the config cannot become effective yet for lack of witnesses.
     pub(super) fn lacks_witnesses(&self, ctx: Context<'_>) -> bool {
-        ctx.config.require_majority
-            && !self.is_witnessed(ctx)
-            && !ctx.rules.breaks(Mutation::UnwitnessedConfig)
+        let Members { voters, live, missing, .. } = ctx.members;
+        let sees_majority = || voters.shortfall(|name| live.iter().any(|peer| peer.node == *name)).is_none();
+        let needs_them = match ctx.config.require_majority {
+            true => !ctx.rules.breaks(Mutation::UnwitnessedConfig),
+            false => {
+                self.contest.open
+                    && !missing.is_empty()
+                    && sees_majority()
+                    && !ctx.rules.breaks(Mutation::BothEndsContinue)
+            }
+        };
+        needs_them && !self.is_witnessed(ctx)
     }
 
     /// Returns the members that get a stream whether or not they are to hold a replica.
@@ -156,7 +166,10 @@ impl Replica {
         let (counter, live) = (leading.config.epoch.counter, &ctx.members.live);
         let counter = if leading.is_established(ctx) {
             counter.saturating_add(if ctx.rules.breaks(Mutation::MinorityOutranks) { 0 } else { STRIDE })
-        } else if live.len() > 1 && live.iter().all(|peer| leading.is_adopted_by(peer, ctx)) {
+        } else if ctx.members.outside.is_none()
+            && live.len() > 1
+            && live.iter().all(|peer| leading.is_adopted_by(peer, ctx))
+        {
             initial_counter(ctx).saturating_add(ESTABLISHED)
         } else {
             return false;
@@ -180,12 +193,30 @@ impl Replica {
         returning(ctx).for_each(|(_, arrival)| self.wake_at(arrival.until));
     }
 
-    /// Makes the store remember the deletes that it purges, for as long as another side may have to be merged.
+    pub(super) fn is_contested(&self) -> bool {
+        matches!(&self.role, Role::Leading(leading) if leading.contest.open)
+    }
+
+    /// Returns `true` if this side is the majority and has given the absent nodes up, so that it wins any merge.
+    pub(super) fn has_outlasted(&self, ctx: Context<'_>) -> bool {
+        let members = ctx.members;
+        members.minority.is_none()
+            && members.all_rank_sides
+            && !members.missing.is_empty()
+            && (ctx.config.require_majority || members.missing.is_subset(&members.given_up))
+            && !self.is_contested()
+    }
+
+    /// Makes the store remember the deletes that it purges, for as long as another side may have to be merged. A side
+    /// that has been a minority also keeps the tombstones that the merge needs.
     pub(super) fn remember_purges(&mut self, ctx: Context<'_>) {
         let is_unheard = |peer: &Peer| peer != ctx.me && !ctx.members.can_reach(peer);
         let may_return = || returning(ctx).next().is_some() || ctx.members.live.iter().any(is_unheard);
         let may_merge = || may_return() || self.awaits_position() || self.is_merging();
         let remembers = !ctx.members.missing.is_empty() || (self.store.remembers_purges() && may_merge());
         self.store.remember_purges(remembers.then_some(ctx.members.absence_count));
+        let was_minority = ctx.members.minority.is_some() || self.store.spares_deletes();
+        let spares = remembers && was_minority && !self.has_outlasted(ctx);
+        self.store.spare_deletes(spares && !ctx.rules.breaks(Mutation::MinorityPurges));
     }
 }

@@ -313,7 +313,7 @@ impl Replica {
         }
     }
 
-    fn back_off(&mut self, ctx: Context<'_>) {
+    pub(super) fn back_off(&mut self, ctx: Context<'_>) {
         self.inquiry = None;
         let step = BACK_OFF * (1 << self.attempts.min(5));
         self.attempts = self.attempts.saturating_add(1);

@@ -60,17 +60,11 @@ impl Replica {
     /// While a merge may be due, only a majority that has given the absent nodes up does so. Its deletes win the merge
     /// without their tombstones; those of a minority would be undone.
     pub(super) fn make_room(&mut self, growth: u64, ctx: Context<'_>) {
-        let members = ctx.members;
-        let may_merge = self.store.remembers_purges() || !members.missing.is_empty();
+        let may_merge = self.store.remembers_purges() || !ctx.members.missing.is_empty();
         let divisor = if may_merge { GIVEN_UP_DIVISOR } else { TOMBSTONE_DIVISOR };
         let max = ctx.config.max_partition_bytes;
         let Some(budget) = self.store.exceeded_tombstone_budget(max, divisor, growth) else { return };
-        let has_outlasted = members.minority.is_none()
-            && members.all_rank_sides
-            && !members.missing.is_empty()
-            && (ctx.config.require_majority || members.missing.is_subset(&members.given_up))
-            && !matches!(&self.role, Role::Leading(leading) if leading.contest.open);
-        if (!may_merge || has_outlasted || ctx.rules.breaks(Mutation::NeededTombstonesPurged))
+        if (!may_merge || self.has_outlasted(ctx) || ctx.rules.breaks(Mutation::NeededTombstonesPurged))
             && let Some(all_have) = self.all_have(ctx)
         {
             self.store.purge_down_to(budget, &all_have);
@@ -78,7 +72,7 @@ impl Replica {
     }
 
     /// Frees the memory that holds no record: the tombstones that all owners have, whatever their age, and
-    /// most of the log. A contested primary keeps its users' deletes for the merge, as far as they fit.
+    /// most of the log. A contested primary or a minority keeps its users' deletes for the merge, as far as they fit.
     pub(crate) fn reclaim(&mut self, ctx: Context<'_>) {
         let sent = match &self.role {
             Role::Leading(leading) => {
@@ -88,12 +82,15 @@ impl Replica {
             Role::Following(_) | Role::Idle => None,
         };
         if let Some(all_have) = self.all_have(ctx) {
-            let contested = matches!(&self.role, Role::Leading(leading) if leading.contest.open);
+            let contested = self.is_contested() || self.store.spares_deletes();
             if contested {
                 self.store.purge_evictions(&all_have);
             }
             if !contested || self.has_excess_tombstones(ctx) {
                 self.store.purge(ctx.now, Duration::ZERO, &all_have, usize::MAX);
+            }
+            if self.store.spares_deletes() && self.has_excess_tombstones(ctx) {
+                self.store.purge_down_to(0, &all_have);
             }
         }
         self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));

@@ -72,6 +72,7 @@ impl Store {
 
     fn put(&mut self, record: &Record, version: &Version) -> u64 {
         let Some(key) = encoded_field(record.encoded(), self.key_field) else { return 0 };
+        self.note_overwrite(key, Some(record));
         let slots_before = self.slots.len();
         let stored = if self.table.is_set() {
             let stamp = self.epochs.stamp(version);
@@ -89,6 +90,7 @@ impl Store {
     }
 
     fn delete_key(&mut self, key: &[u8], version: &Version, now: Duration) -> u64 {
+        self.note_overwrite(key, None);
         let deleted = if self.table.is_set() {
             let (stamp, serial) = (self.epochs.stamp(version), self.purge_queue.next_serial());
             self.write_register(key, Slot::Deleted { key: key.into(), stamp, serial }, version)
@@ -105,6 +107,7 @@ impl Store {
         if self.table.is_set() {
             return self.delete_key(key, version, now);
         }
+        self.note_overwrite(key, Some(record));
         let deleted = self
             .write_bag(key, version, |bag, table, ledger| bag.delete_record(record, version, table, ledger));
         let Some((id, removed)) = deleted else { return 0 };

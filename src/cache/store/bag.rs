@@ -89,6 +89,12 @@ impl Bag {
         self.tombstone.is_none() && self.records.is_empty()
     }
 
+    /// Returns the version of the record's tombstone, or else of its first instance.
+    pub(super) fn oldest(&self, record: &Record) -> Option<&Version> {
+        let Instances { tombstone, live } = self.records.get(record)?;
+        tombstone.as_ref().or(live.first().map(|(version, _)| version))
+    }
+
     pub(super) fn contains(&self, record: &Record) -> bool {
         self.records.get(record).is_some_and(|instances| !instances.live.is_empty())
     }

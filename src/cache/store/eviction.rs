@@ -230,6 +230,7 @@ impl Store {
         self.entries_heap_bytes(self.ledger.records, self.ledger.bytes)
             + self.tombstone_heap_bytes()
             + self.purged_keys.as_ref().map_or(0, |keys| keys.heap_bytes())
+            + self.spared.as_ref().map_or(0, |spared| spared.heap_bytes())
             + bags
             + indexes as u64
     }

@@ -112,12 +112,12 @@ impl Store {
     /// Purges the tombstones that are at least `ttl` old and that every owner has, and returns their number.
     ///
     /// `all_have` is the last write that all owners have applied. Tombstones are visited in arrival order, up
-    /// to the first that is not yet due. At most `max` queue entries are visited, which bounds the duration
+    /// to the first that is not yet due. At most `max` queue entries are removed, which bounds the duration
     /// of a call.
     pub fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
-        let mut purged = 0;
-        for _ in 0..max {
-            let Some(queued) = self.purge_queue.queue.front() else { break };
+        let (mut purged, mut removed) = (0, 0);
+        for _ in 0..self.purge_queue.queue.len() {
+            let Some(queued) = self.purge_queue.queue.front().filter(|_| removed < max) else { break };
             let held = queued.is_held(&self.slots);
             let since = Duration::from_nanos(queued.since_nanos);
             let is_old = queued.since_nanos == EVICTED || now.saturating_sub(since) >= ttl;
@@ -126,6 +126,12 @@ impl Store {
                 break;
             }
             let Some(queued) = self.purge_queue.queue.pop_front() else { break };
+            if held && self.is_spared(&queued) {
+                let since_nanos = u64::try_from(now.as_nanos()).unwrap_or(EVICTED);
+                self.purge_queue.queue.push_back(QueuedTombstone { since_nanos, ..queued });
+                continue;
+            }
+            removed += 1;
             if held {
                 self.purge_one(queued);
                 purged += 1;
@@ -134,6 +140,14 @@ impl Store {
         self.purge_queue.shrink();
         self.compact();
         purged
+    }
+
+    fn is_spared(&self, queued: &QueuedTombstone) -> bool {
+        let Some(spared) = self.spared.as_ref().filter(|_| queued.since_nanos != EVICTED) else {
+            return false;
+        };
+        let record = queued.in_bag.as_ref().and_then(|in_bag| in_bag.1.as_ref());
+        spared.covers(&queued.arrived, record.map_or(self.slots.key(queued.slot), |record| record.encoded()))
     }
 
     /// Returns the bytes that tombstones may keep, if they take more. They get at most `max / divisor` of a partition

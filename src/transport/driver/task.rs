@@ -306,6 +306,7 @@ impl<I: Io> Task<I> {
             if settles && !unreachable.is_empty() {
                 let seeds = unreachable.join(", ");
                 tracing::warn!(me = %driver.node, seeds, "no seed answered; starting alone");
+                driver.inbound.started_alone();
             }
         }
         if settles {

@@ -477,7 +477,10 @@ impl Transport for MemoryTransport {
     /// that.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
         let (node, network) = (self.0.node.clone()?, &self.0.network.0);
-        let (end, (alive, known)) = self.0.slot.begin(|_| network.add(&node, inbound))?;
+        let (end, (alive, known)) = self.0.slot.begin(|_| network.add(&node, inbound.clone()))?;
+        if known.is_empty() && network.state.lock().nodes.keys().any(|other| *other != node) {
+            inbound.started_alone();
+        }
         tokio::spawn(driver::run(end.clone(), io::MemoryIo::new(network.clone(), end.clone(), known), alive));
         StartGuard::new(|| network.remove(&end)).started(&end.driver).await
     }

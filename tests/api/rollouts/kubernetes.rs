@@ -105,6 +105,8 @@ pub(super) struct StatefulSet {
     network: Network,
     image: Image,
     slots: Vec<Slot>,
+    /// Two pods that cannot connect, until one of them is replaced.
+    broken_link: Option<[usize; 2]>,
     pub(super) unfinished_drains: usize,
 }
 
@@ -119,7 +121,7 @@ impl StatefulSet {
         // Images are pulled at different speeds.
         let start = |ordinal: usize| Slot::StartsAt(Instant::now() + RESTART_TIME * 3 * ordinal as u32);
         let slots = (0..manifest.replicas).map(start).collect();
-        Self { manifest, network, image: Image::default(), slots, unfinished_drains: 0 }
+        Self { manifest, network, image: Image::default(), slots, broken_link: None, unfinished_drains: 0 }
     }
 
     pub(super) fn muster(&self, ordinal: usize) -> &Muster {
@@ -150,6 +152,11 @@ impl StatefulSet {
         change(&mut self.image);
         self.image.revision += 1;
         self.run().await
+    }
+
+    pub(super) fn break_link(&mut self, ends: [usize; 2]) {
+        self.broken_link = Some(ends);
+        self.network.cut(&name(ends[0]), &name(ends[1]));
     }
 
     pub(super) async fn crash(&mut self, ordinals: &[usize]) {
@@ -223,13 +230,16 @@ impl StatefulSet {
     /// Lets two pods connect once either can resolve the other's name. Their link outlasts the record.
     fn resolve_seeds(&self) {
         for listed in (0..self.slots.len()).filter(|ordinal| self.is_in_dns(*ordinal)) {
-            for other in (0..self.slots.len()).filter(|other| *other != listed) {
+            let is_broken =
+                |other| self.broken_link.is_some_and(|it| it == [listed, other] || it == [other, listed]);
+            for other in (0..self.slots.len()).filter(|other| *other != listed && !is_broken(*other)) {
                 self.network.heal(&name(listed), &name(other));
             }
         }
     }
 
     async fn start(&mut self, ordinal: usize) {
+        self.broken_link.take_if(|ends| ends.contains(&ordinal));
         for other in (0..self.slots.len()).filter(|other| *other != ordinal && !self.is_in_dns(*other)) {
             self.network.cut(&name(ordinal), &name(other));
         }

@@ -62,6 +62,8 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::HigherVersionWins, 2),
     (Mutation::PurgedDeletesForgotten, 2),
     (Mutation::UnwitnessedConfig, 12),
+    (Mutation::BothEndsContinue, 1),
+    (Mutation::MinorityPurges, 2),
 ];
 
 #[test]

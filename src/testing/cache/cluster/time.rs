@@ -4,6 +4,7 @@
 //! The events and timers of a paused node wait, in order, until it resumes.
 
 use super::*;
+use crate::majority::Side;
 
 impl Cluster {
     pub(in crate::testing::cache) fn run_for(&mut self, time: Duration) -> Checked {
@@ -267,7 +268,8 @@ impl Cluster {
             let is_told = others().any(|other| other == at && is_heard(other) && (agreed || !is_same(other)));
             if place == at || (is_told && !self.is_paused(place)) {
                 let (view, settled): (Vec<Peer>, _) = (slot.view.iter().cloned().collect(), slot.settled);
-                self.input(place, |node, now| node.handle_view_and_agreement(&view, settled, agreed, now))?;
+                let side = Side { disputed: !agreed, ..Side::default() };
+                self.input(place, |node, now| node.handle_view_and_side(&view, settled, side.clone(), now))?;
             }
         }
         Ok(())
