@@ -78,6 +78,7 @@ impl Voters {
 
 /// What the scope knows of its side, for a layer that counts only some of its nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches count some of the nodes"))]
 pub(crate) struct Side {
     /// True unless all nodes in the view are known to agree on it.
     pub(crate) disputed: bool,

@@ -436,3 +436,20 @@ async fn one_broken_link_loses_no_acknowledged_increment() {
         }
     }
 }
+
+// Catches: a primary that keeps serving because its successor cannot tell it of the takeover
+#[tokio::test(start_paused = true)]
+async fn a_primary_behind_a_link_that_fails_in_one_direction_serves_nothing_stale() {
+    for (from, to) in [("a", "c"), ("c", "a")] {
+        let split = Split::prepare(config().partitions(8), 0).await;
+        split.network.cut_one_way(from, to);
+        sleep(Duration::from_secs(10)).await;
+        fill(&split.majority, KEYS, "new").await;
+        for cache in split.all.iter().map(|cache| with_timeout(cache, Duration::from_millis(100))) {
+            for key in 0..KEYS {
+                let read = cache.get_key(format!("user:{key}")).await;
+                assert!(read.iter().all(|found| *found == [user(key, "new")]), "{}: {read:?}", name(&cache));
+            }
+        }
+    }
+}

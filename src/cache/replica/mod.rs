@@ -261,6 +261,8 @@ pub(crate) struct Replica {
     awaited_successor: Option<(Peer, Duration)>,
     /// The candidate and the epoch of the last `Known` message, so that it is sent only once.
     notified_candidate: Option<(Peer, Epoch)>,
+    /// A primary that a later config has left out. It may not know that, if it cannot reach its successor.
+    deposed: Option<Peer>,
     /// A promise above the followed epoch, and when to report it to the primary. `Duration::MAX` once it has
     /// been reported.
     stale_promise: Option<(Epoch, Duration)>,
@@ -301,6 +303,7 @@ impl Replica {
             offer: None,
             awaited_successor: None,
             notified_candidate: None,
+            deposed: None,
             stale_promise: None,
             last_stream_id: 0,
             // A reopened cache is the same peer and must not reuse an epoch, so the counter grows with the
@@ -585,6 +588,7 @@ impl Replica {
             Role::Idle | Role::Following(_) => self.advance_takeover(ctx),
         }
         self.report_stale_promise(ctx);
+        self.inform_deposed(ctx);
         self.remember_purges(ctx);
         self.plan_purge(ctx);
         self.acknowledge_if_due(ctx);
@@ -697,6 +701,8 @@ impl Replica {
                 is_new
             }
             _ => {
+                let former = self.config().map(|known| known.epoch.primary.clone());
+                self.deposed = self.deposed.take().or(former).filter(|it| !config.owners.contains(it));
                 self.known = Some(Box::new(KnownConfig { config, effective }));
                 self.attempts = 0;
                 self.retry_at = Duration::ZERO;

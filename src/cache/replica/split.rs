@@ -20,12 +20,13 @@
 
 use std::time::Duration;
 
-use super::message::next_counter;
+use super::message::{ReplicaMessage, next_counter};
 use super::primary::Leading;
 use super::stream::Phase;
 use super::{Context, Members, Mutation, Replica, Role, initial_counter};
 use crate::cache::config::LossPolicy;
 use crate::cache::error::CacheError;
+use crate::transport::Lane;
 use crate::types::Peer;
 
 /// The number of epochs by which the majority gets ahead.
@@ -64,6 +65,15 @@ pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
 /// Returns `true` unless the cache requires a majority, and this node lacks one or is still joining.
 pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
     !ctx.config.require_majority || (ctx.members.has_joined && ctx.members.outside.is_none())
+}
+
+/// Returns `true` if this side is the majority and has given the absent nodes up.
+pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
+    let members = ctx.members;
+    members.minority.is_none()
+        && members.all_rank_sides
+        && !members.missing.is_empty()
+        && (ctx.config.require_majority || members.missing.is_subset(&members.given_up))
 }
 
 /// Returns the peers that have just connected.
@@ -193,18 +203,18 @@ impl Replica {
         returning(ctx).for_each(|(_, arrival)| self.wake_at(arrival.until));
     }
 
-    pub(super) fn is_contested(&self) -> bool {
-        matches!(&self.role, Role::Leading(leading) if leading.contest.open)
+    /// Passes an effective config on to the primary that it has replaced, which would otherwise serve stale reads for as
+    /// long as its link to the successor is broken.
+    pub(super) fn inform_deposed(&mut self, ctx: Context<'_>) {
+        let Some(known) = self.known.as_ref().filter(|known| known.effective) else { return };
+        if let Some(deposed) = self.deposed.take().filter(|peer| ctx.members.can_reach(peer)) {
+            let message = ReplicaMessage::Known { config: known.config.clone(), effective: true };
+            self.send(&deposed, Lane::Control, message);
+        }
     }
 
-    /// Returns `true` if this side is the majority and has given the absent nodes up, so that it wins any merge.
-    pub(super) fn has_outlasted(&self, ctx: Context<'_>) -> bool {
-        let members = ctx.members;
-        members.minority.is_none()
-            && members.all_rank_sides
-            && !members.missing.is_empty()
-            && (ctx.config.require_majority || members.missing.is_subset(&members.given_up))
-            && !self.is_contested()
+    pub(super) fn is_contested(&self) -> bool {
+        matches!(&self.role, Role::Leading(leading) if leading.contest.open)
     }
 
     /// Makes the store remember the deletes that it purges, for as long as another side may have to be merged. A side
@@ -216,7 +226,7 @@ impl Replica {
         let remembers = !ctx.members.missing.is_empty() || (self.store.remembers_purges() && may_merge());
         self.store.remember_purges(remembers.then_some(ctx.members.absence_count));
         let was_minority = ctx.members.minority.is_some() || self.store.spares_deletes();
-        let spares = remembers && was_minority && !self.has_outlasted(ctx);
+        let spares = remembers && was_minority && ctx.members.all_rank_sides && !has_outlasted(ctx);
         self.store.spare_deletes(spares && !ctx.rules.breaks(Mutation::MinorityPurges));
     }
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::split::has_outlasted;
 use super::stream::Phase;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::{Store, TOMBSTONE_DIVISOR};
@@ -64,7 +65,9 @@ impl Replica {
         let divisor = if may_merge { GIVEN_UP_DIVISOR } else { TOMBSTONE_DIVISOR };
         let max = ctx.config.max_partition_bytes;
         let Some(budget) = self.store.exceeded_tombstone_budget(max, divisor, growth) else { return };
-        if (!may_merge || self.has_outlasted(ctx) || ctx.rules.breaks(Mutation::NeededTombstonesPurged))
+        if (!may_merge
+            || (has_outlasted(ctx) && !self.is_contested())
+            || ctx.rules.breaks(Mutation::NeededTombstonesPurged))
             && let Some(all_have) = self.all_have(ctx)
         {
             self.store.purge_down_to(budget, &all_have);

@@ -57,6 +57,14 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     // A tombstone expires once every owner has it and its time to live has passed.
     let ttl = cluster.setup().config.tombstone_ttl;
     if ttl < Duration::from_secs(30) {
+        // A minority keeps some for the merge, until the operator declares the crashed nodes gone.
+        for place in (0..cluster.len()).filter(|place| cluster.is_open(*place)).collect::<Vec<_>>() {
+            cluster.input(place, |node, now| {
+                if node.membership().0.minority.is_some() {
+                    node.give_up_absent(now);
+                }
+            })?;
+        }
         cluster.run_for(2 * ttl + Duration::from_secs(10))?;
         check_between_messages(cluster)?;
         let (tombstones, kept) = cluster.leftovers();

@@ -62,8 +62,8 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::HigherVersionWins, 2),
     (Mutation::PurgedDeletesForgotten, 2),
     (Mutation::UnwitnessedConfig, 12),
-    (Mutation::BothEndsContinue, 1),
-    (Mutation::MinorityPurges, 2),
+    (Mutation::BothEndsContinue, 25),
+    (Mutation::MinorityPurges, 7),
 ];
 
 #[test]

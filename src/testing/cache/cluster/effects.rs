@@ -6,7 +6,11 @@ use super::*;
 
 impl Cluster {
     /// Gives an input to every shard of a node.
-    pub(super) fn input(&mut self, place: usize, act: impl Fn(&mut CacheNode, Duration)) -> Checked {
+    pub(in crate::testing::cache) fn input(
+        &mut self,
+        place: usize,
+        act: impl Fn(&mut CacheNode, Duration),
+    ) -> Checked {
         for shard in 0..self.slots[place].nodes.len() {
             self.input_of(place, shard, &act)?;
         }
