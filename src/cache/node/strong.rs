@@ -161,7 +161,7 @@ impl CacheNode {
 
     /// Returns `true` until every other participant has reported that it has applied as much as this node.
     fn is_ahead(&self) -> bool {
-        let Some(Strong { consensus, leases, .. }) = self.strong.as_ref().map(|strong| &**strong) else {
+        let Some(Strong { consensus, leases, .. }) = self.strong.as_deref() else {
             return false;
         };
         let lags = |peer: &Peer| *peer != self.me && leases.applied_by(peer) < Some(consensus.heard());

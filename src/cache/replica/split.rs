@@ -14,8 +14,8 @@
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
 //!   has reported its position and has been merged. The hold has a deadline, so that it fails no operation.
 //!
-//! With `require_majority` no side continues on its own authority. Every config needs a majority of witnesses to
-//! become effective, and every takeover skips [`STRIDE`] epochs. Takeovers are then ordered like the terms of Raft:
+//! With `require_majority` no side continues on its own authority. Every config needs all members as witnesses, and
+//! they must be a majority. Every takeover skips [`STRIDE`] epochs. Takeovers are then ordered like the terms of Raft:
 //! of two rival configs, the witnesses adopt only one.
 
 use std::time::Duration;
@@ -96,16 +96,16 @@ impl Leading {
     pub(super) fn lacks_witnesses(&self, ctx: Context<'_>) -> bool {
         let Members { voters, live, missing, .. } = ctx.members;
         let sees_majority = || voters.shortfall(|name| live.iter().any(|peer| peer.node == *name)).is_none();
-        let needs_them = match ctx.config.require_majority {
-            true => !ctx.rules.breaks(Mutation::UnwitnessedConfig),
-            false => {
-                self.contest.open
-                    && !missing.is_empty()
-                    && sees_majority()
-                    && !ctx.rules.breaks(Mutation::BothEndsContinue)
-            }
-        };
-        needs_them && !self.is_witnessed(ctx)
+        if ctx.config.require_majority {
+            // A member that has just returned may be the only one that knows what an earlier majority has decided.
+            let has_all = live.iter().all(|peer| self.is_adopted_by(peer, ctx)) && self.is_witnessed(ctx);
+            return !has_all && !ctx.rules.breaks(Mutation::UnwitnessedConfig);
+        }
+        self.contest.open
+            && !missing.is_empty()
+            && sees_majority()
+            && !self.is_witnessed(ctx)
+            && !ctx.rules.breaks(Mutation::BothEndsContinue)
     }
 
     /// Returns the members that get a stream whether or not they are to hold a replica.
