@@ -1,4 +1,4 @@
-//! Waiting for a scope to become ready.
+//! Waiting for a scope to become ready, and for a peer to disconnect.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use crate::driver::ScopeState;
 use crate::driver::readiness::Reason;
 use crate::node::Status;
 use crate::transport::Problem;
+use crate::types::Peer;
 
 /// The error returned by [`Muster::until_ready`] and [`Muster::until`] when the timeout elapses or the scope
 /// stops.
@@ -105,6 +106,28 @@ impl Muster {
             return Ok(());
         }
         Err(self.not_ready(timeout))
+    }
+
+    /// Waits until the link to `peer` that is up at the time of this call goes down, or the scope stops.
+    ///
+    /// The future is ready at once if `peer` is not [connected](Muster::connected). A break that the link survives does
+    /// not end the wait, and a new link does not resume it. Use it to stop waiting for a peer's messages.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only observes state.
+    pub fn until_disconnected(&self, peer: &Peer) -> impl Future<Output = ()> + Send + use<> {
+        let (driver, peer) = (self.driver().clone(), peer.clone());
+        let link = driver.connection_number(&peer);
+        async move {
+            loop {
+                // Created before the checks, so that it sees every later change.
+                let pulse = driver.pulse.notified();
+                if link.is_none() || driver.connection_number(&peer) != link || driver.is_stopped() {
+                    return;
+                }
+                pulse.await;
+            }
+        }
     }
 
     fn not_ready(&self, waited: Duration) -> NotReady {

@@ -143,3 +143,23 @@ async fn a_request_survives_a_break_and_a_graceful_shutdown() {
     assert_eq!(Arc::strong_count(&runs), 1, "a stopped scope drops its handlers");
     assert_eq!(b.serve("x", |_| async { "" }).unwrap_err(), ServeError::Stopped);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_a_disconnect_ends_with_its_link_or_its_scope() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let (waiting, unpolled) = (tokio::spawn(a.until_disconnected(b.peer())), a.until_disconnected(b.peer()));
+    for (outage, ends) in [(SECOND, false), (10 * SECOND, true)] {
+        network.cut("a", "b");
+        sleep(outage).await;
+        network.heal_all();
+        sleep(10 * SECOND).await;
+        assert_eq!((waiting.is_finished(), a.connected().len()), (ends, 1));
+    }
+    let ends = async |wait| tokio::time::timeout(SECOND, wait).await.is_ok();
+    assert!(ends(unpolled).await && ends(a.until_disconnected(a.peer())).await);
+    assert!(!ends(a.until_disconnected(b.peer())).await);
+    let last = a.until_disconnected(b.peer());
+    a.shutdown().await;
+    assert!(ends(last).await);
+}
