@@ -4,14 +4,15 @@ use std::fmt::Debug;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use socketioxide_core::Sid;
 
-use crate::wire::{self, Collect, Frame, Reply};
+use crate::wire::{self, Chunk, Frame};
 
 /// Decodes the input as each kind of message. Each must survive a round trip, and the answers in a chunk must not depend
 /// on where the chunk is cut.
 pub(crate) fn messages(input: &[u8]) -> bool {
-    let reply = round_trip::<Reply>(input);
-    if let Some(Reply::Chunk { bytes, .. }) = &reply {
+    let chunk = round_trip::<Chunk>(input);
+    if let Some(Chunk { bytes, .. }) = &chunk {
         let answers = |cut: usize| {
             let mut buffer = bytes[..cut].to_vec();
             let mut answers = wire::take_answers(&mut buffer)?;
@@ -21,7 +22,7 @@ pub(crate) fn messages(input: &[u8]) -> bool {
         };
         assert_eq!(answers(0), answers(bytes.len() / 2));
     }
-    reply.is_some() | round_trip::<Frame>(input).is_some() | round_trip::<Collect>(input).is_some()
+    chunk.is_some() | round_trip::<Frame>(input).is_some() | round_trip::<Sid>(input).is_some()
 }
 
 fn round_trip<T: Debug + DeserializeOwned + PartialEq + Serialize>(input: &[u8]) -> Option<T> {

@@ -1,7 +1,7 @@
 //! [`MusterAdapter`]: socketioxide's adapter trait for one namespace.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -14,10 +14,12 @@ use socketioxide_core::adapter::{
     Spawnable,
 };
 use socketioxide_core::packet::Packet;
+use tokio::time::Instant;
 
 use crate::call::Call;
 use crate::clients::Clients;
 use crate::cluster::{Shard, group_of};
+use crate::opening::{LastSent, may_have_missed};
 use crate::wire::{self, Answer, Frame, Operation, Payload, Query};
 use crate::{Acks, Cluster, Error, unpoisoned};
 
@@ -27,6 +29,8 @@ pub struct MusterAdapter {
     clients: Arc<Clients>,
     own_group: Group,
     shard_group: Group,
+    /// Set if the namespace is static.
+    last_sent: OnceLock<Arc<LastSent>>,
     /// The membership of `own_group`, once joined. `None` after the namespace has closed.
     membership: Mutex<Option<Option<Membership>>>,
 }
@@ -46,6 +50,9 @@ impl IntoFuture for Init {
         let Self { adapter, publish } = self;
         Box::pin(async move {
             adapter.join().await?;
+            adapter
+                .last_sent
+                .get_or_init(|| adapter.cluster.0.senders.add(adapter.clients.local.path().clone()));
             adapter.cluster.0.open(&adapter.clients, publish);
             Ok(())
         })
@@ -60,11 +67,14 @@ impl Spawnable for Init {
     fn spawn(self) {
         let Self { adapter, publish } = self;
         adapter.clients.dynamic.store(true, Ordering::Relaxed);
+        let opened = Instant::now();
         adapter.cluster.0.open(&adapter.clients, publish);
         // For the operations of servers on which the namespace is static.
         tokio::spawn(async move {
-            if let Err(error) = adapter.join().await {
-                tracing::debug!(%error, "a dynamic namespace has no group of its own");
+            // If a draining node refuses the join, its clients are told when it stops.
+            while matches!(adapter.join().await, Err(Error::Join(error)) if error.is_retryable()) {}
+            if may_have_missed(&adapter.cluster.0, adapter.clients.local.path().clone(), opened).await {
+                adapter.clients.announce_gap();
             }
         });
     }
@@ -85,12 +95,11 @@ impl MusterAdapter {
         drop(membership);
     }
 
-    fn group(&self) -> Group {
-        if self.clients.dynamic.load(Ordering::Relaxed) {
-            self.shard_group.clone()
-        } else {
-            self.own_group.clone()
-        }
+    /// Returns the group for an operation that begins now.
+    fn begin_operation(&self) -> Group {
+        let Some(last_sent) = self.last_sent.get() else { return self.shard_group.clone() };
+        last_sent.record();
+        self.own_group.clone()
     }
 
     fn is_local(&self, options: &BroadcastOptions) -> bool {
@@ -106,7 +115,7 @@ impl MusterAdapter {
         let (namespace, selector) = (self.clients.local.path().clone(), options.clone().into());
         let frame = wire::encode(&Frame { namespace, selector, operation })?;
         // Its own publisher, so that callers share no lock. Broadcasts keep the order in which they start.
-        Ok(self.cluster.0.muster.publisher().publish(self.group(), frame).await?)
+        Ok(self.cluster.0.muster.publisher().publish(self.begin_operation(), frame).await?)
     }
 
     /// Starts a call on the other servers, unless it is local. Their clients have `wait` to answer.
@@ -122,7 +131,9 @@ impl MusterAdapter {
         }
         let (shared, namespace) = (&self.cluster.0, self.clients.local.path().clone());
         let timeout = wait.saturating_add(shared.options.request_timeout);
-        Call::start(&shared.muster, self.group(), namespace, options.clone().into(), query, timeout)
+        shared
+            .calls
+            .start(self.begin_operation(), namespace, options.clone().into(), query, timeout)
             .await
             .map(Some)
     }
@@ -155,6 +166,7 @@ impl CoreAdapter<Emitter> for MusterAdapter {
             cluster: cluster.clone(),
             own_group: group_of(local.path()),
             shard_group: Shard::of(local.path()).group(),
+            last_sent: OnceLock::new(),
             clients: Arc::new(Clients::new(local, &shared.options.on_gap, shared.runtime.clone())),
             membership: Mutex::new(Some(None)),
         }

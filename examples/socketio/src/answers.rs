@@ -1,73 +1,57 @@
-//! The serving side of a call: this server's answers, until the caller has collected them.
+//! The serving side of a call: this server sends its answers to the caller.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{BoxStream, Fuse};
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
+use muster_router::{Muster, NodeId};
 use socketioxide_core::Sid;
-use tokio::task::AbortHandle;
-use tokio::time::{sleep, timeout};
 
-use crate::wire::{self, Answer, Reply};
+use crate::call::{Calls, group_of};
+use crate::wire::{self, Answer, Chunk};
 use crate::{Error, unpoisoned};
 
-/// The longest wait for an answer. It bounds how long a slow client's call occupies the handler's budget.
-const MAX_WAIT: Duration = Duration::from_millis(250);
-
-/// The open calls, by id.
-#[derive(Clone, Default)]
-pub(crate) struct Answers(Arc<Mutex<HashMap<Sid, Entry>>>);
-
-struct Entry {
-    source: Arc<tokio::sync::Mutex<Source>>,
-    expiry: AbortHandle,
-}
-
-struct Source {
-    answers: Fuse<BoxStream<'static, Answer>>,
-    /// The bytes that did not fit in the last chunk.
-    rest: Bytes,
-}
-
-impl Answers {
-    pub(crate) fn insert(&self, id: Sid, lifetime: Duration, answers: BoxStream<'static, Answer>) {
-        let source = Arc::new(Source { answers: answers.fuse(), rest: Bytes::new() }.into());
-        let this = self.clone();
-        let mut entries = unpoisoned(self.0.lock());
-        let expiry = tokio::spawn(sleep(lifetime).map(move |()| this.remove(id))).abort_handle();
-        entries.insert(id, Entry { source, expiry });
-    }
-
-    fn remove(&self, id: Sid) {
-        let entry = unpoisoned(self.0.lock()).remove(&id);
-        if let Some(entry) = entry {
-            entry.expiry.abort();
+impl Calls {
+    /// Notes that call `id` runs here, and returns the future that sends its answers.
+    pub(crate) fn answer(
+        &self,
+        caller: NodeId,
+        id: Sid,
+        lifetime: Duration,
+        answers: BoxStream<'static, Answer>,
+    ) -> impl Future<Output = ()> + use<> {
+        let (muster, running) = (self.muster.clone(), self.running.clone());
+        unpoisoned(running.lock()).insert(id);
+        async move {
+            // The caller notices a failure by the missing last chunk.
+            let _ = tokio::time::timeout(lifetime, send(&muster, &caller, id, answers)).await;
+            unpoisoned(running.lock()).remove(&id);
         }
     }
+}
 
-    /// Returns the next chunk, which fits `max_payload_len`, or `None` if the call is not open.
-    pub(crate) async fn collect(&self, id: Sid, max_payload_len: usize) -> Result<Option<Reply>, Error> {
-        let chunk_len = max_payload_len.saturating_sub(wire::CHUNK_OVERHEAD);
-        let source = unpoisoned(self.0.lock()).get(&id).map(|entry| entry.source.clone());
-        let Some(source) = source else { return Ok(None) };
-        let Source { answers, rest } = &mut *source.lock().await;
+/// Sends the answers as they become ready. One chunk is in flight at a time, which keeps their order.
+async fn send(
+    muster: &Muster,
+    caller: &NodeId,
+    call: Sid,
+    answers: BoxStream<'static, Answer>,
+) -> Result<(), Error> {
+    let max_len = muster.max_payload_len().saturating_sub(wire::CHUNK_OVERHEAD).max(1);
+    let (mut answers, mut rest) = (answers.fuse(), Bytes::new());
+    while !rest.is_empty() || !answers.is_done() {
         if rest.is_empty() {
-            let mut bytes = Vec::new();
-            let mut next = timeout(MAX_WAIT, answers.next()).await.ok();
-            while let Some(Some(answer)) = next {
+            let (mut bytes, mut next) = (Vec::new(), answers.next().await);
+            while let Some(answer) = next {
                 wire::append(&answer, &mut bytes)?;
-                next = if bytes.len() < chunk_len { answers.next().now_or_never() } else { None };
+                next = if bytes.len() < max_len { answers.next().now_or_never().flatten() } else { None };
             }
-            *rest = bytes.into();
+            rest = bytes.into();
         }
-        let bytes = rest.split_to(rest.len().min(chunk_len));
-        let last = rest.is_empty() && answers.is_done();
-        if last {
-            self.remove(id);
-        }
-        Ok(Some(Reply::Chunk { bytes, last }))
+        let bytes = rest.split_to(rest.len().min(max_len));
+        let chunk = wire::encode(&Chunk { call, bytes, last: rest.is_empty() && answers.is_done() })?;
+        muster.send_to_node(caller.as_str(), group_of(caller), chunk).await?;
     }
+    Ok(())
 }

@@ -1,104 +1,137 @@
 //! The calling side of a *call*, which is an operation with answers.
 //!
 //! ```text
-//!   caller ── Frame with the call, in order with the emits ──▶ each server runs it and keeps its answers
-//!          ◀─ receipt ───────────────────────────────────────
-//!          ── Collect, one request after another per server ─▶
+//!   caller ── Frame with the call, in order with the emits ──▶ each server runs it
 //!          ◀─ Chunk, …, last Chunk ──────────────────────────
 //! ```
 //!
-//! A group request could overtake the caller's earlier joins and emits, and fall behind its later ones. It also has
-//! one reply per server, of limited size, where acknowledgements arrive one by one. A broadcast alone would not show
-//! that a server has died.
+//! A connected node need not be a server, or may have become one after the call. So after the receipt, the caller asks
+//! each node that has not finished, once, whether the call runs there.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::future::pending;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::stream::{BoxStream, Fuse, FusedStream, FuturesUnordered};
-use futures_util::{Stream, StreamExt, stream};
-use muster_router::requests::RequestError;
-use muster_router::{Group, Muster, NodeId, Publisher};
+use futures_util::future::{BoxFuture, Shared, join_all, try_join_all};
+use futures_util::stream::{BoxStream, Fuse, FusedStream};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
+use muster_router::requests::{Handler, RequestError};
+use muster_router::{BroadcastError, Flushed, Group, Membership, Message, Muster, NodeId, Peer};
 use socketioxide::{AckError, ParserError, SocketError};
 use socketioxide_core::adapter::AckStreamItem;
 use socketioxide_core::{Sid, Str};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
-use crate::Error;
-use crate::wire::{self, Answer, Collect, Failure, Frame, Millis, Operation, Query, Reply, Selector};
+use crate::wire::{self, Answer, Chunk, Failure, Frame, Millis, Operation, Query, Selector};
+use crate::{Error, unpoisoned};
 
-/// The name of the handler that serves [`Collect`].
-pub(crate) const HANDLER: &str = "socket.io";
-/// The pause before a server that was busy, or that the call has yet to reach, is asked again.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The name of the handler that tells whether a call runs on its node.
+const HANDLER: &str = "socket.io";
 
-/// A call that has been sent.
-pub(crate) struct Call {
-    muster: Muster,
-    publisher: Publisher,
-    request: Bytes,
-    deadline: Instant,
+/// Returns the group in which `node` receives answers.
+pub(crate) fn group_of(node: &NodeId) -> Group {
+    format!("socket.io@{node}").into()
 }
 
-/// One server's part of a call.
+type Awaited = Arc<Mutex<HashMap<(Sid, Peer), mpsc::UnboundedSender<Chunk>>>>;
+
+/// The open calls of one server.
+pub(crate) struct Calls {
+    pub(crate) muster: Muster,
+    /// The other servers' calls whose last chunk the caller has not confirmed.
+    pub(crate) running: Arc<Mutex<HashSet<Sid>>>,
+    awaited: Awaited,
+    _guards: (Handler, Membership),
+}
+
+/// A call that has been sent to the servers that were connected when it began.
+pub(crate) struct Call {
+    parts: Vec<Part>,
+    receipt: Receipt,
+}
+
+type Receipt = Shared<BoxFuture<'static, Result<Flushed, BroadcastError>>>;
+
+/// One node's part of a call.
 struct Part {
     muster: Muster,
-    node: NodeId,
-    request: Bytes,
+    chunks: mpsc::UnboundedReceiver<Chunk>,
+    entry: Entry,
+    disconnected: BoxFuture<'static, ()>,
     deadline: Instant,
-    /// True if the receipt skipped the server and it has sent no chunk, so the call may be on its way.
-    in_transit: bool,
 }
 
-impl Call {
-    /// Starts the broadcast of a call, and does not wait for its receipt.
+/// Closes a part's channel on drop.
+struct Entry(Awaited, (Sid, Peer));
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        unpoisoned(self.0.lock()).remove(&self.1);
+    }
+}
+
+impl Calls {
+    pub(crate) async fn new(muster: &Muster) -> Result<Self, Error> {
+        let (running, awaited) = (Arc::<Mutex<HashSet<Sid>>>::default(), Awaited::default());
+        let (calls, parts) = (running.clone(), awaited.clone());
+        let handler = muster.serve(HANDLER, move |request| {
+            let runs = wire::decode(&request.payload).map(|id: Sid| unpoisoned(calls.lock()).contains(&id));
+            // The caller reports an empty reply as an incompatible version.
+            std::future::ready(runs.ok().and_then(|runs| wire::encode(&runs).ok()).unwrap_or_default())
+        })?;
+        let receive = move |message: &Message| {
+            if let Ok(chunk) = wire::decode::<Chunk>(message.payload())
+                && let Some(part) = unpoisoned(parts.lock()).get(&(chunk.call, message.id().origin.clone()))
+            {
+                let _ended = part.send(chunk);
+            }
+        };
+        let membership = muster.join_fn(group_of(muster.node()), receive).await?;
+        Ok(Self { muster: muster.clone(), running, awaited, _guards: (handler, membership) })
+    }
+
+    /// Starts the broadcast of a call to `group`, and does not wait for its receipt.
     pub(crate) async fn start(
-        muster: &Muster,
+        &self,
         group: Group,
         namespace: Str,
         selector: Selector,
         query: Query,
         timeout: Duration,
-    ) -> Result<Self, Error> {
+    ) -> Result<Call, Error> {
         let (id, lifetime) = (Sid::new(), Millis::from(timeout));
-        let request = wire::encode(&Collect { namespace: namespace.clone(), id })?;
-        let frame =
-            wire::encode(&Frame { namespace, selector, operation: Operation::Call { id, lifetime, query } })?;
-        // Before the broadcast, so that no server's answers expire earlier.
+        let operation = Operation::Call { id, lifetime, query };
+        let frame = wire::encode(&Frame { namespace, selector, operation })?;
+        // Before the broadcast, so that no server gives up earlier.
         let deadline = Instant::now() + Duration::from(lifetime);
-        let mut publisher = muster.publisher();
+        let parts = Vec::from_iter(self.muster.connected().into_iter().map(|peer| {
+            let (sender, chunks) = mpsc::unbounded_channel();
+            let disconnected = self.muster.until_disconnected(&peer).boxed();
+            unpoisoned(self.awaited.lock()).insert((id, peer.clone()), sender);
+            let entry = Entry(self.awaited.clone(), (id, peer));
+            Part { muster: self.muster.clone(), chunks, entry, disconnected, deadline }
+        }));
+        let mut publisher = self.muster.publisher();
         publisher.publish(group, frame).await?;
-        Ok(Self { muster: muster.clone(), publisher, request, deadline })
+        Ok(Call { parts, receipt: async move { publisher.flush().await }.boxed().shared() })
     }
+}
 
-    async fn parts(self) -> Result<Vec<Part>, Error> {
-        let Self { muster, mut publisher, request, deadline } = self;
-        let receipt = timeout_at(deadline, publisher.flush()).await.map_err(|_| Error::Unconfirmed)??;
-        let parts = muster.connected().into_iter().map(|peer| Part {
-            muster: muster.clone(),
-            in_transit: receipt.skipped.contains(&peer.node),
-            node: peer.node,
-            request: request.clone(),
-            deadline,
-        });
-        Ok(parts.collect())
-    }
-
+impl Call {
     /// Returns the answers of all other servers that are still up.
     pub(crate) async fn answers(self) -> Result<Vec<Answer>, Error> {
-        let parts = self.parts().await?.into_iter().map(|part| async {
-            let mut answers = Vec::new();
-            let complete = part.collect(|answer| answers.push(answer)).await?;
-            Ok::<_, Error>(if complete { answers } else { Vec::new() })
+        let parts = self.parts.into_iter().map(|part| {
+            let (receipt, mut answers) = (self.receipt.clone(), Vec::new());
+            async move {
+                let complete = part.collect(receipt, |answer| answers.push(answer)).await?;
+                Ok::<_, Error>(if complete { answers } else { Vec::new() })
+            }
         });
-        let (mut parts, mut all) = (FuturesUnordered::from_iter(parts), Vec::new());
-        while let Some(answers) = parts.next().await {
-            all.extend(answers?);
-        }
-        Ok(all)
+        Ok(try_join_all(Vec::from_iter(parts)).await?.into_iter().flatten().collect())
     }
 
     /// Collects the other servers' acknowledgements in a task, so that they do not expire before they are read.
@@ -106,72 +139,77 @@ impl Call {
     /// The channel holds at most one for each socket.
     pub(crate) fn acks(self) -> impl Stream<Item = Answer> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
-        tokio::spawn(async move {
-            match self.parts().await {
-                Ok(parts) => {
-                    let parts = FuturesUnordered::from_iter(parts.into_iter().map(|part| part.acks(&sender)));
-                    parts.collect::<()>().await;
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot collect acknowledgements");
-                    let _ = sender.send(Answer::Ack(Sid::ZERO, Err(Failure::Timeout)));
-                }
-            }
-        });
+        let parts = self.parts.into_iter().map(|part| part.acks(self.receipt.clone(), sender.clone()));
+        tokio::spawn(join_all(Vec::from_iter(parts)));
         stream::poll_fn(move |context| receiver.poll_recv(context))
+    }
+}
+
+/// Returns false if `node` has sent all that it will send for call `id`.
+async fn may_answer(muster: &Muster, id: Sid, node: &NodeId, receipt: Receipt) -> Result<bool, Error> {
+    let in_transit = receipt.await?.skipped.contains(node);
+    match muster.request(node.as_str(), HANDLER, wire::encode(&id)?, Duration::MAX).await {
+        Ok(reply) => Ok(wire::decode(&reply).map_err(|_| Error::Incompatible(node.clone()))? || in_transit),
+        // Only a server has the handler, and it answers every call.
+        Err(RequestError::Busy { .. }) => Ok(true),
+        Err(
+            RequestError::NoSuchNode { .. }
+            | RequestError::NodeLost { .. }
+            | RequestError::NoSuchHandler { .. },
+        ) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 
 impl Part {
     /// Passes on the server's answers. Returns false if it went down or had no part in the call.
-    async fn collect(mut self, mut take: impl FnMut(Answer)) -> Result<bool, Error> {
-        let mut buffer = Vec::new();
-        loop {
-            let left = self.deadline.saturating_duration_since(Instant::now());
-            let reply =
-                match self.muster.request(self.node.as_str(), HANDLER, self.request.clone(), left).await {
-                    Ok(reply) => {
-                        Some(wire::decode(&reply).map_err(|_| Error::Incompatible(self.node.clone()))?)
-                    }
-                    Err(RequestError::Busy { .. }) => None,
-                    Err(
-                        RequestError::NoSuchNode { .. }
-                        | RequestError::NodeLost { .. }
-                        | RequestError::NoSuchHandler { .. },
-                    ) => return Ok(false),
-                    Err(error) => return Err(error.into()),
-                };
-            if let Some(Reply::Chunk { bytes, last }) = &reply {
-                self.in_transit = false;
-                buffer.extend_from_slice(bytes);
+    async fn collect(self, receipt: Receipt, mut take: impl FnMut(Answer)) -> Result<bool, Error> {
+        let Self { muster, mut chunks, entry, disconnected, deadline } = self;
+        let (id, node) = (entry.1.0, entry.1.1.node.clone());
+        let receive = async {
+            let mut buffer = Vec::new();
+            while let Some(Chunk { bytes, last, .. }) = chunks.recv().await {
+                buffer.extend_from_slice(&bytes);
                 match wire::take_answers(&mut buffer) {
                     Ok(answers) if !last || buffer.is_empty() => answers.into_iter().for_each(&mut take),
-                    Ok(_) | Err(_) => return Err(Error::Incompatible(self.node)),
+                    Ok(_) | Err(_) => return Err(Error::Incompatible(node.clone())),
+                }
+                if last {
+                    return Ok(true);
                 }
             }
-            match reply {
-                Some(Reply::Chunk { last: true, .. }) => return Ok(true),
-                // The answers may have expired, so their absence proves nothing.
-                _ if Instant::now() >= self.deadline => {
-                    return Err(RequestError::TimedOut { node: self.node }.into());
-                }
-                Some(Reply::Chunk { last: false, .. }) => {}
-                Some(Reply::NoCall) if self.in_transit => sleep(PAUSE).await,
-                Some(Reply::NoCall | Reply::NoNamespace) => return Ok(false),
-                None => sleep(PAUSE).await,
+            // A scope that has stopped has no members, and has lost the servers that are still up.
+            if muster.members().is_empty() { Err(BroadcastError::Interrupted.into()) } else { Ok(false) }
+        };
+        let watch = async {
+            if may_answer(&muster, id, &node, receipt).await? {
+                pending::<()>().await;
             }
+            Ok::<_, Error>(())
+        };
+        let close = async {
+            tokio::select! { biased; () = disconnected => {} result = watch => result? }
+            // The chunks that have arrived are still read.
+            drop(entry);
+            pending::<Result<bool, Error>>().await
+        };
+        tokio::select! {
+            biased;
+            result = receive => result,
+            () = sleep_until(deadline) => Err(RequestError::TimedOut { node: node.clone() }.into()),
+            result = close => result,
         }
     }
 
     /// Sends one acknowledgement or failure for each socket that the server has announced.
-    async fn acks(self, sender: &mpsc::UnboundedSender<Answer>) {
+    async fn acks(self, receipt: Receipt, sender: mpsc::UnboundedSender<Answer>) {
         let mut expected = HashSet::new();
         let take = |answer| match answer {
             Answer::Expect(sid) => drop(expected.insert(sid)),
             Answer::Ack(sid, _) if expected.remove(&sid) => drop(sender.send(answer)),
-            Answer::Ack(..) | Answer::Server | Answer::Socket(..) | Answer::Room(_) => {}
+            Answer::Ack(..) | Answer::Server | Answer::Socket(..) | Answer::Room(_) | Answer::Sent(_) => {}
         };
-        let failure = match self.collect(take).await {
+        let failure = match self.collect(receipt, take).await {
             Ok(_) => Failure::Closed,
             Err(error) => {
                 tracing::warn!(%error, "cannot collect acknowledgements");
@@ -224,7 +262,11 @@ impl Acks {
                     Some((sid, Err(ParserError::new(error).into())))
                 }
                 Answer::Ack(sid, result) => Some((sid, result.map(Into::into).map_err(Into::into))),
-                Answer::Expect(_) | Answer::Server | Answer::Socket(..) | Answer::Room(_) => None,
+                Answer::Expect(_)
+                | Answer::Server
+                | Answer::Socket(..)
+                | Answer::Room(_)
+                | Answer::Sent(_) => None,
             })
         });
         Self(acks.boxed().fuse())

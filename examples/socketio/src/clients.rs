@@ -179,10 +179,26 @@ impl Clients {
     /// Tells every client that it may have missed events.
     pub(crate) fn announce_gap(self: &Arc<Self>) {
         tracing::warn!(namespace = ?self.local.path().as_str(), "Socket.IO clients may have missed events");
-        let mut everyone = BroadcastOptions::default();
-        everyone.add_flag(BroadcastFlags::Broadcast);
         // A socket that fails has closed, or has the notice in its backlog.
-        let _ = self.send_all(everyone, &self.gap_notice);
+        let _ = self.send_all(everyone(), &self.gap_notice);
+    }
+
+    /// Tells and disconnects the clients of a replaced namespace, which socketioxide would leave connected although they
+    /// receive nothing more. It has no hook for those that are still connecting, so this repeats.
+    pub(crate) fn abandon(self: &Arc<Self>) {
+        let weak = Arc::downgrade(self);
+        self.runtime.spawn(async move {
+            let mut pause = Duration::from_millis(1);
+            while let Some(clients) = weak.upgrade() {
+                if !clients.local.sockets(everyone()).is_empty() {
+                    clients.announce_gap();
+                    let _closed = clients.disconnect(everyone());
+                }
+                drop(clients);
+                sleep(pause).await;
+                pause = (pause * 2).min(Duration::from_secs(1));
+            }
+        });
     }
 
     /// Runs `query` now, and returns this server's answers.
@@ -193,6 +209,7 @@ impl Clients {
     ) -> BoxStream<'static, Answer> {
         match query {
             Query::Servers => stream::iter([Answer::Server]).boxed(),
+            Query::LastSent => stream::empty().boxed(),
             Query::Rooms => stream::iter(self.local.rooms(options)).map(Answer::Room).boxed(),
             Query::Sockets => stream::iter(self.local.fetch_sockets(options))
                 .map(|socket| Answer::Socket(socket.id, socket.server_id))
@@ -328,6 +345,12 @@ impl Clients {
         backlogs.by_socket.remove(&sid);
         before
     }
+}
+
+fn everyone() -> BroadcastOptions {
+    let mut options = BroadcastOptions::default();
+    options.add_flag(BroadcastFlags::Broadcast);
+    options
 }
 
 fn is_full(error: &SocketError) -> bool {

@@ -5,20 +5,18 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 
-use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
-use muster_router::requests::Handler;
-use muster_router::{Delivered, Gap, Group, Membership, Message, Muster, Subscriber};
+use muster_router::{Delivered, Gap, Group, Membership, Message, Muster, NodeId, Subscriber};
 use socketioxide_core::Str;
 use socketioxide_core::adapter::BroadcastOptions;
 use tokio::runtime::Handle;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::answers::Answers;
-use crate::call::{Call, HANDLER};
+use crate::call::Calls;
 use crate::clients::Clients;
-use crate::wire::{self, Collect, Frame, Operation, Query, Reply, Selector};
+use crate::opening::Senders;
+use crate::wire::{self, Answer, Frame, Operation, Query, Selector};
 use crate::{Error, Options, unpoisoned};
 
 /// One of the groups that every server is in. They carry the operations of dynamic namespaces.
@@ -65,8 +63,9 @@ pub(crate) struct Shared {
     opening: Mutex<()>,
     /// By shard.
     namespaces: [Namespaces; Shard::COUNT],
-    answers: Answers,
-    guards: OnceLock<(Handler, Vec<Membership>)>,
+    pub(crate) calls: Calls,
+    pub(crate) senders: Senders,
+    memberships: OnceLock<Vec<Membership>>,
 }
 
 impl Cluster {
@@ -89,20 +88,15 @@ impl Cluster {
             runtime: Handle::current(),
             opening: Mutex::default(),
             namespaces: std::array::from_fn(|_| RwLock::default()),
-            answers: Answers::default(),
-            guards: OnceLock::new(),
+            calls: Calls::new(muster).await?,
+            senders: Senders::default(),
+            memberships: OnceLock::new(),
         });
-        let weak = Arc::downgrade(&shared);
-        let handler = muster.serve(HANDLER, move |request| {
-            let shared = weak.upgrade();
-            // The caller reports an empty reply as an incompatible version.
-            async move { serve(shared, &request.payload).await.unwrap_or_default() }
-        })?;
         let weak = Arc::downgrade(&shared);
         let join =
             |shard: Shard| muster.join(shard.group(), Receiver { shared: weak.clone(), shard, only: None });
         let memberships = try_join_all(Shard::all().map(join)).await?;
-        shared.guards.get_or_init(|| (handler, memberships));
+        shared.memberships.get_or_init(|| memberships);
 
         // A node that has stopped or been replaced receives nothing more, not even a gap.
         let mut changes = muster.changes();
@@ -121,11 +115,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the scope has stopped, or if a connected server does not answer in time.
     pub async fn server_count(&self, namespace: &str) -> Result<u16, Error> {
-        let Shared { muster, options, .. } = &*self.0;
-        let (path, selector) = (Str::copy_from_slice(namespace), Selector::default());
-        let group = Shard::of(namespace).group();
-        let call = Call::start(muster, group, path, selector, Query::Servers, options.request_timeout);
-        let others = call.await?.answers().await?.len();
+        let others = self.0.ask_all(Str::copy_from_slice(namespace), Query::Servers).await?.len();
         Ok((others + usize::from(self.0.namespace(namespace).is_some())).try_into().unwrap_or(u16::MAX))
     }
 }
@@ -136,19 +126,6 @@ impl fmt::Debug for Cluster {
     }
 }
 
-async fn serve(shared: Option<Arc<Shared>>, request: &[u8]) -> Option<Bytes> {
-    let Collect { namespace, id } = wire::decode(request).ok()?;
-    let reply = match shared {
-        Some(shared) => match shared.answers.collect(id, shared.muster.max_payload_len()).await.ok()? {
-            Some(chunk) => chunk,
-            None if shared.namespace(&namespace).is_some() => Reply::NoCall,
-            None => Reply::NoNamespace,
-        },
-        None => Reply::NoNamespace,
-    };
-    wire::encode(&reply).ok()
-}
-
 impl Shared {
     /// Adds a namespace, and calls `publish`, which adds it to socketioxide.
     pub(crate) fn open(&self, clients: &Arc<Clients>, publish: impl FnOnce()) {
@@ -156,8 +133,7 @@ impl Shared {
         let path = clients.local.path();
         let replaced = unpoisoned(self.shard(Shard::of(path)).write()).insert(path.clone(), clients.clone());
         publish();
-        // socketioxide leaves the clients of a replaced namespace connected, and they receive nothing more.
-        replaced.inspect(|replaced| replaced.announce_gap());
+        replaced.inspect(|replaced| replaced.abandon());
     }
 
     pub(crate) fn close(&self, clients: &Arc<Clients>) {
@@ -175,6 +151,12 @@ impl Shared {
         Ok(self.muster.join(group_of(path), receiver).await?)
     }
 
+    /// Asks all other servers. The call has no order with the operations of a static namespace.
+    pub(crate) async fn ask_all(&self, namespace: Str, query: Query) -> Result<Vec<Answer>, Error> {
+        let (group, timeout) = (Shard::of(&namespace).group(), self.options.request_timeout);
+        self.calls.start(group, namespace, Selector::default(), query, timeout).await?.answers().await
+    }
+
     fn shard(&self, shard: Shard) -> &Namespaces {
         &self.namespaces[usize::from(shard.0)]
     }
@@ -188,32 +170,35 @@ impl Shared {
         all.iter().filter(|clients| affected(clients)).for_each(Clients::announce_gap);
     }
 
-    /// Runs another server's operation on the clients of its namespace.
-    fn apply(&self, clients: &Arc<Clients>, selector: Selector, operation: Operation) {
+    /// Runs another server's operation. `clients` are those of its namespace, if this server has it.
+    fn apply(&self, from: &NodeId, mut clients: Option<Arc<Clients>>, frame: Frame) {
+        let Frame { namespace, selector, operation } = frame;
         let options = BroadcastOptions::from(selector);
-        let mut concerns_us = options.server_id.is_none_or(|server| server == clients.local.server_id());
+        clients
+            .take_if(|clients| options.server_id.is_some_and(|server| server != clients.local.server_id()));
         if let Operation::Emit(payload) | Operation::Call { query: Query::Acks { payload, .. }, .. } =
             &operation
-            && concerns_us
-            && !clients.can_parse(payload)
+            && let Some(clients) = clients.take_if(|clients| !clients.can_parse(payload))
         {
             tracing::error!("dropped an event from a server that uses another Socket.IO parser");
             clients.announce_gap();
-            concerns_us = false;
         }
         // A socket that fails has closed, or gets the gap notice.
-        match operation {
-            Operation::Call { id, lifetime, query } => {
+        match (operation, clients) {
+            (Operation::Call { id, lifetime, query }, clients) => {
                 let _timers = self.runtime.enter();
-                let answers =
-                    if concerns_us { clients.answer(query, options) } else { stream::empty().boxed() };
-                self.answers.insert(id, lifetime.into(), answers);
+                let answers = match (query, clients) {
+                    (Query::LastSent, _) => stream::iter(self.senders.answer(&namespace)).boxed(),
+                    (query, Some(clients)) => clients.answer(query, options),
+                    (_, None) => stream::empty().boxed(),
+                };
+                tokio::spawn(self.calls.answer(from.clone(), id, lifetime.into(), answers));
             }
-            _ if !concerns_us => {}
-            Operation::Emit(payload) => drop(clients.emit(payload, options)),
-            Operation::Join(rooms) => clients.join(options, rooms),
-            Operation::Leave(rooms) => clients.local.del_sockets(options, rooms),
-            Operation::Disconnect => drop(clients.disconnect(options)),
+            (_, None) => {}
+            (Operation::Emit(payload), Some(clients)) => drop(clients.emit(payload, options)),
+            (Operation::Join(rooms), Some(clients)) => clients.join(options, rooms),
+            (Operation::Leave(rooms), Some(clients)) => clients.local.del_sockets(options, rooms),
+            (Operation::Disconnect, Some(clients)) => drop(clients.disconnect(options)),
         }
     }
 }
@@ -238,13 +223,11 @@ impl Subscriber for Receiver {
             return Delivered::Accepted;
         }
         match wire::decode(message.payload()) {
-            Ok(Frame { namespace, selector, operation }) => {
-                let is_ours =
-                    |open: &Arc<Clients>| self.only.as_ref().is_none_or(|only| Arc::ptr_eq(only, open));
-                if let Some(clients) = shared.namespace(&namespace).filter(is_ours) {
-                    shared.apply(&clients, selector, operation);
-                }
-            }
+            Ok(frame @ Frame { .. }) => match (shared.namespace(&frame.namespace), &self.only) {
+                // The namespace's successor gets the same message.
+                (Some(open), Some(only)) if !Arc::ptr_eq(&open, only) => {}
+                (clients, _) => shared.apply(message.origin(), clients, frame),
+            },
             Err(error) => {
                 tracing::error!(from = %message.origin(), %error, "dropped a Socket.IO operation");
                 self.only

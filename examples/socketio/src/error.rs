@@ -23,9 +23,6 @@ pub enum Error {
     /// A connected server did not answer.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The servers did not confirm a request within its timeout.
-    #[error("the other servers did not confirm the request in time")]
-    Unconfirmed,
     /// A server runs another version of the adapter's wire format.
     #[error("node {0} runs an incompatible version of the Socket.IO adapter")]
     Incompatible(NodeId),

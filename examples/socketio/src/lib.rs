@@ -9,6 +9,7 @@ mod cluster;
 mod error;
 #[cfg(test)]
 mod fuzz;
+mod opening;
 mod options;
 mod wire;
 

@@ -16,8 +16,8 @@ use socketioxide_core::{Sid, Str, Uid, Value};
 use super::Error;
 
 const VERSION: u8 = 1;
-/// The most that an encoded [`Reply::Chunk`] adds to its bytes: the version, the variant, the length and `last`.
-pub(crate) const CHUNK_OVERHEAD: usize = 8;
+/// The most that an encoded [`Chunk`] adds to its bytes: the version, the call, the length and `last`.
+pub(crate) const CHUNK_OVERHEAD: usize = 24;
 
 /// A broadcast to the servers of a namespace.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ pub(crate) enum Operation {
     Join(Vec<Room>),
     Leave(Vec<Room>),
     Disconnect,
-    /// Each server keeps its answers until the caller has collected them, or for `lifetime`.
+    /// Each server sends its answers to the caller, for at most `lifetime`.
     Call {
         id: Sid,
         lifetime: Millis,
@@ -46,27 +46,20 @@ pub(crate) enum Query {
     Servers,
     Sockets,
     Rooms,
-    Acks { payload: Payload, timeout: Millis },
-}
-
-/// A request for the next chunk of a call's answers.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Collect {
-    pub(crate) namespace: Str,
-    pub(crate) id: Sid,
-}
-
-/// The reply to [`Collect`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Reply {
-    /// A part of the concatenated [`Answer`]s. It may end within one.
-    Chunk {
-        bytes: Bytes,
-        last: bool,
+    Acks {
+        payload: Payload,
+        timeout: Millis,
     },
-    /// The server has the namespace, but not the call.
-    NoCall,
-    NoNamespace,
+    /// Answered by the servers on which the namespace is, or lately was, static.
+    LastSent,
+}
+
+/// A part of one server's concatenated [`Answer`]s to a call. It may end within one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    pub(crate) call: Sid,
+    pub(crate) bytes: Bytes,
+    pub(crate) last: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -77,6 +70,8 @@ pub(crate) enum Answer {
     /// An [`Answer::Ack`] of this socket follows.
     Expect(Sid),
     Ack(Sid, Result<Payload, Failure>),
+    /// The time since the namespace last began an operation.
+    Sent(Duration),
 }
 
 /// The reason why a socket has no acknowledgement.

@@ -11,6 +11,7 @@ use muster_router::Muster;
 use muster_router::transport::memory::Network;
 use muster_socketio::{Ack, Cluster, Error, MusterAdapter, OnGap, Options};
 use socketioxide::extract::SocketRef;
+use socketioxide::handler::ConnectHandler;
 use socketioxide::{AckError, ParserConfig, SocketError, SocketIo, SocketIoBuilder};
 use support::{Client, Server};
 use tokio::time::{Instant, sleep, timeout};
@@ -220,6 +221,75 @@ async fn dynamic_namespaces_open_without_loss_and_close() {
         assert_eq!(a.cluster.server_count(path).await.unwrap(), 2);
         assert_eq!(c.io.of(path).unwrap().fetch_sockets().await.unwrap().len(), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_opening_namespace_gets_the_events_of_a_static_one_or_a_gap() {
+    let (network, [a, b, _c]) = start().await;
+    b.io.dyn_ns("/team/{name}", async || ()).unwrap();
+    for to in ["n0", "n2"] {
+        network.delay("n1", to, SECOND / 20..SECOND / 10);
+    }
+    let mut gaps = 0;
+    for (i, path) in (0..8).map(|i| (i, format!("/team/{i}"))) {
+        a.io.ns(path.clone(), async || ()).await.unwrap();
+        let mut client = b.server.connect(format!("40{path},")).await.unwrap();
+        a.io.of(&path).unwrap().emit("n", &0).await.unwrap();
+        if i % 2 == 0 {
+            a.io.delete_ns(&path);
+        }
+        let packet = text(&mut client).await;
+        if packet != format!(r#"42{path},["n",0]"#) {
+            assert_eq!(packet, format!(r#"42{path},"gap""#));
+            gaps += 1;
+        }
+    }
+    assert!(gaps > 0);
+
+    // An event from before the opening is no gap.
+    a.io.ns("/team/quiet", async || ()).await.unwrap();
+    a.io.of("/team/quiet").unwrap().emit("n", &0).await.unwrap();
+    sleep(SECOND).await;
+    let mut client = b.server.connect("40/team/quiet,").await.unwrap();
+    sleep(SECOND).await;
+    a.io.of("/team/quiet").unwrap().emit("n", &1).await.unwrap();
+    assert_eq!(text(&mut client).await, r#"42/team/quiet,["n",1]"#);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_connects_to_a_namespace_as_it_is_replaced_is_told() {
+    let (_network, [a]) = start().await;
+    let slow = async || Ok::<_, String>(sleep(SECOND).await);
+    a.io.ns("/team", (async || ()).with(slow)).await.unwrap();
+    let replace = async {
+        sleep(SECOND / 2).await;
+        a.io.ns("/team", async || ()).await.unwrap();
+    };
+    let mut client = tokio::join!(a.server.connect("40/team,"), replace).0.unwrap();
+    assert_eq!([text(&mut client).await, text(&mut client).await], [r#"42/team,"gap""#, "41/team,"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_without_a_server_is_no_part_of_calls() {
+    let (network, [a]) = start().await;
+    let _muster = Muster::builder("s").transport(network.node("new")).start().await.unwrap();
+    sleep(SECOND).await;
+    let began = Instant::now();
+    assert_eq!(a.cluster.server_count("/").await.unwrap(), 1);
+    assert!(began.elapsed() < SECOND / 10, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_takes_one_round_trip_and_fails_if_its_own_server_stops() {
+    let (network, [a, b]) = start().await;
+    let _client = b.client().await;
+    network.delay("n0", "n1", SECOND / 10..SECOND / 9);
+    let began = Instant::now();
+    assert_eq!(a.io.fetch_sockets().await.unwrap().len(), 1);
+    assert!(began.elapsed() < SECOND / 8, "{:?}", began.elapsed());
+    network.freeze("n1");
+    let stop = async { (sleep(SECOND).await, a.muster.shutdown().await) };
+    assert!(tokio::join!(a.io.fetch_sockets(), stop).0.is_err());
 }
 
 #[tokio::test(start_paused = true)]
