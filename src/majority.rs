@@ -57,11 +57,11 @@ pub(crate) struct Departures {
 
 /// The nodes among which a majority is counted: those of the stable view, and those of the views that may follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Voters([BTreeSet<NodeId>; 3]);
+pub(crate) struct Voters(Vec<BTreeSet<NodeId>>);
 
 impl Voters {
     pub(crate) fn len(&self) -> usize {
-        self.0[0].len()
+        self.0.first().map_or(0, BTreeSet::len)
     }
 
     /// Unless the nodes that `chosen` selects are a majority, returns their number and the number that would be one.
@@ -107,6 +107,8 @@ pub(crate) struct StableView {
     stable: BTreeSet<NodeId>,
     /// The members before the first absence, agreed or not.
     proposed: BTreeSet<NodeId>,
+    /// The proposed views that a peer may have made its stable one.
+    promised: BTreeSet<BTreeSet<NodeId>>,
     absent: BTreeMap<Peer, Absence>,
     /// The peers that this node has nominated, each with the others that have.
     nominated: BTreeMap<Peer, BTreeSet<Peer>>,
@@ -118,6 +120,8 @@ pub(crate) struct StableView {
     gone: VecDeque<(Peer, Fate)>,
     /// True while the nodes in the view do not agree on it.
     disputed: bool,
+    /// True while a member has not confirmed the members.
+    unconfirmed: bool,
     joined_in_dispute: bool,
     was_agreed: bool,
     absence_count: u64,
@@ -157,10 +161,8 @@ impl StableView {
     fn voters_without(&self, ended: impl Fn(&NodeId) -> bool) -> Voters {
         let away: BTreeSet<&NodeId> = self.absent.keys().map(|peer| &peer.node).collect();
         let counts = |name: &&NodeId| (self.view.contains_key(*name) || away.contains(name)) && !ended(name);
-        Voters(
-            [&self.stable, &self.proposed, &self.shrunk]
-                .map(|names| names.iter().filter(counts).cloned().collect()),
-        )
+        let views = [&self.stable, &self.proposed, &self.shrunk].into_iter().chain(&self.promised);
+        Voters(views.map(|names| names.iter().filter(counts).cloned().collect()).collect())
     }
 
     /// Outside the majority, returns the number of voters in the view and the number that a majority needs.
@@ -235,6 +237,20 @@ impl StableView {
         (self.disputed, self.joined_in_dispute) = (!agreed, joined_in_dispute);
     }
 
+    /// Records whether all members have confirmed those that are passed to [`StableView::handle_members`] next.
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches confirm"))]
+    pub(crate) fn handle_confirmation(&mut self, confirmed: bool) {
+        self.unconfirmed = !confirmed;
+    }
+
+    /// Records that this node has confirmed the members. It needs their majority until its stable view changes.
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches confirm"))]
+    pub(crate) fn promise_proposed(&mut self) {
+        if self.proposed != self.stable && self.promised.len() < MAX_REMEMBERED {
+            self.promised.insert(self.proposed.clone());
+        }
+    }
+
     /// Handles the current view, and the `members` among its nodes.
     pub(crate) fn handle_members(&mut self, view: &BTreeSet<Peer>, members: &BTreeSet<Peer>, now: Duration) {
         let was_minority = !self.has_majority();
@@ -260,12 +276,13 @@ impl StableView {
             self.former_len = members.len();
             self.proposed = members.iter().map(|peer| peer.node.clone()).collect();
         }
-        if self.absent.is_empty() && !(self.disputed && self.was_agreed) {
+        let disputed = self.disputed || self.unconfirmed;
+        if self.absent.is_empty() && !(disputed && self.was_agreed) {
             self.stable.clone_from(&self.proposed);
-            (self.nominated, self.shrunk) = Default::default();
+            (self.nominated, self.shrunk, self.promised) = Default::default();
             self.gone.retain(|(peer, _)| !members.contains(peer));
         }
-        self.was_agreed |= (!self.disputed || self.joined_in_dispute) && !members.is_empty();
+        self.was_agreed |= (!disputed || self.joined_in_dispute) && !members.is_empty();
     }
 
     /// Adds the knowledge of the peer `from`, except about the members. This node is `me`. Returns `true` if it has
@@ -308,7 +325,7 @@ impl StableView {
 
     /// Like [`StableView::handle_timeout`], but only nominates. Returns `true` if the others must be told.
     #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches nominate"))]
-    pub(crate) fn nominate_overdue(&mut self, may: bool, now: Duration) -> bool {
+    pub(crate) fn nominate_overdue(&mut self, may: impl Fn(&Peer) -> bool, now: Duration) -> bool {
         let overdue = self.take_overdue(may, now);
         overdue.iter().for_each(|peer| self.nominate(peer));
         !overdue.is_empty()
@@ -335,20 +352,20 @@ impl StableView {
         ready
     }
 
-    /// Gives up the peers whose grace period is over if this side `may`, and returns them. Otherwise they get another
+    /// Gives up the peers whose grace period is over and that `may` selects, and returns them. The others get another
     /// grace period.
-    pub(crate) fn handle_timeout(&mut self, may: bool, now: Duration) -> Vec<Peer> {
+    pub(crate) fn handle_timeout(&mut self, may: impl Fn(&Peer) -> bool, now: Duration) -> Vec<Peer> {
         let overdue = self.take_overdue(may, now);
         overdue.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
         overdue
     }
 
-    fn take_overdue(&mut self, may: bool, now: Duration) -> Vec<Peer> {
+    fn take_overdue(&mut self, may: impl Fn(&Peer) -> bool, now: Duration) -> Vec<Peer> {
         let mut overdue = Vec::new();
         let delay = if self.disputed { self.grace.min(DISPUTE_DELAY) } else { self.grace };
         for (peer, absence) in self.absent.iter_mut().filter(|(_, absence)| absence.due <= now) {
             absence.due = now.saturating_add(delay);
-            overdue.extend(may.then(|| peer.clone()));
+            overdue.extend(may(peer).then(|| peer.clone()));
         }
         overdue
     }
@@ -431,6 +448,16 @@ mod tests {
             let wins = |bit| after(&[&names[..nodes].join(" "), &side(bit).join(" ")]).has_majority();
             assert_ne!(wins(0), wins(1), "{:?} and {:?}", side(0), side(1));
         }
+    }
+
+    #[test]
+    fn a_confirmed_view_counts_after_the_next_one_is_proposed() {
+        let mut stable = after(&["a", "a b c?"]);
+        stable.promise_proposed();
+        for view in ["a b c d e", "a d e"].map(peers) {
+            stable.handle_members(&view, &view, Duration::ZERO);
+        }
+        assert!(!stable.has_majority(), "b and c may have made the first view their stable one");
     }
 
     // Catches: a newcomer that takes the minority which it joined for the whole cluster.

@@ -165,7 +165,8 @@ impl Driver {
             self.give_up(|stable| {
                 let is_gone = |(peer, since)| self.gaps.is_dead(peer) || now >= since + REPLACED_AFTER;
                 let replaced = stable.is_replenished() && stable.absent().all(is_gone);
-                stable.handle_timeout(stable.is_agreed() && (stable.has_majority() || replaced), now)
+                let may = stable.is_agreed() && (stable.has_majority() || replaced);
+                stable.handle_timeout(|_| may, now)
             });
         }
     }

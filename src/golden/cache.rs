@@ -52,7 +52,7 @@ fn check_messages(samples: &[Message]) {
         Message::Command(_) => "command",
         Message::Clock(_) => "clock",
         Message::Evict(_) => "evict",
-        Message::Uses(_) => unreachable!("`cache::node::commands` has this one"),
+        Message::Uses(_) | Message::Briefing(_) => unreachable!("`cache::node::commands` has these"),
     };
     check(section, samples, encode, decode);
 }

@@ -453,3 +453,21 @@ async fn a_primary_behind_a_link_that_fails_in_one_direction_serves_nothing_stal
         }
     }
 }
+
+// Catches: a loss policy that waits for an agreed view although no node reaches the missing owner
+#[tokio::test(start_paused = true)]
+async fn a_crashed_owner_is_given_up_while_a_link_between_survivors_is_broken() {
+    let (network, config) = (Network::new(), config().partitions(16).replicas(1));
+    let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
+    let all = open_all(&nodes, &config).await;
+    fill(&all[0], KEYS, "old").await;
+    let is_on_e = |key: &usize| all[4].status(all[4].partition_of(format!("user:{key}"))).unwrap().serving;
+    let lost = (0..KEYS).filter(is_on_e).count();
+    network.cut("a", "b");
+    network.crash("e");
+    nodes[4].shutdown().await;
+    sleep(Duration::from_secs(20)).await;
+    assert!(lost > 0);
+    assert_eq!(count_readable(&all[2], KEYS, "old").await, KEYS - lost);
+    fill(&all[2], KEYS, "new").await;
+}

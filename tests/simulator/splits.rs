@@ -224,6 +224,22 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.cluster.set_cut(|_, _| false);
         run.check_the_end()?;
     }
+    for _ in (0..4).filter(|_| nodes == 3 && seed % 12 == 6) {
+        // The lowest name is the majority of two voters by itself, and is cut off again as the third returns.
+        run.cluster.set_cut(|a, b| (a == 1) != (b == 1));
+        run.wait(ms(8000))?;
+        run.cluster.set_cut(|_, _| true);
+        run.increments_everywhere(HIGH, ms(3000))?;
+        let (delay, time) = (run.random.between(50, 200), run.random.between(50, 900));
+        (1..3).try_for_each(|to| run.cluster.slow(0, to, delay as u16))?;
+        run.cluster.set_cut(|_, _| false);
+        run.wait(ms(time))?;
+        run.cluster.set_cut(|a, b| (a == 0) != (b == 0));
+        run.increments_everywhere(HIGH, ms(3000))?;
+        (1..3).try_for_each(|to| run.cluster.slow(0, to, 0))?;
+        run.cluster.set_cut(|_, _| false);
+        run.check_the_end()?;
+    }
     if !strict && nodes == 3 && policy == LossPolicy::Auto && seed % 3 == 1 {
         // Both ends of one broken link see a majority.
         let spared = run.random.below(nodes);

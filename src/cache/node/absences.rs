@@ -68,12 +68,14 @@ impl CacheNode {
                 .iter()
                 .all(|replica| replica.config().is_some_and(|known| all_live(&known.owners)));
         // Two nodes that only cannot reach each other must not give each other up.
-        let may = self.stable.has_majority() && self.stable.is_agreed();
+        let (has_majority, is_agreed) = (self.stable.has_majority(), self.stable.is_agreed());
+        let others = || self.members.live.iter().filter(|peer| **peer != self.me);
+        let may = |peer: &Peer| has_majority && (is_agreed || self.briefings.all_miss(others(), peer));
         if self.config.require_majority {
             let has_nominated = self.stable.nominate_overdue(may, now);
             self.follow_nominations(has_nominated);
         } else {
-            let given_up = self.stable.handle_timeout(may || (recovered && !self.stable.has_majority()), now);
+            let given_up = self.stable.handle_timeout(|peer| may(peer) || (recovered && !has_majority), now);
             if !given_up.is_empty() {
                 self.share_departures(None, &given_up);
             }

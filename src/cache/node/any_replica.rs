@@ -176,6 +176,14 @@ impl Replica {
         }
     }
 
+    pub(super) fn awaits_effect(&self) -> bool {
+        match self {
+            Replica::Plain(replica) => replica.awaits_effect(),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => false,
+        }
+    }
+
     pub(super) fn awaits_position(&self) -> bool {
         match self {
             Replica::Plain(replica) => replica.awaits_position(),
@@ -345,6 +353,14 @@ impl Replica {
 
     pub(super) fn forget(&mut self, ticket: u64) {
         either!(self, replica => replica.forget(ticket));
+    }
+
+    pub(super) fn tell_config(&mut self, to: &Peer, context: InputContext<'_>) {
+        match self {
+            Replica::Plain(replica) => replica.tell_config(to, context.base),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => {}
+        }
     }
 
     pub(super) fn accept_loss(&mut self, context: InputContext<'_>) -> Result<(), CacheError> {

@@ -232,7 +232,7 @@ fn golden_bytes_of_the_commands() {
 
 /// A change here breaks rolling upgrades.
 #[test]
-fn golden_forms_of_a_lease_status_and_a_report_of_uses() {
+fn golden_forms_of_a_lease_status_a_report_of_uses_and_a_briefing() {
     let (failed_ago, unstorable_ago) = (Some(Duration::from_nanos(3)), None);
     let status =
         LeaseStatus { granted: true, fence: Some(u64::MAX), failed_ago, unstorable_ago, failures: 2 };
@@ -241,6 +241,10 @@ fn golden_forms_of_a_lease_status_and_a_report_of_uses() {
     let report = Message::Uses(Uses { partition: PartitionId::new(3), keys: vec![(1.into(), 18)] });
     assert_eq!(encode(&report), [82, 3, 1, 2, 3, 2, 18]);
     assert_eq!(Message::decode(&encode(&report)), Ok((report, &[][..])));
+    let briefing = super::super::briefings::Briefing { members: 300, absent: vec![peer("b")] };
+    let briefing = Message::Briefing(Box::new(briefing));
+    assert_eq!(encode(&briefing), [76, 172, 2, 1, 1, b'b', 1]);
+    assert_eq!(Message::decode(&encode(&briefing)), Ok((briefing, &[][..])));
 }
 
 // Catches: a message that release 0.1.1 would skip, and a record that it stores under another primary's fence.

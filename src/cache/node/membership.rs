@@ -52,6 +52,7 @@ impl CacheNode {
     /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
     pub(super) fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.members.up.insert(peer.clone());
+        self.briefings.is_due = true;
         self.share_departures(Some(peer), &[]);
         #[cfg(feature = "consensus")]
         self.strong_peer_up(peer, now);
@@ -66,6 +67,7 @@ impl CacheNode {
     /// lost.
     pub(super) fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.members.up.remove(peer);
+        self.briefings.forget(peer);
         self.clocks.remove(peer);
         self.uses.forget_peer(peer);
         #[cfg(feature = "consensus")]
@@ -80,6 +82,8 @@ impl CacheNode {
     /// Recomputes the participants. If they changed, recomputes the placement and notifies every replica.
     pub(super) fn members_changed(&mut self, now: Duration) {
         let live = self.peers.participants().cloned().collect();
+        let is_confirmed = self.compare_briefings();
+        self.stable.handle_confirmation(is_confirmed);
         self.stable.handle_members(self.peers.view(), &live, now);
         let absent = self.stable.absent().map(|(peer, _)| peer);
         let mut returning = self.members.returning.clone();

@@ -63,6 +63,7 @@ use crate::wire::capabilities::Capabilities;
 
 mod absences;
 mod any_replica;
+mod briefings;
 mod calls;
 mod clocks;
 pub mod codec;
@@ -121,6 +122,7 @@ pub struct CacheNode {
     peers: Peers,
     stable: StableView,
     side: Side,
+    briefings: briefings::Briefings,
     members: Members,
     /// The nodes from which `wanted` was last computed.
     ring: Vec<NodeId>,
@@ -194,6 +196,7 @@ impl CacheNode {
             peers: Peers::new(me.clone(), shard.of, opened as u32),
             stable: StableView::new(config.loss_grace),
             side: Side::default(),
+            briefings: briefings::Briefings::default(),
             members,
             ring: Vec::new(),
             replicas,
@@ -606,6 +609,9 @@ impl CacheNode {
             } else {
                 break;
             }
+        }
+        if self.briefings.is_due {
+            self.send_briefings(now);
         }
         if std::mem::take(&mut self.changed) && !self.effects.ends_with_changed() {
             self.effects.push_back(CacheEffect::Changed);

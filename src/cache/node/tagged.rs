@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::briefings::Briefing;
 use super::clocks::ClockMessage;
 use super::codec::{self, CodecError, compact};
 use super::commands::ForwardCommand;
@@ -36,6 +37,7 @@ pub(crate) enum Message {
     Base(CacheMessage),
     /// The sender's knowledge of former participants. Needs the capability `CacheHeals`.
     Departures(Box<Departures>),
+    Briefing(Box<Briefing>),
     /// The sender's configs, for the founder of a consensus group. Needs the capability `CacheHeals`.
     #[cfg(feature = "consensus")]
     Inheritance(super::strong::Inheritance),
@@ -66,6 +68,7 @@ impl Message {
             Message::Inheritance(configs) => codec::write_tagged(INHERITANCE, configs, out),
             #[cfg(feature = "consensus")]
             Message::Defunct(notice) => codec::write_tagged(DEFUNCT, notice, out),
+            Message::Briefing(briefing) => codec::write_tagged(Briefing::TAG, briefing, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
             Message::Uses(report) => codec::write_tagged(Uses::TAG, report, out),
@@ -84,6 +87,7 @@ impl Message {
             Some((&ClockMessage::TAG, rest)) => {
                 codec::read(rest).map(|(it, rest)| (Message::Clock(it), rest))
             }
+            Some((&Briefing::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Briefing(it), rest)),
             Some((&Evict::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Evict(it), rest)),
             Some((&Uses::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Uses(it), rest)),
             Some((&ForwardCommand::TAG, rest)) => {
@@ -116,7 +120,7 @@ impl Message {
     pub(crate) fn payload_len(&self) -> usize {
         match self {
             Message::Base(message) => message.payload_len(),
-            Message::Departures(_) => 0,
+            Message::Departures(_) | Message::Briefing(_) => 0,
             #[cfg(feature = "consensus")]
             Message::Inheritance(_) | Message::Defunct(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
@@ -195,6 +199,7 @@ impl CacheNode {
             Message::Inheritance(configs) => self.handle_inheritance(configs),
             #[cfg(feature = "consensus")]
             Message::Defunct(notice) => self.handle_defunct(from, *notice, now),
+            Message::Briefing(briefing) => self.handle_briefing(from, *briefing, now),
             Message::Clock(clock) => self.handle_clock(from, clock, now),
             Message::Evict(request) => self.handle_evict(from, &request, now),
             Message::Uses(report) => self.handle_uses(from, &report, now),

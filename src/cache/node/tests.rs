@@ -12,6 +12,7 @@ use crate::cache::test_network::{Adapter, Filter, Network};
 use crate::record;
 use crate::types::Incarnation;
 
+mod briefings;
 mod calls;
 mod clocks;
 mod corpus;

@@ -78,6 +78,8 @@ mutations! {
         BothEndsContinue in SPLITS,
         /// A minority purges its tombstones by their age alone.
         MinorityPurges in SPLITS,
+        /// With `require_majority`, the voters grow before the new ones have been told the configs.
+        UnbriefedVoters in SPLITS,
         /// A primary stores a loaded record although its key was written or deleted during the load.
         InvalidationIgnored in UPKEEP,
         /// A full partition purges tombstones although the other side of a split needs them.

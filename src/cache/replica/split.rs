@@ -213,6 +213,22 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if this node is the primary of a config that is not effective yet.
+    pub(crate) fn awaits_effect(&self) -> bool {
+        matches!(&self.role, Role::Leading(leading) if !leading.effective)
+    }
+
+    /// Sends the newest config to a peer that has just connected, unless its primary announces it.
+    pub(crate) fn tell_config(&mut self, to: &Peer, ctx: Context<'_>) {
+        let (Some(config), effective) = self.known_config() else { return };
+        let primary = &config.epoch.primary;
+        if !matches!(self.role, Role::Leading(_))
+            && (primary == ctx.me || !ctx.members.live.contains(primary))
+        {
+            self.send(to, Lane::Control, ReplicaMessage::Known { config, effective });
+        }
+    }
+
     pub(super) fn is_contested(&self) -> bool {
         matches!(&self.role, Role::Leading(leading) if leading.contest.open)
     }
