@@ -341,9 +341,6 @@ pub struct CacheConfig {
     pub require_majority: bool,
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
-    /// True for a cache without data, whose user decides what to do outside the scope's majority.
-    #[serde(skip)]
-    pub(crate) ignores_scope: bool,
 }
 
 impl Default for CacheConfig {
@@ -375,7 +372,6 @@ impl Default for CacheConfig {
             max_memory: None,
             require_majority: false,
             merge_rules: MergeRules::all(),
-            ignores_scope: false,
         }
     }
 }
@@ -702,7 +698,6 @@ impl CacheConfig {
             max_memory,
             require_majority,
             merge_rules: _,
-            ignores_scope: _,
         } = self;
         let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 25] = [
             ("name", name, &other.name),

@@ -23,6 +23,8 @@ pub(crate) struct HandOver {
     pub(crate) pending: Vec<String>,
     /// The subset of `pending` that no remaining node can take over.
     pub(crate) without_taker: Vec<String>,
+    /// The caches that never have data, and for which a drain does not wait.
+    pub(crate) empty_caches: Vec<String>,
     /// The number of publishes to a history that were accepted before the drain and have not finished.
     pub(crate) publishes: usize,
     /// The number of requests to this node's handlers that began before the drain and have not finished.
@@ -124,6 +126,7 @@ impl Driver {
     pub(crate) fn hand_over(&self) -> HandOver {
         let mut state = HandOver::default();
         self.extensions().for_each(|extension| extension.hand_over(&mut state));
+        state.pending.retain(|name| !state.empty_caches.contains(name));
         state
     }
 }

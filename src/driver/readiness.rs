@@ -114,6 +114,14 @@ pub enum Reason {
     /// This node has met no other, although it has seeds. It may have started on the smaller side of a split.
     #[error("no seed has answered since this node started")]
     StartedAlone,
+    /// Partitions that are placed on this node have no owner, because their last acquire has failed.
+    #[error("the acquire hook of service {service:?} panics or times out for {partitions} partitions")]
+    AcquireFails {
+        /// The name of the service.
+        service: String,
+        /// The number of such partitions.
+        partitions: u32,
+    },
 }
 
 fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {

@@ -64,7 +64,7 @@ impl Muster {
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = driver.pulse.notified();
-            let HandOver { pending, without_taker, publishes, requests } = driver.hand_over();
+            let HandOver { pending, without_taker, publishes, requests, .. } = driver.hand_over();
             if last.as_ref().is_some_and(|last| last.publishes + last.requests > 0) {
                 // A publish ends with a broadcast, and a request may.
                 barrier = driver.broadcast_barrier();

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 use super::config::calls_name;
 use super::host::{self, Host, connection};
 use super::rules::Mutation;
-use super::wire::{Answer, Control, MAX_KEY_LEN, Outcome};
+use super::wire::{Answer, CallHead, Control, MAX_KEY_LEN, Outcome};
 use super::{CallError, Services};
 use crate::Muster;
 use crate::cache::{PartitionId, Term};
@@ -41,7 +41,49 @@ struct Hints {
     /// The node that has answered last.
     informant: NodeId,
     partitions: u32,
-    owners: HashMap<PartitionId, Peer>,
+    owners: HashMap<PartitionId, Location>,
+}
+
+/// An owner, and a node that has a link to it.
+type Location = (Peer, Option<Peer>);
+
+/// Sends a call to `peer`, once. Returns its reply, or [`CallError::NoOwner`] if the call has certainly not run.
+async fn send_to(
+    driver: &Arc<Driver>,
+    service: &str,
+    peer: &Peer,
+    body: &[u8],
+    timeout: Duration,
+) -> Result<Bytes, CallError> {
+    let slot = match connection(driver, peer) {
+        Some((slot, false)) => Some(slot),
+        None if peer == driver.node.me() => None,
+        // If the node is dead, the call would end in doubt.
+        Some((_, true)) | None => return Err(CallError::NoOwner),
+    };
+    let has_retired = |services: &Services| {
+        services.routes.lock().farewells.iter().any(|(name, at)| name == service && Some(*at) == slot)
+    };
+    match requests::request(driver, &peer.node, calls_name(service), body, timeout).await {
+        Err(RequestError::NoSuchHandler { .. } | RequestError::NoSuchNode { .. }) => Err(CallError::NoOwner),
+        Err(RequestError::NodeLost { .. }) if driver.extension().is_some_and(has_retired) => {
+            Err(CallError::NoOwner)
+        }
+        result => result.map_err(CallError::Request),
+    }
+}
+
+impl Host {
+    /// Relays a call, and returns the reply to it.
+    pub(super) async fn forward(&self, to: &Peer, call: &[u8], timeout: Duration) -> Bytes {
+        let outcome = match send_to(&self.driver, &self.config.name, to, call, timeout).await {
+            Ok(reply) => return reply,
+            Err(CallError::Request(RequestError::Busy { .. })) => Outcome::Busy,
+            Err(error) if error.may_have_run() => Outcome::InDoubt,
+            Err(_) => Outcome::NotOwner,
+        };
+        encode(&outcome, b"")
+    }
 }
 
 impl Routes {
@@ -73,12 +115,9 @@ impl Outgoing<'_> {
     }
 
     /// Returns the presumed owner. A node that does not serve asks its peers, on the first attempt only if it must.
-    async fn locate(&self, is_first: bool) -> Result<Option<Peer>, CallError> {
+    async fn locate(&self, is_first: bool) -> Result<Option<Location>, CallError> {
         if let Some(host) = self.host.as_ref().filter(|host| !host.table.lock().facts().excluded) {
-            return Ok(host
-                .table
-                .lock()
-                .owner(PartitionId::of_hash(self.hash, host.config.partitions).get()));
+            return Ok(host.locate(self.hash));
         }
         let known = self.services.routes.lock().hints.get(self.service).map(|hints| {
             let owner = hints.owners.get(&PartitionId::of_hash(self.hash, hints.partitions));
@@ -95,7 +134,8 @@ impl Outgoing<'_> {
         for node in peers.into_iter().map(|it| it.peer.node) {
             let (locate, limit) = (Control::Locate { hash: self.hash }, LOCATE_TIMEOUT.min(self.time_left()));
             match host::ask(self.driver, self.service, &node, &locate, limit).await {
-                Ok((Answer::Located { partitions, owner: Some(owner) }, _)) => {
+                Ok((Answer::Located { partitions, owner: Some(owner), relay }, _)) => {
+                    let owner = (owner, relay);
                     let mut routes = self.services.routes.lock();
                     let known = routes.hints.remove(self.service).filter(|it| it.partitions == partitions);
                     let mut owners = known.map(|it| it.owners).unwrap_or_default();
@@ -110,28 +150,24 @@ impl Outgoing<'_> {
         if may_be_served { Ok(None) } else { Err(CallError::NotServed { service: self.service.into() }) }
     }
 
-    /// Sends the call once.
-    async fn attempt(&self, owner: Peer) -> Result<Bytes, CallError> {
-        let slot = match connection(self.driver, &owner) {
-            Some((slot, false)) => Some(slot),
-            None if owner == *self.driver.node.me() => None,
-            // If the node is dead, the call would end in doubt.
-            Some((_, true)) | None => return Err(CallError::NoOwner),
-        };
-        let (node, handler) = (owner.node, calls_name(self.service));
-        let has_retired = || {
-            let routes = self.services.routes.lock();
-            routes.farewells.iter().any(|(service, at)| service == self.service && Some(*at) == slot)
+    /// Sends the call once, through the relay if this node has no link to the owner.
+    async fn attempt(&self, (owner, relay): Location) -> Result<Bytes, CallError> {
+        let (driver, timeout, node) = (self.driver, self.time_left(), owner.node.clone());
+        let reply = match relay.filter(|relay| {
+            relay != driver.node.me() && owner != *driver.node.me() && connection(driver, &owner).is_none()
+        }) {
+            Some(relay) => {
+                let body = encode(&CallHead::Forward { to: owner, timeout }, &self.body);
+                send_to(driver, self.service, &relay, &body, timeout).await
+            }
+            None => send_to(driver, self.service, &owner, &self.body, timeout).await,
         };
         let retries = self.host.as_ref().is_some_and(|host| host.config.rules.breaks(Mutation::RetryInDoubt));
-        let reply = match requests::request(self.driver, &node, handler, &self.body, self.time_left()).await {
-            Err(RequestError::NoSuchHandler { .. } | RequestError::NoSuchNode { .. }) => {
-                Err(CallError::NoOwner)
-            }
-            Err(RequestError::NodeLost { .. }) if retries || has_retired() => Err(CallError::NoOwner),
-            result => result.map_err(CallError::Request),
-        };
+        if retries && matches!(reply, Err(CallError::Request(RequestError::NodeLost { .. }))) {
+            return Err(CallError::NoOwner);
+        }
         match decode(&reply?) {
+            Some((Outcome::InDoubt, _)) => Err(RequestError::NodeLost { node }.into()),
             Some((Outcome::Replied, reply)) => Ok(reply),
             Some((Outcome::NotOwner, _)) => Err(CallError::NoOwner),
             Some((Outcome::Busy, _)) => Err(RequestError::Busy { node }.into()),
@@ -191,7 +227,8 @@ impl Muster {
             return Err(RequestError::PayloadTooLarge { given, max }.into());
         }
         let services = driver.extension::<Services>().ok_or(RequestError::Stopped)?;
-        let (host, hash, body) = (services.host(service), key.stable_hash(), encode(&key, &payload));
+        let (host, hash) = (services.host(service), key.stable_hash());
+        let body = encode(&CallHead::Run { from: driver.node.me().node.clone(), key }, &payload);
         let deadline = Instant::now() + timeout.min(FOREVER);
         Outgoing { driver, services, host, service, hash, body, deadline }.send().await
     }

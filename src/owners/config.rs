@@ -63,7 +63,8 @@ impl ServiceConfig {
     /// Sets how long a node must have been out of the view before others take its partitions over.
     ///
     /// In that time a node that is cut off must notice it and release. Choose a third more than the links'
-    /// [`ping_timeout`](crate::transport::link::LinkConfig::ping_timeout); a running call gets a quarter of it.
+    /// [`ping_timeout`](crate::transport::link::LinkConfig::ping_timeout); its hooks are cancelled after a quarter of
+    /// it in all, and a running call after an eighth.
     ///
     /// Range: 100 ms to `minority_grace`. Default: 4 s.
     pub fn takeover_delay(self, takeover_delay: Duration) -> Self {
@@ -100,14 +101,17 @@ impl ServiceConfig {
         self.cache_config().validate()
     }
 
+    /// Returns the time for which an answer through a relay counts for the majority.
+    pub(super) fn lease(&self) -> Duration {
+        self.takeover_delay / 2
+    }
+
     /// Returns the options of the empty cache whose participants are the serving nodes.
     pub(super) fn cache_config(&self) -> CacheConfig {
-        // Without `require_majority`, both ends of a cut link would drop each other from the voters.
-        CacheConfig { ignores_scope: true, ..CacheConfig::new(control_name(&self.name)) }
+        CacheConfig::new(control_name(&self.name))
             .partitions(self.partitions)
             .max_record_len(1 << 10)
-            .require_majority(true)
-            .loss_policy(LossPolicy::Majority)
+            .loss_policy(LossPolicy::AnySide)
             .loss_grace(self.minority_grace)
     }
 }

@@ -12,6 +12,7 @@ use super::call::Routes;
 use super::config::{calls_name, control_name};
 use super::host::Host;
 use super::partition::{self, Queue};
+use super::roster::Roster;
 use super::rules::Mutation;
 use super::table::Table;
 use super::{Service, ServiceConfig, ServiceError};
@@ -20,6 +21,7 @@ use crate::cache::driver::Caches;
 use crate::config::ConfigError;
 use crate::driver::Driver;
 use crate::driver::extension::{Extension, HandOver};
+use crate::driver::readiness::Reason;
 use crate::requests::{self, Handler, Request, ServeError};
 use crate::sync::Mutex;
 
@@ -70,13 +72,16 @@ impl Services {
             placement: config.placement.as_ref().map(find).transpose()?,
             cache: caches.open(driver, config.cache_config())?,
             driver: driver.clone(),
+            roster: Mutex::new(Roster::new(driver.node.me().clone(), &config)),
+            roster_changed: Default::default(),
+            ownership_deadline: Default::default(),
             table: Mutex::new(Table::new(driver.node.me().clone(), config.clone())),
             queues: (0..config.partitions).map(|_| Queue::default()).collect(),
             retired: AtomicBool::new(false),
             config,
         });
         let (answering, called) = (host.clone(), host.clone());
-        let control = move |request: Request| std::future::ready(answering.answer(&request));
+        let control = move |request| answering.clone().answer(request);
         let control = requests::serve(driver, control_name(&name), usize::MAX, control)?;
         let calls = move |request| called.clone().serve_call(request);
         let calls = requests::serve(driver, calls_name(&name), usize::MAX, calls)?;
@@ -130,13 +135,34 @@ impl Extension for Services {
 
     fn hand_over(&self, state: &mut HandOver) {
         for (name, host) in &self.state.lock().hosts {
+            state.empty_caches.push(control_name(name));
+            let is_needed = host.roster.lock().is_needed_for_majority();
             let (table, is_retired) = (host.table.lock(), host.retired.load(Ordering::Acquire));
-            if !is_retired || table.has_parked() {
+            if !is_retired || is_needed || table.has_parked() || table.is_needed_as_relay() {
                 let name = format!("service {name}");
                 let is_last = is_retired && table.facts().complete && !table.facts().has_taker;
                 state.without_taker.extend(is_last.then(|| name.clone()));
                 state.pending.push(name);
             }
+        }
+    }
+
+    fn accept_loss(&self, _driver: &Driver) {
+        self.state.lock().hosts.values().for_each(|host| host.accept_loss());
+    }
+
+    fn check_started(&self, _driver: &Driver, reasons: &mut Vec<Reason>) {
+        for (name, host) in &self.state.lock().hosts {
+            let partitions = u32::try_from(host.table.lock().failing()).unwrap_or(u32::MAX);
+            reasons
+                .extend((partitions > 0).then(|| Reason::AcquireFails { service: name.clone(), partitions }));
+        }
+    }
+
+    fn check_restart(&self, _driver: &Driver, reasons: &mut Vec<Reason>) {
+        for (name, host) in &self.state.lock().hosts {
+            let is_needed = host.roster.lock().is_needed_for_majority();
+            reasons.extend(is_needed.then(|| Reason::CacheNoSpareVoter { cache: control_name(name) }));
         }
     }
 

@@ -1,24 +1,27 @@
 //! One service on one node: the task that feeds its table from the caches, and its control messages.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::ServiceConfig;
 use super::config::control_name;
 use super::partition::Queue;
-use super::table::{Facts, Members, Table};
-use super::wire::{Answer, Control, REPORTS_PER_MESSAGE};
+use super::roster::{Members, Roster, Route};
+use super::table::{Facts, Table};
+use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE};
 use crate::cache::PartitionId;
 use crate::cache::driver::HostedCache;
 use crate::driver::Driver;
 use crate::requests::wire::{decode, encode};
 use crate::requests::{self, Request, RequestError};
+use crate::ring::{Ring, RingConfig};
 use crate::sync::Mutex;
 use crate::types::{NodeId, Peer};
 
@@ -30,10 +33,15 @@ const CONTROL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Host {
     pub(super) driver: Arc<Driver>,
     pub(super) config: ServiceConfig,
-    /// The empty cache whose participants are the members.
+    /// The empty cache whose participants are the serving nodes.
     pub(super) cache: Arc<HostedCache>,
     pub(super) placement: Option<Arc<HostedCache>>,
+    pub(super) roster: Mutex<Roster>,
     pub(super) table: Mutex<Table>,
+    /// Notified when a peer or the operator has changed the roster.
+    pub(super) roster_changed: Notify,
+    /// See [`Table::ownership_deadline`].
+    pub(super) ownership_deadline: watch::Sender<Option<Duration>>,
     /// By partition.
     pub(super) queues: Vec<Queue>,
     /// True once this node has released every partition for good, and its callers know that.
@@ -71,8 +79,25 @@ impl Host {
 
     /// Sends a control message to a member. A failure counts as a refusal.
     pub(super) async fn ask(&self, peer: &Peer, control: &Control) -> (Answer, Bytes) {
-        let answer = ask(&self.driver, &self.config.name, &peer.node, control, CONTROL_TIMEOUT).await;
-        answer.unwrap_or((Answer::Refused, Bytes::new()))
+        let (relay, message) = (self.roster.lock().relay(peer), encode(control, b""));
+        let reply = match relay.filter(|relay| relay != self.driver.node.me()) {
+            Some(relay) => self.send(&relay, &encode(&Control::Forward { to: peer.clone() }, &message)).await,
+            None => self.send(peer, &message).await,
+        };
+        reply.and_then(|reply| decode(&reply)).unwrap_or((Answer::Refused, Bytes::new()))
+    }
+
+    async fn send(&self, peer: &Peer, message: &[u8]) -> Option<Bytes> {
+        connection(&self.driver, peer)?;
+        let handler = control_name(&self.config.name);
+        requests::request(&self.driver, &peer.node, handler, message, CONTROL_TIMEOUT).await.ok()
+    }
+
+    /// Returns the latest known owner of a key, and a node that has a link to it.
+    pub(super) fn locate(&self, hash: u64) -> Option<(Peer, Option<Peer>)> {
+        let owner = self.table.lock().owner(PartitionId::of_hash(hash, self.config.partitions).get())?;
+        let relay = self.roster.lock().relay(&owner);
+        Some((owner, relay))
     }
 
     pub(super) async fn ask_all(self: &Arc<Self>, members: &Members, control: Control) -> Vec<Answer> {
@@ -89,36 +114,41 @@ impl Host {
     }
 
     /// Answers a control message.
-    pub(super) fn answer(&self, request: &Request) -> Bytes {
-        let Some((control, _)) = decode(&request.payload) else { return encode(&Answer::Refused, b"") };
-        let (mut table, now) = (self.table.lock(), self.driver.now());
+    pub(super) async fn answer(self: Arc<Self>, request: Request) -> Bytes {
+        let (refused, now) = (|| encode(&Answer::Refused, b""), self.driver.now());
+        let Some((control, payload)) = decode(&request.payload) else { return refused() };
         let (answer, changed) = match control {
             Control::Claim { partition, members, demand } => {
-                (table.handle_claim(partition, members, demand, now), partition..=partition)
+                (self.table.lock().handle_claim(partition, members, demand, now), partition..=partition)
             }
             Control::Announce { partition, grant } => {
-                table.handle_announce(partition, grant, now);
+                self.table.lock().handle_announce(partition, grant, now);
                 (Answer::Done, partition..=partition)
             }
-            Control::Reports { clock, reports } => {
-                let accepted = table.handle_reports(&request.from, clock, reports, now);
+            Control::Reports { from, clock, reports } => {
+                let accepted = self.table.lock().handle_reports(&from, clock, reports, now);
                 (if accepted { Answer::Done } else { Answer::Refused }, 0..=self.config.partitions)
             }
             Control::Fetch { partition, token, offset, clock } => {
                 // If the claimant is cut off before it announces, later tokens must still outrank its copy.
-                table.observe(clock, now);
-                let chunk = table.chunk(partition, token, offset);
-                drop(table);
-                return chunk.map_or_else(|| encode(&Answer::Refused, b""), |it| encode(&Answer::Done, &it));
+                self.table.lock().observe(clock, now);
+                let chunk = self.table.lock().chunk(partition, token, offset);
+                return chunk.map_or_else(refused, |it| encode(&Answer::Done, &it));
             }
             Control::Locate { hash } => {
-                let partitions = self.config.partitions;
-                let owner = table.owner(PartitionId::of_hash(hash, partitions).get());
-                return encode(&Answer::Located { partitions, owner }, b"");
+                let (partitions, (owner, relay)) = (self.config.partitions, self.locate(hash).unzip());
+                return encode(&Answer::Located { partitions, owner, relay: relay.flatten() }, b"");
             }
+            Control::Status(status) => {
+                let (mut roster, from) = (self.roster.lock(), status.from.clone());
+                let answer = roster.handle_status(*status, None, now).then(|| roster.status(&from));
+                drop(roster);
+                self.roster_changed.notify_one();
+                return answer.map_or_else(refused, |it| encode(&Answer::Status(it.into()), b""));
+            }
+            Control::Forward { to } => return self.send(&to, &payload).await.unwrap_or_else(refused),
         };
-        let draining = table.facts().draining;
-        drop(table);
+        let draining = self.table.lock().facts().draining;
         changed.filter_map(|partition| self.queue(partition)).for_each(Queue::wake);
         if draining {
             self.driver.pulse.notify_waiters();
@@ -126,81 +156,143 @@ impl Host {
         encode(&answer, b"")
     }
 
-    fn read_facts(&self) -> Facts {
+    /// Feeds the roster from the cache, and returns the facts. `on_ring` remembers the takers and this node's share.
+    fn read_facts(&self, on_ring: &mut (BTreeSet<Peer>, BTreeSet<u32>), now: Duration) -> Facts {
         let (me, has_met) = (self.driver.node.me(), self.table.lock().has_met());
-        let (members, is_outvoted) = self.cache.inspect(PartitionId::new(0), |node| node.membership());
-        let serves = |peer: &Peer| members.live.contains(peer) && !members.draining.contains(peer);
-        let mut placed: BTreeMap<PartitionId, bool> = BTreeMap::new();
-        self.cache.inspect_all(|node| placed.extend(node.first_on_ring().map(|(id, peer)| (id, peer == me))));
-        if let Some(cache) = self.placement.as_ref().filter(|cache| !cache.is_closed()) {
+        // Before the cache, which has a node's goodbye before the connection ends.
+        let connected = self.driver.node.with_published(|published| published.connected.to_vec());
+        let (cache, is_outvoted) = self.cache.inspect(PartitionId::new(0), |node| node.membership());
+        // After the cache, so that it sees every departure that the cache shows.
+        let misses_nodes = !has_met && self.driver.misses_nodes();
+        let serving = connected.into_iter().filter(|it| cache.live.contains(&it.peer));
+        let links = serving.map(|it| Link {
+            draining: cache.draining.contains(&it.peer),
+            peer: it.peer,
+            slot: it.slot,
+        });
+        let draining = cache.draining.contains(me);
+
+        let mut roster = self.roster.lock();
+        roster.handle_links(
+            links.collect(),
+            |peer| cache.ended.contains(peer),
+            (draining, cache.complete),
+            now,
+        );
+        let (members, takers, lacks_links) = (roster.members(), roster.takers(), roster.lacks_links());
+        // The scope's nodes do not agree on a view while a link is missing.
+        let has_agreed =
+            lacks_links && roster.is_agreed() && members.len() + 1 >= self.driver.config.min_nodes;
+        let mut facts = Facts {
+            members_hash: roster.hash(),
+            complete: roster.is_complete(),
+            has_joined: cache.has_joined || has_agreed,
+            misses_nodes,
+            minority: roster.is_minority(now),
+            outranked: roster.is_outranked(),
+            leaving: members.keys().filter(|it| lacks_links && !takers.contains(*it)).cloned().collect(),
+            excluded: is_outvoted || self.cache.is_closed() || self.driver.superseded_by().is_some(),
+            draining,
+            has_taker: takers.iter().any(|it| it != me),
+            wanted: BTreeSet::new(),
+            missing: roster.missing(),
+            given_up: roster.given_up(),
+            members,
+        };
+        drop(roster);
+
+        if takers != on_ring.0 {
+            let ring = Ring::of(takers.iter().map(|it| it.node.clone()), RingConfig::default());
+            let name = &self.placement.as_ref().unwrap_or(&self.cache).config.name;
+            let is_here = |id: &PartitionId| ring.router_for(id.ring_key(name)) == Some(&me.node);
+            *on_ring = (
+                takers,
+                PartitionId::all(self.config.partitions).filter(is_here).map(|id| id.get()).collect(),
+            );
+        }
+        facts.wanted.clone_from(&on_ring.1);
+        // The two ends of a broken link can know different primaries.
+        if let Some(cache) = self.placement.as_ref().filter(|cache| !cache.is_closed() && !lacks_links) {
             cache.inspect_all(|node| {
-                placed.extend(
-                    node.primaries().filter(|(_, peer)| serves(peer)).map(|(id, peer)| (id, peer == me)),
-                );
+                for (id, peer) in node.primaries().filter(|(_, peer)| on_ring.0.contains(*peer)) {
+                    _ = if peer == me {
+                        facts.wanted.insert(id.get())
+                    } else {
+                        facts.wanted.remove(&id.get())
+                    };
+                }
             });
         }
-        // A member that has just stopped still counts for the cache's majority, until it has left the view.
-        let is_majority =
-            members.voters.shortfall(|name| members.live.iter().any(|it| it.node == *name)).is_none();
-        let others = || members.live.iter().filter(|peer| *peer != me);
-        let slot = |peer| connection(&self.driver, peer).map(|(slot, _)| slot);
-        Facts {
-            members: others().map(|peer| (peer.clone(), slot(peer))).collect(),
-            complete: members.complete && (members.missing.is_empty() || is_majority),
-            has_joined: members.has_joined,
-            // After the members, so that it sees every departure that they show.
-            misses_nodes: !has_met && self.driver.misses_nodes(),
-            minority: members.minority.is_some(),
-            excluded: is_outvoted || self.cache.is_closed() || self.driver.superseded_by().is_some(),
-            draining: members.draining.contains(me),
-            has_taker: others().any(serves),
-            wanted: placed.into_iter().filter(|(_, is_here)| *is_here).map(|(id, _)| id.get()).collect(),
-            missing: members.missing,
-            given_up: members.given_up,
-        }
+        facts
     }
 
-    /// Keeps the table up to date, and reports to each new member.
+    /// Makes this side the majority.
+    pub(super) fn accept_loss(&self) {
+        self.roster.lock().give_up_absent(self.driver.now());
+        self.roster_changed.notify_one();
+    }
+
+    /// Keeps the table up to date, and informs each member that has a new route.
     pub(super) async fn watch(self: Arc<Self>) {
-        let (mut known, mut reports) = (Members::new(), JoinSet::new());
+        let (mut known, mut reports, mut on_ring) = (Members::new(), JoinSet::new(), Default::default());
+        let versions = watch::Sender::new(0);
         loop {
             // Created before the facts are read, so that they see every later change.
             let changed = self.cache.events.changed.notified();
             let moved = self.placement.as_ref().unwrap_or(&self.cache).events.changed.notified();
-            let (facts, now) = (self.read_facts(), self.driver.now());
+            let now = self.driver.now();
+            let (facts, version) = (self.read_facts(&mut on_ring, now), self.roster.lock().version());
             let before = std::mem::replace(&mut known, facts.members.clone());
-            let (has_changed, takes_over) = {
+            let (has_changed, takes_over, deadline) = {
                 let mut table = self.table.lock();
-                (table.handle_facts(facts, now), table.should_take_over(now))
+                (table.handle_facts(facts, now), table.should_take_over(now), table.ownership_deadline())
             };
+            versions.send_if_modified(|it| std::mem::replace(it, version) != version);
+            self.ownership_deadline.send_if_modified(|it| std::mem::replace(it, deadline) != deadline);
             if has_changed {
                 self.wake_all();
                 self.driver.pulse.notify_waiters();
             }
-            for (peer, slot) in known.iter().filter(|(peer, slot)| before.get(*peer) != Some(*slot)) {
-                reports.spawn(self.clone().report_to(peer.clone(), *slot));
+            for (peer, route) in known.iter().filter(|(peer, route)| before.get(*peer) != Some(*route)) {
+                reports.spawn(self.clone().share_status(peer.clone(), route.clone(), versions.subscribe()));
+                reports.spawn(self.clone().report_to(peer.clone(), route.clone()));
             }
             while reports.try_join_next().is_some() {}
             if takes_over {
-                let (service, result) = (&self.config.name, self.cache.accept_all_losses(&self.driver));
-                tracing::warn!(
-                    service,
-                    ?result,
-                    "no majority after minority_grace; taking over all partitions"
-                );
+                let service = &self.config.name;
+                tracing::warn!(service, "no majority after minority_grace; taking over all partitions");
+                self.roster.lock().give_up_absent(now);
             }
             tokio::select! {
                 biased;
                 () = changed => {}
                 () = moved => {}
+                () = self.roster_changed.notified() => {}
                 () = sleep(TICK) => {}
             }
         }
     }
 
+    /// Exchanges statuses with a member for as long as its route lasts: on each change, and regularly through a relay.
+    async fn share_status(self: Arc<Self>, peer: Peer, route: Route, mut versions: watch::Receiver<u64>) {
+        while self.table.lock().facts().members.get(&peer) == Some(&route) {
+            versions.mark_unchanged();
+            let (status, asked) = (self.roster.lock().status(&peer), self.driver.now());
+            let pause = match self.ask(&peer, &Control::Status(status.into())).await.0 {
+                Answer::Status(theirs) => {
+                    self.roster.lock().handle_status(*theirs, Some(asked), self.driver.now());
+                    self.roster_changed.notify_one();
+                    if route.via.is_some() { self.config.lease() / 8 } else { crate::muster::FOREVER }
+                }
+                _ => TICK,
+            };
+            drop(tokio::time::timeout(pause, versions.changed()).await);
+        }
+    }
+
     /// Sends this node's reports to a member, until it accepts them or the connection ends.
-    async fn report_to(self: Arc<Self>, peer: Peer, slot: Option<u32>) {
-        while self.table.lock().facts().members.get(&peer) == Some(&slot) {
+    async fn report_to(self: Arc<Self>, peer: Peer, route: Route) {
+        while self.table.lock().facts().members.get(&peer) == Some(&route) {
             let (clock, all) = {
                 let table = self.table.lock();
                 (table.clock(self.driver.now()), table.reports())
@@ -208,9 +300,9 @@ impl Host {
             let mut accepted = true;
             // Without reports, the message still carries the clock.
             for chunk in all.chunks(REPORTS_PER_MESSAGE).chain(all.is_empty().then_some(all.as_slice())) {
-                let reports = chunk.to_vec();
-                accepted =
-                    accepted && self.ask(&peer, &Control::Reports { clock, reports }).await.0 == Answer::Done;
+                let (from, reports) = (self.driver.node.me().node.clone(), chunk.to_vec());
+                accepted = accepted
+                    && self.ask(&peer, &Control::Reports { from, clock, reports }).await.0 == Answer::Done;
             }
             if accepted {
                 return;

@@ -4,14 +4,15 @@
 //! [call](crate::Muster::call_owner) from any node runs on the owner of its key's partition. The
 //! [guide](crate::guide::owners) has an example and the guarantees.
 
-// An empty cache gives the members, their ring and the side of a split. `table` makes every decision, without I/O.
-// `host` feeds it and answers peers, `partition` runs the claims and the application's code, and `call` finds owners.
+// An empty cache finds the serving nodes. `roster` derives the members and `table` makes every decision, without I/O.
+// `host` feeds them and answers peers, `partition` runs the claims and the application's code, and `call` finds owners.
 mod call;
 mod config;
 mod error;
 mod extension;
 mod host;
 mod partition;
+mod roster;
 pub(crate) mod rules;
 mod table;
 pub(crate) mod wire;
@@ -52,7 +53,8 @@ pub trait Service: Send + Sync + 'static {
     /// Ends the ownership, and returns the state for the next owner. It may be empty, and has no size limit.
     ///
     /// If it panics or exceeds the [`hook_timeout`](ServiceConfig::hook_timeout), the next owner gets
-    /// [`Inherited::Lost`]. It does not run if the scope stops without a drain.
+    /// [`Inherited::Lost`]. A node that has lost the majority has only a quarter of the
+    /// [`takeover_delay`](ServiceConfig::takeover_delay). It does not run if the scope stops without a drain.
     fn release(&self, partition: Self::Partition) -> impl Future<Output = Bytes> + Send;
 }
 

@@ -9,10 +9,10 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::host::Host;
-use super::table::Members;
-use super::wire::{Answer, CHUNK_LEN, Control, Grant, Outcome};
+use super::roster::Members;
+use super::wire::{Answer, CHUNK_LEN, CallHead, Control, Grant, Outcome};
 use super::{Acquired, Call, Inherited, Service};
-use crate::cache::{PartitionId, Term};
+use crate::cache::PartitionId;
 use crate::driver::member::report_panic;
 use crate::muster::FOREVER;
 use crate::panics::catch_future;
@@ -85,15 +85,21 @@ impl Queue {
 impl Host {
     /// Queues a call, and returns the reply to it.
     pub(super) async fn serve_call(self: Arc<Self>, request: Request) -> Bytes {
+        let bytes = request.payload.len().max(MIN_CHARGE);
+        let decoded = decode(&request.payload);
+        drop(request);
+        let call = match decoded {
+            Some((CallHead::Run { from, key }, payload)) => Call { from, key, payload },
+            Some((CallHead::Forward { to, timeout }, call)) => {
+                return self.forward(&to, &call, timeout).await;
+            }
+            None => return encode(&Outcome::NotOwner, b""),
+        };
         let (reply, replied) = oneshot::channel();
-        let queued = decode::<Term>(&request.payload).ok_or(Outcome::NotOwner).and_then(|(key, payload)| {
-            let queue =
-                self.queue(PartitionId::of(&key, self.config.partitions).get()).ok_or(Outcome::NotOwner)?;
-            let bytes = request.payload.len().max(MIN_CHARGE);
-            let job = Job { call: Call { from: request.from, key, payload }, bytes, reply };
-            queue.push(job).map(|()| queue.wake())
-        });
-        drop(request.payload);
+        let queue = self.queue(PartitionId::of(&call.key, self.config.partitions).get());
+        let queued = queue
+            .ok_or(Outcome::NotOwner)
+            .and_then(|queue| queue.push(Job { call, bytes, reply }).map(|()| queue.wake()));
         let (outcome, payload) = match queued {
             Ok(()) => replied.await.unwrap_or((Outcome::Cancelled, Bytes::new())),
             Err(outcome) => (outcome, Bytes::new()),
@@ -197,20 +203,51 @@ impl<S: Service> Task<'_, S> {
             );
         }
         *self.queue.jobs.lock() = Some(Jobs::default());
+        // No call has changed it if the acquire is cancelled.
+        let mut unchanged =
+            if let Inherited::HandedOver(bytes) = &state { Some(bytes.clone()) } else { None };
+        let mut has_acquired = false;
         let acquired = Acquired { partition: PartitionId::new(partition), token, state };
         let owned = async {
             let mut state = self.hook("acquire", self.service.acquire(acquired)).await?;
+            (has_acquired, unchanged) = (true, None);
+            self.host.table.lock().handle_acquire_hook(partition, false);
             self.run_calls(&mut state).await;
             self.queue.close();
             self.hook("release", self.service.release(state)).await
         };
-        let released = catch_future(|| Box::pin(owned)).await.unwrap_or_else(|panicked| {
+        let result = tokio::select! {
+            biased;
+            result = catch_future(|| Box::pin(owned)) => Some(result),
+            () = self.expired() => None,
+        };
+        self.queue.close();
+        let Some(result) = result else {
+            tracing::error!(
+                service,
+                partition,
+                "cancelling a hook, because the majority is about to take over"
+            );
+            return unchanged;
+        };
+        self.host.table.lock().handle_acquire_hook(partition, !has_acquired);
+        result.unwrap_or_else(|panicked| {
             tracing::error!(service, partition, "a hook panicked; the partition's state is lost");
             report_panic(Some(&self.host.driver), "partition hook", panicked);
             None
-        });
-        self.queue.close();
-        released
+        })
+    }
+
+    /// Completes when this node has been cut off for so long that the ownership must end.
+    async fn expired(&self) {
+        let mut deadlines = self.host.ownership_deadline.subscribe();
+        loop {
+            let deadline = *deadlines.borrow_and_update();
+            let left = deadline.map_or(FOREVER, |at| at.saturating_sub(self.host.driver.now()));
+            if timeout(left, deadlines.changed()).await.is_err() && deadline.is_some() {
+                return;
+            }
+        }
     }
 
     async fn hook<T>(&self, hook: &str, future: impl Future<Output = T>) -> Option<T> {

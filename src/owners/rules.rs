@@ -23,6 +23,12 @@ pub enum Mutation {
     RetryInDoubt,
     /// A drained node does not tell its callers that their open calls have not run.
     NoFarewell,
+    /// Only the nodes that this one has a link to are members.
+    NoRelay,
+    /// A node keeps its partitions although its only relay drains.
+    StrandPartitions,
+    /// Both ends of a broken link take over after the loss of their relay.
+    BothEndsTakeOver,
 }
 
 rules!(pub(crate) struct Rules for Mutation);

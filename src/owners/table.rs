@@ -28,29 +28,31 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::roster::Members;
 use super::rules::Mutation;
 use super::wire::{Answer, CHUNK_LEN, Grant, Kind, Report};
 use super::{Inherited, ServiceConfig};
-use crate::ring::key_hash;
 use crate::types::{NodeId, Peer};
 
-/// The other nodes that serve or are draining, each with the number of its connection.
-pub(super) type Members = BTreeMap<Peer, Option<u32>>;
-
-/// The cluster as the service's cache sees it.
+/// The cluster as the service's roster sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Facts {
     pub(super) members: Members,
+    pub(super) members_hash: u64,
     /// The former members that may still be running, and those among them for which nothing waits.
     pub(super) missing: BTreeSet<Peer>,
     pub(super) given_up: BTreeSet<Peer>,
-    /// True if this node knows of each node in the view whether it serves, and no vote of a stopped one is needed.
+    /// True if this node knows of each node in the view whether it serves, and which links it has.
     pub(super) complete: bool,
     /// True once the nodes have agreed on a view with this one.
     pub(super) has_joined: bool,
     /// True if the scope misses a node that may be running. Needed only until this node has met the service.
     pub(super) misses_nodes: bool,
     pub(super) minority: bool,
+    /// True if nodes that this one has lost together with their relay take over instead of it.
+    pub(super) outranked: bool,
+    /// The members that must hand their partitions over, and may need this node as a relay for that.
+    pub(super) leaving: BTreeSet<Peer>,
     /// True if this node's options are not the cluster's, or another process has taken its name.
     pub(super) excluded: bool,
     pub(super) draining: bool,
@@ -75,6 +77,8 @@ enum Phase {
 struct Slot {
     phase: Phase,
     latest: Option<Grant>,
+    /// True if the last acquire hook here has failed.
+    has_failed: bool,
     /// The state that this node has released, or has fetched and not yet acquired.
     parked: Option<(Grant, Kind, Bytes)>,
 }
@@ -110,7 +114,7 @@ pub(super) struct Table {
     me: Peer,
     config: ServiceConfig,
     facts: Facts,
-    members_hash: u64,
+    cut_off_since: Option<Duration>,
     /// The time since which each missing node has been missing.
     vanished: BTreeMap<Peer, Duration>,
     /// True while this node may make and support claims.
@@ -141,7 +145,7 @@ impl Table {
             me,
             config,
             facts: Facts::default(),
-            members_hash: 0,
+            cut_off_since: None,
             vanished: BTreeMap::new(),
             settled: false,
             has_met: false,
@@ -195,9 +199,25 @@ impl Table {
         parked.any(|(_, _, bytes)| self.facts.has_taker || !bytes.is_empty())
     }
 
+    /// Returns `true` if stopping might cut an owner off before it has handed over.
+    pub(super) fn is_needed_as_relay(&self) -> bool {
+        let mut grants = self.slots.values().filter_map(|slot| slot.latest.as_ref());
+        self.facts.has_taker && grants.any(|grant| self.facts.leaving.contains(&grant.owner))
+    }
+
+    /// Returns the number of partitions that are placed here and whose last acquire has failed.
+    pub(super) fn failing(&self) -> usize {
+        self.slots.iter().filter(|(id, slot)| slot.has_failed && self.facts.wanted.contains(id)).count()
+    }
+
+    /// Returns the time at which every ownership must have ended, because other nodes may take over soon after.
+    pub(super) fn ownership_deadline(&self) -> Option<Duration> {
+        Some(self.cut_off_since?.saturating_add(self.config.takeover_delay / 4))
+    }
+
     /// Returns `true` if this side has been a minority for so long that it presumes the missing nodes dead.
     pub(super) fn should_take_over(&self, now: Duration) -> bool {
-        !self.facts.draining && self.has_waited(self.minority_since, now)
+        !self.facts.draining && !self.facts.outranked && self.has_waited(self.minority_since, now)
     }
 
     fn has_waited(&self, since: Option<Duration>, now: Duration) -> bool {
@@ -212,7 +232,7 @@ impl Table {
             return None;
         };
         if self.is_cut_off() || latest.as_ref() != Some(grant) {
-            return Some(self.config.hook_timeout.min(self.config.takeover_delay / 4));
+            return Some(self.config.hook_timeout.min(self.config.takeover_delay / 8));
         }
         must_yield.then_some(self.config.hook_timeout)
     }
@@ -248,9 +268,8 @@ impl Table {
         if (settled, &facts) == (self.settled, &self.facts) {
             return false;
         }
-        let all: BTreeSet<&Peer> = facts.members.keys().chain([&self.me]).collect();
-        self.members_hash = key_hash(&postcard::to_allocvec(&all).unwrap_or_default());
         (self.settled, self.facts) = (settled, facts);
+        self.cut_off_since = self.is_cut_off().then(|| self.cut_off_since.unwrap_or(now));
         // A release that has become due stays due, because the task may have closed its queue.
         let is_due =
             self.is_cut_off() || (self.facts.draining && self.facts.complete && !self.facts.has_taker);
@@ -274,7 +293,8 @@ impl Table {
         demand: bool,
         now: Duration,
     ) -> Answer {
-        let supports = self.settled && (members == self.members_hash || self.breaks(Mutation::IgnoreMembers));
+        let supports =
+            self.settled && (members == self.facts.members_hash || self.breaks(Mutation::IgnoreMembers));
         let (clock, is_wanted) = (self.clock(now), self.may_claim(partition));
         let Some(slot) = self.slots.get_mut(&partition).filter(|_| supports) else { return Answer::Refused };
         match &mut slot.phase {
@@ -319,6 +339,10 @@ impl Table {
         true
     }
 
+    pub(super) fn handle_acquire_hook(&mut self, partition: u32, has_failed: bool) {
+        self.slots.entry(partition).and_modify(|slot| slot.has_failed = has_failed);
+    }
+
     /// Ends a claim or an ownership. `state` is the result of the release, if that has succeeded.
     pub(super) fn handle_end(&mut self, partition: u32, state: Option<Bytes>) {
         let Some(slot) = self.slots.get_mut(&partition) else { return };
@@ -335,7 +359,7 @@ impl Table {
     pub(super) fn begin_claim(&mut self, partition: u32) -> Option<(Members, u64)> {
         let may = self.may_claim(partition);
         self.slots.get_mut(&partition).filter(|_| may)?.phase = Phase::Claiming;
-        Some((self.facts.members.clone(), self.members_hash))
+        Some((self.facts.members.clone(), self.facts.members_hash))
     }
 
     /// Returns `true` while a claim that has asked these members can still succeed.

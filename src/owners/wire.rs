@@ -1,8 +1,12 @@
 //! The messages of a service: the heads of requests and of their replies. Never reorder variants or fields.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
-use crate::types::Peer;
+use crate::cache::Term;
+use crate::majority::Departures;
+use crate::types::{NodeId, Peer};
 
 /// The maximum size of an encoded key, in bytes.
 pub(super) const MAX_KEY_LEN: usize = 4096;
@@ -39,6 +43,25 @@ pub(crate) struct Report {
     pub(crate) kept: Option<(Grant, Kind)>,
 }
 
+/// A connection to a serving node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Link {
+    pub(crate) peer: Peer,
+    pub(crate) slot: u32,
+    pub(crate) draining: bool,
+}
+
+/// One member's knowledge of the others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Status {
+    pub(crate) from: Peer,
+    pub(crate) version: u64,
+    pub(crate) links: Vec<Link>,
+    /// The hash of its members.
+    pub(crate) members: u64,
+    pub(crate) departures: Departures,
+}
+
 /// A request to a service's control handler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Control {
@@ -49,9 +72,13 @@ pub(crate) enum Control {
     /// The sender has the state, and is about to acquire.
     Announce { partition: u32, grant: Grant },
     /// The sender's knowledge, for a member that has just connected.
-    Reports { clock: u64, reports: Vec<(u32, Report)> },
+    Reports { from: NodeId, clock: u64, reports: Vec<(u32, Report)> },
     /// Asks for the owner of the key with this stable hash.
     Locate { hash: u64 },
+    /// Asks for the receiver's status in return.
+    Status(Box<Status>),
+    /// The payload is a control message for a node that the sender has no link to.
+    Forward { to: Peer },
 }
 
 /// The reply to a [`Control`].
@@ -70,10 +97,27 @@ pub(crate) enum Answer {
     Located {
         partitions: u32,
         owner: Option<Peer>,
+        /// A node that has a link to the owner.
+        relay: Option<Peer>,
+    },
+    Status(Box<Status>),
+}
+
+/// The head of a call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CallHead {
+    Run {
+        from: NodeId,
+        key: Term,
+    },
+    /// The payload is a call for an owner that the sender has no link to.
+    Forward {
+        to: Peer,
+        timeout: Duration,
     },
 }
 
-/// The head of the reply to a call, whose own head is its key.
+/// The head of the reply to a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Outcome {
     Replied,
@@ -82,32 +126,34 @@ pub(crate) enum Outcome {
     Panicked,
     ReplyTooLarge,
     Cancelled,
+    /// The relay got no reply from the owner.
+    InDoubt,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::requests::wire::encode;
-    use crate::types::{Incarnation, NodeId};
+    use crate::types::Incarnation;
 
     /// The wire format. Changing it breaks compatibility between releases.
     #[test]
     fn golden_bytes() {
         let owner = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(7).unwrap());
-        let grant = Grant { token: 9, branch: 8, origin: 6, owner };
+        let grant = Grant { token: 9, branch: 8, origin: 6, owner: owner.clone() };
         let report = Report { latest: None, kept: Some((grant.clone(), Kind::Partial)) };
         let requests = [
             Control::Claim { partition: 1, members: 2, demand: true },
             Control::Fetch { partition: 1, token: 2, offset: 3, clock: 4 },
             Control::Announce { partition: 1, grant },
-            Control::Reports { clock: 5, reports: vec![(1, report)] },
+            Control::Reports { from: owner.node.clone(), clock: 5, reports: vec![(1, report)] },
             Control::Locate { hash: 6 },
         ];
         assert_eq!(
             requests.map(|it| encode(&it, b"")).concat(),
             [
-                0, 1, 2, 1, 1, 1, 2, 3, 4, 2, 1, 9, 8, 6, 1, 97, 7, 3, 5, 1, 1, 0, 1, 9, 8, 6, 1, 97, 7, 3,
-                4, 6
+                0, 1, 2, 1, 1, 1, 2, 3, 4, 2, 1, 9, 8, 6, 1, 97, 7, 3, 1, 97, 5, 1, 1, 0, 1, 9, 8, 6, 1, 97,
+                7, 3, 4, 6
             ]
         );
         let answers = [
@@ -115,11 +161,21 @@ mod tests {
             Answer::Done,
             Answer::Owned,
             Answer::Free { clock: 5, report: Report::default() },
-            Answer::Located { partitions: 6, owner: None },
+            Answer::Located { partitions: 6, owner: None, relay: None },
         ];
-        assert_eq!(answers.map(|it| encode(&it, b"")).concat(), [0, 1, 2, 3, 5, 0, 0, 4, 6, 0]);
+        assert_eq!(answers.map(|it| encode(&it, b"")).concat(), [0, 1, 2, 3, 5, 0, 0, 4, 6, 0, 0]);
+        let links = vec![Link { peer: owner.clone(), slot: 3, draining: true }];
+        let status =
+            Status { from: owner.clone(), version: 2, links, members: 4, departures: Departures::default() };
+        assert_eq!(
+            encode(&Control::Status(status.into()), b""),
+            [5, 1, 97, 7, 2, 1, 1, 97, 7, 3, 1, 4, 0, 0, 0, 0][..]
+        );
+        assert_eq!(encode(&Control::Forward { to: owner.clone() }, b""), [6, 1, 97, 7][..]);
+        let forward = CallHead::Forward { to: owner, timeout: Duration::from_secs(2) };
+        assert_eq!(encode(&forward, b""), [1, 1, 97, 7, 2, 0][..]);
         use Outcome::*;
-        let outcomes = [Replied, NotOwner, Busy, Panicked, ReplyTooLarge, Cancelled];
-        assert_eq!(outcomes.map(|it| encode(&it, b"")).concat(), [0, 1, 2, 3, 4, 5]);
+        let outcomes = [Replied, NotOwner, Busy, Panicked, ReplyTooLarge, Cancelled, InDoubt];
+        assert_eq!(outcomes.map(|it| encode(&it, b"")).concat(), [0, 1, 2, 3, 4, 5, 6]);
     }
 }

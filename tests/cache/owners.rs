@@ -1,5 +1,7 @@
 //! Partitioned services in virtual time: planned changes under traffic, crashes, splits, failing hooks and limits.
 
+mod links;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -403,4 +405,52 @@ async fn a_node_joins_while_a_caller_lacks_a_link() {
     world.join("c", Duration::ZERO).await;
     sleep(7 * SECOND).await;
     assert!(!world.owned_by("c").is_empty() && world.lost().is_empty());
+}
+
+// Catches: time limits that hold for the call and for the release, but not for their sum.
+#[tokio::test(start_paused = true)]
+async fn slow_hooks_end_before_the_majority_takes_over() {
+    let world = World::new(config(), &["a", "b", "c"]).await;
+    let victim = world.busiest();
+    let (node, partition) = (world.node(victim), world.owned_by(victim)[0]);
+    call(&node, partition, "hang in release").await.unwrap();
+    let hung = tokio::spawn(async move { call(&node, partition, "hang in handle").await });
+    world.isolate(victim);
+    sleep(7 * SECOND).await;
+    assert!(matches!(hung.await.unwrap(), Err(CallError::Cancelled { .. })));
+    assert_eq!((world.overlaps(), world.owned_in_all(), world.owned_by(victim)), (0, 8, vec![]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_acquire_fails_the_started_check_until_it_succeeds() {
+    struct Fragile(Arc<AtomicBool>);
+
+    impl Service for Fragile {
+        type Partition = ();
+
+        async fn acquire(&self, acquired: Acquired) {
+            if self.0.load(Ordering::Relaxed) {
+                let fault = ["panic in acquire", "hang in acquire", ""][acquired.partition.get() as usize];
+                misbehave(fault.as_bytes(), "acquire").await;
+            }
+        }
+        async fn handle(&self, (): &mut (), call: Call) -> Bytes {
+            call.payload
+        }
+        async fn release(&self, (): ()) -> Bytes {
+            Bytes::new()
+        }
+    }
+
+    let (a, fails) = (start(&Network::new(), "a").await, Arc::new(AtomicBool::new(true)));
+    let _serving = a.serve_partitions(config().partitions(3).hook_timeout(SECOND), Fragile(fails.clone()));
+    sleep(2 * SECOND).await;
+    for _ in 0..10 {
+        let expected = "the acquire hook of service \"logs\" panics or times out for 2 partitions";
+        assert_eq!(a.health().started.to_string(), expected);
+        sleep(SECOND / 4).await;
+    }
+    fails.store(false, Ordering::Relaxed);
+    sleep(3 * SECOND).await;
+    assert!(a.health().started.ok);
 }

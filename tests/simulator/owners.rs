@@ -57,6 +57,13 @@ fn a_cut_link_makes_no_second_owner() {
     sweep(Scenario::Cuts, "a_cut_link");
 }
 
+// Catches: a drain, a takeover, a join or a call that waits for a broken link.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn partitions_move_while_links_stay_broken() {
+    sweep(Scenario::LastingCuts, "partitions_move");
+}
+
 // Catches: a thawed owner that keeps its old token; faults in the middle of a hand-over.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
@@ -90,5 +97,8 @@ mod mutations {
         silent_loss: SilentLoss in Crashes by "silent",
         retry_in_doubt: RetryInDoubt in Splits by "twice",
         no_farewell: NoFarewell in Planned by "failed",
+        no_relay: NoRelay in LastingCuts by "",
+        strand_partitions: StrandPartitions in LastingCuts by "lost state",
+        both_ends_take_over: BothEndsTakeOver in LastingCuts by "two owners",
     }
 }

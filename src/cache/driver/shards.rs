@@ -164,8 +164,7 @@ impl ShardState {
     /// Passes the current view to the node. It is read under the shard's lock, so that an older view cannot
     /// follow a newer one.
     fn read_view(&mut self, driver: &Driver) {
-        let (published, mut side) = driver.view_and_side();
-        side.minority.take_if(|_| self.node.config().ignores_scope);
+        let (published, side) = driver.view_and_side();
         let members: Vec<Peer> = published.view.peers().cloned().collect();
         self.node.handle_view_and_side(&members, published.settled, side, driver.now());
     }

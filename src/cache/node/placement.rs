@@ -11,12 +11,6 @@ impl CacheNode {
         (self.members.clone(), self.outvoted.is_some())
     }
 
-    /// Returns the first owner that the ring names for each partition.
-    pub(crate) fn first_on_ring(&self) -> impl Iterator<Item = (PartitionId, &Peer)> {
-        let wanted = self.shard.partitions(self.config.partitions).zip(&self.wanted);
-        wanted.filter_map(|(partition, owners)| Some((partition, owners.first()?)))
-    }
-
     /// Returns the primary of each partition's latest known epoch.
     pub(crate) fn primaries(&self) -> impl Iterator<Item = (PartitionId, &Peer)> {
         let replicas = self.shard.partitions(self.config.partitions).zip(&self.replicas);

@@ -34,8 +34,10 @@ pub(super) enum Scenario {
     Crashes,
     /// Two sides lose their links, in both directions or in one.
     Splits,
-    /// Two nodes lose their link.
+    /// Two nodes lose their link, or all but neighbours in a chain do.
     Cuts,
+    /// One or two links stay broken, while a node drains or crashes and then restarts. Partitions must move.
+    LastingCuts,
     /// Up to three overlapping faults of all kinds, freezes included.
     Chaos,
 }
@@ -65,11 +67,12 @@ pub(super) fn run(
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let least = if scenario == Scenario::LastingCuts { 3 } else { 2 };
         let world = Rc::new(World {
             scenario,
             seed,
             mutation,
-            names: &NAMES[..2 + (random.next_u64() % 4) as usize],
+            names: &NAMES[..least + random.next_u64() as usize % (6 - least)],
             network: Network::builder().link(LinkConfig::default()).seed(seed).build(),
             random: RefCell::new(random),
             nodes: RefCell::default(),
@@ -190,7 +193,11 @@ impl World {
             Scenario::Planned => vec![0; some.min(2)],
             Scenario::Crashes => vec![1; some],
             Scenario::Splits => vec![2],
-            Scenario::Cuts => vec![3],
+            Scenario::Cuts => vec![[3, 5][self.below(2)]],
+            Scenario::LastingCuts => {
+                grace.abort();
+                return self.change_during_cuts(&names).await;
+            }
             Scenario::Chaos => (0..=self.below(3)).map(|_| self.below(5)).collect(),
         };
         for (index, kind) in kinds.into_iter().enumerate() {
@@ -200,6 +207,7 @@ impl World {
                 1 => self.crash(name).await,
                 2 => self.cut(&names[..some], &[&names[some..], &[GATEWAY][..]].concat()),
                 3 => self.cut(&[name], &names[..1]),
+                5 => (2..names.len()).for_each(|at| self.cut(&names[at..=at], &names[..at - 1])),
                 _ => {
                     self.note(format!("freeze {name}"));
                     self.oracle.lock().frozen.insert(name);
@@ -216,6 +224,45 @@ impl World {
             drain.await.unwrap();
         }
         grace.abort();
+    }
+
+    async fn change_during_cuts(self: &Rc<Self>, names: &[&'static str]) {
+        self.cut(&names[..1], &names[1..2]);
+        if names.len() > 3 && self.below(2) == 0 {
+            self.cut(&names[2..3], &[names[[0, 3][self.below(2)]]]);
+        }
+        sleep(Duration::from_secs(5)).await;
+        // With `require_majority`, a crash can leave a small cluster without one.
+        let crashes = (self.seed.is_multiple_of(2) || names.len() == 5) && self.below(2) == 0;
+        let name = names[self.below(names.len())];
+        self.oracle.lock().is_planned = !crashes;
+        if self.below(4) == 0 {
+            let (world, ends) = (self.clone(), (names[0], names[1]));
+            spawn_local(async move {
+                world.pause(500).await;
+                world.network.heal(ends.0, ends.1);
+            });
+        }
+        if crashes {
+            self.crash(name).await
+        } else {
+            self.clone().drain(name).await
+        }
+        sleep(Duration::from_secs(if crashes { 15 } else { 6 })).await;
+        self.oracle.lock().check();
+
+        self.start(name).await;
+        sleep(Duration::from_secs(6)).await;
+        self.oracle.lock().check();
+        for from in names {
+            let muster = self.nodes.borrow()[from].0.clone();
+            for key in 0..8_i64 {
+                let id = self.calls.replace(self.calls.get() + 1);
+                if let Err(error) = muster.call_owner("sim", key, id.to_string(), TIMEOUT).await {
+                    self.oracle.lock().fail(format!("failed: call {id} on {from}: {error}"));
+                }
+            }
+        }
     }
 
     fn cut(&self, side: &[&str], rest: &[&str]) {
@@ -246,8 +293,12 @@ impl World {
         self.note(format!("drain {name}"));
         let drained = muster.drain(Duration::from_secs(8)).await;
         self.note(format!("stop {name}: {drained:?}"));
-        self.oracle.lock().has_crashed |= drained.is_err();
-        if drained.is_err() && self.scenario == Scenario::Planned {
+        // While a link is missing, a drain times out for the router and can for a cache, but not for the service.
+        let is_lasting = self.scenario == Scenario::LastingCuts;
+        let has_failed =
+            drained.is_err_and(|left| !is_lasting || left.caches.iter().any(|name| name != "data"));
+        self.oracle.lock().has_crashed |= has_failed;
+        if has_failed && (is_lasting || self.scenario == Scenario::Planned) {
             self.oracle.lock().fail(format!("stuck: the drain of {name}"));
         }
         // A frozen transport cannot stop in order.

@@ -1,0 +1,353 @@
+//! The members of a service, the route to each, and the side of a split. This core does no I/O.
+//!
+//! A serving node is a member if this node has a link to it, or to a node that has. Two nodes that lose only their link
+//! therefore stay members, and talk through a *relay*. Members learn of each other's links from a [`Status`]. The
+//! majority is counted among the members, because the scope's nodes never agree on a view while a link is missing.
+//!
+//! # Invariants
+//! * Members that all have the same members have no link to any other serving node.
+//! * A member behind a relay keeps this node in the majority only while it answers. The relay may have been cut off.
+//! * If the loss of a relay parts the members, they all rank the parts alike, and only the first continues.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::ServiceConfig;
+use super::rules::{Mutation, Rules};
+use super::wire::{Link, Status};
+use crate::majority::{Departures, Fate, StableView};
+use crate::ring::key_hash;
+use crate::types::{NodeId, Peer};
+
+/// The number of the latest ended members that a status names.
+const MAX_ENDED: usize = 64;
+
+/// The connections over which a member is reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Route {
+    slot: u32,
+    /// The relay, and the number of its connection to the member.
+    pub(super) via: Option<(Peer, u32)>,
+}
+
+/// The other nodes that serve or are draining.
+pub(super) type Members = BTreeMap<Peer, Route>;
+
+#[derive(Debug)]
+struct Member {
+    route: Route,
+    draining: bool,
+    status: Option<Status>,
+    /// When the last status that it answered through a relay was sent, or else when it became a member.
+    heard: Duration,
+    /// True if it has answered through a relay since this node last had a link to it.
+    is_relayed: bool,
+}
+
+/// See the [module documentation](self). Methods are getters and inputs.
+#[derive(Debug)]
+pub(super) struct Roster {
+    me: Peer,
+    rules: Rules,
+    lease: Duration,
+    stable: StableView,
+    links: Vec<Link>,
+    draining: bool,
+    complete: bool,
+    members: BTreeMap<Peer, Member>,
+    /// The absent nodes that were running when their relay was lost, and that continue instead of this one.
+    outranked_by: BTreeSet<Peer>,
+    /// The links, the hash of the members and the departures, and the number of their changes.
+    shared: (Vec<Link>, u64, Departures),
+    version: u64,
+}
+
+// Getters.
+impl Roster {
+    pub(super) fn new(me: Peer, config: &ServiceConfig) -> Self {
+        Self {
+            me,
+            rules: config.rules,
+            lease: config.lease(),
+            stable: StableView::new(config.minority_grace),
+            links: Vec::new(),
+            draining: false,
+            complete: false,
+            members: BTreeMap::new(),
+            outranked_by: BTreeSet::new(),
+            shared: Default::default(),
+            version: 0,
+        }
+    }
+
+    pub(super) fn members(&self) -> Members {
+        self.members.iter().map(|(peer, it)| (peer.clone(), it.route.clone())).collect()
+    }
+
+    pub(super) fn route(&self, peer: &Peer) -> Option<&Route> {
+        self.members.get(peer).map(|it| &it.route)
+    }
+
+    /// Returns the node that has a link to the member `peer`, which may be this one.
+    pub(super) fn relay(&self, peer: &Peer) -> Option<Peer> {
+        let Some(route) = self.route(peer) else { return (*peer == self.me).then(|| peer.clone()) };
+        Some(route.via.as_ref().map_or(&self.me, |(relay, _)| relay).clone())
+    }
+
+    pub(super) fn hash(&self) -> u64 {
+        self.shared.1
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(super) fn status(&self, to: &Peer) -> Status {
+        let (from, links, members) = (self.me.clone(), self.links.clone(), self.hash());
+        Status { from, version: self.version, links, members, departures: self.departures(to) }
+    }
+
+    fn departures(&self, to: &Peer) -> Departures {
+        let mut departures = self.stable.departures(to, |_| true).unwrap_or_default();
+        departures.ended.drain(..departures.ended.len().saturating_sub(MAX_ENDED));
+        departures
+    }
+
+    /// Returns `true` if every member that this node has a link to has named its own links.
+    pub(super) fn is_complete(&self) -> bool {
+        self.complete && self.members.values().all(|it| it.route.via.is_some() || it.status.is_some())
+    }
+
+    pub(super) fn is_agreed(&self) -> bool {
+        let agrees = |it: &Member| it.status.as_ref().is_some_and(|status| status.members == self.hash());
+        self.complete && self.members.values().all(agrees)
+    }
+
+    /// Returns `true` if some member lacks a link to another.
+    pub(super) fn lacks_links(&self) -> bool {
+        let mut statuses = self.members.values().filter_map(|it| it.status.as_ref());
+        self.links.len() < self.members.len() || statuses.any(|it| it.links.len() < self.members.len())
+    }
+
+    pub(super) fn given_up(&self) -> BTreeSet<Peer> {
+        self.stable.with_fate(Fate::GivenUp).cloned().collect()
+    }
+
+    /// Returns the former members that may still be running.
+    pub(super) fn missing(&self) -> BTreeSet<Peer> {
+        self.stable.absent().map(|(peer, _)| peer.clone()).chain(self.given_up()).collect()
+    }
+
+    pub(super) fn is_minority(&self, now: Duration) -> bool {
+        let answers = |it: &Member| it.route.via.is_none() || now < it.heard.saturating_add(self.lease);
+        let answering = self.members.iter().filter(|(_, it)| answers(it)).map(|(peer, _)| &peer.node);
+        let names: BTreeSet<&NodeId> = answering.chain([&self.me.node]).collect();
+        self.stable.voters().shortfall(|name| names.contains(name)).is_some()
+    }
+
+    pub(super) fn is_outranked(&self) -> bool {
+        !self.outranked_by.is_empty()
+    }
+
+    /// Returns `true` if the nodes that stay would lose the majority without this one.
+    pub(super) fn is_needed_for_majority(&self) -> bool {
+        let stays = |name: &NodeId| self.members.iter().any(|(peer, it)| peer.node == *name && !it.draining);
+        let leaves = |name: &NodeId| {
+            *name == self.me.node || self.members.iter().any(|(peer, it)| peer.node == *name && it.draining)
+        };
+        self.stable.has_majority()
+            && self.members.keys().any(|peer| stays(&peer.node))
+            && self.stable.minority_without(leaves).is_some()
+    }
+
+    /// Returns the nodes that get partitions: those that still reach each other once the draining ones have stopped.
+    pub(super) fn takers(&self) -> BTreeSet<Peer> {
+        let others = self.members.iter().filter(|(_, it)| !it.draining).map(|(peer, _)| peer);
+        let staying: BTreeSet<&Peer> = others.chain((!self.draining).then_some(&self.me)).collect();
+        let may_part = staying.len() <= self.members.len() && self.lacks_links();
+        match may_part && !self.rules.breaks(Mutation::StrandPartitions) {
+            true => self.first_part(staying),
+            false => staying.into_iter().cloned().collect(),
+        }
+    }
+
+    /// Returns the largest connected part of `nodes`, and in a tie the one with the lowest name.
+    fn first_part(&self, mut nodes: BTreeSet<&Peer>) -> BTreeSet<Peer> {
+        let names = |from: &Peer, to: &Peer| {
+            let theirs = self.members.get(from).and_then(|it| it.status.as_ref()).map(|it| &it.links);
+            theirs
+                .or((*from == self.me).then_some(&self.links))
+                .is_some_and(|all| all.iter().any(|it| it.peer == *to))
+        };
+        let mut parts: Vec<BTreeSet<Peer>> = Vec::new();
+        while let Some(first) = nodes.pop_first() {
+            let (mut part, mut open) = (BTreeSet::new(), vec![first]);
+            while let Some(from) = open.pop() {
+                let linked: Vec<&Peer> =
+                    nodes.iter().copied().filter(|to| names(from, to) || names(to, from)).collect();
+                nodes.retain(|it| !linked.contains(it));
+                open.extend(linked);
+                part.insert(from.clone());
+            }
+            parts.push(part);
+        }
+        parts.into_iter().min_by_key(|part| Reverse(part.len())).unwrap_or_default()
+    }
+}
+
+// Inputs.
+impl Roster {
+    /// Handles this node's links to serving nodes, also if only the time has changed. `has_ended` selects the nodes that
+    /// have said goodbye. `complete` is true if this node knows of each node in its view whether it serves.
+    pub(super) fn handle_links(
+        &mut self,
+        links: Vec<Link>,
+        has_ended: impl Fn(&Peer) -> bool,
+        (draining, complete): (bool, bool),
+        now: Duration,
+    ) {
+        let ended: Vec<Peer> = self.members.keys().filter(|peer| has_ended(peer)).cloned().collect();
+        ended.iter().for_each(|peer| self.stable.record(peer, Fate::Ended));
+        let is_due = self.stable.next_wake().is_some_and(|due| due <= now);
+        if is_due {
+            let may = self.stable.has_majority() && self.stable.is_agreed();
+            self.stable.nominate_overdue(|_| may, now);
+            self.stable.give_up_nominated(&self.me);
+        }
+        if is_due || !ended.is_empty() || (&links, complete) != (&self.links, self.complete) {
+            (self.links, self.complete) = (links, complete);
+            self.refresh(now);
+        }
+        self.draining = draining;
+    }
+
+    /// Handles a status, which may answer one that was sent at `asked`. Returns `false` if its sender is no member.
+    pub(super) fn handle_status(
+        &mut self,
+        mut status: Status,
+        asked: Option<Duration>,
+        now: Duration,
+    ) -> bool {
+        let (from, mut departures) = (status.from.clone(), std::mem::take(&mut status.departures));
+        let Some(member) = self.members.get_mut(&from) else { return false };
+        if let Some(asked) = asked.filter(|_| member.route.via.is_some()) {
+            (member.heard, member.is_relayed) = (asked, true);
+        }
+        if member.status.as_ref().is_some_and(|known| known.version >= status.version) {
+            return true;
+        }
+        member.status = Some(status);
+        // A node that has never met the others that are gone must not wait for them.
+        let missing = self.missing();
+        for peer in std::mem::take(&mut departures.ended) {
+            if self.members.contains_key(&peer) || missing.contains(&peer) {
+                self.stable.record(&peer, Fate::Ended);
+            }
+        }
+        self.refresh(now);
+        let (missing, absent) = (self.missing(), &departures.absent);
+        departures
+            .given_up
+            .retain(|peer| *peer == self.me || missing.contains(peer) || absent.contains(peer));
+        if departures != Departures::default() {
+            self.stable.handle_departures(&self.me, &from, departures, now);
+            self.stable.give_up_nominated(&self.me);
+            self.refresh(now);
+        }
+        true
+    }
+
+    /// Gives up the absent nodes, which makes this side the majority.
+    pub(super) fn give_up_absent(&mut self, now: Duration) {
+        self.stable.give_up_absent();
+        self.refresh(now);
+    }
+
+    /// Returns the latest incarnation of each node that is at most two links away, and its route.
+    fn reachable(&self) -> BTreeMap<Peer, (Route, bool)> {
+        let mut relays: Vec<&Link> =
+            self.links.iter().filter(|_| !self.rules.breaks(Mutation::NoRelay)).collect();
+        relays.sort_by_key(|relay| relay.draining);
+        let direct = self.links.iter().map(|link| (link, link, false));
+        let relayed = relays.into_iter().flat_map(|relay| {
+            let status = self.members.get(&relay.peer).and_then(|it| it.status.as_ref());
+            status.into_iter().flat_map(|it| &it.links).map(move |link| (link, relay, true))
+        });
+        let ended: BTreeSet<&Peer> = self.stable.with_fate(Fate::Ended).collect();
+        let mut found: BTreeMap<&NodeId, (&Link, Route)> = BTreeMap::new();
+        for (link, first, is_relayed) in direct.chain(relayed) {
+            let peer = &link.peer;
+            let is_new = found.get(&peer.node).is_none_or(|(it, _)| it.peer.incarnation < peer.incarnation);
+            if is_new && peer.node != self.me.node && !ended.contains(peer) && !ended.contains(&first.peer) {
+                let via = is_relayed.then(|| (first.peer.clone(), link.slot));
+                found.insert(&peer.node, (link, Route { slot: first.slot, via }));
+            }
+        }
+        found.into_values().map(|(link, route)| (link.peer.clone(), (route, link.draining))).collect()
+    }
+
+    fn refresh(&mut self, now: Duration) {
+        let reachable = self.reachable();
+        let has_lost_relay = |(peer, it): &(&Peer, &Member)| {
+            let is_lost =
+                |(relay, _): &(Peer, u32)| reachable.get(relay).is_none_or(|(to, _)| to.via.is_some());
+            it.is_relayed && !reachable.contains_key(*peer) && it.route.via.as_ref().is_some_and(is_lost)
+        };
+        let hidden: Vec<&Peer> = self.members.iter().filter(has_lost_relay).map(|(peer, _)| peer).collect();
+        if !hidden.is_empty() && !self.rules.breaks(Mutation::BothEndsTakeOver) {
+            let first = self.first_part(reachable.keys().chain(hidden).chain([&self.me]).collect());
+            self.outranked_by = if first.contains(&self.me) { BTreeSet::new() } else { first };
+        }
+        let mut before = std::mem::take(&mut self.members);
+        for (peer, (route, draining)) in reachable {
+            let known =
+                before.remove(&peer).map(|it| (it.status, it.heard, it.is_relayed && route.via.is_some()));
+            let (status, heard, is_relayed) = known.unwrap_or((None, now, false));
+            self.members.insert(peer, Member { route, draining, status, heard, is_relayed });
+        }
+        let all: BTreeSet<Peer> = self.members.keys().chain([&self.me]).cloned().collect();
+        let hash = key_hash(&postcard::to_allocvec(&all).unwrap_or_default());
+        self.version += u64::from(std::mem::replace(&mut self.shared.1, hash) != hash);
+        self.stable.handle_agreement(self.is_agreed(), false);
+        self.stable.handle_members(&all, &all, now);
+        self.outranked_by.retain(|peer| self.stable.absent().any(|(absent, _)| absent == peer));
+        let shared = (self.links.clone(), hash, self.departures(&self.me));
+        self.version += u64::from(shared != self.shared);
+        self.shared = shared;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Incarnation;
+
+    fn peer(name: &str) -> Peer {
+        Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
+    }
+
+    fn links(names: &[&str]) -> Vec<Link> {
+        names.iter().map(|name| Link { peer: peer(name), slot: 0, draining: false }).collect()
+    }
+
+    // Catches: a majority that rests on a relay's outdated list of links.
+    #[test]
+    fn a_member_behind_a_relay_counts_only_while_it_answers() {
+        let config = ServiceConfig::new("s");
+        let (mut roster, lease) = (Roster::new(peer("a"), &config), config.lease());
+        let status = |from, to| Status {
+            from: peer(from),
+            version: 1,
+            links: links(to),
+            members: 0,
+            departures: Departures::default(),
+        };
+        roster.handle_links(links(&["b"]), |_| false, (false, true), Duration::ZERO);
+        roster.handle_status(status("b", &["a", "c", "d", "e"]), None, Duration::ZERO);
+        assert_eq!(roster.relay(&peer("c")), Some(peer("b")));
+        assert!(!roster.is_minority(lease / 2) && roster.is_minority(lease));
+        roster.handle_status(status("c", &["b", "d", "e"]), Some(lease), lease * 3 / 2);
+        assert!(!roster.is_minority(lease * 3 / 2) && roster.is_minority(lease * 2));
+    }
+}

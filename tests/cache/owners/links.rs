@@ -1,0 +1,71 @@
+//! Serving nodes that lose a link for good, while others reach both ends.
+
+use super::*;
+
+/// Returns a cluster in which every partition has a state of one byte, and `a` has lost its link to `b`.
+async fn broken(names: &[&'static str]) -> World {
+    let world = World::new(config(), names).await;
+    for partition in 0..PARTITIONS {
+        call(&world.node("a"), partition, "x").await.unwrap();
+    }
+    world.network.cut("a", "b");
+    sleep(3 * SECOND).await;
+    world
+}
+
+/// The router's part of a drain waits for a view that all nodes share, so only the hand-over is checked.
+async fn leave(node: &Muster) {
+    let left = node.graceful_shutdown(2 * SECOND).await.err();
+    assert_eq!(left.map(|it| it.caches).unwrap_or_default(), [""; 0]);
+}
+
+async fn lengths(from: &Muster) -> Vec<usize> {
+    let mut lengths = Vec::new();
+    for partition in 0..PARTITIONS {
+        lengths.push(call(from, partition, "").await.unwrap());
+    }
+    lengths
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_a_join_drains_and_a_takeover_go_around_a_broken_link() {
+    let mut world = broken(&["a", "b", "c", "d"]).await;
+    world.network.cut("gateway", "a");
+    let gateway = start(&world.network, "gateway").await;
+    for from in [world.node("a"), world.node("b"), gateway] {
+        assert_eq!(lengths(&from).await, [1; 8]);
+    }
+    world.network.cut("e", "a");
+    world.join("e", Duration::ZERO).await;
+    sleep(2 * SECOND).await;
+    assert!(!world.owned_by("e").is_empty());
+    for name in ["c", "b"] {
+        leave(&world.node(name)).await;
+    }
+    assert_eq!((lengths(&world.node("e")).await, world.lost()), (vec![1; 8], vec![]));
+
+    world.join("f", Duration::ZERO).await;
+    sleep(2 * SECOND).await;
+    let owned = world.owned_by("d");
+    world.crash("d").await;
+    sleep(7 * SECOND).await;
+    assert!(!owned.is_empty());
+    assert_eq!((world.lost(), world.owned_in_all(), world.overlaps()), (owned, 8, 0));
+}
+
+// Catches: states that stay on the side that loses its last route, and a takeover by both ends.
+#[tokio::test(start_paused = true)]
+async fn only_one_end_continues_without_the_node_between_them() {
+    for crashes in [false, true] {
+        let mut world = broken(&["a", "b", "c"]).await;
+        assert!(!world.owned_by("b").is_empty());
+        match crashes {
+            true => world.crash("c").await,
+            false => leave(&world.node("c")).await,
+        }
+        sleep(14 * SECOND).await;
+        assert_eq!((world.owned_by("a").len(), world.overlaps()), (8, 0));
+        assert_eq!(world.lost().is_empty(), !crashes);
+        assert_eq!(world.node("b").call_owner("logs", 1, "", SECOND).await, Err(CallError::NoOwner));
+    }
+}
