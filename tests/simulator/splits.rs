@@ -231,12 +231,11 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.cluster.set_cut(|_, _| true);
         run.increments_everywhere(HIGH, ms(3000))?;
         let (delay, time) = (run.random.between(50, 200), run.random.between(50, 900));
-        (1..3).try_for_each(|to| run.cluster.slow(0, to, delay as u16))?;
         run.cluster.set_cut(|_, _| false);
+        (1..3).try_for_each(|to| run.cluster.slow(0, to, delay as u16))?;
         run.wait(ms(time))?;
         run.cluster.set_cut(|a, b| (a == 0) != (b == 0));
         run.increments_everywhere(HIGH, ms(3000))?;
-        (1..3).try_for_each(|to| run.cluster.slow(0, to, 0))?;
         run.cluster.set_cut(|_, _| false);
         run.check_the_end()?;
     }
@@ -321,4 +320,10 @@ fn the_majority_loses_nothing_and_reads_nothing_stale() {
 #[test]
 fn a_split_while_a_voter_is_given_up_leaves_one_majority() {
     assert!(run(1_798_330_743, Rules::all()).is_ok());
+}
+
+// Catches: a takeover with the same counter as the primary's next epoch, which then wins the tie although it came later.
+#[test]
+fn a_takeover_that_races_the_primary_across_a_broken_link_keeps_its_writes() {
+    assert!(run(748, Rules::all()).is_ok());
 }

@@ -280,7 +280,9 @@ impl Replica {
     /// Starts an inquiry for an epoch above all that this node has seen, and promises that epoch itself.
     fn start_inquiry(&mut self, ctx: Context<'_>) {
         let promised = self.promised.as_ref().map_or(0, |promised| promised.counter);
-        let skipped = if ctx.config.require_majority && self.known.is_some() { STRIDE } else { 0 };
+        // The primary may be behind a broken link, and begin its next epoch without an inquiry. That one must rank lower.
+        let lead = if ctx.config.require_majority { STRIDE } else { 1 };
+        let skipped = if self.known.is_some() { lead } else { 0 };
         let Some(counter) = next_counter(self.highest_counter.max(promised).saturating_add(skipped)) else {
             return;
         };

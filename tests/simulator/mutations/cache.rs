@@ -62,8 +62,9 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::HigherVersionWins, 2),
     (Mutation::PurgedDeletesForgotten, 2),
     (Mutation::UnwitnessedConfig, 12),
-    (Mutation::BothEndsContinue, 25),
+    (Mutation::BothEndsContinue, 136),
     (Mutation::MinorityPurges, 7),
+    (Mutation::UnbriefedVoters, 354),
 ];
 
 #[test]
