@@ -234,6 +234,8 @@ pub(crate) struct PeerRecord {
     /// Version of the last announcement sent.
     pub(crate) announced: u64,
     pub(crate) draining_sent: bool,
+    /// The peer's first round whose acknowledgement follows our `Draining`. It commits no later view without that.
+    pub(crate) round_after_drain: Option<u64>,
     /// The digest for a pending heartbeat.
     pub(crate) heartbeat: Option<Digest>,
     /// A pending `DataAck`, as `(round, chunks, complete)`.
@@ -249,6 +251,12 @@ pub(crate) struct PeerRecord {
 }
 
 impl PeerRecord {
+    /// True if the peer has committed to a view in which this node drains.
+    pub(crate) fn has_announced_drain(&self) -> bool {
+        let is_later = |round| matches!(self.agreement, Agreement::With { version, .. } if version > round);
+        self.round_after_drain.is_some_and(is_later)
+    }
+
     pub(crate) fn new(peer: Peer, slot: u32, member: bool) -> Self {
         Self {
             peer,
@@ -267,6 +275,7 @@ impl PeerRecord {
             leaving_ack: None,
             announced: 0,
             draining_sent: false,
+            round_after_drain: None,
             heartbeat: None,
             data_ack: None,
             transfer: None,

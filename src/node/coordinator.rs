@@ -215,8 +215,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns the peers that hold up the drain. Empty once all peers have agreed to a view in which this node
-    /// drains, and have acknowledged their transfers.
+    /// Returns the peers that hold up the drain. Empty once each has announced a view in which this node
+    /// drains, and has acknowledged its transfer. The views differ for as long as a link is broken.
     ///
     /// A silent peer stalls the view change on every node. The nodes that only wait for it are not listed.
     pub(super) fn drain_waiting_for(&self) -> Vec<NodeId> {
@@ -225,7 +225,8 @@ impl Coordinator {
         }
         let committed = self.is_stable() && self.view.standing(&self.me) == Some(Standing::Draining);
         let owes = |record: &PeerRecord| !committed || record.has_transfer();
-        let unfinished = |record: &PeerRecord| owes(record) || !record.agreement.is_with(self.hash);
+        let knows = |record: &PeerRecord| record.agreement.is_with(self.hash) || record.has_announced_drain();
+        let unfinished = |record: &PeerRecord| owes(record) || !knows(record);
         let stalled = self.peers.values().any(unfinished) && self.peers.values().any(|record| record.suspect);
         let blocks =
             |record: &&PeerRecord| if stalled { record.suspect || owes(record) } else { unfinished(record) };
@@ -345,6 +346,9 @@ impl Coordinator {
         }
         let Some(record) = self.record(from) else { return };
         record.leaving_ack = Some(record.leaving_ack.map_or(round, |earlier| earlier.max(round)));
+        if record.draining_sent {
+            record.round_after_drain.get_or_insert(round);
+        }
         // Publish before the acknowledgement can be polled. The peer may commit as soon as it receives it,
         // and by then no thread here may still see `Ready`.
         self.republish(step);

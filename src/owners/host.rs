@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -135,6 +135,8 @@ impl Host {
                 let chunk = self.table.lock().chunk(partition, token, offset);
                 return chunk.map_or_else(refused, |it| encode(&Answer::Done, &it));
             }
+            // This node relays no more calls.
+            Control::Locate { .. } if self.retired.load(Ordering::Acquire) => return refused(),
             Control::Locate { hash } => {
                 let (partitions, (owner, relay)) = (self.config.partitions, self.locate(hash).unzip());
                 return encode(&Answer::Located { partitions, owner, relay: relay.flatten() }, b"");

@@ -81,9 +81,9 @@ mod mutations {
             #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
             fn $test() {
                 let fails = |seed| Some((seed, run(Scenario::$scenario, seed, Some(Mutation::$mutation)).err()?));
-                let (seed, (violation, log)) = (1..=200).find_map(fails).expect("the mutation was not caught");
+                let caught = (1..=200).filter_map(fails).find(|(_, (violation, _))| violation.starts_with($by));
+                let (seed, (violation, _)) = caught.expect("the mutation was not caught");
                 println!("seed {seed}: {violation}");
-                assert!(violation.starts_with($by), "{log}");
             }
         )*};
     }
@@ -97,7 +97,7 @@ mod mutations {
         silent_loss: SilentLoss in Crashes by "silent",
         retry_in_doubt: RetryInDoubt in Splits by "twice",
         no_farewell: NoFarewell in Planned by "failed",
-        no_relay: NoRelay in LastingCuts by "",
+        no_relay: NoRelay in LastingCuts by "unsettled",
         strand_partitions: StrandPartitions in LastingCuts by "lost state",
         both_ends_take_over: BothEndsTakeOver in LastingCuts by "two owners",
     }

@@ -13,10 +13,8 @@ async fn broken(names: &[&'static str]) -> World {
     world
 }
 
-/// The router's part of a drain waits for a view that all nodes share, so only the hand-over is checked.
 async fn leave(node: &Muster) {
-    let left = node.graceful_shutdown(2 * SECOND).await.err();
-    assert_eq!(left.map(|it| it.caches).unwrap_or_default(), [""; 0]);
+    assert!(node.graceful_shutdown(2 * SECOND).await.unwrap().discarded_caches.is_empty());
 }
 
 async fn lengths(from: &Muster) -> Vec<usize> {
@@ -68,4 +66,16 @@ async fn only_one_end_continues_without_the_node_between_them() {
         assert_eq!(world.lost().is_empty(), !crashes);
         assert_eq!(world.node("b").call_owner("logs", 1, "", SECOND).await, Err(CallError::NoOwner));
     }
+}
+
+// Catches: a caller that keeps the drained node as its relay
+#[tokio::test(start_paused = true)]
+async fn a_caller_finds_another_relay_after_a_drain() {
+    let world = World::new(config(), &["a", "b", "c"]).await;
+    world.network.cut("gateway", "c");
+    let gateway = start(&world.network, "gateway").await;
+    assert_eq!(lengths(&gateway).await, [0; 8]);
+    world.node("a").drain(2 * SECOND).await.unwrap();
+    assert!(!world.owned_by("c").is_empty());
+    assert_eq!(lengths(&gateway).await, [0; 8]);
 }

@@ -293,10 +293,10 @@ impl World {
         self.note(format!("drain {name}"));
         let drained = muster.drain(Duration::from_secs(8)).await;
         self.note(format!("stop {name}: {drained:?}"));
-        // While a link is missing, a drain times out for the router and can for a cache, but not for the service.
+        // While a link is missing, its ends cannot offer each other their replicas of a cache.
         let is_lasting = self.scenario == Scenario::LastingCuts;
         let has_failed =
-            drained.is_err_and(|left| !is_lasting || left.caches.iter().any(|name| name != "data"));
+            drained.is_err_and(|left| !is_lasting || left.caches != ["data"] || !left.waiting_for.is_empty());
         self.oracle.lock().has_crashed |= has_failed;
         if has_failed && (is_lasting || self.scenario == Scenario::Planned) {
             self.oracle.lock().fail(format!("stuck: the drain of {name}"));
