@@ -12,7 +12,7 @@ use super::driver::{LinkDriver, RawHandle};
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Corked {
     None,
-    Of(*const LinkDriver),
+    Reading(*const LinkDriver),
     All,
 }
 
@@ -35,11 +35,18 @@ impl Cork {
         Self { before: CORKED.replace(Corked::All) }
     }
 
-    /// Postpones the writes of one transport. A subscriber may still wait for a call over another.
+    /// Leaves the frames for `driver` in its queues, because the caller unlocks it at the end of a read. A subscriber may
+    /// still wait for a call over another transport.
     #[inline]
-    pub(super) fn of(driver: &LinkDriver) -> Self {
-        Self { before: CORKED.replace(Corked::Of(driver)) }
+    pub(super) fn reading(driver: &LinkDriver) -> Self {
+        Self { before: CORKED.replace(Corked::Reading(driver)) }
     }
+}
+
+/// Returns `true` if this thread is handling a read of `driver`.
+#[inline]
+pub(super) fn is_reading(driver: &LinkDriver) -> bool {
+    CORKED.get() == Corked::Reading(driver)
 }
 
 impl Drop for Cork {
@@ -52,15 +59,13 @@ impl Drop for Cork {
     }
 }
 
-/// Has the output of a connection of `driver` written: at once, or when this thread's [`Cork`] is dropped.
-pub(super) fn write(driver: &LinkDriver, handle: Arc<RawHandle>) {
-    let mut handle = Some(handle);
-    if [Corked::Of(driver), Corked::All].contains(&CORKED.get()) {
-        // The list is unavailable while its writes are being made, and while the thread exits.
-        let _ = POSTPONED.try_with(|all| all.try_borrow_mut().map(|mut all| all.extend(handle.take())));
-    }
-    match handle {
-        Some(handle) => handle.write(),
-        None => OWES.set(true),
+/// Has the output of a connection written: at once, or when this thread's [`Cork::all`] is dropped.
+pub(super) fn write(handle: &Arc<RawHandle>) {
+    // The list is unavailable while its writes are being made, and while the thread exits.
+    let postpone =
+        |all: &RefCell<Vec<_>>| all.try_borrow_mut().map(|mut all| all.push(handle.clone())).is_ok();
+    match CORKED.get() == Corked::All && POSTPONED.try_with(postpone) == Ok(true) {
+        true => OWES.set(true),
+        false => handle.write(),
     }
 }

@@ -5,7 +5,7 @@ use std::hash::{Hash, Hasher};
 use super::NodeId;
 
 /// The hints for each entry. Few names then share one.
-const HINTS_PER_ENTRY: usize = 8;
+const HINTS_PER_ENTRY: usize = 32;
 
 /// A vector sorted by name, which seldom needs its binary search. Insertion and removal take linear time.
 #[derive(Clone)]

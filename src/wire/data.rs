@@ -82,7 +82,7 @@ const MAX_VARINT_LEN: usize = 10;
 /// Appends an LEB128 varint: seven bits per byte, least significant first, with the high bit set if more
 /// follow.
 #[inline]
-fn write_varint(number: u64, to: &mut Vec<u8>) {
+pub(super) fn write_varint(number: u64, to: &mut Vec<u8>) {
     if number < 0x80 { to.push(number as u8) } else { write_long_varint(number, to) }
 }
 
@@ -188,7 +188,7 @@ fn read_byte(rest: &mut &[u8]) -> Result<u8, WireError> {
 }
 
 #[inline]
-fn read_varint(rest: &mut &[u8]) -> Result<u64, WireError> {
+pub(super) fn read_varint(rest: &mut &[u8]) -> Result<u64, WireError> {
     if let Some((&byte @ ..0x80, tail)) = rest.split_first() {
         *rest = tail;
         return Ok(u64::from(byte));

@@ -20,6 +20,7 @@ pub(crate) mod calls;
 pub(crate) mod capabilities;
 mod data;
 pub(crate) mod limits;
+mod progress;
 
 use std::borrow::Borrow;
 use std::cell::RefCell;
@@ -103,7 +104,13 @@ pub(crate) enum WireError {
 ///
 /// This and the other encoders return `None` if serialization fails, which no existing message causes.
 pub(crate) fn encode_control(message: &Message) -> Option<Bytes> {
-    encode(FAMILY_CONTROL, |head| postcard::to_extend(message, head).ok())
+    encode(FAMILY_CONTROL, |mut head| {
+        if matches!(message, Message::Progress(it) if progress::write(it, &mut head).is_some()) {
+            return Some(head);
+        }
+        head.truncate(PREFIX);
+        postcard::to_extend(message, head).ok()
+    })
 }
 
 /// Encodes the head of a routing protocol frame of any release.
@@ -189,7 +196,10 @@ pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
         _ if kind == SelectiveProgress::KIND => {
             fields(message).map(|(_, it): (u8, _)| Incoming::Selective(it))
         }
-        _ => fields(message).map(Incoming::Control),
+        _ => match progress::read(message) {
+            Some(progress) => Ok(Incoming::Control(Message::Progress(progress))),
+            None => fields(message).map(Incoming::Control),
+        },
     }
 }
 

@@ -87,7 +87,7 @@ fn max_message_len(config: &CacheConfig, max_frame: usize) -> Result<usize, Cach
 
 /// The queues to flush after a burst of incoming frames, so that the responses to the whole burst share frames.
 #[derive(Default)]
-struct PendingFlushes(Vec<(Peer, Arc<Outbound>)>);
+struct PendingFlushes(shards::Destinations);
 
 impl PendingFlushes {
     fn add(&mut self, destinations: shards::Destinations) {

@@ -34,14 +34,14 @@ impl LinkDriver {
         packets: &mut Vec<Packet>,
         frames: &mut Vec<Frame>,
     ) -> Option<Notified<'_>> {
-        let (now, _cork) = (self.now(), Cork::of(self));
+        let (now, _cork) = (self.now(), Cork::reading(self));
         let mut state = self.state.lock();
         // Waiting tasks go first, or overlapping readers could keep them waiting for ever.
         let may_share = !state.running && !state.awaited && !state.links.has_effects();
-        for packet in packets.drain(..) {
-            state.links.handle_packet(raw, packet, now);
+        if !may_share {
+            packets.drain(..).for_each(|packet| state.links.handle_packet(raw, packet, now));
         }
-        if may_share && let Some(peer) = state.links.take_frames(frames) {
+        if may_share && let Some(peer) = state.links.handle_read(raw, packets, frames, now) {
             state.readers += 1;
             drop(state);
             let guard = PanicGuard { driver: self, is_reader: true };

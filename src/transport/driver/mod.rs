@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use smallvec::SmallVec;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -236,7 +237,9 @@ impl LinkDriver {
         }
         let mut state = self.state.lock();
         state.links.try_send_at(to, frame, || self.now())?;
-        self.unlock(state);
+        if !cork::is_reading(self) {
+            self.unlock(state);
+        }
         Ok(())
     }
 
@@ -264,20 +267,15 @@ impl LinkDriver {
         if state.running {
             return;
         }
-        let (first, mut others) = (state.take_writer(), Vec::new());
-        while first.is_some()
-            && let Some(writer) = state.take_writer()
-        {
-            others.push(writer);
+        let mut writers = SmallVec::<[Arc<RawHandle>; 2]>::new();
+        while let Some(writer) = state.take_writer() {
+            writers.push(writer);
         }
         let is_early = |due| state.alarm.is_none_or(|alarm| due < alarm);
         let wake = !state.awake && (state.has_work() || state.links.poll_timeout().is_some_and(is_early));
         state.awake |= wake;
         drop(state);
-        if let Some(first) = first {
-            cork::write(self, first);
-            others.into_iter().for_each(|writer| cork::write(self, writer));
-        }
+        writers.iter().for_each(cork::write);
         if wake {
             self.wake.notify_one();
         }

@@ -125,22 +125,22 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 
 use crate::transport::{Frame, SendError, Terms};
 use crate::types::{Incarnation, NodeId, NodeMap, Peer};
 use ack::AckDelay;
 use dirty::Dirty;
-use live::arm;
+use live::{arm, live_session};
 use log_once::LogOnce;
 use packet::{ControlMessage, Decoded, Hello, LINK_VERSION, PacketError};
 use raw::{Phase, RawConnection};
-use session::Session;
+use session::{Report, Session, Taken};
 
 pub use config::LinkConfig;
 pub use effect::{DownReason, Effect, LinkStats, Output, Refusal};
 #[cfg(feature = "tcp-no-provider")]
-pub(crate) use output::SessionSink;
+pub(crate) use output::SessionOutput;
 pub use packet::Packet;
 pub use rules::{LinkMutation, LinkRules};
 
@@ -343,28 +343,59 @@ impl Links {
         }
     }
 
-    fn on_packet(&mut self, raw: RawId, packet: Packet) {
-        let Some(state) = self.raws.get(&raw).filter(|state| state.phase != Phase::Closing) else { return };
-        let peer = state.peer.as_ref().filter(|_| state.phase == Phase::Live);
-        let session =
-            peer.and_then(|peer| self.sessions.get_mut(&peer.node)).filter(|it| it.raw == Some(raw));
-        // The two usual packets need no further lookup.
-        if let Some(session) = session.filter(|it| !it.suspect && packet.len() <= self.config.max_frame) {
-            if let Some(lane) = session.expects(&packet) {
-                let Packet { mut head, body } = packet;
-                head.advance(packet::FRAME_PREFIX);
-                let urgent = session.receive(lane, head.len() + body.len(), &self.ack_delay, self.now);
-                self.effects.push_back(Effect::Frame(session.peer.clone(), Frame { lane, head, body }));
-                return self.schedule_ack(raw, urgent);
-            }
-            if !session.wants_capacity
-                && let Some(received) = packet.acknowledgement()
-                && session.acknowledge(received, self.now).is_ok()
+    /// Processes the packets of one read, while no effect is pending. If their only effects are frames of one peer, moves
+    /// those into the empty `frames` and returns the peer. It gets no acknowledgement until [`Links::handle_reported`],
+    /// so that it suspects a router that is stuck in a report.
+    #[inline]
+    pub(crate) fn handle_read(
+        &mut self,
+        raw: RawId,
+        packets: &mut Vec<Packet>,
+        frames: &mut Vec<Frame>,
+        now: Time,
+    ) -> Option<Peer> {
+        self.tick(now);
+        let (mut packets, mut other, mut urgent) = (packets.drain(..), None, false);
+        if let Some(session) = live_session(self.raws.get(&raw), &mut self.sessions, raw) {
+            while other.is_none()
+                && let Some(packet) = packets.next()
             {
-                return session.record_received(self.now);
+                match session.take_usual(packet, &self.config, &self.ack_delay, self.now) {
+                    Taken::Frame(frame, is_urgent) => {
+                        frames.push(frame);
+                        urgent |= is_urgent;
+                    }
+                    Taken::Acknowledgement => {}
+                    Taken::Other(packet) => other = Some(packet),
+                }
+            }
+            if !frames.is_empty() {
+                let peer = session.peer.clone();
+                session.report = if other.is_none() { Report::Running } else { session.report };
+                self.schedule_ack(raw, urgent);
+                if other.is_none() {
+                    return Some(peer);
+                }
+                self.effects.extend(frames.drain(..).map(|frame| Effect::Frame(peer.clone(), frame)));
             }
         }
-        self.on_any_packet(raw, packet);
+        other.into_iter().chain(packets).for_each(|packet| self.handle_packet(raw, packet, now));
+        self.take_frames(frames)
+    }
+
+    fn on_packet(&mut self, raw: RawId, packet: Packet) {
+        let Some(state) = self.raws.get(&raw).filter(|state| state.phase != Phase::Closing) else { return };
+        let Some(session) = live_session(Some(state), &mut self.sessions, raw) else {
+            return self.on_any_packet(raw, packet);
+        };
+        match session.take_usual(packet, &self.config, &self.ack_delay, self.now) {
+            Taken::Frame(frame, urgent) => {
+                self.effects.push_back(Effect::Frame(session.peer.clone(), frame));
+                self.schedule_ack(raw, urgent);
+            }
+            Taken::Acknowledgement => {}
+            Taken::Other(packet) => self.on_any_packet(raw, packet),
+        }
     }
 
     /// Has the acknowledgement of a chunk written, at once if it is `urgent`.
@@ -418,7 +449,11 @@ impl Links {
         self.tick(now);
         if self.acks_due.take_if(|at| *at <= self.now).is_some() {
             let owing = self.sessions.values().filter(|session| session.pending_ack.is_some());
-            owing.filter_map(|session| session.raw).for_each(|raw| self.dirty.insert(raw));
+            for raw in owing.filter_map(|session| session.raw) {
+                self.dirty.insert(raw);
+                // The next chunk then need not wake the driver to set the timer.
+                self.acks_due = Some(self.ack_delay.deadline(self.now)).filter(|at| *at > self.now);
+            }
         }
         while let Some((_, timer)) = self.timers.first().filter(|(at, _)| *at <= self.now).cloned() {
             self.timers.pop_first();

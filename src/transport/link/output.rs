@@ -12,13 +12,15 @@ use crate::timing::earliest;
 use crate::transport::Frame;
 use crate::types::Peer;
 
-/// The destination of [`Links::write_session`].
+/// The result of [`Links::take_session_output`], which is encoded after the link layer has been unlocked.
 #[cfg(feature = "tcp-no-provider")]
-pub(crate) trait SessionSink {
-    /// Takes the head of a control packet.
-    fn control(&mut self, head: &[u8]);
-    /// Takes a chunk with its sequence number. Returns `true` if there is space for another.
-    fn chunk(&mut self, number: u64, chunk: &Chunk) -> bool;
+#[derive(Default)]
+pub(crate) struct SessionOutput {
+    pub(crate) ack: Option<packet::PerLane>,
+    /// With their sequence numbers.
+    pub(crate) chunks: Vec<(u64, Chunk)>,
+    /// True if a limit was reached.
+    pub(crate) has_more: bool,
 }
 
 impl Links {
@@ -63,10 +65,8 @@ impl Links {
         taken
     }
 
-    /// Takes the effects if they are all frames of one peer, and returns that peer. It gets no acknowledgement until
-    /// [`Links::handle_reported`], so that it suspects a router that is stuck in a report.
-    #[inline]
-    pub(crate) fn take_frames(&mut self, into: &mut Vec<Frame>) -> Option<Peer> {
+    /// Takes the effects if they are all frames of one peer, and returns that peer. See [`Links::handle_read`].
+    pub(super) fn take_frames(&mut self, into: &mut Vec<Frame>) -> Option<Peer> {
         let Effect::Frame(first, _) = self.effects.front()? else { return None };
         if self.effects.len() > 1
             && !self.effects.iter().all(|it| matches!(it, Effect::Frame(from, _) if from == first))
@@ -85,7 +85,7 @@ impl Links {
         sender
     }
 
-    /// Records that the router has the frames of [`Links::take_frames`].
+    /// Records that the router has the frames of [`Links::handle_read`].
     #[inline]
     pub(crate) fn handle_reported(&mut self, peer: &Peer) {
         if let Some(session) = self.sessions.get_mut(&peer.node)
@@ -149,24 +149,30 @@ impl Links {
         earliest(self.timers.first().map(|(at, _)| *at), self.acks_due)
     }
 
-    /// Passes the acknowledgement and the chunks that [`Links::poll_output`] would return to `sink`, which can encode
-    /// them in place. Returns `false`, and passes nothing, while `poll_output` has something else to return.
+    /// Takes the acknowledgement and the chunks that [`Links::poll_output`] would return, until they reach a limit on
+    /// their number or their bytes. Returns `false`, and takes nothing, while `poll_output` has something else to return.
     #[cfg(feature = "tcp-no-provider")]
-    pub(crate) fn write_session(&mut self, raw: RawId, sink: &mut impl SessionSink) -> bool {
+    #[inline]
+    pub(crate) fn take_session_output(
+        &mut self,
+        raw: RawId,
+        (max_chunks, mut bytes_left): (usize, usize),
+        into: &mut SessionOutput,
+    ) -> bool {
         let Some(state) = self.raws.get(&raw) else { return true };
         if !state.out.is_empty() || state.pong.is_some() || state.phase == Phase::Closing {
             return false;
         }
-        let peer = state.peer.as_ref().filter(|_| state.phase == Phase::Live);
-        let session = peer.and_then(|peer| self.sessions.get_mut(&peer.node));
-        let Some(session) = session.filter(|session| session.raw == Some(raw)) else { return true };
-        if session.claim_ack() {
-            sink.control(packet::encode_ack(session.received, &mut [0; packet::MAX_ACK_LEN]));
-        }
+        let Some(session) = super::live_session(Some(state), &mut self.sessions, raw) else { return true };
+        into.ack = session.claim_ack().then_some(session.received);
         while session.confirmed
+            && !into.has_more
             && let Some((number, chunk)) = session.next_chunk()
-            && sink.chunk(number, chunk)
-        {}
+        {
+            bytes_left = bytes_left.saturating_sub(chunk.part.len());
+            into.chunks.push((number, chunk.clone()));
+            into.has_more = bytes_left == 0 || into.chunks.len() >= max_chunks;
+        }
         true
     }
 

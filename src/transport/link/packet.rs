@@ -185,8 +185,20 @@ pub(crate) const MAX_ACK_LEN: usize = 31;
 
 /// Returns the head that [`encode_control`] gives an `Ack`, without an allocation.
 #[cfg(feature = "tcp-no-provider")]
+#[inline]
 pub(crate) fn encode_ack(received: PerLane, buffer: &mut [u8; MAX_ACK_LEN]) -> &[u8] {
-    postcard::to_slice(&(ACK, received), buffer).map_or(&[], |head| head)
+    let mut free = buffer.iter_mut();
+    let mut push = |byte| free.next().map(|place| *place = byte);
+    push(ACK);
+    for mut number in received {
+        while number >= 0x80 {
+            push(number as u8 | 0x80);
+            number >>= 7;
+        }
+        push(number as u8);
+    }
+    let len = MAX_ACK_LEN - free.len();
+    buffer.split_at(len).0
 }
 
 /// Returns the link header that precedes the head of a frame or chunk.
@@ -351,6 +363,15 @@ mod tests {
             let _ = decode(Packet { head: head.clone().into(), body: Bytes::new() }, 60);
             if let Some(first) = head.first_mut() { *first = kind; }
             let _ = decode(Packet { head: head.into(), body: Bytes::new() }, 60);
+        }
+    }
+
+    #[cfg(feature = "tcp-no-provider")]
+    #[test]
+    fn an_acknowledgement_has_one_encoding() {
+        for received in [[0, 127, 128], [16_383, 16_384, 1 << 40], [u64::MAX; 3]] {
+            let expected = encode_control(&ControlMessage::Ack { received }).head;
+            assert_eq!(encode_ack(received, &mut [0; MAX_ACK_LEN]), expected);
         }
     }
 }

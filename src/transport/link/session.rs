@@ -10,9 +10,11 @@
 
 use std::collections::VecDeque;
 
+use bytes::Buf;
+
 use super::ack::{AckDelay, PendingAck};
 use super::chunks::{Chunk, Reassembler, split};
-use super::packet::{ControlMessage, Packet, PerLane, encode_control};
+use super::packet::{ControlMessage, FRAME_PREFIX, Packet, PerLane, encode_control};
 use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
 use crate::timing::earliest;
 use crate::transport::{Frame, Lane};
@@ -84,6 +86,14 @@ pub(super) enum Report {
     Running,
     /// Running, and an acknowledgement waits for its end.
     Awaited,
+}
+
+/// The result of [`Session::take_usual`].
+pub(super) enum Taken {
+    /// With `true` if its acknowledgement must not wait.
+    Frame(Frame, bool),
+    Acknowledgement,
+    Other(Packet),
 }
 
 /// The action that a session's timer requires.
@@ -211,18 +221,37 @@ impl Session {
         Some((lane.acked + lane.written as u64, chunk))
     }
 
-    /// Returns the lane of `packet` if it holds a whole frame that is the next one there.
-    #[inline]
-    pub(crate) fn expects(&self, packet: &Packet) -> Option<Lane> {
-        let (lane, number) = packet.last_chunk()?;
-        (number == self.received[lane.index()] + 1 && self.incoming[lane.index()].is_idle()).then_some(lane)
-    }
-
-    /// Records the next chunk of `lane`. Returns `true` if its acknowledgement must not wait.
-    pub(super) fn receive(&mut self, lane: Lane, bytes: usize, delay: &AckDelay, now: Time) -> bool {
-        self.record_received(now);
-        self.received[lane.index()] += 1;
-        self.pending_ack.get_or_insert_default().add(bytes, delay)
+    /// Takes the two usual packets: a whole frame that is the next on its lane, and an acknowledgement that has no effect.
+    #[inline(always)]
+    pub(super) fn take_usual(
+        &mut self,
+        packet: Packet,
+        config: &LinkConfig,
+        delay: &AckDelay,
+        now: Time,
+    ) -> Taken {
+        if self.suspect || packet.len() > config.max_frame {
+            return Taken::Other(packet);
+        }
+        if let Some((lane, number)) = packet.last_chunk()
+            && number == self.received[lane.index()] + 1
+            && self.incoming[lane.index()].is_idle()
+        {
+            let Packet { mut head, body } = packet;
+            head.advance(FRAME_PREFIX);
+            self.record_received(now);
+            self.received[lane.index()] = number;
+            let urgent = self.pending_ack.get_or_insert_default().add(head.len() + body.len(), delay);
+            return Taken::Frame(Frame { lane, head, body }, urgent);
+        }
+        if !self.wants_capacity
+            && let Some(received) = packet.acknowledgement()
+            && self.acknowledge(received, now).is_ok()
+        {
+            self.record_received(now);
+            return Taken::Acknowledgement;
+        }
+        Taken::Other(packet)
     }
 
     /// Takes the pending acknowledgement, if there is one.

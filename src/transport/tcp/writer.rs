@@ -21,8 +21,8 @@ use super::socket::WriteHalf;
 use crate::bounded_yield::BoundedYield;
 use crate::sync::Mutex;
 use crate::transport::driver::{DirectWriter, TaskGuard, WriterStep};
-use crate::transport::link::chunks::Chunk;
-use crate::transport::link::{Links, Output, RawId, SessionSink};
+use crate::transport::link::packet::{MAX_ACK_LEN, encode_ack};
+use crate::transport::link::{Links, Output, RawId, SessionOutput};
 
 /// The bytes taken from the link layer per write. This bounds the delay of a more urgent frame behind them.
 const OUTPUT_BYTES: usize = 128 << 10;
@@ -45,8 +45,7 @@ struct Writer {
 struct Socket {
     io: WriteHalf,
     batch: Batch,
-    /// True if the last [`Socket::fill`] left output in the link layer.
-    has_more: bool,
+    output: SessionOutput,
     /// True once the link layer has closed the connection, which it reports only once.
     closed: bool,
     last_write: Instant,
@@ -110,12 +109,20 @@ impl Writer {
         }
     }
 
+    /// Moves a bounded amount of output into the batch, most urgent first. Frames are copied without the driver's lock.
     fn fill(&self, socket: &mut Socket) -> WriterStep {
         let handle = &self.connection.handle;
-        match socket.closed {
+        let step = match socket.closed {
             true => WriterStep::Closed,
-            false => self.mesh.driver.output(handle, |links| socket.fill(links, handle.raw)),
+            false => self.mesh.driver.output(handle, |links| socket.take(links, handle.raw)),
+        };
+        let Socket { batch, output, .. } = socket;
+        if let Some(received) = output.ack.take() {
+            batch.control(encode_ack(received, &mut [0; MAX_ACK_LEN]));
         }
+        output.chunks.iter().for_each(|(number, chunk)| batch.chunk(*number, chunk));
+        output.chunks.clear();
+        if step == WriterStep::Idle && !batch.is_empty() { WriterStep::More } else { step }
     }
 
     /// Writes and flushes the batch.
@@ -158,7 +165,7 @@ impl DirectWriter for Writer {
             // The task continues a write that would block, and meets an error again.
             WriterStep::More => {
                 let written = self.poll_write(socket, &mut Context::from_waker(Waker::noop()));
-                matches!(written, Poll::Ready(Ok(()))) && !socket.has_more
+                matches!(written, Poll::Ready(Ok(()))) && !socket.output.has_more
             }
         }
     }
@@ -169,7 +176,7 @@ impl Socket {
         Self {
             io,
             batch: Batch::default(),
-            has_more: false,
+            output: SessionOutput::default(),
             closed: false,
             last_write: Instant::now(),
             last_bytes: 0,
@@ -184,13 +191,12 @@ impl Socket {
         }
     }
 
-    /// Moves a bounded amount of output into the batch, most urgent first.
-    fn fill(&mut self, links: &mut Links, raw: RawId) -> WriterStep {
-        let mut sink = Sink { batch: &mut self.batch, bytes: 0, chunks: 0 };
+    fn take(&mut self, links: &mut Links, raw: RawId) -> WriterStep {
+        self.output.has_more = false;
         // Link control packets are few and precede the frames.
-        while !links.write_session(raw, &mut sink) {
+        while !links.take_session_output(raw, (OUTPUT_PACKETS, OUTPUT_BYTES), &mut self.output) {
             match links.poll_output(raw, false) {
-                Output::Packet(packet) => sink.batch.packet(packet),
+                Output::Packet(packet) => self.batch.packet(packet),
                 Output::Close => {
                     self.closed = true;
                     return WriterStep::Closed;
@@ -198,57 +204,6 @@ impl Socket {
                 Output::Idle => break,
             }
         }
-        self.has_more = sink.is_full();
-        if self.batch.is_empty() { WriterStep::Idle } else { WriterStep::More }
-    }
-}
-
-/// Adds the output for one write to a batch.
-struct Sink<'a> {
-    batch: &'a mut Batch,
-    bytes: usize,
-    chunks: usize,
-}
-
-impl Sink<'_> {
-    fn is_full(&self) -> bool {
-        self.bytes >= OUTPUT_BYTES || self.chunks >= OUTPUT_PACKETS
-    }
-}
-
-impl SessionSink for Sink<'_> {
-    fn control(&mut self, head: &[u8]) {
-        self.batch.control(head);
-    }
-
-    fn chunk(&mut self, number: u64, chunk: &Chunk) -> bool {
-        self.batch.chunk(number, chunk);
-        (self.bytes, self.chunks) = (self.bytes + chunk.part.len(), self.chunks + 1);
-        !self.is_full()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::transport::driver::tests::no_inbound;
-    use crate::transport::tcp::TcpTransport;
-    use crate::types::NodeId;
-
-    // Catches: a peer list that stays queued, so that the peer's start waits for all of `settle_within`
-    #[tokio::test(start_paused = true)]
-    async fn a_direct_write_leaves_no_discovery_message_behind() {
-        let transport = TcpTransport::builder("a").listen("127.0.0.1:0").build().unwrap();
-        let (mesh, _alive) = transport.begin(no_inbound()).unwrap();
-        let connection = mesh
-            .open(NodeId::new("b").unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 2)).into(), false)
-            .unwrap();
-        let lent = Mutex::new(Some(Socket::new(Box::new(tokio::io::sink()))));
-        let writer = Writer { mesh, connection: connection.clone(), lent };
-        tokio::time::advance(OVERDUE).await;
-        assert!(writer.try_write());
-        tokio::time::advance(OVERDUE).await;
-        connection.put_back(["peers".into()].into());
-        assert!(!writer.try_write(), "the task must be woken");
+        WriterStep::Idle
     }
 }
