@@ -1,33 +1,36 @@
 //! The queue of deliveries to local members: FIFO within a group, deficit round robin between groups.
 //!
-//! While the queue is empty, a frame is delivered *inline* by the thread that received it. Several threads can do
-//! that at once if each frame is for a single group, and the groups differ. The queue takes over when they do not, when
-//! a thread has done its share of work, or when a mailbox asks it to yield. A group then has a *lane* until its backlog
-//! is gone.
+//! The thread that receives a frame *claims* those of its groups that have no backlog and no other claim, and delivers
+//! to them *inline*. The queue takes the other groups, and takes over when a thread has done its share of work or when a
+//! mailbox asks it to yield. A group then has a *lane* until its backlog is gone.
 //!
 //! ```text
-//!   (no lane) ──▶ Ready ──▶ Running ──▶ Ready, or (no lane)
-//!                   ▲          │ full mailbox
-//!                   └─ Parked ◀┘
+//!   (no lane) ──▶ (Blocked) ──▶ Ready ──▶ Running ──▶ Ready, or (no lane)
+//!                                 ▲          │ full mailbox
+//!                                 └─ Parked ◀┘
 //! ```
 //!
 //! Members run user code, so a [`Turn`] takes the lane's jobs with it and runs without the queue.
 //!
 //! # Invariants
 //!
-//! * The broadcasts that a group receives from peers are delivered in order of arrival, one at a time. No
-//!   turn begins during an inline frame, and no inline frame begins while there is a lane.
+//! * The broadcasts that a group receives from peers are delivered in order of arrival, one at a time. A
+//!   group with a lane cannot be claimed, and a lane that begins during a claim is `Blocked` until its end.
 //! * A broadcast is acknowledged when its own delivery ends. A duplicate waits in its group's lane, so it is
 //!   acknowledged after its first copy.
 //! * A broadcast that exceeds the memory limit is replaced by a gap.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
+use super::inline::{Bucket, Claims, Inline};
 use super::job::{Content, Job, OwnDelivery, Pause, Recipients, Remainder, Source, Work};
 use super::sweep::{SHARDS, Sweep};
 use super::{Gap, GapCause, is_over_limit};
-use crate::node::relay::Received;
+use crate::node::hashing::SeededState;
+use crate::node::relay::{Places, Received};
 use crate::node::{Mutation, Time};
 use crate::types::Group;
 
@@ -39,24 +42,19 @@ const MIN_WEIGHT: usize = 256;
 const BYTES_PER_WEIGHT: usize = 16;
 /// The most turns that a lane sits out after a turn that took too long.
 const MAX_SKIPPED_TURNS: usize = 100;
-/// The slots that the ring keeps while it is empty.
-const KEPT_SLOTS: usize = 64;
-
-/// Returns the group of a frame that has only one.
-fn sole_group(frame: &Received) -> Option<&Group> {
-    frame.cast.turns.is_empty().then_some(&frame.cast.group)
-}
+/// The lanes for which an empty queue keeps its memory.
+const KEPT_LANES: usize = 256;
 
 /// See the [module documentation](self). `T` identifies one of this node's own broadcasts to its caller.
 #[derive(Clone, Debug)]
 pub(crate) struct FanOut<T> {
-    lanes: BTreeMap<Group, Lane<T>>,
+    lanes: HashMap<Group, Lane<T>, SeededState>,
     /// The `Ready` lanes in the order of their turns, and one entry for the sweeps if there are any.
     ring: VecDeque<Slot>,
     parked: BTreeSet<(Time, Group)>,
     sweeps: VecDeque<Sweep>,
-    /// The [`sole_group`] of each frame that is being delivered inline.
-    inline: Vec<Option<Group>>,
+    claims: Claims,
+    blocked: Vec<(Bucket, Group)>,
     jobs: usize,
     bytes: usize,
     next_own_id: u64,
@@ -87,6 +85,8 @@ struct Lane<T> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
+    /// Waits for the end of a claim.
+    Blocked,
     Ready,
     Running,
     /// Waits for a yield of the delivery task, and until the time in [`FanOut::parked`].
@@ -135,11 +135,12 @@ impl<T> Turn<T> {
 impl<T> FanOut<T> {
     pub(crate) fn new(quantum: usize, max_bytes: usize, seed: u64) -> Self {
         Self {
-            lanes: BTreeMap::new(),
+            lanes: HashMap::with_hasher(SeededState(seed)),
             ring: VecDeque::new(),
             parked: BTreeSet::new(),
             sweeps: VecDeque::new(),
-            inline: Vec::new(),
+            claims: Claims::new(),
+            blocked: Vec::new(),
             jobs: 0,
             bytes: 0,
             next_own_id: 0,
@@ -161,7 +162,7 @@ impl<T> FanOut<T> {
 
     /// True if [`FanOut::next`] has work.
     pub(crate) fn is_runnable(&self) -> bool {
-        self.inline.is_empty() && !self.ring.is_empty()
+        !self.ring.is_empty()
     }
 
     /// True if an inline delivery to `group` would overtake a broadcast or a gap.
@@ -200,33 +201,46 @@ impl<T> FanOut<T> {
 impl<T> FanOut<T> {
     /// Accepts a frame. Frames must be passed in the order in which the relay deduplicated them.
     ///
-    /// Returns `true` if the caller must pass the frame to [`deliver_frame`](super::deliver_frame) and then
-    /// to [`FanOut::end_inline`]. No member is called here.
+    /// Returns the part that the caller must deliver, and queues the rest. No member is called here.
+    #[inline]
     pub(crate) fn receive(
         &mut self,
         frame: &Received,
         may_inline: bool,
         recipients: &impl Recipients,
-    ) -> bool {
-        let (node, rules) = (recipients.node(), recipients.node().settings().rules);
-        let may_inline = may_inline && !frame.cast.has_list();
-        let group = sole_group(frame);
-        let is_apart =
-            |other: &Option<Group>| other.as_ref().zip(group).is_some_and(|(other, group)| other != group);
-        if may_inline
-            && self.inline.iter().all(is_apart)
-            && (self.is_empty() || rules.breaks(Mutation::FanOutOvertakes))
-        {
-            self.inline.push(group.cloned());
-            return true;
+    ) -> Option<Inline<T>> {
+        if !may_inline || frame.cast.has_list() {
+            self.queue_frame(frame, Places::ALL, recipients);
+            return None;
         }
+        let may_wait =
+            !self.is_empty() && !recipients.node().settings().rules.breaks(Mutation::FanOutOvertakes);
+        let (mut queued, mut buckets) = (Places::NONE, SmallVec::new());
+        for (places, group) in frame.cast.segments() {
+            let bucket = Bucket::of(self.seed, group);
+            if self.claims.contains(bucket) || (may_wait && self.has_backlog(group)) {
+                queued = queued | Places::range(places);
+            } else {
+                buckets.push(bucket);
+            }
+        }
+        if !queued.is_empty() {
+            self.queue_frame(frame, queued, recipients);
+        }
+        self.claims.set(&buckets, true);
+        (!buckets.is_empty()).then(|| Inline { places: Places::ALL - queued, buckets, rest: Vec::new() })
+    }
+
+    #[inline(never)]
+    fn queue_frame(&mut self, frame: &Received, places: Places, recipients: &impl Recipients) {
+        let (node, rules) = (recipients.node(), recipients.node().settings().rules);
         if rules.breaks(Mutation::DuplicateAckedEarly) {
             node.complete(&frame.frame, frame.duplicates);
         }
         let shares = if frame.cast.at_most_once { 1 } else { 2 + node.with_published(|p| p.connected.len()) };
-        for (group, job) in Job::split(frame, Remainder::WHOLE, recipients) {
-            let full =
-                is_over_limit(self.bytes, self.max_bytes.saturating_mul(shares), self.has_backlog(&group));
+        for (group, job) in Job::split(frame, Remainder { places, next_member: 0 }, recipients) {
+            let limit = self.max_bytes.saturating_mul(shares);
+            let full = is_over_limit(self.bytes, limit, self.has_backlog(&group));
             match (&job.content, &job.source) {
                 (Content::Messages(messages), Source::Frame(..)) if full && !messages.is_empty() => {
                     let origin = Some(frame.cast.id.origin.node.clone());
@@ -241,22 +255,26 @@ impl<T> FanOut<T> {
                 _ => self.push(&group, job),
             }
         }
-        false
     }
 
     /// Ends an inline delivery, and queues its remainder ahead of everything that has arrived meanwhile.
-    pub(crate) fn end_inline(
-        &mut self,
-        frame: &Received,
-        rest: Option<Remainder>,
-        recipients: &impl Recipients,
-    ) {
-        if let Some(place) = self.inline.iter().position(|group| group.as_ref() == sole_group(frame)) {
-            self.inline.swap_remove(place);
-        }
-        let Some(rest) = rest else { return };
-        for (group, job) in Job::split(frame, rest, recipients).into_iter().rev() {
+    #[inline]
+    pub(crate) fn end_inline(&mut self, inline: &mut Inline<T>) {
+        self.claims.set(&inline.buckets, false);
+        while let Some((group, job)) = inline.rest.pop() {
             self.lane_for(&group, &job).jobs.push_front(job);
+        }
+        if !self.blocked.is_empty() {
+            self.unblock();
+        }
+    }
+
+    fn unblock(&mut self) {
+        for (_, group) in self.blocked.extract_if(.., |(bucket, _)| !self.claims.contains(*bucket)) {
+            if let Some(lane) = self.lanes.get_mut(&group) {
+                lane.state = State::Ready;
+                self.ring.push_back(Slot::Lane(group));
+            }
         }
     }
 
@@ -370,7 +388,8 @@ impl<T> FanOut<T> {
             }
         }
         if self.ring.is_empty() {
-            self.ring.shrink_to(KEPT_SLOTS);
+            self.ring.shrink_to(KEPT_LANES);
+            self.lanes.shrink_to(KEPT_LANES.max(2 * self.lanes.len()));
         }
     }
 }
@@ -384,7 +403,8 @@ impl<T> FanOut<T> {
             sweep.ahead.insert(group.clone());
             owed.push(Job::gap(sweep.gap.clone(), sweep.generations.clone()));
         }
-        owed.into_iter().chain([job]).for_each(|job| self.append(group, job));
+        owed.into_iter().for_each(|gap| self.append(group, gap));
+        self.append(group, job);
     }
 
     fn append(&mut self, group: &Group, job: Job<T>) {
@@ -396,10 +416,15 @@ impl<T> FanOut<T> {
         self.jobs += 1;
         self.bytes += job.bytes;
         self.lanes.entry(group.clone()).or_insert_with(|| {
-            self.ring.push_back(Slot::Lane(group.clone()));
+            let bucket = Bucket::of(self.seed, group);
+            let state = if self.claims.contains(bucket) { State::Blocked } else { State::Ready };
+            match state {
+                State::Blocked => self.blocked.push((bucket, group.clone())),
+                _ => self.ring.push_back(Slot::Lane(group.clone())),
+            }
             Lane {
                 jobs: VecDeque::with_capacity(1),
-                state: State::Ready,
+                state,
                 own: VecDeque::new(),
                 own_weight: 0,
                 turns_to_skip: 0,

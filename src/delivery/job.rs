@@ -196,28 +196,26 @@ impl OwnDelivery {
     }
 }
 
-/// The part of a frame that [`deliver_frame`] has not delivered.
+/// The part of a frame that has not been delivered.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Remainder {
-    place: usize,
-    next_member: u64,
+pub(super) struct Remainder {
+    pub(super) places: Places,
+    /// The member at which the first of them resumes.
+    pub(super) next_member: u64,
 }
 
-impl Remainder {
-    pub(super) const WHOLE: Self = Self { place: 0, next_member: 0 };
-}
-
-/// Delivers a frame for which [`FanOut::receive`](super::FanOut::receive) allowed it, and completes the part
-/// that was delivered.
-pub(crate) fn deliver_frame<R: Recipients>(
+/// Delivers the broadcasts at `places`, and completes those that were delivered.
+pub(super) fn deliver_frame<R: Recipients>(
     frame: &Received,
+    places: Places,
     work: &mut Work,
     recipients: &mut R,
 ) -> Option<Remainder> {
     let (mut previous, mut vacant) = (None::<Message>, None);
+    let due = places - frame.duplicates;
     for item in items(frame) {
         let Item { place, group, .. } = item;
-        if frame.duplicates.contains(place) || vacant == Some(group) {
+        if !due.contains(place) || vacant == Some(group) {
             continue;
         }
         let members = recipients.node().local_members(group.as_bytes());
@@ -230,11 +228,12 @@ pub(crate) fn deliver_frame<R: Recipients>(
         let message = previous.insert(message);
         let mut cursor = Cursor::new(recipients.node(), item.except());
         if cursor.deliver(&members, message, work, recipients).is_err() {
-            recipients.node().complete(&frame.frame, Places::range(0..place));
-            return Some(Remainder { place, next_member: cursor.next_member });
+            let done = places & Places::range(0..place);
+            recipients.node().complete(&frame.frame, done);
+            return Some(Remainder { places: places - done, next_member: cursor.next_member });
         }
     }
-    recipients.node().complete(&frame.frame, Places::ALL);
+    recipients.node().complete(&frame.frame, places);
     None
 }
 
@@ -297,11 +296,12 @@ impl<T> Job<T> {
         if frame.cast.has_list() {
             return Self::split_list(frame, recipients.node());
         }
-        let mut items = items(frame).skip(rest.place).peekable();
+        let mut items = items(frame).filter(|item| rest.places.contains(item.place)).peekable();
+        let mut resume_at = rest.next_member;
         let (mut jobs, mut vacant) = (Vec::new(), Places::NONE);
         while let Some(item) = items.peek() {
-            let (first, group, cursor) =
-                (item.place, item.group, Cursor::new(recipients.node(), item.except()));
+            let (group, cursor) = (item.group, Cursor::new(recipients.node(), item.except()));
+            let next_member = std::mem::take(&mut resume_at);
             let is_alike = |next: &Item<'_>| {
                 next.group == group && Cursor::new(recipients.node(), next.except()) == cursor
             };
@@ -320,7 +320,6 @@ impl<T> Job<T> {
             }
             messages.reverse();
             let bytes = messages.iter().map(|message| OVERHEAD + message.size()).sum::<usize>().max(OVERHEAD);
-            let next_member = if first == rest.place { rest.next_member } else { 0 };
             let (content, source) = (Content::Messages(messages), Source::Frame(frame.frame.clone(), places));
             jobs.push((
                 group.clone(),

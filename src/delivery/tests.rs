@@ -329,27 +329,33 @@ fn another_group_gets_a_turn_inside_one_delivery() {
     assert_eq!((queue.is_empty(), queue.len()), (true, 0));
 }
 
-// Catches: one inline frame at a time; two threads in one group; a turn beside an inline frame
+// Catches: a frame that waits for other groups; two threads in one group; a turn in a group that is claimed
 #[test]
-fn frames_of_different_groups_are_delivered_inline_at_once() {
-    let frame = |groups: &[&str]| {
-        let (id, group) = (BroadcastId::new(peer("b"), 1), groups[0].into());
+fn only_the_groups_that_are_busy_wait_for_a_turn() {
+    let frame = |first: u64, groups: &[&str]| {
+        let (id, group) = (BroadcastId::new(peer("b"), first), groups[0].into());
         let (headers, lengths, turns) = Default::default();
         let mut cast =
             Cast { hop: 1, id, floor: 1, group, except: None, at_most_once: false, headers, lengths, turns };
-        groups.iter().zip(1..).for_each(|(group, seq)| cast.push(seq, &Group::from(group), 0));
+        groups.iter().zip(first..).for_each(|(group, seq)| cast.push(seq, &Group::from(group), 0));
         Arrival::new(&peer("b"), DataMessage::Deliver { cast, targeted: false }, Bytes::new()).frame
     };
-    let (members, [small, large]) = (Recorder::new(), [frame(&["small"]), frame(&["large"])]);
-    for third in [frame(&["small"]), frame(&["other", "small"])] {
-        let mut queue = FanOut::<()>::new(100, usize::MAX, 0);
-        assert!(queue.receive(&small, true, &members) && queue.receive(&large, true, &members));
-        assert!(!queue.receive(&third, true, &members));
-        queue.end_inline(&large, None, &members);
-        assert!(!queue.is_runnable());
-        queue.end_inline(&small, None, &members);
-        assert!(queue.is_runnable());
+    let (mut members, mut queue) = (Recorder::new(), FanOut::<()>::new(1000, usize::MAX, 0));
+    let [first, second, third] =
+        [frame(1, &["large"]), frame(2, &["large", "small", "large"]), frame(5, &["small", "large"])];
+    let mut stalled = queue.receive(&first, true, &members).unwrap();
+    for frame in [second, third] {
+        let mut inline = queue.receive(&frame, true, &members).unwrap();
+        inline.deliver(&frame, &mut Work::up_to(1000), &mut members);
+        queue.end_inline(&mut inline);
     }
+    assert_eq!(std::mem::take(&mut members.received), [(301, 3), (301, 5)]);
+    assert!(!queue.is_runnable() && queue.receive(&frame(7, &["large"]), true, &members).is_none());
+    stalled.deliver(&first, &mut Work::up_to(100), &mut members);
+    queue.end_inline(&mut stalled);
+    members.run(&mut queue, 9);
+    let expected = [1, 2, 4, 6, 7].into_iter().flat_map(|seq| (1..=300).map(move |member| (member, seq)));
+    assert!(members.received.into_iter().eq(expected) && queue.is_empty());
 }
 
 // Catches: a wait for a reader that stops other groups or refuses its own

@@ -18,7 +18,7 @@ use super::{Driver, Out, reentry};
 use crate::bounded_yield::BoundedYield;
 use crate::config::Config;
 use crate::delivery::{
-    FanOut, Gap, Mailbox, MailboxOptions, Next, OwnDelivery, Recipients, SharedMemory, Work, deliver_frame,
+    FanOut, Gap, Mailbox, MailboxOptions, Next, OwnDelivery, Recipients, SharedMemory, Work,
 };
 use crate::node::relay::Arrival;
 use crate::node::{LocalMembers, MemberRef, Time};
@@ -142,13 +142,13 @@ impl Driver {
             let (mut members, allowance) = (Members::new(self, now), self.deliveries.remaining());
             // Under the lock, so that frames from all peers are queued in the order of their deduplication.
             let inline = self.deliveries.with(|queue| {
-                self.node.receive(arrival, &mut Out(self), now)
-                    && queue.receive(&arrival.frame, allowance > 0, &members)
+                self.node.receive(arrival, &mut Out(self), now).then_some(())?;
+                queue.receive(&arrival.frame, allowance > 0, &members)
             });
-            if inline {
-                let (frame, mut work) = (&arrival.frame, Work::up_to(allowance));
-                let rest = self.contain("delivery", || deliver_frame(frame, &mut work, &mut members));
-                self.deliveries.with(|queue| queue.end_inline(frame, rest.flatten(), &members));
+            if let Some(mut inline) = inline {
+                let mut work = Work::up_to(allowance);
+                self.contain("delivery", || inline.deliver(&arrival.frame, &mut work, &mut members));
+                self.deliveries.with(|queue| queue.end_inline(&mut inline));
                 self.deliveries.spend(work.done);
             }
         });

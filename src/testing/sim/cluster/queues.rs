@@ -160,9 +160,9 @@ impl Cluster {
     /// Passes a received frame to the fan-out.
     pub(super) fn fan_out_frame(&mut self, place: usize, frame: &Received) -> Checked {
         self.with_members(place, |queues, members, allowance| {
-            if queues.fanout.receive(frame, allowance > 0, members) {
-                let rest = delivery::deliver_frame(frame, &mut Work::up_to(allowance), members);
-                queues.fanout.end_inline(frame, rest, members);
+            if let Some(mut inline) = queues.fanout.receive(frame, allowance > 0, members) {
+                inline.deliver(frame, &mut Work::up_to(allowance), members);
+                queues.fanout.end_inline(&mut inline);
             }
         })
     }

@@ -1,0 +1,69 @@
+//! The delivery of a frame by the thread that has received it, and that thread's claim to the frame's groups.
+
+use smallvec::SmallVec;
+
+use super::job::{Job, Recipients, Work, deliver_frame};
+use super::shard_of;
+use crate::node::relay::{Places, Received};
+use crate::types::Group;
+
+/// The number of buckets. Groups that share one wait for each other's inline deliveries.
+const BUCKETS: usize = 8192;
+const WORD_BITS: usize = u64::BITS as usize;
+
+/// A class of groups, by their hash.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Bucket(u16);
+
+impl Bucket {
+    pub(super) fn of(seed: u64, group: &Group) -> Self {
+        Self((shard_of(seed, group).0 % BUCKETS as u64) as u16)
+    }
+
+    fn word_and_bit(self) -> (usize, u64) {
+        (usize::from(self.0) / WORD_BITS, 1 << (usize::from(self.0) % WORD_BITS))
+    }
+}
+
+/// The buckets whose groups some thread is delivering to.
+#[derive(Clone, Debug)]
+pub(super) struct Claims([u64; BUCKETS / WORD_BITS]);
+
+impl Claims {
+    pub(super) fn new() -> Self {
+        Self([0; BUCKETS / WORD_BITS])
+    }
+
+    pub(super) fn contains(&self, bucket: Bucket) -> bool {
+        let (word, bit) = bucket.word_and_bit();
+        self.0.get(word).is_some_and(|word| word & bit != 0)
+    }
+
+    pub(super) fn set(&mut self, buckets: &[Bucket], claimed: bool) {
+        for (word, bit) in buckets.iter().map(|bucket| bucket.word_and_bit()) {
+            if let Some(word) = self.0.get_mut(word) {
+                *word = if claimed { *word | bit } else { *word & !bit };
+            }
+        }
+    }
+}
+
+/// The exclusive right to deliver some broadcasts of a frame. It ends with
+/// [`FanOut::end_inline`](super::FanOut::end_inline).
+#[must_use]
+pub(crate) struct Inline<T> {
+    pub(super) places: Places,
+    pub(super) buckets: SmallVec<[Bucket; 8]>,
+    /// The part that [`Inline::deliver`] has left.
+    pub(super) rest: Vec<(Group, Job<T>)>,
+}
+
+impl<T> Inline<T> {
+    /// Delivers as much as `work` and the mailboxes allow. The caller must not hold the queue.
+    #[inline]
+    pub(crate) fn deliver(&mut self, frame: &Received, work: &mut Work, recipients: &mut impl Recipients) {
+        if let Some(rest) = deliver_frame(frame, self.places, work, recipients) {
+            self.rest = Job::split(frame, rest, recipients);
+        }
+    }
+}
