@@ -107,7 +107,7 @@ pub(crate) struct StableView {
     stable: BTreeSet<NodeId>,
     /// The members before the first absence, agreed or not.
     proposed: BTreeSet<NodeId>,
-    /// The proposed views that a peer may have made its stable one.
+    /// The earlier proposed or shrunk views that a peer may have made its stable one.
     promised: BTreeSet<BTreeSet<NodeId>>,
     absent: BTreeMap<Peer, Absence>,
     /// The peers that this node has nominated, each with the others that have.
@@ -246,8 +246,12 @@ impl StableView {
     /// Records that this node has confirmed the members. It needs their majority until its stable view changes.
     #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches confirm"))]
     pub(crate) fn promise_proposed(&mut self) {
-        if self.proposed != self.stable && self.promised.len() < MAX_REMEMBERED {
-            self.promised.insert(self.proposed.clone());
+        self.promise(self.proposed.clone());
+    }
+
+    fn promise(&mut self, view: BTreeSet<NodeId>) {
+        if view != self.stable && self.promised.len() < MAX_REMEMBERED {
+            self.promised.insert(view);
         }
     }
 
@@ -336,7 +340,9 @@ impl StableView {
             self.nominated.insert(peer.clone(), BTreeSet::new());
             let staying = self.members.iter().chain(self.absent.keys());
             let staying = staying.filter(|peer| !self.nominated.contains_key(*peer));
-            self.shrunk = staying.map(|peer| peer.node.clone()).collect();
+            let shrunk = staying.map(|peer| peer.node.clone()).collect();
+            let earlier = std::mem::replace(&mut self.shrunk, shrunk);
+            self.promise(earlier);
         }
     }
 
@@ -389,7 +395,11 @@ impl StableView {
     }
 
     pub(crate) fn record(&mut self, peer: &Peer, fate: Fate) {
-        self.absent.remove(peer);
+        if self.absent.remove(peer).is_some() && fate == Fate::GivenUp {
+            // It must not vote again if it returns while others are absent.
+            self.stable.remove(&peer.node);
+            self.proposed.remove(&peer.node);
+        }
         self.nominated.remove(peer);
         match self.gone.iter_mut().find(|(gone, _)| gone == peer) {
             Some((_, Fate::Ended)) => {}
@@ -458,6 +468,22 @@ mod tests {
             stable.handle_members(&view, &view, Duration::ZERO);
         }
         assert!(!stable.has_majority(), "b and c may have made the first view their stable one");
+    }
+
+    // Catches: a tie that is won with the vote of a peer that some node has given up.
+    #[test]
+    fn a_nominated_peer_that_returns_does_not_replace_the_next_one() {
+        for is_given_up in [false, true] {
+            let mut stable = after(&["a b c d", "a c"]);
+            stable.nominate(&peer("d"));
+            if is_given_up {
+                stable.record(&peer("d"), Fate::GivenUp);
+                assert!(stable.departures(&peer("d"), |_| true).is_some_and(|told| told.stable.len() == 3));
+            }
+            stable.nominate(&peer("b"));
+            stable.handle_members(&peers("a d"), &peers("a d"), Duration::ZERO);
+            assert!(!stable.has_majority(), "b and c are a majority without d");
+        }
     }
 
     // Catches: a newcomer that takes the minority which it joined for the whole cluster.

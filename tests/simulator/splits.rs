@@ -322,6 +322,12 @@ fn a_split_while_a_voter_is_given_up_leaves_one_majority() {
     assert!(run(1_798_330_743, Rules::all()).is_ok());
 }
 
+// Catches: a node that was given up, and votes as soon as it returns.
+#[test]
+fn a_returning_node_does_not_vote_while_others_are_absent() {
+    assert!(run(2286, Rules::all()).is_ok());
+}
+
 // Catches: a takeover with the same counter as the primary's next epoch, which then wins the tie although it came later.
 #[test]
 fn a_takeover_that_races_the_primary_across_a_broken_link_keeps_its_writes() {
