@@ -759,6 +759,8 @@ impl Coordinator {
             return Some(Message::Superseded { by });
         }
         if draining && !std::mem::replace(&mut record.draining_sent, true) {
+            // This node is not in the peer's view yet, so it may have no part in the round that adds it.
+            record.round_after_drain = (record.agreement == Agreement::Unknown).then_some(0);
             return Some(Message::Draining);
         }
         if let Some(round) = record.leaving_ack.take() {

@@ -79,3 +79,18 @@ async fn a_caller_finds_another_relay_after_a_drain() {
     assert!(!world.owned_by("c").is_empty());
     assert_eq!(lengths(&gateway).await, [0; 8]);
 }
+
+// Catches: a drain that waits for a round in which it has no part, because the peer is only just adding it to its view
+#[tokio::test(start_paused = true)]
+async fn a_drain_finishes_if_one_of_two_broken_links_returns_as_it_begins() {
+    let world = broken(&["a", "b", "c", "d"]).await;
+    world.network.cut("a", "d");
+    sleep(5 * SECOND).await;
+    world.network.delay("a", "c", SECOND / 10..SECOND / 9);
+    world.network.heal("a", "d");
+    let d = world.node("d");
+    while d.connected().len() < 3 {
+        sleep(SECOND / 1000).await;
+    }
+    assert_eq!(d.drain(5 * SECOND).await, Ok(()));
+}
