@@ -154,7 +154,7 @@ async fn losing_all_owners_is_reported() {
     let _restarted = join_all([(a, "a"), (b, "b")].map(|(node, name)| {
         network.crash(name);
         drop(node);
-        start(&network, name).then(async |node| (node.history("h").await.unwrap(), node))
+        start(&network, name).then(|node| async move { (node.history("h").await.unwrap(), node) })
     }))
     .await;
     assert!(publish_all(&survivor, "new").await.iter().all(Result::is_ok));
