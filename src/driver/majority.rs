@@ -29,6 +29,8 @@ pub(super) struct Majority {
     stable: Mutex<StableView>,
     /// True from a start at which no seed answered, until this node meets another.
     started_alone: AtomicBool,
+    /// The time by which nodes that this one does not know have dialled it.
+    dialled_by: Mutex<Duration>,
     lost: AtomicBool,
     /// True while some absent peer must not be presumed dead.
     cut_off: AtomicBool,
@@ -42,6 +44,7 @@ impl Majority {
         Self {
             stable,
             started_alone: AtomicBool::new(false),
+            dialled_by: Mutex::default(),
             lost: AtomicBool::new(false),
             cut_off: AtomicBool::new(false),
             shared: AtomicU64::new(0),
@@ -81,6 +84,10 @@ impl Driver {
         self.majority.started_alone.store(true, Ordering::Release);
     }
 
+    pub(super) fn expect_dials(&self, within: Duration) {
+        *self.majority.dialled_by.lock() = self.now().saturating_add(within);
+    }
+
     /// Returns the current view, and this node's side in that view.
     #[cfg(feature = "cache")]
     pub(crate) fn view_and_side(&self) -> (Arc<Published>, crate::majority::Side) {
@@ -110,11 +117,14 @@ impl Driver {
         published
     }
 
-    /// Returns `true` if a seed or a former member of the view may still be running, and has not been given up.
+    /// Returns `true` if a seed or a former member of the view may still be running, and has not been given up,
+    /// or if a cluster may be about to dial this node.
     #[cfg(feature = "cache")]
     pub(crate) fn misses_nodes(&self) -> bool {
-        self.follow_view(&mut self.majority.stable.lock());
-        self.majority.started_alone.load(Ordering::Acquire)
+        let published = self.follow_view(&mut self.majority.stable.lock());
+        let has_joined = published.view.len() > 1 && self.status_of(&published) == Status::Ready;
+        (!has_joined && self.now() < *self.majority.dialled_by.lock())
+            || self.majority.started_alone.load(Ordering::Acquire)
             || self.majority.absent().iter().any(|peer| !self.gaps.is_dead(peer))
     }
 

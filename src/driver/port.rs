@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use super::Driver;
 use crate::sync::Mutex;
@@ -23,6 +24,7 @@ enum Input {
     Refused,
     Discovering,
     StartedAlone,
+    ExpectDials(Duration),
     Settled,
     Frame(Peer, Frame),
     /// The number of the peer's broadcast frames that did not fit the buffer.
@@ -129,6 +131,7 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
         Input::Refused => driver.stats.links_refused.add(1),
         Input::Discovering => driver.gate.lock().expects_discovery = true,
         Input::StartedAlone => driver.started_alone(),
+        Input::ExpectDials(within) => driver.expect_dials(within),
         Input::Settled => driver.discovery_settled(),
         Input::Frame(peer, frame) => driver.frames(&peer, [frame]),
         Input::Missed(peer, count) => driver.missed_data(&peer, count),
@@ -174,6 +177,10 @@ impl Receiver for Port {
 
     fn started_alone(&self) {
         self.take(Input::StartedAlone);
+    }
+
+    fn expect_dials(&self, within: Duration) {
+        self.take(Input::ExpectDials(within));
     }
 
     fn discovery_settled(&self) {

@@ -301,6 +301,10 @@ pub trait Receiver: Send + Sync + 'static {
     /// Reports, before [`Receiver::discovery_settled`], that other nodes or seeds are known and none has answered. The
     /// node is then outside the [majority](crate::guide::operations#network-splits) until it meets another.
     fn started_alone(&self) {}
+    /// Reports, before [`Receiver::discovery_settled`], that nodes which knew an earlier process at this address may
+    /// take `within` to dial it again. Until then, a node that has met no other acquires no
+    /// partitions of a service.
+    fn expect_dials(&self, _within: Duration) {}
     /// Reports that initial discovery is complete: every known address has been tried. If none answered, the
     /// transport should first retry them for [`Inbound::singleton_timeout`].
     fn discovery_settled(&self);
@@ -418,6 +422,11 @@ impl Inbound {
     /// Reports that no seed has answered. See [`Receiver::started_alone`].
     pub fn started_alone(&self) {
         self.report(|receiver| receiver.started_alone());
+    }
+
+    /// Reports that other nodes may dial this one. See [`Receiver::expect_dials`].
+    pub fn expect_dials(&self, within: Duration) {
+        self.report(|receiver| receiver.expect_dials(within));
     }
 
     /// Reports that initial discovery is complete. See [`Receiver::discovery_settled`].

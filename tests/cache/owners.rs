@@ -1,6 +1,8 @@
 //! Partitioned services in virtual time: planned changes under traffic, crashes, splits, failing hooks and limits.
 
 mod links;
+#[cfg(feature = "tcp")]
+mod seed;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

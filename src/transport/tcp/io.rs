@@ -19,6 +19,9 @@ use crate::types::{NodeId, Peer};
 /// again.
 const RELINK_GRACE: Duration = Duration::from_millis(500);
 
+/// The time that a dial and its handshake are expected to take at most.
+const DIAL_MARGIN: Duration = Duration::from_secs(1);
+
 pub(super) struct TcpIo {
     mesh: Arc<Mesh>,
     dialer: Dialer,
@@ -87,6 +90,9 @@ impl Io for TcpIo {
     }
 
     fn handle_settled(&mut self) {
+        // A seed that knows no other address cannot tell its restart from a cold start.
+        let redial_cap = self.mesh.settings.discovery.redial_cap;
+        self.mesh.driver.inbound().expect_dials(redial_cap.saturating_add(DIAL_MARGIN));
         self.book.set_retrying(false);
         self.mesh.discovering.store(false, Ordering::Relaxed);
     }
