@@ -259,7 +259,10 @@ async fn an_opening_namespace_gets_the_events_of_a_static_one_or_a_gap() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_connects_to_a_namespace_as_it_is_replaced_is_told() {
     let (_network, [a]) = start().await;
-    let slow = async || Ok::<_, String>(sleep(SECOND).await);
+    let slow = async || {
+        sleep(SECOND).await;
+        Ok::<_, String>(())
+    };
     a.io.ns("/team", (async || ()).with(slow)).await.unwrap();
     let replace = async {
         sleep(SECOND / 2).await;
