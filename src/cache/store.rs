@@ -52,11 +52,12 @@ use serde::{Deserialize, Serialize};
 use super::config::{CacheConfig, Table};
 use super::error::CacheError;
 use super::pattern::{PatternError, RecordPattern};
-use super::term::{Record, ScratchBuffer, Term, encoded_field};
+use super::term::{Marks, Record, ScratchBuffer, Term, encoded_field};
 use super::version::{Epoch, Lineage, Version};
 
 mod absorb;
 mod bag;
+mod counters;
 mod eviction;
 mod exchange;
 mod expiry;
@@ -410,6 +411,18 @@ impl Store {
         let slot = self.slots.at(id).filter(|slot| !matches!(slot, Slot::Deleted { .. }))?;
         self.policy.iter().for_each(|policy| policy.record_use(id));
         Some(slot)
+    }
+
+    /// Returns the marks of the record that a set holds under the key of `record`.
+    pub(crate) fn marks_of(&self, record: &Record) -> Marks {
+        match self.slot_of(record) {
+            Some(Slot::Live { marks, .. }) => *marks,
+            Some(Slot::Deleted { .. } | Slot::Bag(_)) | None => Marks::default(),
+        }
+    }
+
+    fn slot_of(&self, record: &Record) -> Option<&Slot> {
+        self.slots.at(self.slots.find(encoded_field(record.encoded(), self.key_field)?)?)
     }
 
     /// Returns the records of a key, with a version by which the results of two replicas can be compared.

@@ -79,7 +79,7 @@ pub(in crate::cache) use codec::{
 pub(crate) use encoded::EncodedTerm;
 pub(in crate::cache) use encoded::{compare_encoded, encoded_field, encoded_from_field, split_byte_string};
 pub(in crate::cache) use iterative_drop::{Nested, drop_iteratively};
-pub(in crate::cache) use record::Deadline;
+pub(in crate::cache) use record::{Deadline, Marks};
 pub(in crate::cache) use ser::{to_compact_term, to_term_within};
 
 /// The maximum nesting depth of lists, tuples and maps. A scalar has depth 0, and a [`Record`] counts as one

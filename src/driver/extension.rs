@@ -20,6 +20,8 @@ use crate::wire::capabilities::Capabilities;
 /// The data that extensions have not handed over to other nodes, by cache name.
 #[derive(Debug, Default)]
 pub(crate) struct HandOver {
+    /// The input: the nodes that have vanished and may still be running, across a network split.
+    pub(crate) absent: Vec<Peer>,
     pub(crate) pending: Vec<String>,
     /// The subset of `pending` that no remaining node can take over.
     pub(crate) without_taker: Vec<String>,
@@ -124,7 +126,7 @@ impl Driver {
 
     /// Returns the data that a drain still waits for.
     pub(crate) fn hand_over(&self) -> HandOver {
-        let mut state = HandOver::default();
+        let mut state = HandOver { absent: self.absent_peers(), ..HandOver::default() };
         self.extensions().for_each(|extension| extension.hand_over(&mut state));
         state.pending.retain(|name| !state.empty_caches.contains(name));
         state

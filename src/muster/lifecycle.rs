@@ -33,7 +33,7 @@ impl Muster {
     /// has. The error lists the nodes that have not confirmed the drain and the caches that still have data to
     /// hand over, and counts the unconfirmed broadcasts and publishes; call `drain` again to keep waiting.
     /// It is returned early if only caches remain and no other node can take them over. If nodes have vanished that
-    /// may be across a network split, it first waits for them, for 25 s at most.
+    /// may be across a network split, it first waits for them for up to 25 s, and then lists them as unconfirmed.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
@@ -64,7 +64,7 @@ impl Muster {
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = driver.pulse.notified();
-            let HandOver { pending, without_taker, publishes, requests, .. } = driver.hand_over();
+            let HandOver { absent, pending, without_taker, publishes, requests, .. } = driver.hand_over();
             if last.as_ref().is_some_and(|last| last.publishes + last.requests > 0) {
                 // A publish ends with a broadcast, and a request may.
                 barrier = driver.broadcast_barrier();
@@ -74,15 +74,19 @@ impl Muster {
                 .with_nobody_for(without_taker);
             (left.publishes, left.requests) = (publishes, requests);
             left.broadcasts = driver.unfinished_before(&mut barrier);
+            // The nodes that can take the data over may only be across a split, so this may not be the last node.
+            let may_heal = !left.caches.is_empty() && !absent.is_empty();
+            let is_over = is_finished(&left) && (!may_heal || heal_deadline <= Instant::now());
+            if may_heal {
+                left.waiting_for.extend(absent.into_iter().map(|peer| peer.node));
+                left.waiting_for.sort_unstable();
+                left.waiting_for.dedup();
+            }
             // Checked last, because a stopping scope discards the state that was read above.
             if driver.is_stopped() {
                 return Err(last.unwrap_or(left).with_stopped());
             }
-            // Across a short split, the nodes that can take the data over are only away.
-            let may_heal = !left.caches.is_empty()
-                && !driver.absent_peers().is_empty()
-                && Instant::now() < heal_deadline;
-            if is_finished(&left) && !may_heal {
+            if is_over {
                 return if left.caches.is_empty() { Ok(()) } else { Err(left) };
             }
             if tokio::time::timeout_at(deadline, pulse).await.is_err() {
@@ -98,8 +102,9 @@ impl Muster {
     /// data ended with it. Choose a `timeout` below the time after which the process is killed.
     ///
     /// # Errors
-    /// Returns [`DrainTimeout`] if the drain did not finish within `timeout`. The scope has stopped in that
-    /// case too.
+    /// Returns [`DrainTimeout`] if the drain did not finish within `timeout`, or if this node has data for nodes that
+    /// may be across a network split. The scope has stopped in those cases too. To keep the data until the heal, call
+    /// [`Muster::drain`] until it succeeds.
     ///
     /// # Cancel safety
     /// If the future is dropped, the drain continues, but the scope may keep running.
@@ -129,7 +134,11 @@ impl Muster {
                 );
                 Ok(ShutdownReport { discarded_caches: caches })
             }
-            Err(left) => Err(left.with_stopped()),
+            Err(left) => {
+                let error = left.with_stopped();
+                tracing::warn!(scope = self.scope(), %error, "stopped before the end of the drain");
+                Err(error)
+            }
         }
     }
 

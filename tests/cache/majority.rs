@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, Record, Table};
+use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, Record, Table, Term};
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, Reason, record};
 use tokio::time::{Instant, sleep};
@@ -328,6 +328,72 @@ async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {
     let (report, ()) = tokio::join!(split.nodes[0].graceful_shutdown(WATCHDOG), heal);
     assert!(report.unwrap().discarded_caches.is_empty() && !written.is_empty());
     assert_eq!(count_readable(&split.majority, KEYS, "alone").await, written.len());
+}
+
+// Catches: a cut-off node that stops with unmerged puts or deletes, and reports success
+#[tokio::test(start_paused = true)]
+async fn a_graceful_shutdown_fails_if_its_data_may_be_needed_across_a_split() {
+    for (deletes, has_crashed) in [(false, false), (true, false), (false, true), (true, true)] {
+        let split = Split::prepare(config().partitions(8), 2).await;
+        match has_crashed {
+            true => ["a", "b"].into_iter().for_each(|name| split.network.crash(name)),
+            false => split.cut().await,
+        }
+        sleep(Duration::from_secs(40)).await;
+        for key in split.held_by_minority(0..KEYS).into_iter().filter(|_| deletes) {
+            assert_eq!(split.minority.delete_key(format!("user:{key}")).await, Ok(1));
+        }
+        match split.nodes[2].graceful_shutdown(Duration::from_secs(60)).await {
+            Ok(report) => assert!(has_crashed && report.discarded_caches.is_empty() == deletes, "{report:?}"),
+            Err(error) => {
+                let absent: Vec<&str> = error.waiting_for.iter().map(|node| node.as_str()).collect();
+                assert!(!has_crashed && absent == ["a", "b"] && error.caches == ["users"], "{error}");
+            }
+        }
+    }
+}
+
+// Catches: a counter that stays restarted because all its owners were cut off; one that is added twice, or after a delete
+#[tokio::test(start_paused = true)]
+async fn counters_that_the_majority_has_restarted_are_added_up_at_the_heal() {
+    let network = Network::new();
+    let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
+    let all = open_all(&nodes, &config().partitions(64).tombstone_ttl(Duration::from_secs(1))).await;
+    let (cache, conflicts) = (&all[4], Arc::new(AtomicUsize::new(0)));
+    for (cache, conflicts) in all.iter().zip(std::iter::repeat(conflicts.clone())) {
+        cache.on_conflict(move |_, loser| {
+            let is_added = loser.key.as_ref().and_then(Term::as_int) >= Some(100);
+            conflicts.fetch_add(is_added.into(), Ordering::Relaxed);
+        });
+    }
+    let add = async |key: i64, field, delta| {
+        cache.increment_field(record![key, 0, 2026, 0], field, delta).await.unwrap()
+    };
+    for key in 0..200 {
+        assert_eq!((add(key, 1, 5).await, add(key, 3, 70).await), (5, 70));
+    }
+    split(&network, &nodes, &["a", "b"], &["c", "d", "e"]).await;
+    sleep(Duration::from_secs(13)).await;
+    for key in 0..100 {
+        cache.delete_key(key).await.unwrap();
+    }
+    sleep(Duration::from_secs(5)).await;
+    let mut restarted = 0;
+    for key in 0..200 {
+        restarted += usize::from(add(key, 1, 5).await == 5 && key >= 100);
+        add(key, 3, -1).await;
+        assert_eq!(cache.touch(key, Duration::from_secs(600)).await, Ok(true));
+    }
+    // The marks outlast a change of primary.
+    nodes[2].graceful_shutdown(WATCHDOG).await.unwrap();
+    let (mut nodes, mut all, cache) = (Vec::from(nodes), all.clone(), cache.clone());
+    remove_node("c", &mut nodes, &mut all);
+    heal(&network, &nodes, &all).await;
+    for key in 0..200 {
+        let expected = if key < 100 { record![key, 5, 2026, -1] } else { record![key, 10, 2026, 69] };
+        assert_eq!(cache.get_key(key).await.unwrap(), [expected]);
+    }
+    assert!(restarted > 3 && conflicts.load(Ordering::Relaxed) == 0, "{restarted}, {conflicts:?}");
 }
 
 // Catches: a minority that purges its tombstones by age, so that the merge restores the records; one that keeps them all

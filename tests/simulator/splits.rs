@@ -270,11 +270,12 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     }
     run.traffic(ms(2500), false, true)?;
     run.check_the_end()?;
-    // With more nodes, the majority can lack a quorum of a partition's owners. The loss policy then reports a loss.
+    // With more nodes, the majority can lack a quorum of a partition's owners. The loss policy then reports a loss, and
+    // reads are stale until the heal.
     let reported = run.cluster.take_reported_losses();
     let is_reported =
         |key: i64| nodes > 3 && !strict && reported.contains(&run.config.partition_of(&key.into()));
-    match run.wrong.iter().find(|(key, ..)| !is_reported(*key)) {
+    match run.wrong.iter().find(|(key, promise, _)| *promise != "stale" || !is_reported(*key)) {
         Some((key, promise, what)) => {
             let partition = run.config.partition_of(&(*key).into());
             let sides = (&run.majority, &run.minority);

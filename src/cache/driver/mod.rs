@@ -302,9 +302,13 @@ impl Extension for Caches {
     }
 
     fn hand_over(&self, state: &mut HandOver) {
-        for hosted in self.all().iter().filter(|hosted| !hosted.is_drained()) {
+        for hosted in self.all() {
+            let owes_deletes = !state.absent.is_empty() && hosted.has_unmerged_deletes();
+            if hosted.is_drained() && !owes_deletes {
+                continue;
+            }
             state.pending.push(hosted.config.name.clone());
-            if hosted.has_no_taker() {
+            if owes_deletes || hosted.has_no_taker() {
                 state.without_taker.push(hosted.config.name.clone());
             }
         }

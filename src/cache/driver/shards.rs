@@ -687,6 +687,10 @@ impl HostedCache {
         !self.is_closed() && self.shards.iter().any(|cell| cell.state.lock().node.has_no_taker())
     }
 
+    pub(crate) fn has_unmerged_deletes(&self) -> bool {
+        self.shards.iter().any(|cell| cell.state.lock().node.has_unmerged_deletes())
+    }
+
     pub(crate) fn has_new_format(&self) -> bool {
         self.new_format.load(Ordering::Acquire)
     }

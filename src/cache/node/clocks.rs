@@ -25,7 +25,7 @@ use super::{CacheMessage, CacheNode, Message, Output};
 use crate::cache::operation::{Operation, Outcome, Reply, WriteOp};
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::Entry;
-use crate::cache::term::Record;
+use crate::cache::term::{Marks, Record};
 use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
@@ -139,8 +139,11 @@ impl CacheNode {
         let mut has_deadline = false;
         for_each_record(message, &mut |record| {
             has_deadline |= record.deadline().is_some();
-            if record.is_loaded() {
-                record.set_loaded(self.peers.has(to, Capability::CacheLoads) == Some(true));
+            let marks = record.marks();
+            if marks != Marks::default() {
+                let reads = |capability| self.peers.has(to, capability) == Some(true);
+                let counters = if reads(Capability::CacheSplits) { marks.counters() } else { 0 };
+                record.set_marks(Marks::new(marks.is_loaded() && reads(Capability::CacheLoads), counters));
             }
         });
         // The handshake is unordered, and must also reach a peer that is never asked.
@@ -222,12 +225,12 @@ mod tests {
         let answer = Message::Base(CacheMessage::Answer { request: 1, attempt: 2, result });
         let mut loaded = crate::record![1].with_deadline(Some(Duration::from_millis(100)));
         loaded.translate_for_wire(0);
-        loaded.set_loaded(true);
+        loaded.set_marks(Marks::new(true, 5));
         let mut bytes = Vec::new();
         loaded.write(&mut bytes).unwrap();
-        assert_eq!(bytes, [0x0e, 0x0f, 100, 8, 1, 3, 2]);
+        assert_eq!(bytes, [0x0d, 5, 0x0e, 0x0f, 100, 8, 1, 3, 2]);
         let read = crate::cache::term::Reader::new(&bytes).record().unwrap();
-        assert!(read.is_loaded() && read.deadline() == loaded.deadline());
+        assert!(read.marks() == loaded.marks() && read.deadline() == loaded.deadline());
         for (message, golden) in [
             (Message::Clock(ClockMessage::Ask { asked: 1 }), &[80, 0, 2][..]),
             (Message::Clock(ClockMessage::Tell { asked: 1, time: 2 }), &[80, 1, 2, 4]),

@@ -190,7 +190,20 @@ impl CacheNode {
         let done = |replica: &Replica| {
             replica.state() == OwnerState::Absent || (!taker && replica.store().is_empty())
         };
-        self.closed || (self.draining && self.replicas.iter().all(done) && !self.is_needed_for_majority())
+        // A peer that has just returned is about to merge them.
+        let may_merge = || !self.members.complete && self.has_unmerged_deletes();
+        self.closed
+            || (self.draining
+                && self.replicas.iter().all(done)
+                && !self.is_needed_for_majority()
+                && !may_merge())
+    }
+
+    /// Returns `true` if this node is the last of a minority, and has tombstones that the other side may lack.
+    pub(crate) fn has_unmerged_deletes(&self) -> bool {
+        let has_deletes =
+            |store: &Store| store.spares_deletes() && (store.tombstones() > 0 || store.floor().is_some());
+        !self.closed && !self.has_taker() && self.replicas.iter().map(Replica::store).any(has_deletes)
     }
 
     /// Returns `true` if this node is draining and holds records that no peer can take: every member of the

@@ -143,7 +143,10 @@ impl Increment {
         let record = Record::new(current.fields().iter().enumerate().map(field));
         config.check_record(&record)?;
         let ttl = self.ttl.filter(|_| previous.is_none());
-        let writes = replacement(record, previous.as_ref(), ttl, store, config, now);
+        let stored = previous.clone().unwrap_or_else(|| scope::store_form(current, config));
+        let marks = store.marks_after_increment(&stored);
+        let mut writes = replacement(record, previous.as_ref(), ttl, store, config, now);
+        writes.iter_mut().for_each(|write| write.for_each_record(&mut |record| record.set_marks(marks)));
         Ok(Plan::new(writes, Some(Outcome::Written(value.cast_unsigned()))))
     }
 }

@@ -13,7 +13,7 @@ use super::scope::{self, Key};
 use super::{Command, CompareAndSet, Outcome, ReadCommand, WriteCommand};
 use crate::cache::config::CacheConfig;
 use crate::cache::store::Store;
-use crate::cache::term::Term;
+use crate::cache::term::{Marks, Term};
 
 /// A request about the lease to load `key`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -102,7 +102,7 @@ impl Fill {
         if self.swap.new.is_some() {
             let mut plan = self.swap.plan(store, config, now);
             for write in &mut plan.writes {
-                write.for_each_record(&mut |record| record.set_loaded(true));
+                write.for_each_record(&mut |record| record.set_marks(Marks::LOADED));
             }
             return plan;
         }

@@ -36,7 +36,7 @@ impl Touch {
         let (records, deadline) = (self.key.find(store, config), self.ttl.map(|ttl| now.saturating_add(ttl)));
         let outcome = Outcome::Written(records.len() as u64);
         let writes = records.into_iter().map(|mut record| {
-            record.set_loaded(store.is_loaded(&record));
+            record.set_marks(store.marks_of(&record));
             Write::Put(record.with_deadline(deadline))
         });
         Plan::new(writes.collect(), Some(outcome))

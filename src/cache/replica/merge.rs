@@ -23,6 +23,7 @@
 //! * While a participant runs release 0.1.1 or earlier, that release's rule applies: the higher version wins, and a
 //!   replica that has missed purged tombstones is discarded, even if it is the primary's.
 //! * The records that either side has loaded since the divergence are deleted.
+//! * A counter that the primary's side has restarted in an empty partition is added to the offered record.
 //! * The primary purges no tombstones while a merge is in progress.
 
 use std::collections::BTreeSet;
@@ -203,6 +204,8 @@ impl Replica {
             return;
         }
         self.store.unload(&mut offered.entries);
+        let adds = merging.is_ranked && !ctx.rules.breaks(Mutation::CountersStayRestarted);
+        let sums = if adds { self.store.add_counters(&mut offered.entries) } else { Vec::new() };
         let ignore_purged = holds_logs(ctx) || ctx.rules.breaks(Mutation::PurgedDeletesForgotten);
         let planned = match merging.is_ranked && !ctx.rules.breaks(Mutation::HigherVersionWins) {
             true => {
@@ -211,7 +214,11 @@ impl Replica {
             false => self.store.plan_merge(plan, &offered.entries),
         };
         let Ok((write, losers)) = planned else { return };
-        let rescued = log::rescue(ctx.config, &losers);
+        let mut rescued = log::rescue(ctx.config, &losers);
+        for (sum, added) in sums {
+            mark_reported(&mut leading.reported, &added);
+            rescued.push(Write::Put(sum));
+        }
         // If both writes are in the offering replica's history, one simply overwrote the other. That is not a
         // conflict, even if they arrive in different chunks.
         let in_their_history = |write: &Version| {

@@ -80,6 +80,8 @@ mutations! {
         MinorityPurges in SPLITS,
         /// With `require_majority`, the voters grow before the new ones have been told the configs.
         UnbriefedVoters in SPLITS,
+        /// A counter that has restarted in an empty partition overrides the record from before the split.
+        CountersStayRestarted in SPLITS,
         /// A primary stores a loaded record although its key was written or deleted during the load.
         InvalidationIgnored in UPKEEP,
         /// A full partition purges tombstones although the other side of a split needs them.

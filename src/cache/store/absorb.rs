@@ -76,8 +76,8 @@ impl Store {
         let slots_before = self.slots.len();
         let stored = if self.table.is_set() {
             let stamp = self.epochs.stamp(version);
-            let (deadline, is_loaded) = (record.expiry(), record.is_loaded());
-            let slot = Slot::Live { record: record.encoded().clone(), stamp, deadline, is_loaded };
+            let (deadline, marks) = (record.expiry(), record.marks());
+            let slot = Slot::Live { record: record.encoded().clone(), stamp, deadline, marks };
             self.write_register(key, slot, version)
         } else {
             self.write_bag(key, version, |bag, table, ledger| bag.put(record, version, table, ledger))

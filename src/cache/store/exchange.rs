@@ -315,7 +315,7 @@ impl Store {
         Ok((Write::Merge(taken), losers))
     }
 
-    fn loser(&self, entry: &Entry, by: Version) -> Loser {
+    pub(super) fn loser(&self, entry: &Entry, by: Version) -> Loser {
         let (key, record) = match entry {
             Entry::Put { record, .. } => (record.get(self.key_field), Some(record)),
             Entry::DeletedKey { key, .. } => (Some(key), None),

@@ -5,21 +5,17 @@
 
 use super::slot::Slot;
 use super::{Entry, Store};
-use crate::cache::term::{Record, Term};
+use crate::cache::term::Term;
 use crate::cache::version::Version;
 
 impl Store {
-    /// Returns `true` if the key of `record` holds a loaded record.
-    pub(crate) fn is_loaded(&self, record: &Record) -> bool {
-        let slot = record.decode_field(self.key_field).and_then(|key| self.slots.get(&key));
-        matches!(slot, Some(Slot::Live { is_loaded: true, .. }))
-    }
-
     /// Returns the keys of the records that were loaded after the write `common`.
     pub(crate) fn loaded_after(&self, common: Option<&Version>) -> Vec<Term> {
         let is_new = |slot: &&Slot| match slot {
-            Slot::Live { is_loaded: true, stamp, .. } => common.is_none_or(|common| stamp > common),
-            Slot::Live { .. } | Slot::Deleted { .. } | Slot::Bag(_) => false,
+            Slot::Live { marks, stamp, .. } => {
+                marks.is_loaded() && common.is_none_or(|common| stamp > common)
+            }
+            Slot::Deleted { .. } | Slot::Bag(_) => false,
         };
         let slots = self.slots.iter_from(None).map(|(_, slot)| slot);
         slots.filter(is_new).map(|slot| slot.decode_key(self.key_field)).collect()
@@ -29,7 +25,7 @@ impl Store {
     pub(crate) fn unload(&self, entries: &mut [Entry]) {
         for entry in entries {
             if let Entry::Put { record, version } = entry
-                && record.is_loaded()
+                && record.marks().is_loaded()
                 && let Some(key) = record.get(self.key_field)
             {
                 *entry = Entry::DeletedKey { key: key.clone(), version: version.clone() };

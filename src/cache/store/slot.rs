@@ -11,7 +11,7 @@ use super::bag::Bag;
 use super::ledger::{Ledger, OVERHEAD};
 use super::stamp::Stamp;
 use crate::cache::config::Table;
-use crate::cache::term::{Deadline, Record, Term, encoded_field, encoded_from_field};
+use crate::cache::term::{Deadline, Marks, Record, Term, encoded_field, encoded_from_field};
 use crate::cache::version::Version;
 
 /// The effect of absorbing one entry.
@@ -30,8 +30,8 @@ impl Change {
 /// The state of one key.
 #[derive(Clone, Debug)]
 pub(super) enum Slot {
-    /// A set's record. Only its [entry](Slot::entries) carries the mark `is_loaded`.
-    Live { record: Arc<[u8]>, stamp: Stamp, deadline: Deadline, is_loaded: bool },
+    /// A set's record. Only its [entry](Slot::entries) carries the `marks`.
+    Live { record: Arc<[u8]>, stamp: Stamp, deadline: Deadline, marks: Marks },
     /// A set's tombstone. `serial` identifies its entry in the purge queue.
     Deleted { key: Arc<[u8]>, stamp: Stamp, serial: u32 },
     /// A bag's key.
@@ -157,8 +157,8 @@ impl Slot {
     ) -> impl Iterator<Item = Positioned<'a>> {
         let deleted = |version| Entry::DeletedKey { key: self.decode_key(key_field), version };
         let first = match self {
-            Slot::Live { is_loaded, .. } => self.live().next().map(|(mut record, version)| {
-                record.set_loaded(*is_loaded);
+            Slot::Live { marks, .. } => self.live().next().map(|(mut record, version)| {
+                record.set_marks(*marks);
                 Entry::Put { record, version }
             }),
             Slot::Deleted { stamp, .. } => Some(deleted(stamp.version())),

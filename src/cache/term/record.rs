@@ -12,9 +12,9 @@
 //! 0f deadline-varint tuple
 //! ```
 //!
-//! # Loaded records
-//! A record that `get_or_load` has stored is [marked](Record::is_loaded) in logs, snapshots and merges, but never in a
-//! result. The mark is metadata too, and is serialized as a leading `0e`.
+//! # Marks
+//! A record has [`Marks`] in logs, snapshots and merges, but never in a result. They are metadata too, and precede the
+//! deadline: `0d` and a byte for its counters, then `0e` if it is loaded.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -37,11 +37,38 @@ use super::{
 const DEADLINE: u8 = 0x0f;
 /// The tag that precedes a loaded record on the wire. Needs the capability `CacheLoads`.
 const LOADED: u8 = 0x0e;
+/// The tag that precedes [`Marks::counters`] on the wire. Needs the capability `CacheSplits`.
+const COUNTERS: u8 = 0x0d;
 
 /// The flag of a record whose deadline is serialized.
 const FOR_WIRE: u8 = 1;
 /// The flag of a loaded record.
 const IS_LOADED: u8 = 2;
+
+/// The facts about a record's origin that a merge needs. They share a byte with [`FOR_WIRE`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Marks(u8);
+
+impl Marks {
+    pub(crate) const LOADED: Self = Self(IS_LOADED);
+    /// The number of bits in [`Marks::counters`].
+    pub(crate) const MAX_COUNTERS: usize = 6;
+
+    pub(crate) fn new(is_loaded: bool, counters: u8) -> Self {
+        Self(counters << 2 | if is_loaded { IS_LOADED } else { 0 })
+    }
+
+    /// Returns `true` if `get_or_load` has stored the record, so that it can be loaded again.
+    pub(crate) fn is_loaded(self) -> bool {
+        self.0 & IS_LOADED != 0
+    }
+
+    /// Returns a bit for each of the first fields other than the key. It is set if only increments have led the field
+    /// from zero to its value.
+    pub(crate) fn counters(self) -> u8 {
+        self.0 >> 2
+    }
+}
 
 /// The time at which a record expires, in milliseconds since the node's start. Six big-endian bytes, so that
 /// it fits into the padding of a slot.
@@ -90,7 +117,7 @@ pub struct Record {
     deadline: Deadline,
     /// False if [`Record::check`] fails. `encoded` then cannot be decoded, and `fields` is always set.
     valid: bool,
-    /// [`FOR_WIRE`] and [`IS_LOADED`]. Another field would make a record eight bytes larger.
+    /// [`FOR_WIRE`] and the [`Marks`]. Another field would make a record eight bytes larger.
     flags: u8,
 }
 
@@ -261,13 +288,12 @@ impl Record {
         self
     }
 
-    /// Returns `true` if the record is a copy of a row that can be loaded again.
-    pub(crate) fn is_loaded(&self) -> bool {
-        self.flags & IS_LOADED != 0
+    pub(crate) fn marks(&self) -> Marks {
+        Marks(self.flags & !FOR_WIRE)
     }
 
-    pub(crate) fn set_loaded(&mut self, is_loaded: bool) {
-        self.flags = (self.flags & !IS_LOADED) | if is_loaded { IS_LOADED } else { 0 };
+    pub(crate) fn set_marks(&mut self, marks: Marks) {
+        self.flags = (self.flags & FOR_WIRE) | marks.0;
     }
 
     /// Moves the deadline, if there is one, to a clock that is `offset_us` microseconds ahead, and includes
@@ -283,7 +309,10 @@ impl Record {
     /// Appends the form that [`Reader::record`] reads.
     pub(crate) fn write(&self, out: &mut Vec<u8>) -> Result<(), TermError> {
         self.check()?;
-        if self.is_loaded() {
+        if self.marks().counters() != 0 {
+            out.extend([COUNTERS, self.marks().counters()]);
+        }
+        if self.marks().is_loaded() {
             out.push(LOADED);
         }
         if self.flags & FOR_WIRE != 0 {
@@ -300,9 +329,13 @@ impl<'a> Reader<'a> {
     #[inline]
     pub(crate) fn record(&mut self) -> Result<Record, TermError> {
         let (mut flags, mut deadline) = (0, Deadline::NEVER);
+        if self.peek() == Some(COUNTERS) {
+            self.byte()?;
+            flags = Marks::new(false, self.byte()?).0;
+        }
         if self.peek() == Some(LOADED) {
             self.byte()?;
-            flags = IS_LOADED;
+            flags |= IS_LOADED;
         }
         if self.peek() == Some(DEADLINE) {
             self.byte()?;

@@ -1,0 +1,65 @@
+//! Counters in a merge: one that has restarted from zero is added to the record that it could not see.
+//!
+//! A majority that has no owner of a partition continues it empty. Its increments then create their records anew, and
+//! would override the counts from before the split.
+//!
+//! # Invariants
+//! * A [marked](Marks::counters) field is the sum of increments in this replica's history, and that history has no other
+//!   write to its key. An entry that a merge adopts therefore loses the mark.
+//! * An entry that is older than the whole history contains none of those increments.
+//! * The sum has no mark, so a second replica of the other side adds nothing.
+
+use super::{Entry, Loser, Store};
+use crate::cache::term::{Marks, Record, Term};
+use crate::cache::version::Version;
+
+impl Store {
+    /// Returns the fields that can be marked, each with its bit.
+    fn counter_fields(&self) -> impl Iterator<Item = (usize, u8)> {
+        let fields = (0..).filter(|field| *field != self.key_field);
+        fields.zip(0..Marks::MAX_COUNTERS).map(|(field, bit)| (field, 1 << bit))
+    }
+
+    /// Returns the marks that result from incrementing `record`, which is its key's record or the initial one.
+    pub(crate) fn marks_after_increment(&self, record: &Record) -> Marks {
+        if self.slot_of(record).is_some()
+            || self.floor.is_some()
+            || self.purged_delete(record, None).is_some()
+        {
+            return Marks::new(false, self.marks_of(record).counters());
+        }
+        let zeros = self.counter_fields().filter(|(field, _)| record.get(*field) == Some(&Term::Int(0)));
+        Marks::new(false, zeros.map(|(_, bit)| bit).sum())
+    }
+
+    /// Removes the records to which this replica's counters must be added from another replica's `entries`, and the
+    /// marks of the others. Returns each sum, with the conflict that a later offer of its entry would seem to be.
+    pub(crate) fn add_counters(&self, entries: &mut Vec<Entry>) -> Vec<(Record, Loser)> {
+        let mut sums = Vec::new();
+        entries.retain_mut(|entry| {
+            let Entry::Put { record, version } = entry else { return true };
+            record.set_marks(Marks::new(record.marks().is_loaded(), 0));
+            let Some(sum) = self.sum(record, version) else { return true };
+            let by = entry.version().clone();
+            sums.push((sum, self.loser(entry, by)));
+            false
+        });
+        sums
+    }
+
+    /// Returns this replica's record with its marked fields added to those of `theirs`, which has this `version`.
+    fn sum(&self, theirs: &Record, version: &Version) -> Option<Record> {
+        let (first_epoch, base) = self.lineage.entries().first()?;
+        let counters = self.marks_of(theirs).counters();
+        if counters == 0 || base.is_some() || version.epoch >= *first_epoch {
+            return None;
+        }
+        let ours = self.slot_of(theirs)?.record().filter(|ours| ours.len() == theirs.len())?;
+        let mut fields = ours.fields().to_vec();
+        for (index, _) in self.counter_fields().filter(|(_, bit)| counters & bit != 0) {
+            let field = fields.get_mut(index)?;
+            *field = Term::Int(field.as_int()?.checked_add(theirs.get(index)?.as_int()?)?);
+        }
+        Some(Record::new(fields).with_deadline(ours.deadline()))
+    }
+}
