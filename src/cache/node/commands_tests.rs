@@ -282,7 +282,7 @@ fn a_node_of_release_0_1_1_gets_its_own_commands_for_a_load() {
         }) = message
         {
             for (_, mut write) in entries.clone() {
-                write.for_each_record(&mut |record| assert!(!record.is_loaded()));
+                write.for_each_record(&mut |record| assert!(!record.marks().is_loaded()));
             }
         }
         let is_fenced = matches!(message, Message::Command(forward) if forward.command.uses_fences());
