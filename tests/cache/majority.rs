@@ -100,6 +100,29 @@ async fn the_majority_reads_nothing_stale_and_loses_no_increment_through_a_heal(
     }
 }
 
+// Catches: a hold that begins with the returning peer's `Hello`, after the node has reported its majority
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_regained_the_majority_reads_nothing_stale() {
+    for cut_off in 0..3 {
+        let split = Split::prepare(config(), cut_off).await;
+        split.cut().await;
+        fill(&split.majority, KEYS, "new").await;
+        let (alone, keys) = (NAMES[cut_off], split.held_by_minority(0..KEYS));
+        for other in NAMES.into_iter().filter(|name| *name != alone) {
+            split.network.delay(other, alone, Duration::from_millis(20)..Duration::from_millis(120));
+            split.network.delay(alone, other, Duration::from_millis(20)..Duration::from_millis(120));
+        }
+        split.network.heal_all();
+        while !split.nodes[cut_off].health().majority.ok {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let reads = keys.iter().map(|key| split.minority.get_key(format!("user:{key}")));
+        for (key, found) in keys.iter().zip(futures_util::future::join_all(reads).await) {
+            assert_eq!(found.unwrap(), [user(*key, "new")], "{alone} was cut off");
+        }
+    }
+}
+
 // Catches: a `touch` that brings a deleted session back, before or during the heal
 #[tokio::test(start_paused = true)]
 async fn the_majoritys_deletes_win_and_the_minoritys_touches_are_reported() {

@@ -41,7 +41,7 @@ impl CacheNode {
     }
 
     /// Lets the primaries hold their operations until they know whether `peer` has writes of another side.
-    fn await_replicas(&mut self, peer: &Peer, now: Duration) {
+    pub(super) fn await_replicas(&mut self, peer: &Peer, now: Duration) {
         let Members { returning, missing, .. } = &mut self.members;
         returning.retain(|_, arrival| now < arrival.until);
         let was_missing = missing.contains(peer) || returning.get(peer).is_some_and(|it| it.was_missing);
@@ -87,7 +87,7 @@ impl CacheNode {
         self.stable.handle_members(self.peers.view(), &live, now);
         let absent = self.stable.absent().map(|(peer, _)| peer);
         let mut returning = self.members.returning.clone();
-        returning.retain(|peer, _| self.peers.can_answer(peer));
+        returning.retain(|peer, _| self.peers.may_take_part(peer));
         let reports_losses = self.support(Capability::CacheHeals).is_unanimous();
         let members = Members {
             live,
@@ -134,16 +134,21 @@ impl CacheNode {
         }
         self.members_changed_at = now;
         self.place_on_ring();
-        for index in 0..self.replicas.len() {
-            let Some(wanted) = self.wanted.get(index).cloned() else { continue };
-            self.with_replica(index, now, |replica, context| replica.handle_members(&wanted, context));
-        }
+        self.notify_replicas(now);
         for peer in self.pending.departed_targets(&self.members.live) {
             self.lose_peer(&peer, now);
         }
         self.expire_reply_caches(now);
         self.ready.extend(self.pending.waiting());
         self.changed = true;
+    }
+
+    /// Lets every replica act on the members.
+    pub(super) fn notify_replicas(&mut self, now: Duration) {
+        for index in 0..self.replicas.len() {
+            let Some(wanted) = self.wanted.get(index).cloned() else { continue };
+            self.with_replica(index, now, |replica, context| replica.handle_members(&wanted, context));
+        }
     }
 
     /// Recomputes `wanted` from a ring of the participants that are not draining, or of all participants if

@@ -436,6 +436,11 @@ impl CacheNode {
         }
         if let Some(hello) = self.peers.handle_up(peer, &self.config) {
             self.send(peer.clone(), Lane::Control, hello);
+            // The scope may count the peer before its `Hello` arrives.
+            if self.members.missing.contains(peer) {
+                self.await_replicas(peer, now);
+                self.notify_replicas(now);
+            }
         }
         self.settle(now);
     }

@@ -99,6 +99,10 @@ impl Support {
 }
 
 impl PeerState {
+    fn may_take_part(&self) -> bool {
+        self.link && matches!(self.announced, Announcement::Open { .. } | Announcement::Nothing)
+    }
+
     fn is_up(&self) -> bool {
         self.link && self.has_our_hello && matches!(self.announced, Announcement::Open { .. })
     }
@@ -178,6 +182,11 @@ impl Peers {
         self.known
             .get(peer)
             .is_some_and(|known| known.link && matches!(known.announced, Announcement::Open { .. }))
+    }
+
+    /// Returns `true` if the peer is connected, and has not said that it lacks the cache or has other options.
+    pub(super) fn may_take_part(&self, peer: &Peer) -> bool {
+        self.known.get(peer).is_some_and(PeerState::may_take_part)
     }
 
     pub(super) fn up(&self) -> impl Iterator<Item = &Peer> {
@@ -284,9 +293,7 @@ impl Peers {
 
     /// Returns `true` if the peer is connected and may participate, but is not in the view yet.
     fn is_joining(&self, peer: &Peer, known: &PeerState) -> bool {
-        known.link
-            && matches!(known.announced, Announcement::Open { .. } | Announcement::Nothing)
-            && !self.view.contains(peer)
+        known.may_take_part() && !self.view.contains(peer)
     }
 
     /// Returns the time at which to call [`Peers::handle_timeout`].
