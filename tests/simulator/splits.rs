@@ -271,11 +271,14 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     run.traffic(ms(2500), false, true)?;
     run.check_the_end()?;
     // With more nodes, the majority can lack a quorum of a partition's owners. The loss policy then reports a loss, and
-    // reads are stale until the heal.
+    // reads are stale until the heal. If it continues with a lagging replica, the increments that only the minority's
+    // owners had confirmed lose in the merge.
     let reported = run.cluster.take_reported_losses();
-    let is_reported =
-        |key: i64| nodes > 3 && !strict && reported.contains(&run.config.partition_of(&key.into()));
-    match run.wrong.iter().find(|(key, promise, _)| *promise != "stale" || !is_reported(*key)) {
+    let is_reported = |key: i64, promise: &str| {
+        let records = reported.get(&run.config.partition_of(&key.into())).filter(|_| nodes > 3 && !strict);
+        records.is_some_and(|records| promise == "stale" || (promise == "counter" && *records > 0))
+    };
+    match run.wrong.iter().find(|(key, promise, _)| !is_reported(*key, promise)) {
         Some((key, promise, what)) => {
             let partition = run.config.partition_of(&(*key).into());
             let sides = (&run.majority, &run.minority);

@@ -180,8 +180,8 @@ pub(super) struct Cluster {
     inputs: u64,
     /// The partitions for which the operator has accepted data loss.
     loss_accepted: BTreeSet<u32>,
-    /// The partitions for which a node has reported data loss.
-    loss_reported: BTreeSet<PartitionId>,
+    /// The partitions for which a node has reported data loss, with the records that they kept.
+    loss_reported: BTreeMap<PartitionId, u64>,
     /// The ticket, time and result of each operation that ended and is not checked by the oracle.
     completions: Vec<(u64, Duration, Result<Reply, CacheError>)>,
     /// True if every node that starts opens the cache at once.
@@ -238,7 +238,7 @@ impl Cluster {
             spent: 0,
             inputs: 0,
             loss_accepted: BTreeSet::new(),
-            loss_reported: BTreeSet::new(),
+            loss_reported: BTreeMap::new(),
             completions: Vec::new(),
             healing: false,
             log: None,

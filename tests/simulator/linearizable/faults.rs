@@ -110,7 +110,7 @@ impl Injector<'_> {
             (self.replacement, self.may_isolate) = (Replacement::Idle, true);
             counts.replacements += 1;
             counts.inherited += self.run.config.partitions as usize - self.doomed.len();
-            if let Some(partition) = self.doomed.difference(&reported).next() {
+            if let Some(partition) = self.doomed.iter().find(|it| !reported.contains_key(it)) {
                 return Err(Violation::new(
                     "unreported",
                     format!("partition {partition} lost all its owners"),

@@ -158,8 +158,8 @@ impl Cluster {
                 let survives = store.is_some_and(|it| it.lineage().surely_contains(it.applied(), &loser.by));
                 self.oracle.conflict(partition.get(), loser, survives)
             }
-            CacheEvent::DataLoss { partition, missing, .. } => {
-                self.loss_reported.insert(partition);
+            CacheEvent::DataLoss { partition, missing, records } => {
+                *self.loss_reported.entry(partition).or_default() += records;
                 self.check_loss(place, partition, &missing)
             }
             CacheEvent::Discarded { partition, owner, .. } => {

@@ -276,8 +276,9 @@ impl Harness {
         Ok(())
     }
 
-    /// Returns the partitions for which a node has reported data loss since the last call.
-    pub fn take_reported_losses(&mut self) -> BTreeSet<PartitionId> {
+    /// Returns the partitions for which a node has reported data loss since the last call, each with the number of records
+    /// with which it has continued.
+    pub fn take_reported_losses(&mut self) -> BTreeMap<PartitionId, u64> {
         std::mem::take(&mut self.cluster.loss_reported)
     }
 
