@@ -2,18 +2,20 @@
 //!
 //! [`Lock`], [`Cell`] and [`Counter`] implement `Clone`, `Eq` and `Hash` by value, so the model checker can
 //! copy and compare the same node type that a server runs. The results are meaningful only while no other
-//! thread uses the value. Under `cfg(muster_loom)`, these three are built on loom's primitives.
+//! thread uses the value. Under `cfg(muster_loom)`, these three and [`RwLock`] are built on loom's primitives.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
 pub(crate) use std::sync::MutexGuard;
 use std::sync::{Arc, PoisonError};
 
-#[cfg(not(muster_loom))]
-use std::sync::atomic::{AtomicU64, Ordering};
-
 #[cfg(muster_loom)]
-use loom::sync::atomic::{AtomicU64, Ordering};
+pub(crate) use loom::sync as modelled;
+#[cfg(not(muster_loom))]
+pub(crate) use std::sync as modelled;
+
+pub(crate) use modelled::RwLockWriteGuard;
+use modelled::atomic::{AtomicU64, Ordering};
 
 /// A `std` mutex that ignores poisoning. Waiters sleep.
 ///
@@ -47,17 +49,20 @@ impl<T> Mutex<T> {
 }
 
 /// A `std` reader-writer lock that ignores poisoning.
-#[cfg(feature = "cache")]
 #[derive(Debug, Default)]
-pub(crate) struct RwLock<T>(std::sync::RwLock<T>);
+pub(crate) struct RwLock<T>(modelled::RwLock<T>);
 
-#[cfg(feature = "cache")]
 impl<T> RwLock<T> {
-    pub(crate) fn read(&self) -> std::sync::RwLockReadGuard<'_, T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self(modelled::RwLock::new(value))
+    }
+
+    #[inline]
+    pub(crate) fn read(&self) -> modelled::RwLockReadGuard<'_, T> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn write(&self) -> std::sync::RwLockWriteGuard<'_, T> {
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, T> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

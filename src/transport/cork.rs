@@ -23,7 +23,7 @@ thread_local! {
     static POSTPONED: RefCell<Vec<Arc<RawHandle>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Makes this thread's postponed writes when it is dropped. Other threads' frames on those connections wait as long.
+/// Makes this thread's postponed writes when it is dropped.
 pub(crate) struct Cork {
     before: Corked,
 }
@@ -35,18 +35,12 @@ impl Cork {
         Self { before: CORKED.replace(Corked::All) }
     }
 
-    /// Leaves the frames for `driver` in its queues, because the caller unlocks it at the end of a read. A subscriber may
-    /// still wait for a call over another transport.
+    /// Postpones the writes of `driver` until the end of a read. A subscriber may still wait for a call over another
+    /// transport.
     #[inline]
     pub(super) fn reading(driver: &LinkDriver) -> Self {
         Self { before: CORKED.replace(Corked::Reading(driver)) }
     }
-}
-
-/// Returns `true` if this thread is handling a read of `driver`.
-#[inline]
-pub(super) fn is_reading(driver: &LinkDriver) -> bool {
-    CORKED.get() == Corked::Reading(driver)
 }
 
 impl Drop for Cork {
@@ -59,13 +53,19 @@ impl Drop for Cork {
     }
 }
 
-/// Has the output of a connection written: at once, or when this thread's [`Cork::all`] is dropped.
-pub(super) fn write(handle: &Arc<RawHandle>) {
-    // The list is unavailable while its writes are being made, and while the thread exits.
-    let postpone =
-        |all: &RefCell<Vec<_>>| all.try_borrow_mut().map(|mut all| all.push(handle.clone())).is_ok();
-    match CORKED.get() == Corked::All && POSTPONED.try_with(postpone) == Ok(true) {
-        true => OWES.set(true),
-        false => handle.write(),
+/// Has the output of a connection of `driver` written: at once, or when this thread's [`Cork`] is dropped.
+#[inline]
+pub(super) fn write(driver: &LinkDriver, handle: Arc<RawHandle>) {
+    let mut handle = Some(handle);
+    if [Corked::All, Corked::Reading(driver)].contains(&CORKED.get()) {
+        // The list is unavailable while its writes are being made, and while the thread exits.
+        let _ = POSTPONED.try_with(|all| {
+            let Ok(mut all) = all.try_borrow_mut() else { return };
+            // A repeated entry is harmless, and a full search would make a flood quadratic.
+            let new = handle.take().filter(|new| !all.iter().rev().take(16).any(|it| Arc::ptr_eq(it, new)));
+            all.extend(new);
+            OWES.set(true);
+        });
     }
+    handle.iter().for_each(|handle| handle.write());
 }

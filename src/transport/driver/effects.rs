@@ -1,18 +1,20 @@
 //! Feeds input to the link layer, and carries out its effects under the combining lock.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::futures::Notified;
 
-use super::{Event, LinkDriver, State, Stop};
-use crate::sync::MutexGuard;
-use crate::transport::link::{DownReason, Effect, Links, Packet, RawId, Time};
-use crate::transport::{Cork, Frame};
+use super::{Event, LinkDriver, RawHandle, State, Stop};
+use crate::sync::RwLockWriteGuard;
+use crate::transport::link::{Arrived, DownReason, Effect, Links, Packet, Time};
+use crate::transport::{Cork, Frame, cork};
 
 impl LinkDriver {
     /// Feeds input to the link layer, and leaves the effects to the driver's task. Never calls the router.
     pub(crate) fn feed<T>(&self, apply: impl FnOnce(&mut Links, Time) -> T) -> T {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         let result = apply(&mut state.links, self.now());
         self.unlock(state);
         result
@@ -22,47 +24,81 @@ impl LinkDriver {
     /// backpressure from the router to a reader. `frames` is an empty buffer.
     ///
     /// Must not be called from `send` or `try_send`, because the effects would re-enter the router.
-    pub(crate) async fn receive(&self, raw: RawId, packets: &mut Vec<Packet>, frames: &mut Vec<Frame>) {
-        if let Some(quiet) = self.handle_packets(raw, packets, frames) {
+    pub(crate) async fn receive(
+        &self,
+        handle: &Arc<RawHandle>,
+        packets: &mut Vec<Packet>,
+        frames: &mut Vec<Frame>,
+    ) {
+        let quiet = self.handle_packets(handle, &mut packets.drain(..), frames);
+        if let Some(quiet) = quiet {
             quiet.await;
         }
     }
 
     fn handle_packets(
         &self,
-        raw: RawId,
-        packets: &mut Vec<Packet>,
+        handle: &Arc<RawHandle>,
+        packets: &mut impl ExactSizeIterator<Item = Packet>,
         frames: &mut Vec<Frame>,
     ) -> Option<Notified<'_>> {
-        let (now, _cork) = (self.now(), Cork::reading(self));
-        let mut state = self.state.lock();
-        // Waiting tasks go first, or overlapping readers could keep them waiting for ever.
-        let may_share = !state.running && !state.awaited && !state.links.has_effects();
-        if !may_share {
-            packets.drain(..).for_each(|packet| state.links.handle_packet(raw, packet, now));
-        }
-        if may_share && let Some(peer) = state.links.handle_read(raw, packets, frames, now) {
-            state.readers += 1;
+        let _cork = Cork::reading(self);
+        while packets.len() > 0 {
+            let state = self.state.read();
+            // Waiting tasks go first, or overlapping readers could keep them waiting for ever.
+            let may_share = !state.running && !state.awaited && !state.links.has_effects();
+            let (arrived, other) = match may_share {
+                true => state.links.take_frames(handle.raw, packets, frames, self.now()),
+                false => (None, None),
+            };
+            state.readers.fetch_add(arrived.is_some().into(), Ordering::Relaxed);
             drop(state);
-            let guard = PanicGuard { driver: self, is_reader: true };
-            match frames.len() {
-                _ if self.is_halted() => frames.clear(),
-                1 => frames.pop().into_iter().for_each(|frame| self.inbound.frame(&peer, frame)),
-                _ => self.inbound.frames(&peer, std::mem::take(frames)),
+            let is_awaited = arrived.is_some_and(|arrived| self.report(handle, &arrived, frames));
+            if may_share && !is_awaited && other.is_none() {
+                break;
             }
-            std::mem::forget(guard);
-            state = self.state.lock();
-            state.readers -= 1;
-            state.links.handle_reported(&peer);
-        } else if state.running || (state.readers > 0 && state.links.has_effects()) {
-            return Some(self.wait_for_quiet(state));
+            let (mut state, now) = (self.state.write(), self.now());
+            let is_blocked =
+                |state: &State| state.running || (state.has_readers() && state.links.has_effects());
+            other.into_iter().for_each(|packet| state.links.handle_packet(handle.raw, packet, now));
+            if !may_share || is_blocked(&state) {
+                packets.for_each(|packet| state.links.handle_packet(handle.raw, packet, now));
+            }
+            if is_blocked(&state) {
+                return Some(self.wait_for_quiet(state));
+            }
+            self.run_effects(state);
         }
-        self.run_effects(state);
         None
     }
 
+    /// Passes frames to the router as one of the readers, and has them acknowledged. Returns `true` if effects or tasks
+    /// wait for the readers.
+    #[inline]
+    fn report(&self, handle: &Arc<RawHandle>, arrived: &Arrived, frames: &mut Vec<Frame>) -> bool {
+        let guard = PanicGuard { driver: self, is_reader: true };
+        if arrived.needs_timer {
+            self.feed(|links, now| links.schedule_ack(handle.raw, false, now));
+        }
+        match frames.len() {
+            _ if self.is_halted() => frames.clear(),
+            0 | 1 => frames.pop().into_iter().for_each(|frame| self.inbound.frame(&arrived.peer, frame)),
+            _ => self.inbound.frames(&arrived.peer, std::mem::take(frames)),
+        }
+        std::mem::forget(guard);
+        let state = self.state.read();
+        state.readers.fetch_sub(1, Ordering::Relaxed);
+        let must_acknowledge = state.links.handle_reported(&arrived.peer) || arrived.is_urgent;
+        let is_awaited = state.awaited || state.links.has_effects();
+        drop(state);
+        if must_acknowledge {
+            cork::write(self, handle.clone());
+        }
+        is_awaited
+    }
+
     /// Registers under the lock, so that the notification cannot be missed.
-    fn wait_for_quiet(&self, mut state: MutexGuard<'_, State>) -> Notified<'_> {
+    fn wait_for_quiet(&self, mut state: RwLockWriteGuard<'_, State>) -> Notified<'_> {
         state.awaited = true;
         self.quiet.notified()
     }
@@ -70,7 +106,7 @@ impl LinkDriver {
     /// Waits until the pending effects have run and the reports in progress have ended.
     pub(super) async fn finish_reports(&self) {
         let quiet = {
-            let state = self.state.lock();
+            let state = self.state.write();
             if !state.is_reporting() {
                 return self.run_effects(state);
             }
@@ -80,7 +116,7 @@ impl LinkDriver {
     }
 
     /// Runs effects until none is pending, unless another task is reporting and will do so.
-    pub(super) fn run_effects<'a>(&'a self, mut state: MutexGuard<'a, State>) {
+    pub(super) fn run_effects<'a>(&'a self, mut state: RwLockWriteGuard<'a, State>) {
         if state.is_reporting() {
             return self.unlock(state);
         }
@@ -91,7 +127,7 @@ impl LinkDriver {
             let guard = PanicGuard { driver: self, is_reader: false };
             self.carry_out(effects);
             std::mem::forget(guard);
-            state = self.state.lock();
+            state = self.state.write();
         }
         state.running = false;
         let awaited = std::mem::take(&mut state.awaited);
@@ -141,13 +177,13 @@ impl LinkDriver {
                 Event::Unlinked(peer.node)
             }
             Effect::Resumed(peer) => {
-                self.state.lock().refused.remove(&peer.node);
+                self.state.write().refused.remove(&peer.node);
                 inbound.peer_resumed(&peer);
                 Event::Linked(peer.node)
             }
             Effect::Down(peer, reason) => {
                 tracing::debug!(me = %self.node, %peer, %reason, "peer down");
-                let refused = self.state.lock().refused.remove(&peer.node);
+                let refused = self.state.write().refused.remove(&peer.node);
                 match reason {
                     DownReason::Left => inbound.peer_left(&peer),
                     DownReason::NoConnection if refused => inbound.peer_died(&peer),
@@ -174,9 +210,10 @@ struct PanicGuard<'a> {
 
 impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
-        self.driver.halted.store(true, std::sync::atomic::Ordering::Release);
-        let mut state = self.driver.state.lock();
-        (state.running, state.readers) = (false, state.readers - usize::from(self.is_reader));
+        self.driver.halted.store(true, Ordering::Release);
+        let mut state = self.driver.state.write();
+        state.running = false;
+        state.readers.fetch_sub(self.is_reader.into(), Ordering::Relaxed);
         drop(state);
         self.driver.stop(Stop::Abort);
     }

@@ -6,7 +6,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use super::{LinkDriver, State};
+use crate::sync::modelled::atomic::AtomicBool;
 use crate::transport::link::{Links, RawId};
 use crate::types::NodeId;
 
@@ -28,7 +29,8 @@ pub(crate) struct RawHandle {
     /// Wakes the writer.
     pub(crate) wake: Notify,
     pub(crate) direct: OnceLock<Weak<dyn DirectWriter>>,
-    /// True if the writer was woken and has not polled since. Accessed only under the driver's lock.
+    /// True if the writer was woken and has not polled since. It is cleared before the output is taken, and read after
+    /// output has been queued, so the locks of the link layer order these accesses.
     woken: AtomicBool,
     /// The time by which the tasks must end; `None` until the connection starts to close.
     deadline: watch::Sender<Option<Instant>>,
@@ -62,8 +64,16 @@ pub(crate) fn is_dialled(raw: RawId) -> bool {
 }
 
 impl RawHandle {
+    /// Returns `false` if the writer will take the output that has been queued so far.
+    pub(super) fn is_asleep(&self) -> bool {
+        !self.woken.load(Ordering::Relaxed)
+    }
+
     /// Has the connection's output written. The driver must not be locked.
     pub(in crate::transport) fn write(&self) {
+        if self.woken.swap(true, Ordering::Relaxed) {
+            return;
+        }
         if !self.direct.get().and_then(Weak::upgrade).is_some_and(|writer| writer.try_write()) {
             self.wake.notify_one();
         }
@@ -138,8 +148,7 @@ impl State {
             if self.links.is_closing(raw) {
                 handle.end_soon();
             }
-            if !handle.woken.load(Ordering::Relaxed) {
-                handle.woken.store(true, Ordering::Relaxed);
+            if handle.is_asleep() {
                 return Some(handle.clone());
             }
         }
@@ -154,7 +163,7 @@ impl LinkDriver {
     /// Registers a connection and begins its handshake. If `node` is given, the peer must have that name.
     /// Returns `None` if `limit` connections are open, or the driver has halted.
     pub(crate) fn open(&self, node: Option<NodeId>, dialled: bool, limit: usize) -> Option<Arc<RawHandle>> {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         if state.handles.len() >= limit || self.is_halted() {
             return None;
         }
@@ -174,7 +183,7 @@ impl LinkDriver {
 
     /// Removes a connection that has ended. Never calls the router, so it is safe in a destructor.
     pub(crate) fn closed(&self, handle: &RawHandle) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         state.links.handle_closed(handle.raw, self.now());
         state.handles.remove(&handle.raw);
         state.waiting_writers.remove(&handle.raw);
@@ -188,9 +197,23 @@ impl LinkDriver {
 
     /// Breaks the connections to `node`.
     pub(crate) fn break_connections(&self, node: &NodeId) {
-        let state = self.state.lock();
+        let state = self.state.write();
         let handles = state.links.connections_of(node).filter_map(|raw| state.handles.get(&raw));
         handles.for_each(|handle| handle.end_now());
+    }
+
+    /// Like [`LinkDriver::output`], beside other threads. Returns `false` if that method must be called instead, as
+    /// `take` does.
+    #[cfg(feature = "tcp-no-provider")]
+    #[inline]
+    pub(crate) fn shared_output(&self, handle: &RawHandle, take: impl FnOnce(&Links) -> bool) -> bool {
+        let state = self.state.read();
+        handle.woken.store(false, Ordering::Relaxed);
+        self.may_write(&state) && take(&state.links)
+    }
+
+    fn may_write(&self, state: &State) -> bool {
+        !state.running && !state.links.has_effects() && !self.is_halted()
     }
 
     /// Lets `take` move a bounded amount of the connection's output out of the link layer, if it may be
@@ -200,9 +223,9 @@ impl LinkDriver {
         handle: &RawHandle,
         take: impl FnOnce(&mut Links) -> WriterStep,
     ) -> WriterStep {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         handle.woken.store(false, Ordering::Relaxed);
-        if state.running || state.links.has_effects() || self.is_halted() {
+        if !self.may_write(&state) {
             state.waiting_writers.insert(handle.raw);
             return WriterStep::Later;
         }

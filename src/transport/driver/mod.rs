@@ -11,9 +11,10 @@
 //! driver's task (memory, NATS), or gives each connection a [`RawHandle`] and tasks of its own (TCP,
 //! endpoint).
 //!
-//! Any task may feed input to the link layer. A reader whose input has only frames reports them itself, beside the
-//! readers of other connections. Every other effect runs alone: on the task that has caused it, unless another is
-//! still reporting and will pick it up (a combining lock). Invariants:
+//! Any task may feed input to the link layer. Ordinary frames are queued, received and written with the state locked for
+//! reading, and their reader reports them itself, beside the readers of other connections. Every other input locks the
+//! state for writing, and its effects run alone: on the task that has caused them, unless another is still reporting and
+//! will pick them up (a combining lock). Invariants:
 //! * The reports about one peer are ordered and never overlap, and the lock is not held during a report.
 //! * Nothing is written while effects are pending or running alone, because a peer must not hear of a session before
 //!   the router has. While a reader reports, only its peer's acknowledgement waits.
@@ -21,6 +22,8 @@
 
 mod effects;
 mod handle;
+#[cfg(all(test, muster_loom, feature = "tcp-no-provider"))]
+mod interleavings;
 mod slot;
 mod startup;
 mod task;
@@ -38,7 +41,8 @@ use tokio::time::Instant;
 use super::link::{LinkConfig, Links, RawId, Refusal, Time};
 use super::waiters::SendWaiters;
 use super::{Frame, Inbound, SendError, TransportError, cork};
-use crate::sync::{Mutex, MutexGuard};
+use crate::sync::modelled::atomic::AtomicUsize;
+use crate::sync::{RwLock, RwLockWriteGuard};
 use crate::types::{Incarnation, NodeId, Peer};
 #[cfg(feature = "tcp-no-provider")]
 pub(crate) use handle::DirectWriter;
@@ -106,8 +110,8 @@ struct State {
     events: Vec<Event>,
     /// True while a task is running effects alone.
     running: bool,
-    /// The number of readers that are reporting frames.
-    readers: usize,
+    /// The number of readers that are reporting frames. It changes only while the state is locked.
+    readers: AtomicUsize,
     /// True if a task waits for [`LinkDriver::quiet`].
     awaited: bool,
     /// True if the driver's task will look at this state again before it sleeps.
@@ -119,12 +123,16 @@ struct State {
 impl State {
     /// Returns whether the driver's task has work other than timers.
     fn has_work(&self) -> bool {
-        let has_effects = self.readers == 0 && self.links.has_effects();
+        let has_effects = !self.has_readers() && self.links.has_effects();
         !self.events.is_empty() || (!self.running && (has_effects || self.links.has_output()))
     }
 
     fn is_reporting(&self) -> bool {
-        self.running || self.readers > 0
+        self.running || self.has_readers()
+    }
+
+    fn has_readers(&self) -> bool {
+        self.readers.load(Ordering::Relaxed) > 0
     }
 }
 
@@ -132,7 +140,7 @@ impl State {
 pub(crate) struct LinkDriver {
     node: NodeId,
     inbound: Inbound,
-    state: Mutex<State>,
+    state: RwLock<State>,
     /// Wakes the driver's task.
     wake: Arc<Notify>,
     /// Notified when all pending effects have run and no report is in progress.
@@ -159,7 +167,7 @@ impl LinkDriver {
             last_raw: 0,
             events: Vec::new(),
             running: false,
-            readers: 0,
+            readers: AtomicUsize::new(0),
             awaited: false,
             awake: true,
             alarm: None,
@@ -167,7 +175,7 @@ impl LinkDriver {
         let driver = Self {
             node,
             inbound,
-            state: Mutex::new(state),
+            state: RwLock::new(state),
             wake: Arc::default(),
             quiet: Notify::new(),
             stop: watch::Sender::new(None),
@@ -203,7 +211,7 @@ impl LinkDriver {
     /// Calls `access` with the link layer locked. Inputs belong in [`LinkDriver::feed`] instead. Output may
     /// be taken here only from [`Io::write`], and only if no other task feeds input.
     pub(crate) fn links<T>(&self, access: impl FnOnce(&mut Links) -> T) -> T {
-        access(&mut self.state.lock().links)
+        access(&mut self.state.write().links)
     }
 
     /// Returns the notifier that makes the driver's task run the transport's [`Io`].
@@ -235,9 +243,17 @@ impl LinkDriver {
         if self.is_halted() {
             return Err(SendError::NoLink(frame));
         }
-        let mut state = self.state.lock();
-        state.links.try_send_at(to, frame, || self.now())?;
-        if !cork::is_reading(self) {
+        let state = self.state.read();
+        let enqueued = state.links.enqueue(to, frame, || self.now())?;
+        let raw = enqueued.raw.filter(|_| !enqueued.needs_timer && !state.running);
+        if let Some(handle) = raw.and_then(|raw| state.handles.get(&raw)) {
+            let handle = handle.is_asleep().then(|| handle.clone());
+            drop(state);
+            handle.into_iter().for_each(|handle| cork::write(self, handle));
+        } else {
+            drop(state);
+            let mut state = self.state.write();
+            state.links.handle_enqueued(to, enqueued);
             self.unlock(state);
         }
         Ok(())
@@ -246,7 +262,7 @@ impl LinkDriver {
     /// Records a failed dial to `node`. `refused` is true if its host answered that no process listens there. If its
     /// session then ends for lack of a connection, the peer is reported dead.
     pub(crate) fn dial_failed(&self, node: &NodeId, refused: bool) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         if refused && state.links.peers().any(|peer| peer.node == *node) {
             state.refused.insert(node.clone());
         } else {
@@ -256,13 +272,13 @@ impl LinkDriver {
 
     /// Passes an event to the driver's task.
     pub(crate) fn push(&self, event: Event) {
-        let mut state = self.state.lock();
+        let mut state = self.state.write();
         state.events.push(event);
         self.unlock(state);
     }
 
     /// Releases the lock, then starts the writes and wakes the tasks that have work.
-    fn unlock(&self, mut state: MutexGuard<'_, State>) {
+    fn unlock(&self, mut state: RwLockWriteGuard<'_, State>) {
         // The task that is running effects does this when it has finished.
         if state.running {
             return;
@@ -275,7 +291,7 @@ impl LinkDriver {
         let wake = !state.awake && (state.has_work() || state.links.poll_timeout().is_some_and(is_early));
         state.awake |= wake;
         drop(state);
-        writers.iter().for_each(cork::write);
+        writers.into_iter().for_each(|writer| cork::write(self, writer));
         if wake {
             self.wake.notify_one();
         }
@@ -304,7 +320,7 @@ impl LinkDriver {
         self.stop.send_modify(|stop| *stop = if *stop == Some(Stop::Abort) { *stop } else { Some(how) });
         if how == Stop::Abort {
             self.halted.store(true, Ordering::Release);
-            self.state.lock().handles.values().for_each(|handle| handle.end_now());
+            self.state.write().handles.values().for_each(|handle| handle.end_now());
             self.waiters.close();
             self.quiet.notify_waiters();
         }

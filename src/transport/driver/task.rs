@@ -141,18 +141,18 @@ impl<I: Io> Task<I> {
         }
         // Another task may be in the middle of a report.
         driver.stop(Stop::Abort);
-        while driver.state.lock().is_reporting() {
+        while driver.state.write().is_reporting() {
             driver.finish_reports().await;
         }
     }
 
     /// Returns whether more input is waiting.
     fn pass(&mut self, driver: &LinkDriver) -> bool {
-        driver.state.lock().awake = true;
+        driver.state.write().awake = true;
         let more = self.io.read();
         self.fire_timers(driver, more);
-        driver.run_effects(driver.state.lock());
-        let events = std::mem::take(&mut driver.state.lock().events);
+        driver.run_effects(driver.state.write());
+        let events = std::mem::take(&mut driver.state.write().events);
         for event in events {
             if !driver.is_stopping() {
                 self.handle(driver, event);
@@ -187,7 +187,7 @@ impl<I: Io> Task<I> {
     async fn sleep(&mut self, driver: &LinkDriver, more: bool) -> bool {
         let others = [self.io.poll_timeout(), self.startup.poll_timeout()];
         let (busy, alarm) = {
-            let mut state = driver.state.lock();
+            let mut state = driver.state.write();
             let links = state.links.poll_timeout().map(|due| due.max(self.timers_wait.unwrap_or_default()));
             state.alarm = others.into_iter().chain([links]).flatten().min();
             state.awake = more || state.has_work();
@@ -223,7 +223,7 @@ impl<I: Io> Task<I> {
         driver.waiters.close();
         self.io.flush().await;
         let closed = async {
-            while !driver.is_halted() && !driver.state.lock().handles.is_empty() {
+            while !driver.is_halted() && !driver.state.write().handles.is_empty() {
                 driver.wake.notified().await;
             }
         };
@@ -297,7 +297,7 @@ impl<I: Io> Task<I> {
             let expired = self.startup.poll_expired(now);
             tried = self.io.poll_tried(now);
             // Discovery may already know of a link or a refusal whose event is still queued.
-            if !driver.state.lock().events.is_empty() {
+            if !driver.state.write().events.is_empty() {
                 return;
             }
             let unreachable = if self.startup.is_unanswered() { self.io.unreachable() } else { Vec::new() };

@@ -59,14 +59,18 @@ pub(super) async fn carry<R, W, E>(
         tokio::select! {
             biased;
             () = write => {}
-            () = read(driver, handle.raw, stream) => {}
+            () = read(driver, &handle, stream) => {}
         }
     };
     handle.until_expired(both).await;
 }
 
 /// Passes the messages that have arrived to the driver in batches, until the stream ends.
-async fn read<R: Stream<Item = Result<Bytes, E>>, E>(driver: &LinkDriver, raw: RawId, stream: R) {
+async fn read<R: Stream<Item = Result<Bytes, E>>, E>(
+    driver: &LinkDriver,
+    handle: &Arc<RawHandle>,
+    stream: R,
+) {
     let mut stream = pin!(stream);
     let (mut packets, mut frames, mut ended) = (Vec::new(), Vec::new(), false);
     while !ended {
@@ -89,7 +93,7 @@ async fn read<R: Stream<Item = Result<Bytes, E>>, E>(driver: &LinkDriver, raw: R
             Poll::Ready(())
         })
         .await;
-        driver.receive(raw, &mut packets, &mut frames).await;
+        driver.receive(handle, &mut packets, &mut frames).await;
         // The start waits for the peer's confirmation of a session, which has no effect of its own.
         if driver.is_starting() {
             driver.waker().notify_one();

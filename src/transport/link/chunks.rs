@@ -49,19 +49,20 @@ pub(crate) struct Reassembler {
 pub(crate) struct TooLong;
 
 impl Reassembler {
-    /// Returns `true` between frames.
-    pub(crate) fn is_idle(&self) -> bool {
-        !self.begun
+    /// Returns the bytes of the incomplete frame.
+    pub(crate) fn len(&self) -> usize {
+        self.head.len() + self.body.len()
     }
 
     /// Appends the next chunk, and returns the frame if it is complete. A frame that was not split is
     /// returned without copying.
+    #[inline]
     pub(crate) fn add(&mut self, chunk: Chunk, max_frame: usize) -> Result<Option<Frame>, TooLong> {
-        let Chunk { part, more } = chunk;
-        if !self.begun && !more {
-            return Ok(Some(part));
-        }
-        if self.head.len() + self.body.len() + part.len() > max_frame {
+        if self.begun || chunk.more { self.append(chunk, max_frame) } else { Ok(Some(chunk.part)) }
+    }
+
+    fn append(&mut self, Chunk { part, more }: Chunk, max_frame: usize) -> Result<Option<Frame>, TooLong> {
+        if self.len() + part.len() > max_frame {
             return Err(TooLong);
         }
         self.begun = true;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::chunks::Chunk;
 use super::packet::{ControlMessage, LEAVING_TOKEN, PerLane};
-use super::raw::{Phase, RawConnection};
+use super::raw::Phase;
 use super::session::{Due, Session};
 use super::{DownReason, Effect, LinkConfig, LinkMutation, Links, RawId, Time, Timer, session};
-use crate::types::{NodeId, NodeMap, Peer};
+use crate::types::{NodeId, Peer};
 
 /// The limit on names whose highest incarnation is remembered. Names with a session are never evicted.
 const KNOWN_NAMES: usize = 16_384;
@@ -17,7 +17,7 @@ impl Links {
         self.settled = true;
         self.remember(peer);
         let session = Session::new(peer.clone(), id, raw, self.now, self.rules);
-        self.sessions.insert(peer.node.clone(), session);
+        self.sessions.insert(session);
         self.set_phase(raw, Phase::Live);
         self.set_raw_timer(raw, None);
         self.effects.push_back(Effect::Up(peer.clone()));
@@ -157,7 +157,7 @@ impl Links {
                 let peer = session.peer.clone();
                 self.effects.push_back(Effect::Frame(peer, frame));
             }
-            self.schedule_ack(raw, urgent);
+            self.schedule_ack(raw, urgent, now);
             if suspect {
                 self.clear_suspicion_if_idle(raw);
             }
@@ -259,17 +259,6 @@ impl Links {
             arm(&mut self.timers, &self.config, session);
         }
     }
-}
-
-/// Returns the session that the connection `raw`, whose state is `state`, carries.
-#[inline]
-pub(super) fn live_session<'a>(
-    state: Option<&RawConnection>,
-    sessions: &'a mut NodeMap<Session>,
-    raw: RawId,
-) -> Option<&'a mut Session> {
-    let peer = state.filter(|state| state.phase == Phase::Live)?.peer.as_ref()?;
-    sessions.get_mut(&peer.node).filter(|session| session.raw == Some(raw))
 }
 
 /// Arms the session's timer, unless it is already armed for an earlier time. A timer that fires early finds

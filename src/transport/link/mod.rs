@@ -118,6 +118,7 @@ pub(crate) mod packet;
 mod raw;
 mod rules;
 mod session;
+mod shared;
 
 #[cfg(test)]
 mod tests;
@@ -127,22 +128,25 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
+use crate::sync::modelled::MutexGuard;
 use crate::transport::{Frame, SendError, Terms};
-use crate::types::{Incarnation, NodeId, NodeMap, Peer};
+use crate::types::{Incarnation, NodeId, Peer};
 use ack::AckDelay;
 use dirty::Dirty;
-use live::{arm, live_session};
+use live::arm;
 use log_once::LogOnce;
 use packet::{ControlMessage, Decoded, Hello, LINK_VERSION, PacketError};
 use raw::{Phase, RawConnection};
-use session::{Report, Session, Taken};
+use session::{Session, Taken};
+use shared::Sessions;
 
 pub use config::LinkConfig;
 pub use effect::{DownReason, Effect, LinkStats, Output, Refusal};
-#[cfg(feature = "tcp-no-provider")]
-pub(crate) use output::SessionOutput;
 pub use packet::Packet;
 pub use rules::{LinkMutation, LinkRules};
+pub(crate) use shared::Arrived;
+#[cfg(feature = "tcp-no-provider")]
+pub(crate) use shared::SessionOutput;
 
 /// Monotonic time, measured from an arbitrary origin that the driver chooses.
 pub type Time = Duration;
@@ -180,7 +184,7 @@ pub struct Links {
     parked: BTreeMap<NodeId, RawId>,
     /// Names that lost their selected connection during the current input. Empty between inputs.
     vacant: BTreeSet<NodeId>,
-    sessions: NodeMap<Session>,
+    sessions: Sessions,
     /// The highest incarnation that has had a session, per name.
     known: BTreeMap<NodeId, Incarnation>,
     timers: BTreeSet<(Time, Timer)>,
@@ -216,7 +220,7 @@ impl Links {
             current: BTreeMap::new(),
             parked: BTreeMap::new(),
             vacant: BTreeSet::new(),
-            sessions: NodeMap::default(),
+            sessions: Sessions::default(),
             known: BTreeMap::new(),
             timers: BTreeSet::new(),
             acks_due: None,
@@ -261,7 +265,7 @@ impl Links {
 
     /// Returns the peers that have a session, including suspect ones.
     pub fn peers(&self) -> impl Iterator<Item = &Peer> {
-        self.sessions.values().map(|session| &session.peer)
+        self.sessions.peers()
     }
 
     /// Returns `true` if there is a session with this incarnation of the peer.
@@ -299,10 +303,10 @@ impl Links {
     /// Returns the number of queued and unacknowledged frames for `peer`, counting each chunk of a split
     /// frame. Returns 0 if there is no session.
     pub fn queued(&self, peer: &Peer) -> usize {
-        self.session(peer).map_or(0, Session::queued)
+        self.session(peer).map_or(0, |session| session.queued())
     }
 
-    fn session(&self, peer: &Peer) -> Option<&Session> {
+    fn session(&self, peer: &Peer) -> Option<MutexGuard<'_, Session>> {
         self.sessions.get(&peer.node).filter(|session| session.peer == *peer)
     }
 }
@@ -343,55 +347,17 @@ impl Links {
         }
     }
 
-    /// Processes the packets of one read, while no effect is pending. If their only effects are frames of one peer, moves
-    /// those into the empty `frames` and returns the peer. It gets no acknowledgement until [`Links::handle_reported`],
-    /// so that it suspects a router that is stuck in a report.
-    #[inline]
-    pub(crate) fn handle_read(
-        &mut self,
-        raw: RawId,
-        packets: &mut Vec<Packet>,
-        frames: &mut Vec<Frame>,
-        now: Time,
-    ) -> Option<Peer> {
-        self.tick(now);
-        let (mut packets, mut other, mut urgent) = (packets.drain(..), None, false);
-        if let Some(session) = live_session(self.raws.get(&raw), &mut self.sessions, raw) {
-            while other.is_none()
-                && let Some(packet) = packets.next()
-            {
-                match session.take_usual(packet, &self.config, &self.ack_delay, self.now) {
-                    Taken::Frame(frame, is_urgent) => {
-                        frames.push(frame);
-                        urgent |= is_urgent;
-                    }
-                    Taken::Acknowledgement => {}
-                    Taken::Other(packet) => other = Some(packet),
-                }
-            }
-            if !frames.is_empty() {
-                let peer = session.peer.clone();
-                session.report = if other.is_none() { Report::Running } else { session.report };
-                self.schedule_ack(raw, urgent);
-                if other.is_none() {
-                    return Some(peer);
-                }
-                self.effects.extend(frames.drain(..).map(|frame| Effect::Frame(peer.clone(), frame)));
-            }
-        }
-        other.into_iter().chain(packets).for_each(|packet| self.handle_packet(raw, packet, now));
-        self.take_frames(frames)
-    }
-
     fn on_packet(&mut self, raw: RawId, packet: Packet) {
         let Some(state) = self.raws.get(&raw).filter(|state| state.phase != Phase::Closing) else { return };
-        let Some(session) = live_session(Some(state), &mut self.sessions, raw) else {
+        let peer = state.peer.as_ref().filter(|_| state.phase == Phase::Live);
+        let session = peer.and_then(|peer| self.sessions.get_mut(&peer.node));
+        let Some(session) = session.filter(|session| session.raw == Some(raw)) else {
             return self.on_any_packet(raw, packet);
         };
         match session.take_usual(packet, &self.config, &self.ack_delay, self.now) {
-            Taken::Frame(frame, urgent) => {
-                self.effects.push_back(Effect::Frame(session.peer.clone(), frame));
-                self.schedule_ack(raw, urgent);
+            Taken::Chunk(frame, urgent) => {
+                self.effects.extend(frame.map(|frame| Effect::Frame(session.peer.clone(), frame)));
+                self.schedule_ack(raw, urgent, self.now);
             }
             Taken::Acknowledgement => {}
             Taken::Other(packet) => self.on_any_packet(raw, packet),
@@ -399,11 +365,11 @@ impl Links {
     }
 
     /// Has the acknowledgement of a chunk written, at once if it is `urgent`.
-    fn schedule_ack(&mut self, raw: RawId, urgent: bool) {
+    pub(crate) fn schedule_ack(&mut self, raw: RawId, urgent: bool, now: Time) {
         if urgent {
             self.dirty.insert(raw);
         } else if self.acks_due.is_none() {
-            self.acks_due = Some(self.ack_delay.deadline(self.now));
+            self.acks_due = Some(self.ack_delay.deadline(now));
         }
     }
 
@@ -448,7 +414,8 @@ impl Links {
     pub fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
         if self.acks_due.take_if(|at| *at <= self.now).is_some() {
-            let owing = self.sessions.values().filter(|session| session.pending_ack.is_some());
+            // Chunks too: a reader that is stuck in a report has not written those that it has caused.
+            let owing = self.sessions.values_mut().filter(|session| session.has_output());
             for raw in owing.filter_map(|session| session.raw) {
                 self.dirty.insert(raw);
                 // The next chunk then need not wake the driver to set the timer.
@@ -486,6 +453,7 @@ impl Links {
     /// * [`SendError::TooLarge`] if the frame exceeds [`LinkConfig::max_frame`].
     /// * [`SendError::Busy`] if the queue is full. [`Effect::Room`] signals when to retry.
     pub fn try_send(&mut self, to: &Peer, frame: Frame, now: Time) -> Result<(), SendError> {
+        self.tick(now);
         self.try_send_at(to, frame, || now)
     }
 
@@ -501,26 +469,7 @@ impl Links {
         frame: Frame,
         clock: impl FnOnce() -> Time,
     ) -> Result<(), SendError> {
-        let session = self.sessions.get_mut(&to.node).filter(|_| !self.stopped);
-        let Some(session) = session.filter(|session| session.peer == *to && session.reported) else {
-            return Err(SendError::NoLink(frame));
-        };
-        if frame.len() > self.config.max_frame {
-            return Err(SendError::TooLarge(frame));
-        }
-        let waits = session.outstanding();
-        if !waits {
-            self.now = self.now.max(clock());
-        }
-        session.push(frame, &self.config, self.now).map_err(SendError::Busy)?;
-        if let Some(raw) = session.raw {
-            self.dirty.insert(raw);
-        }
-        // If frames were already outstanding, one more changes no deadline.
-        if !waits && !session.is_armed_for_send(&self.config, self.now) {
-            arm(&mut self.timers, &self.config, session);
-        }
-        Ok(())
+        self.enqueue(to, frame, clock).map(|enqueued| self.handle_enqueued(to, enqueued))
     }
 
     /// Ends the session with `peer`, if there is one, and discards its queued frames.

@@ -2,26 +2,11 @@
 
 use std::collections::VecDeque;
 
-#[cfg(feature = "tcp-no-provider")]
-use super::chunks::Chunk;
 use super::packet::ControlMessage;
 use super::raw::Phase;
-use super::session::Report;
 use super::{Effect, Links, Output, Packet, RawId, Time, packet};
 use crate::timing::earliest;
-use crate::transport::Frame;
 use crate::types::Peer;
-
-/// The result of [`Links::take_session_output`], which is encoded after the link layer has been unlocked.
-#[cfg(feature = "tcp-no-provider")]
-#[derive(Default)]
-pub(crate) struct SessionOutput {
-    pub(crate) ack: Option<packet::PerLane>,
-    /// With their sequence numbers.
-    pub(crate) chunks: Vec<(u64, Chunk)>,
-    /// True if a limit was reached.
-    pub(crate) has_more: bool,
-}
 
 impl Links {
     pub(crate) fn has_effects(&self) -> bool {
@@ -63,36 +48,6 @@ impl Links {
             self.mark_reported(peer);
         }
         taken
-    }
-
-    /// Takes the effects if they are all frames of one peer, and returns that peer. See [`Links::handle_read`].
-    pub(super) fn take_frames(&mut self, into: &mut Vec<Frame>) -> Option<Peer> {
-        let Effect::Frame(first, _) = self.effects.front()? else { return None };
-        if self.effects.len() > 1
-            && !self.effects.iter().all(|it| matches!(it, Effect::Frame(from, _) if from == first))
-        {
-            return None;
-        }
-        into.reserve(self.effects.len());
-        let mut sender = None;
-        while let Some(Effect::Frame(peer, frame)) = self.effects.pop_front() {
-            sender = Some(peer);
-            into.push(frame);
-        }
-        if let Some(session) = sender.as_ref().and_then(|peer| self.sessions.get_mut(&peer.node)) {
-            session.report = Report::Running;
-        }
-        sender
-    }
-
-    /// Records that the router has the frames of [`Links::handle_read`].
-    #[inline]
-    pub(crate) fn handle_reported(&mut self, peer: &Peer) {
-        if let Some(session) = self.sessions.get_mut(&peer.node)
-            && std::mem::replace(&mut session.report, Report::None) == Report::Awaited
-        {
-            session.raw.into_iter().for_each(|raw| self.dirty.insert(raw));
-        }
     }
 
     /// Lets the session accept frames, now that the driver has taken its `Up`. If another `Up` for the name
@@ -147,33 +102,6 @@ impl Links {
     /// Returns when [`Links::handle_timeout`] must be called next, or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Time> {
         earliest(self.timers.first().map(|(at, _)| *at), self.acks_due)
-    }
-
-    /// Takes the acknowledgement and the chunks that [`Links::poll_output`] would return, until they reach a limit on
-    /// their number or their bytes. Returns `false`, and takes nothing, while `poll_output` has something else to return.
-    #[cfg(feature = "tcp-no-provider")]
-    #[inline]
-    pub(crate) fn take_session_output(
-        &mut self,
-        raw: RawId,
-        (max_chunks, mut bytes_left): (usize, usize),
-        into: &mut SessionOutput,
-    ) -> bool {
-        let Some(state) = self.raws.get(&raw) else { return true };
-        if !state.out.is_empty() || state.pong.is_some() || state.phase == Phase::Closing {
-            return false;
-        }
-        let Some(session) = super::live_session(Some(state), &mut self.sessions, raw) else { return true };
-        into.ack = session.claim_ack().then_some(session.received);
-        while session.confirmed
-            && !into.has_more
-            && let Some((number, chunk)) = session.next_chunk()
-        {
-            bytes_left = bytes_left.saturating_sub(chunk.part.len());
-            into.chunks.push((number, chunk.clone()));
-            into.has_more = bytes_left == 0 || into.chunks.len() >= max_chunks;
-        }
-        true
     }
 
     fn poll_session(&mut self, raw: RawId, frames: bool) -> Option<Packet> {

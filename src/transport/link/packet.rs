@@ -87,11 +87,13 @@ impl Packet {
         1 + self.len() / 1024
     }
 
-    /// Returns the lane and the sequence number of a frame, or of the last chunk of one.
+    /// Returns the lane and the sequence number of a frame or chunk, and `true` if more chunks follow.
     #[inline]
-    pub(super) fn last_chunk(&self) -> Option<(Lane, u64)> {
-        let &[FRAME, lane, number @ ..] = self.head.first_chunk::<FRAME_PREFIX>()? else { return None };
-        Some((*Lane::ALL.get(usize::from(lane))?, u64::from_le_bytes(number)))
+    pub(super) fn chunk(&self) -> Option<(Lane, u64, bool)> {
+        let &[kind @ (FRAME | CHUNK), lane, number @ ..] = self.head.first_chunk::<FRAME_PREFIX>()? else {
+            return None;
+        };
+        Some((*Lane::ALL.get(usize::from(lane))?, u64::from_le_bytes(number), kind == CHUNK))
     }
 
     /// Returns the numbers of a valid `Ack`.

@@ -90,8 +90,8 @@ pub(super) enum Report {
 
 /// The result of [`Session::take_usual`].
 pub(super) enum Taken {
-    /// With `true` if its acknowledgement must not wait.
-    Frame(Frame, bool),
+    /// With the frame that it completes, and `true` if its acknowledgement must not wait.
+    Chunk(Option<Frame>, bool),
     Acknowledgement,
     Other(Packet),
 }
@@ -147,6 +147,11 @@ impl Session {
     /// Returns `true` if any chunk is queued or unacknowledged.
     pub(crate) fn outstanding(&self) -> bool {
         self.out.iter().any(|lane| !lane.frames.is_empty())
+    }
+
+    /// Returns `true` if an acknowledgement or a chunk waits to be written.
+    pub(super) fn has_output(&self) -> bool {
+        self.pending_ack.is_some() || self.out.iter().any(|lane| lane.written < lane.frames.len())
     }
 
     /// Returns the last sequence number written on each lane.
@@ -221,7 +226,7 @@ impl Session {
         Some((lane.acked + lane.written as u64, chunk))
     }
 
-    /// Takes the two usual packets: a whole frame that is the next on its lane, and an acknowledgement that has no effect.
+    /// Takes the two usual packets: a valid chunk that is the next on its lane, and an acknowledgement that has no effect.
     #[inline(always)]
     pub(super) fn take_usual(
         &mut self,
@@ -233,16 +238,20 @@ impl Session {
         if self.suspect || packet.len() > config.max_frame {
             return Taken::Other(packet);
         }
-        if let Some((lane, number)) = packet.last_chunk()
+        if let Some((lane, number, more)) = packet.chunk()
             && number == self.received[lane.index()] + 1
-            && self.incoming[lane.index()].is_idle()
+            && self.incoming[lane.index()].len() + packet.len() <= config.max_frame
         {
             let Packet { mut head, body } = packet;
             head.advance(FRAME_PREFIX);
             self.record_received(now);
             self.received[lane.index()] = number;
             let urgent = self.pending_ack.get_or_insert_default().add(head.len() + body.len(), delay);
-            return Taken::Frame(Frame { lane, head, body }, urgent);
+            let chunk = Chunk { part: Frame { lane, head, body }, more };
+            return Taken::Chunk(
+                self.incoming[lane.index()].add(chunk, config.max_frame).ok().flatten(),
+                urgent,
+            );
         }
         if !self.wants_capacity
             && let Some(received) = packet.acknowledgement()

@@ -133,7 +133,7 @@ impl Reader {
                 return;
             }
             if !packets.is_empty() {
-                self.mesh.driver.receive(self.connection.handle.raw, &mut packets, &mut frames).await;
+                self.mesh.driver.receive(&self.connection.handle, &mut packets, &mut frames).await;
             }
             // after the packets' effects: a link's first messages often arrive in the same read as the packet
             // that completes its handshake

@@ -24,10 +24,8 @@ use crate::transport::driver::{DirectWriter, TaskGuard, WriterStep};
 use crate::transport::link::packet::{MAX_ACK_LEN, encode_ack};
 use crate::transport::link::{Links, Output, RawId, SessionOutput};
 
-/// The bytes taken from the link layer per write. This bounds the delay of a more urgent frame behind them.
-const OUTPUT_BYTES: usize = 128 << 10;
-/// The frames taken from the link layer per write.
-const OUTPUT_PACKETS: usize = 1024;
+/// The frames and the bytes taken from the link layer per write. This bounds the delay of a more urgent frame.
+const OUTPUT_LIMITS: (usize, usize) = (1024, 128 << 10);
 /// Output within this time of the last write is part of a stream, and more is likely to follow.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
 /// After this time without a write, the connection is idle or its task is overdue.
@@ -111,10 +109,12 @@ impl Writer {
 
     /// Moves a bounded amount of output into the batch, most urgent first. Frames are copied without the driver's lock.
     fn fill(&self, socket: &mut Socket) -> WriterStep {
-        let handle = &self.connection.handle;
+        let (driver, handle) = (&self.mesh.driver, &self.connection.handle);
+        let usual = |links: &Links| links.take_session_output(handle.raw, OUTPUT_LIMITS, &mut socket.output);
         let step = match socket.closed {
             true => WriterStep::Closed,
-            false => self.mesh.driver.output(handle, |links| socket.take(links, handle.raw)),
+            false if driver.shared_output(handle, usual) => WriterStep::Idle,
+            false => driver.output(handle, |links| socket.take(links, handle.raw)),
         };
         let Socket { batch, output, .. } = socket;
         if let Some(received) = output.ack.take() {
@@ -192,9 +192,8 @@ impl Socket {
     }
 
     fn take(&mut self, links: &mut Links, raw: RawId) -> WriterStep {
-        self.output.has_more = false;
         // Link control packets are few and precede the frames.
-        while !links.take_session_output(raw, (OUTPUT_PACKETS, OUTPUT_BYTES), &mut self.output) {
+        while !links.take_session_output(raw, OUTPUT_LIMITS, &mut self.output) {
             match links.poll_output(raw, false) {
                 Output::Packet(packet) => self.batch.packet(packet),
                 Output::Close => {

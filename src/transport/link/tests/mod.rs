@@ -251,9 +251,8 @@ impl Links {
             let state = self.raws.get(raw).expect("a parked connection exists");
             assert!(matches!(state.phase, Phase::Probing { .. }), "{node}: {state:?}");
         }
-        for session in self.sessions.values() {
-            let node = &session.peer.node;
-            assert_eq!(self.sessions.get(node).map(|session| session.id), Some(session.id));
+        for peer in self.sessions.peers() {
+            let (node, session) = (&peer.node, self.session(peer).expect("a peer has its session"));
             if let Some(armed) = session.armed {
                 assert!(self.timers.contains(&(armed, Timer::Session(node.clone()))));
             }
@@ -273,7 +272,7 @@ impl Links {
                 assert_eq!(self.sessions.get(&peer.node).and_then(|session| session.raw), Some(*id));
             }
         }
-        let armed = self.sessions.values().filter(|session| session.armed.is_some()).count()
+        let armed = self.sessions.peers().filter_map(|peer| self.session(peer)?.armed).count()
             + self.raws.values().filter(|raw| raw.timer.is_some()).count();
         assert_eq!(armed, self.timers.len(), "no stale timers");
     }

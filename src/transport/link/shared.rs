@@ -1,0 +1,224 @@
+//! The path of an ordinary frame, which needs only its session.
+//!
+//! Each session has a lock of its own, and these methods take `&self`. A driver can therefore queue, receive and write
+//! the frames of different peers on different threads. Every other input has `&mut self`, and takes no lock.
+
+use std::sync::PoisonError;
+
+use super::chunks::Chunk;
+use super::raw::Phase;
+use super::session::{Report, Session, Taken};
+use super::{Links, Packet, RawId, Time, arm, packet};
+use crate::sync::modelled::{Mutex, MutexGuard};
+use crate::transport::{Frame, SendError};
+use crate::types::{NodeId, NodeMap, Peer};
+
+/// The sessions by the names of their peers.
+#[derive(Debug, Default)]
+#[cfg_attr(feature = "testing", derive(Clone))]
+pub(super) struct Sessions(NodeMap<Slot>);
+
+#[derive(Debug)]
+struct Slot {
+    peer: Peer,
+    session: Mutex<Session>,
+}
+
+impl Slot {
+    fn new(session: Session) -> Self {
+        Self { peer: session.peer.clone(), session: Mutex::new(session) }
+    }
+
+    #[inline]
+    fn lock(&self) -> MutexGuard<'_, Session> {
+        self.session.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[inline]
+    fn get_mut(&mut self) -> &mut Session {
+        self.session.get_mut().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(feature = "testing")]
+impl Clone for Slot {
+    fn clone(&self) -> Self {
+        Self::new(self.lock().clone())
+    }
+}
+
+impl Sessions {
+    #[inline]
+    pub(super) fn get(&self, node: &NodeId) -> Option<MutexGuard<'_, Session>> {
+        self.0.get(node).map(Slot::lock)
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, node: &NodeId) -> Option<&mut Session> {
+        self.0.get_mut(node).map(Slot::get_mut)
+    }
+
+    pub(super) fn insert(&mut self, session: Session) {
+        self.0.insert(session.peer.node.clone(), Slot::new(session));
+    }
+
+    pub(super) fn remove(&mut self, node: &NodeId) -> Option<Session> {
+        self.0.remove(node).map(|slot| slot.session.into_inner().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) fn peers(&self) -> impl Iterator<Item = &Peer> {
+        self.0.values().map(|slot| &slot.peer)
+    }
+
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Session> {
+        self.0.values_mut().map(Slot::get_mut)
+    }
+}
+
+/// The result of [`Links::enqueue`].
+#[derive(Clone, Copy)]
+pub(crate) struct Enqueued {
+    /// The connection that must be written, if the session has one.
+    pub(crate) raw: Option<RawId>,
+    /// True if the session's timer must be armed by [`Links::handle_enqueued`].
+    pub(crate) needs_timer: bool,
+}
+
+/// The result of [`Links::take_frames`].
+pub(crate) struct Arrived {
+    pub(crate) peer: Peer,
+    /// True if the acknowledgement must not wait.
+    pub(crate) is_urgent: bool,
+    /// True if no timer is armed for the acknowledgement; see [`Links::schedule_ack`]. An urgent one needs it too, for
+    /// the writes of a reader that gets stuck in its report.
+    pub(crate) needs_timer: bool,
+}
+
+/// The result of [`Links::take_session_output`], which is encoded after the session has been unlocked.
+#[derive(Default)]
+#[cfg_attr(not(feature = "tcp-no-provider"), allow(dead_code, reason = "only TCP encodes chunks itself"))]
+pub(crate) struct SessionOutput {
+    pub(crate) ack: Option<packet::PerLane>,
+    /// With their sequence numbers.
+    pub(crate) chunks: Vec<(u64, Chunk)>,
+    /// True if a limit was reached.
+    pub(crate) has_more: bool,
+}
+
+impl Links {
+    /// Locks the session that `raw` carries.
+    #[inline]
+    fn lock_session(&self, raw: RawId) -> Option<MutexGuard<'_, Session>> {
+        let peer = self.raws.get(&raw).filter(|state| state.phase == Phase::Live)?.peer.as_ref()?;
+        self.sessions.get(&peer.node).filter(|session| session.raw == Some(raw))
+    }
+
+    /// The first half of [`Links::try_send_at`]. The second is needless if the caller writes the connection by itself
+    /// and no timer is needed.
+    #[inline]
+    pub(crate) fn enqueue(
+        &self,
+        to: &Peer,
+        frame: Frame,
+        clock: impl FnOnce() -> Time,
+    ) -> Result<Enqueued, SendError> {
+        let is_open = |session: &MutexGuard<'_, Session>| session.peer == *to && session.reported;
+        let Some(mut session) = self.sessions.get(&to.node).filter(is_open) else {
+            return Err(SendError::NoLink(frame));
+        };
+        if frame.len() > self.config.max_frame {
+            return Err(SendError::TooLarge(frame));
+        }
+        // If frames are already outstanding, one more changes no deadline.
+        let is_first = !session.outstanding();
+        let now = if is_first { self.now.max(clock()) } else { self.now };
+        session.push(frame, &self.config, now).map_err(SendError::Busy)?;
+        Ok(Enqueued {
+            raw: session.raw,
+            needs_timer: is_first && !session.is_armed_for_send(&self.config, now),
+        })
+    }
+
+    /// Marks the connection to `to` as having output, and arms the session's timer if necessary.
+    pub(crate) fn handle_enqueued(&mut self, to: &Peer, enqueued: Enqueued) {
+        let Some(session) = self.sessions.get_mut(&to.node) else { return };
+        if let Some(raw) = session.raw {
+            self.dirty.insert(raw);
+        }
+        if enqueued.needs_timer {
+            arm(&mut self.timers, &self.config, session);
+        }
+    }
+
+    /// Processes `packets` up to the first that has an effect other than a frame, and returns that one. Moves the frames
+    /// into `frames`. No effect may be pending.
+    ///
+    /// If a chunk has arrived, its peer gets no acknowledgement until [`Links::handle_reported`], so that it suspects a
+    /// router that is stuck in a report.
+    #[inline]
+    pub(crate) fn take_frames(
+        &self,
+        raw: RawId,
+        packets: &mut impl Iterator<Item = Packet>,
+        frames: &mut Vec<Frame>,
+        now: Time,
+    ) -> (Option<Arrived>, Option<Packet>) {
+        let Some(mut session) = self.lock_session(raw) else { return (None, packets.next()) };
+        let (now, mut urgency, mut other) = (self.now.max(now), None, None);
+        for packet in packets {
+            match session.take_usual(packet, &self.config, &self.ack_delay, now) {
+                Taken::Chunk(frame, is_urgent) => {
+                    frames.extend(frame);
+                    urgency = urgency.max(Some(is_urgent));
+                }
+                Taken::Acknowledgement => {}
+                Taken::Other(packet) => {
+                    other = Some(packet);
+                    break;
+                }
+            }
+        }
+        let arrived = urgency.map(|is_urgent| {
+            session.report = Report::Running;
+            Arrived { peer: session.peer.clone(), is_urgent, needs_timer: self.acks_due.is_none() }
+        });
+        (arrived, other)
+    }
+
+    /// Records that the router has the frames of [`Links::take_frames`]. Returns `true` if an acknowledgement has waited
+    /// for that.
+    #[inline]
+    pub(crate) fn handle_reported(&self, peer: &Peer) -> bool {
+        let end = |mut session: MutexGuard<'_, Session>| std::mem::replace(&mut session.report, Report::None);
+        self.sessions.get(&peer.node).map(end) == Some(Report::Awaited)
+    }
+
+    /// Takes the acknowledgement and the chunks that [`Links::poll_output`] would return, until they reach a limit on
+    /// their number or their bytes. Returns `false`, and takes nothing, while `poll_output` has something else to return.
+    #[cfg(feature = "tcp-no-provider")]
+    #[inline]
+    pub(crate) fn take_session_output(
+        &self,
+        raw: RawId,
+        (max_chunks, mut bytes_left): (usize, usize),
+        into: &mut SessionOutput,
+    ) -> bool {
+        into.has_more = false;
+        let Some(state) = self.raws.get(&raw) else { return true };
+        if !state.out.is_empty() || state.pong.is_some() || state.phase == Phase::Closing {
+            return false;
+        }
+        let session = state.peer.as_ref().and_then(|peer| self.sessions.get(&peer.node));
+        let Some(mut session) = session.filter(|session| session.raw == Some(raw)) else { return true };
+        into.ack = session.claim_ack().then_some(session.received);
+        while session.confirmed
+            && !into.has_more
+            && let Some((number, chunk)) = session.next_chunk()
+        {
+            bytes_left = bytes_left.saturating_sub(chunk.part.len());
+            into.chunks.push((number, chunk.clone()));
+            into.has_more = bytes_left == 0 || into.chunks.len() >= max_chunks;
+        }
+        true
+    }
+}
