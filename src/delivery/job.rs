@@ -27,6 +27,11 @@ pub(crate) trait Recipients {
 
     fn now(&self) -> Time;
 
+    /// Returns the result of [`unpack`](super::unpack()) for the frame that is being received, if it was called.
+    fn unpacked(&self) -> &[Option<Message>] {
+        &[]
+    }
+
     /// Hints that `member` is about to be offered a message.
     fn prefetch(&self, _member: &Self::Member) {}
 
@@ -224,7 +229,7 @@ pub(super) fn deliver_frame<R: Recipients>(
             vacant = Some(group);
             continue;
         }
-        let message = item.message(previous.take());
+        let message = item.message(recipients.unpacked(), previous.take());
         let message = previous.insert(message);
         let mut cursor = Cursor::new(recipients.node(), item.except());
         if cursor.deliver(&members, message, work, recipients).is_err() {
@@ -294,7 +299,7 @@ impl<T> Job<T> {
         recipients: &R,
     ) -> Vec<(Group, Self)> {
         if frame.cast.has_list() {
-            return Self::split_list(frame, recipients.node());
+            return Self::split_list(frame, recipients.unpacked(), recipients.node());
         }
         let mut items = items(frame).filter(|item| rest.places.contains(item.place)).peekable();
         let mut resume_at = rest.next_member;
@@ -310,7 +315,7 @@ impl<T> Job<T> {
             while let Some(item) = items.next_if(is_alike) {
                 places.insert(item.place);
                 if held && !frame.duplicates.contains(item.place) {
-                    messages.push(item.message(None));
+                    messages.push(item.message(recipients.unpacked(), None));
                 }
             }
             if !held {
@@ -333,9 +338,14 @@ impl<T> Job<T> {
     }
 
     /// Splits a broadcast to several groups into one job for each that `node` holds, or else completes it.
-    fn split_list<M: Clone>(frame: &Received, node: &Node<M>) -> Vec<(Group, Self)> {
+    fn split_list<M: Clone>(
+        frame: &Received,
+        unpacked: &[Option<Message>],
+        node: &Node<M>,
+    ) -> Vec<(Group, Self)> {
         let Some(item) = items(frame).next() else { return Vec::new() };
-        let (messages, joint) = Joint::split(node, &frame.cast.id, &item.payload(), &frame.cast.headers);
+        let whole = item.message(unpacked, None);
+        let (messages, joint) = Joint::split(node, &frame.cast.id, whole.payload(), &frame.cast.headers);
         if messages.is_empty() {
             node.complete(&frame.frame, Places::ALL);
         }

@@ -32,6 +32,7 @@ pub(crate) use mailbox::{Mailbox, Offer, Scheduler, SharedMemory};
 pub use message::Message;
 pub use options::{ClosedReason, MailboxOptions, Overflow};
 pub(crate) use sweep::{SHARDS, shard_of};
+pub(crate) use unpack::unpack;
 
 /// The approximate memory of a queued broadcast apart from its name, payload and headers, in bytes.
 const OVERHEAD: usize = 256;

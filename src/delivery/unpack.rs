@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::Message;
+use crate::node::Node;
 use crate::node::annotations::Annotation;
 use crate::node::relay::Received;
 use crate::types::{BroadcastId, Group, MemberId};
@@ -34,19 +35,34 @@ pub(super) fn items(frame: &Received) -> impl Iterator<Item = Item<'_>> {
     )
 }
 
+/// Returns the message of each broadcast of a frame, unless `node` does not hold its group.
+pub(crate) fn unpack<M: Clone>(frame: &Received, node: &Node<M>) -> Vec<Option<Message>> {
+    let (mut items, mut messages) = (items(frame), Vec::with_capacity(frame.cast.lengths.len().max(1)));
+    for (places, group) in frame.cast.segments() {
+        let is_held = frame.cast.has_list() || node.holds(group.as_bytes());
+        messages
+            .extend(items.by_ref().take(places.len()).map(|item| is_held.then(|| item.message(&[], None))));
+    }
+    messages
+}
+
 impl Item<'_> {
     pub(super) fn except(&self) -> Option<&MemberId> {
         self.annotation.as_ref().map_or(&self.frame.cast.except, |own| &own.except).as_ref()
     }
 
     #[inline]
-    pub(super) fn payload(&self) -> Bytes {
+    fn payload(&self) -> Bytes {
         let copied = self.payload.len() < COPY_BELOW;
         if copied { Bytes::copy_from_slice(self.payload) } else { self.frame.body.slice_ref(self.payload) }
     }
 
-    /// Builds the message. Reuses `previous`, a message of the same frame, if no member has kept it.
-    pub(super) fn message(&self, previous: Option<Message>) -> Message {
+    /// Returns the message from `unpacked`, or else builds it. Reuses `previous`, a message of the same frame, if no
+    /// member has kept it.
+    pub(super) fn message(&self, unpacked: &[Option<Message>], previous: Option<Message>) -> Message {
+        if let Some(Some(message)) = unpacked.get(self.place) {
+            return message.clone();
+        }
         let (cast, payload) = (&self.frame.cast, self.payload());
         let headers = match (cast.annotation_table(), previous) {
             (Some(_), _) => self.annotation.as_ref().map(Annotation::headers).unwrap_or_default(),

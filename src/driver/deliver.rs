@@ -26,13 +26,22 @@ pub(super) struct Members<'a> {
     accepted: u64,
     dropped: u64,
     ended: Vec<Member>,
+    pub(super) unpacked: Vec<Option<Message>>,
 }
 
 impl<'a> Members<'a> {
     pub(super) fn new(driver: &'a Driver, now: Time) -> Self {
         let single_threaded = driver.runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
         let scheduler = Scheduler { now, yields: driver.deliveries.yields(), single_threaded };
-        Self { driver, scheduler, clock: None, accepted: 0, dropped: 0, ended: Vec::new() }
+        Self {
+            driver,
+            scheduler,
+            clock: None,
+            accepted: 0,
+            dropped: 0,
+            ended: Vec::new(),
+            unpacked: Vec::new(),
+        }
     }
 
     /// Converts the time since the last charge into work. Uses Tokio's clock, so that turns are deterministic in
@@ -91,6 +100,10 @@ impl Recipients for Members<'_> {
 
     fn now(&self) -> Time {
         self.scheduler.now
+    }
+
+    fn unpacked(&self) -> &[Option<Message>] {
+        &self.unpacked
     }
 
     #[inline]

@@ -18,7 +18,7 @@ use super::{Driver, Out, reentry};
 use crate::bounded_yield::BoundedYield;
 use crate::config::Config;
 use crate::delivery::{
-    FanOut, Gap, Mailbox, MailboxOptions, Next, OwnDelivery, Recipients, SharedMemory, Work,
+    FanOut, Gap, Mailbox, MailboxOptions, Next, OwnDelivery, Recipients, SharedMemory, Work, unpack,
 };
 use crate::node::relay::Arrival;
 use crate::node::{LocalMembers, MemberRef, Time};
@@ -140,6 +140,11 @@ impl Driver {
     pub(super) fn receive_broadcasts(&self, arrival: &mut Arrival, now: Time) {
         reentry::delivering(|| {
             let (mut members, allowance) = (Members::new(self, now), self.deliveries.remaining());
+            self.node.look_up(arrival);
+            if allowance == 0 || self.deliveries.is_occupied() || arrival.frame.cast.has_list() {
+                // The frame may be queued, and its payloads must not be copied under the lock.
+                members.unpacked = unpack(&arrival.frame, &self.node);
+            }
             // Under the lock, so that frames from all peers are queued in the order of their deduplication.
             let inline = self.deliveries.with(|queue| {
                 self.node.receive(arrival, &mut Out(self), now).then_some(())?;

@@ -145,12 +145,20 @@ impl<M: Clone> Node<M> {
         wire: &mut impl Wire,
         now: Time,
     ) -> Option<Received> {
-        self.relay.with(|relay| relay.receive_frame(from, message, body, self, wire, now))
+        let mut arrival = Arrival::new(from, message, body);
+        self.look_up(&mut arrival);
+        self.receive(&mut arrival, wire, now).then_some(arrival.frame)
     }
 
-    /// Like [`Node::receive_frame`], in place. Returns `false` if the frame must be ignored.
+    /// The first half of [`Node::receive_frame`], which takes no node-wide lock.
+    #[inline]
+    pub(crate) fn look_up(&self, arrival: &mut Arrival) {
+        arrival.look_up(&self.me, self);
+    }
+
+    /// The second half of [`Node::receive_frame`], in place. Returns `false` if the frame must be ignored.
     pub(crate) fn receive(&self, arrival: &mut Arrival, wire: &mut impl Wire, now: Time) -> bool {
-        self.relay.with(|relay| relay.receive(arrival, self, wire, now))
+        self.relay.with(|relay| relay.receive(arrival, wire, now))
     }
 
     /// Records that the local members have the broadcasts at `places` of a frame. Frames and places may

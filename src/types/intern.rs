@@ -21,7 +21,6 @@ fn slot_of(name: &[u8]) -> usize {
 }
 
 /// Returns the cached id with this name, if there is one. That saves validating the bytes.
-#[cfg(feature = "cache")]
 pub(crate) fn known_node_id(name: &[u8]) -> Option<NodeId> {
     let find = |known: &RefCell<[Option<NodeId>; SLOTS]>| {
         known.try_borrow().ok()?.get(slot_of(name))?.as_ref().filter(|node| node.as_bytes() == name).cloned()

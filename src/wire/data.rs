@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::WireError;
 use crate::node::message::{Cast, DataMessage, PeersMark, Turn};
-use crate::types::intern::intern_node_id;
+use crate::types::intern::{intern_node_id, known_node_id};
 use crate::types::{BroadcastId, Group, Incarnation, MemberId, Peer};
 use crate::view::ViewHash;
 
@@ -77,8 +77,6 @@ fn write_bytes(bytes: &[u8], to: &mut Vec<u8>) {
     to.extend_from_slice(bytes);
 }
 
-const MAX_VARINT_LEN: usize = 10;
-
 /// Appends an LEB128 varint: seven bits per byte, least significant first, with the high bit set if more
 /// follow.
 #[inline]
@@ -86,21 +84,19 @@ pub(super) fn write_varint(number: u64, to: &mut Vec<u8>) {
     if number < 0x80 { to.push(number as u8) } else { write_long_varint(number, to) }
 }
 
-fn write_long_varint(mut number: u64, to: &mut Vec<u8>) {
-    // Encode on the stack, because `Vec::push` would check the capacity for every byte.
-    let (mut bytes, mut length) = ([0; MAX_VARINT_LEN], 0);
-    for byte in &mut bytes {
-        length += 1;
-        *byte = number as u8 | 0x80;
-        number >>= 7;
-        if number == 0 {
-            *byte &= 0x7f;
-            break;
-        }
+/// Writes up to eight bytes at once, because incarnations and hashes take that many or more.
+fn write_long_varint(number: u64, to: &mut Vec<u8>) {
+    const MORE: u64 = 0x8080_8080_8080_8080;
+    let halves = (number & 0x0fff_ffff) | (number & 0x00ff_ffff_f000_0000) << 4;
+    let quarters = (halves & 0x0000_3fff_0000_3fff) | (halves & 0x0fff_c000_0fff_c000) << 2;
+    let groups = (quarters & 0x007f_007f_007f_007f) | (quarters & 0x3f80_3f80_3f80_3f80) << 1;
+    if number >> 56 != 0 {
+        to.extend_from_slice(&(groups | MORE).to_le_bytes());
+        return write_varint(number >> 56, to);
     }
-    // A copy of fixed size needs no call.
-    to.extend_from_slice(&bytes);
-    to.truncate(to.len() - (MAX_VARINT_LEN - length));
+    let unused = groups.leading_zeros() / 8;
+    to.extend_from_slice(&(groups | MORE >> 8 >> (8 * unused)).to_le_bytes());
+    to.truncate(to.len() - unused as usize);
 }
 
 /// Decodes one message. Trailing bytes are an error.
@@ -157,7 +153,9 @@ fn read_list<T>(
 }
 
 fn read_peer(rest: &mut &[u8]) -> Result<Peer, WireError> {
-    let node = intern_node_id(read_text(rest)?).map_err(|_| WireError::Malformed)?;
+    let name = read_bytes(rest)?;
+    let new = || intern_node_id(std::str::from_utf8(name).ok()?).ok();
+    let node = known_node_id(name).or_else(new).ok_or(WireError::Malformed)?;
     let incarnation = Incarnation::new(read_varint(rest)?).ok_or(WireError::Malformed)?;
     Ok(Peer::new(node, incarnation))
 }

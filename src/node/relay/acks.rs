@@ -148,7 +148,16 @@ impl Relay {
         }
         let mut confirmed = link.pop_confirmed();
         while let Some(owner) = confirmed {
-            self.handle_frame_ack(from, owner, Places::NONE);
+            match owner {
+                // The response follows, and checks the batch for completion.
+                FrameOwner::Own(seq) if progress.routed.first().is_some_and(|answer| answer.seq == seq) => {
+                    self.open
+                        .get_mut(seq)
+                        .into_iter()
+                        .for_each(|open| open.receivers.acknowledge(from, Places::NONE));
+                }
+                owner => self.handle_frame_ack(from, owner, Places::NONE),
+            }
             confirmed = self.link_mut(from).and_then(Link::pop_confirmed);
         }
         for &(hop, pending) in frames {

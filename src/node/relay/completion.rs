@@ -185,7 +185,7 @@ impl Relay {
         let interim = open.delays.as_ref().and_then(|delays| delays.interim);
         let lacking = interim.filter(|_| matches!(outcome, RoutedOutcome::Targeted { .. }));
         if !open.clear_router(from, &mut self.links) {
-            return; // the router was given up and the batch flooded
+            return self.check_completion(seq); // the router was given up and the batch flooded
         }
         let complete = matches!(&outcome, RoutedOutcome::Targeted { failed, .. } if failed.is_empty());
         let interrupted = !complete && matches!(open.path, Some(Path::Forwarded(_)));

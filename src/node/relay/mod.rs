@@ -65,6 +65,7 @@ mod budget;
 mod compat;
 mod completion;
 mod congestion;
+mod decision;
 mod hot;
 mod invariants;
 mod link;

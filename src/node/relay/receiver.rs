@@ -17,6 +17,7 @@ use crate::node::message::{Cast, DataMessage};
 use crate::node::rules::Mutation;
 use crate::types::Peer;
 
+use super::decision::Decision;
 use super::order::Latest;
 use super::origin::RouteRequest;
 use super::seq_map::SeqMap;
@@ -33,6 +34,8 @@ const MAX_SELECTIVE_FRAMES: usize = 512;
 pub(crate) struct Arrival {
     pub(crate) frame: Received,
     request: Option<RouteRequest>,
+    /// The holders for that request, unless the table cannot be trusted.
+    decision: Option<Decision>,
 }
 
 impl Arrival {
@@ -43,7 +46,21 @@ impl Arrival {
             DataMessage::Route { cast, hash, sent_to } => (cast, false, Some(RouteRequest { hash, sent_to })),
         };
         let frame = FrameId { peer: from.clone(), session: 0, hop: 0 };
-        Self { frame: Received { frame, cast, body, targeted, duplicates: Places::NONE }, request }
+        Self {
+            frame: Received { frame, cast, body, targeted, duplicates: Places::NONE },
+            request,
+            decision: None,
+        }
+    }
+
+    /// Looks up the holders if the frame is a route request to this node, `me`. Must precede [`Relay::receive`].
+    #[inline]
+    pub(in crate::node) fn look_up(&mut self, me: &Peer, world: &impl World) {
+        let (Some(request), Received { cast, body, .. }) = (&self.request, &self.frame) else { return };
+        self.decision = Decision::look_up(cast, request.hash, me, world).ok();
+        if let Some(decision) = self.decision.as_mut().filter(|_| request.sent_to.is_none()) {
+            decision.split(cast, body);
+        }
     }
 }
 
@@ -155,8 +172,7 @@ impl Relay {
     /// if the frame must be ignored.
     pub(in crate::node) fn receive(
         &mut self,
-        Arrival { frame: received, request }: &mut Arrival,
-        world: &impl World,
+        Arrival { frame: received, request, decision }: &mut Arrival,
         wire: &mut impl Wire,
         now: Time,
     ) -> bool {
@@ -170,13 +186,13 @@ impl Relay {
         (frame.session, frame.hop) = (link.session, link.inbox.push(cast.lengths.len().max(1)));
         let keeps_order = link.features.is_some_and(|features| features.keeps_order);
         if let Some(request) = *request {
-            self.route(&frame.peer, cast, request, body, world, wire);
+            self.route(&frame.peer, cast, request, decision.as_mut(), body, wire);
         }
         *duplicates = self.find_duplicates(&frame.peer, keeps_order, cast, now);
         true
     }
 
-    /// See [`Node::receive_frame`](crate::node::Node::receive_frame).
+    /// Like [`Node::receive_frame`](crate::node::Node::receive_frame), but looks the holders up itself.
     pub(in crate::node) fn receive_frame(
         &mut self,
         from: &Peer,
@@ -187,7 +203,8 @@ impl Relay {
         now: Time,
     ) -> Option<Received> {
         let mut arrival = Arrival::new(from, message, body);
-        self.receive(&mut arrival, world, wire, now).then_some(arrival.frame)
+        arrival.look_up(&self.me, world);
+        self.receive(&mut arrival, wire, now).then_some(arrival.frame)
     }
 
     /// Acknowledges and drops an undecodable frame. It still consumes a frame number, so that later frames

@@ -19,23 +19,20 @@
 //!   successes instead, because the origin may have peers that the router does not know.
 //! * A queued frame belongs to a relayed batch that still waits for that target.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::node::message::{Cast, DataMessage, Interim, PeersMark, Routed, RoutedOutcome};
-use crate::node::published::Flood;
 use crate::node::rules::Mutation;
 use crate::types::{Group, Peer};
-use crate::view::ViewHash;
 
 use super::budget::Load;
+use super::decision::{Decision, Part};
 use super::link::{FrameOwner, Link};
 use super::open::content_bytes;
 use super::order::Detours;
 use super::origin::RouteRequest;
-use super::{Places, Relay, Sent, Wire, World};
+use super::{Places, Relay, Sent, Wire};
 
 /// The largest broadcast whose acknowledgement waits for its response.
 const MAX_UNACKNOWLEDGED_BYTES: usize = 2 << 10;
@@ -51,8 +48,7 @@ pub(super) struct RelayedBatch {
     failed: Vec<Peer>,
     /// The broadcasts that those targets lack.
     failed_places: Places,
-    /// The holder counts for the response: of the first group, and of each turn if the holders differ. `None`
-    /// for a flood.
+    /// See [`Decision::holders`].
     holders: Option<(u32, Vec<u32>)>,
     pub(super) load: Load,
     /// The first index and the group of each segment. Several may complete at different times.
@@ -124,51 +120,6 @@ impl RelayedBatch {
     }
 }
 
-/// The result of the table lookup for a batch.
-struct Decision {
-    /// The union of the holders of all its groups.
-    targets: Vec<Peer>,
-    /// The holders of each segment of the batch. Empty if they are all the same.
-    per_segment: Vec<Vec<Peer>>,
-    holders: Option<(u32, Vec<u32>)>,
-}
-
-/// Returns the broadcasts whose group `target` holds, given [`Decision::per_segment`].
-fn places_for(target: &Peer, cast: &Cast, per_segment: &[Vec<Peer>]) -> Places {
-    let count = cast.lengths.len().max(1);
-    if per_segment.is_empty() {
-        return Places::range(0..count);
-    }
-    let held = cast.segments().zip(per_segment).filter(|(_, holders)| holders.contains(target));
-    held.flat_map(|((places, _), _)| places).collect()
-}
-
-fn count(peers: &[Peer]) -> u32 {
-    u32::try_from(peers.len()).unwrap_or(u32::MAX)
-}
-
-/// Looks up the holders of every group in a batch. Fails if any lookup does, so the whole batch is flooded.
-fn decide(cast: &Cast, hash: ViewHash, world: &impl World) -> Result<Decision, Flood> {
-    let first = world.target_peers(cast.group.as_bytes(), hash)?;
-    let (nodes, mut per_segment) = (count(&first), Vec::new());
-    let mut last = &cast.group;
-    for (place, turn) in cast.turns.iter().enumerate() {
-        // Segments usually share their holders. Keep separate lists only once they differ.
-        let same_group = std::mem::replace(&mut last, &turn.group) == &turn.group;
-        if per_segment.is_empty() && (same_group || world.has_targets(turn.group.as_bytes(), hash, &first)) {
-            continue;
-        }
-        per_segment.resize_with(place + 1, || first.clone());
-        per_segment.push(world.target_peers(turn.group.as_bytes(), hash)?);
-    }
-    let holders = Some((nodes, per_segment.iter().skip(1).map(|targets| count(targets)).collect()));
-    let targets = match per_segment.is_empty() {
-        true => first,
-        false => per_segment.iter().flatten().cloned().collect::<BTreeSet<Peer>>().into_iter().collect(),
-    };
-    Ok(Decision { targets, per_segment, holders })
-}
-
 /// Tries to send `cast` as the next frame on `link`.
 fn send(link: &mut Link, cast: &mut Cast, body: &Bytes, targeted: bool, wire: &mut impl Wire) -> Sent {
     if link.can_read(cast) != Some(true) {
@@ -187,8 +138,8 @@ impl Relay {
         origin: &Peer,
         cast: &mut Cast,
         request: RouteRequest,
+        decision: Option<&mut Decision>,
         body: &Bytes,
-        world: &impl World,
         wire: &mut impl Wire,
     ) {
         // Only the origin may request routing, because the response goes back on the same link.
@@ -199,18 +150,17 @@ impl Relay {
         let seq = cast.id.seq;
         let Some(link) = self.link_mut(origin).filter(|link| !link.relayed.contains(seq)) else { return };
         link.detours.handle_floor(cast.floor);
-        let decision = decide(cast, request.hash, world).ok();
         if let Some(mark) = request.sent_to {
-            let outcome = self.verify(origin, mark, decision);
+            let outcome = self.verify(mark, decision);
             return self.reply(origin, Routed { seq, outcome });
         }
-        let mut decision = decision.unwrap_or_else(|| {
-            let targets = self.links.iter().map(|link| link.peer.clone()).collect();
-            Decision { targets, per_segment: Vec::new(), holders: None }
-        });
-        // The origin delivers to its own members, and ours are served from the route request itself.
-        decision.targets.retain(|peer| peer != origin && *peer != self.me);
-        let mut relayed = self.forward(cast, body, decision, wire);
+        let mut relayed = match decision {
+            Some(decision) => self.forward(cast, body, decision, wire),
+            None => {
+                let others = self.links.iter().map(|link| &link.peer).filter(|peer| *peer != origin);
+                self.forward(cast, body, &mut Decision::flood(others.cloned().collect()), wire)
+            }
+        };
         if cast.at_most_once {
             return;
         }
@@ -234,14 +184,13 @@ impl Relay {
     /// Answers a hot group's route request: confirms the origin's checksum, or returns the actual holders.
     ///
     /// Without a usable table, the origin has to flood. Frames from this node could overtake its direct ones.
-    fn verify(&self, origin: &Peer, mark: PeersMark, decision: Option<Decision>) -> RoutedOutcome {
-        let Some(Decision { targets: mut holders, holders: Some((nodes, _)), .. }) = decision else {
+    fn verify(&self, mark: PeersMark, decision: Option<&mut Decision>) -> RoutedOutcome {
+        let Some(&mut Decision { ref mut targets, holders: Some((nodes, _)), .. }) = decision else {
             return RoutedOutcome::Flooded { covered: vec![self.me.clone()] };
         };
-        holders.retain(|peer| peer != origin && *peer != self.me);
-        match holders.iter().collect::<PeersMark>() == mark || self.rules.breaks(Mutation::HotNotChecked) {
+        match targets.iter().collect::<PeersMark>() == mark || self.rules.breaks(Mutation::HotNotChecked) {
             true => RoutedOutcome::Targeted { nodes, turns: Vec::new(), failed: Vec::new() },
-            false => RoutedOutcome::Holders { nodes, holders },
+            false => RoutedOutcome::Holders { nodes, holders: std::mem::take(targets) },
         }
     }
 
@@ -250,10 +199,11 @@ impl Relay {
         &mut self,
         cast: &mut Cast,
         body: &Bytes,
-        decision: Decision,
+        decision: &mut Decision,
         wire: &mut impl Wire,
     ) -> Box<RelayedBatch> {
-        let Decision { mut targets, per_segment, holders } = decision;
+        let (Decision { targets, parts, holders, .. }, whole) =
+            (decision, Places::range(0..cast.lengths.len().max(1)));
         let (batch_seq, targeted) = (cast.id.seq, holders.is_some());
         let load = Load { bytes: content_bytes(&cast.headers, body), count: cast.lengths.len().max(1) };
         // Above an origin's own limits, leave the targets to it rather than keep more state or payloads.
@@ -272,7 +222,7 @@ impl Relay {
             reached: Vec::new(),
             failed: Vec::new(),
             failed_places: Places::NONE,
-            holders,
+            holders: holders.take(),
             load,
             segments: match cast.turns.is_empty() {
                 true => [(0, cast.group.clone())].into(),
@@ -281,14 +231,13 @@ impl Relay {
             last_seq: cast.last_seq(),
             acknowledges: None,
         });
-        targets.sort_unstable();
-        for peer in targets {
-            let places = places_for(&peer, cast, &per_segment);
+        let mut parts = parts.iter_mut();
+        for peer in targets.drain(..) {
+            let (places, part) =
+                parts.next().map_or((whole, None), |Part { places, frame }| (*places, frame.as_mut()));
             let detoured = has_detours == Some(true)
                 && self.link(&cast.id.origin).is_some_and(|link| link.detours.covers(cast, places, &peer));
-            let mut part =
-                (places.len() < load.count).then(|| cast.only(body, |at| places.contains(at))).flatten();
-            let (cast, body) = part.as_mut().map_or((&mut *cast, body), |(cast, body)| (cast, &*body));
+            let (cast, body) = part.map_or((&mut *cast, body), |(cast, body)| (cast, &*body));
             let link =
                 self.links.get_mut(&peer).filter(|link| !link.suspect && link.can_read(cast) != Some(false));
             if cast.at_most_once {
