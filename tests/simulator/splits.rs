@@ -213,6 +213,10 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         wrong: Vec::new(),
     };
     ONCE.chain(DELETED).try_for_each(|key| run.begin(0, key, KeyOp::Put(0), ms(4000)))?;
+    // Only with that many nodes can the majority restart a counter.
+    for key in SHARED.filter(|_| nodes > 3 && !strict) {
+        run.begin(0, key, KeyOp::Increment(1), ms(4000))?;
+    }
     run.wait(ms(1000))?;
     if strict && nodes > 2 {
         // Arbitrary links fail and return, so that several nodes take themselves for the majority.

@@ -65,6 +65,7 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::BothEndsContinue, 136),
     (Mutation::MinorityPurges, 7),
     (Mutation::UnbriefedVoters, 354),
+    (Mutation::CountersStayRestarted, 139),
 ];
 
 #[test]
