@@ -61,7 +61,7 @@ fn frame() -> Frame {
 }
 
 fn packets(links: &mut Links, raw: RawId) -> Vec<Packet> {
-    let next = || match links.poll_output(raw, false) {
+    let next = || match links.poll_output(raw, true) {
         Output::Packet(packet) => Some(packet),
         Output::Close | Output::Idle => None,
     };
@@ -78,6 +78,7 @@ impl Host {
         let (handle, mut remote) =
             (driver.open(None, true, 1).unwrap(), Links::new(peer("b"), terms, <_>::default()));
         let (driver, handle) = host.link.get_or_init(|| (driver, handle));
+        driver.links(Links::delay_acks);
         remote.handle_opened(handle.raw, Time::ZERO);
         for _ in 0..4 {
             for packet in driver.links(|links| packets(links, handle.raw)) {
@@ -150,7 +151,7 @@ fn an_acknowledgement_follows_its_report() {
     let report = [Seen::ReportBegan, Seen::ReportEnded];
     let acknowledged = [Seen::ReportBegan, Seen::ReportEnded, Seen::Acknowledgement];
     assert!(outcomes.iter().all(|seen| *seen == report || *seen == acknowledged), "{outcomes:?}");
-    assert_eq!(outcomes.len(), 2);
+    assert_eq!(outcomes.len(), 2, "{outcomes:?}");
 }
 
 // Catches: an effect that runs beside a reader, or that neither its thread nor that reader carries out.
