@@ -162,7 +162,12 @@ impl Driver {
         // Lets other tasks run beside a loop of broadcasts that never have to wait.
         tokio::task::coop::consume_budget().await;
         let Some(mut receipt) = receipt else { return Ok((started.id, None)) };
-        Ok((started.id, Some(poll_fn(|cx| receipt.poll(cx)).await?)))
+        let outcome = poll_fn(|cx| receipt.poll(cx)).await?;
+        if !outcome.skipped.is_empty() {
+            // No receipt paces the callers now, and the tasks that restore the link must not queue behind their loops.
+            tokio::task::yield_now().await;
+        }
+        Ok((started.id, Some(outcome)))
     }
 
     /// Delivers to this node's members only. Returns their number, or 0 if there is no capacity.

@@ -103,3 +103,18 @@ async fn a_node_behind_a_broken_link_is_named_until_the_others_lose_it_too() {
     sleep(MINUTE / 6).await;
     assert_eq!(c.broadcast("room", "x").await.unwrap().skipped, []);
 }
+
+// Catches: callers that keep the runtime from restoring a link, because their receipts no longer wait for it
+#[tokio::test(start_paused = true)]
+async fn other_tasks_run_between_broadcasts_that_skip_a_suspect_node() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let _member = b.subscribe("room").await.unwrap();
+    network.cut("a", "b");
+    assert_eq!(a.broadcast("room", "x").await.unwrap().skipped, [node_id("b")]);
+    for _ in 0..20 {
+        let other = tokio::spawn(async {});
+        assert_eq!(a.broadcast("room", "x").await.unwrap().skipped, [node_id("b")]);
+        assert!(other.is_finished());
+    }
+}
