@@ -242,6 +242,7 @@ pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
             gap_reports: learned.has(Capability::GapReports),
             keeps_order: learned.has(Capability::KeepsOrder),
             group_lists: learned.has(Capability::GroupLists),
+            repeated_digests: learned.has(Capability::RepeatedDigests),
         };
         driver.update(|node, wire| node.handle_features(peer, features, wire));
         driver.update_gaps(|gaps, now| {

@@ -20,7 +20,7 @@ use crate::types::{Group, Peer};
 use crate::view::ViewHash;
 
 use super::Time;
-use super::digest::Digest;
+use super::digest::{Digest, Repeats};
 use super::message::DataKind;
 
 /// A peer's latest statement about its view. The versions come from that peer's counter.
@@ -238,6 +238,7 @@ pub(crate) struct PeerRecord {
     pub(crate) round_after_drain: Option<u64>,
     /// The digest for a pending heartbeat.
     pub(crate) heartbeat: Option<Digest>,
+    pub(crate) repeats: Repeats,
     /// A pending `DataAck`, as `(round, chunks, complete)`.
     pub(crate) data_ack: Option<(u64, u32, bool)>,
     pub(crate) transfer: Option<Box<Transfer>>,
@@ -277,6 +278,7 @@ impl PeerRecord {
             draining_sent: false,
             round_after_drain: None,
             heartbeat: None,
+            repeats: Repeats::default(),
             data_ack: None,
             transfer: None,
             repair: None,

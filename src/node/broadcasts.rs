@@ -131,6 +131,9 @@ impl<M: Clone> Node<M> {
 impl<M: Clone> Node<M> {
     /// Records what `peer` understands. A driver that announces the capabilities must call this in each session.
     pub(crate) fn handle_features(&self, peer: &Peer, features: Features, wire: &mut impl Wire) {
+        if features.repeated_digests {
+            self.coordinator.with(|it| it.record(peer).map(|record| record.repeats.enable()));
+        }
         self.relay.with(|relay| relay.handle_features(peer, features, wire));
     }
 

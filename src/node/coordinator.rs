@@ -49,6 +49,8 @@
 //! Outgoing messages are not queued. [`Coordinator::poll_transmit`] derives them from per-peer state, so a
 //! slow peer costs no extra memory and an obsolete message is never produced.
 
+mod heartbeats;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -61,7 +63,6 @@ use crate::view::{Standing, View, ViewHash};
 
 use super::agreement::{Agreement, PeerRecord, Transfer};
 use super::claims::{GatherPlan, Gathered};
-use super::digest::Digest;
 use super::effect::{Effects, NodeEvent, Outgoing};
 use super::message::{DataKind, Message};
 use super::published::{Connected, Published, Status};
@@ -659,83 +660,6 @@ impl Coordinator {
     }
 }
 
-// Heartbeats.
-impl Coordinator {
-    /// Records the result of a digest scan and schedules heartbeats. `claim_digests` summarises our claims by
-    /// router; `table_digests` summarises our table by source slot.
-    pub(super) fn schedule_heartbeats(
-        &mut self,
-        claim_digests: &BTreeMap<NodeId, Digest>,
-        table_digests: &BTreeMap<u32, Digest>,
-        step: &mut Step<'_>,
-    ) {
-        let recipients = self.heartbeat_recipients();
-        for record in self.peers.values_mut() {
-            record.row_digests.swap(0, 1);
-            record.row_digests[1] = Some(table_digests.get(&record.slot).cloned().unwrap_or_default());
-            if recipients.as_ref().is_none_or(|recipients| recipients.contains(&record.peer.node)) {
-                record.heartbeat = Some(claim_digests.get(&record.peer.node).cloned().unwrap_or_default());
-                step.effects.transmit(&record.peer);
-            }
-        }
-    }
-
-    /// Selects the peers for this heartbeat; `None` means all.
-    ///
-    /// All-to-all heartbeats cost O(n²) messages per interval. In a `Ready` cluster they only back up the
-    /// event-driven protocol, so the node rotates through its peers. A node that is not `Ready` sends to all.
-    fn heartbeat_recipients(&mut self) -> Option<BTreeSet<NodeId>> {
-        if self.peers.len() <= self.beat_peers || !self.is_ready() {
-            return None;
-        }
-        let after = match self.last_heartbeat_peer.take() {
-            Some(last) => (Bound::Excluded(last), Bound::Unbounded),
-            None => (Bound::Unbounded, Bound::Unbounded),
-        };
-        let next = self.peers.range(after).map(|(node, _)| node).chain(self.peers.keys());
-        let recipients: Vec<NodeId> = next.take(self.beat_peers).cloned().collect();
-        self.last_heartbeat_peer = recipients.last().cloned();
-        Some(recipients.into_iter().collect())
-    }
-
-    /// Treats a heartbeat as an announcement, then compares digests and requests a repair if they keep
-    /// differing.
-    pub(super) fn handle_heartbeat(
-        &mut self,
-        from: &Peer,
-        version: u64,
-        hash: ViewHash,
-        digest: Digest,
-        step: &mut Step<'_>,
-    ) {
-        let (stable, ours) = (self.is_stable(), self.hash);
-        self.note_agreement(from, Agreement::With { hash, version });
-        let Some(record) = self.record(from) else { return };
-        let agreed = stable && record.agreement.is_with(ours);
-        if stable && hash != ours {
-            record.disagreements = record.disagreements.saturating_add(1);
-            // One mismatch can be a race with a view change. Send our view from the second one on, with
-            // exponential backoff.
-            if record.disagreements >= 2 && record.disagreements.is_power_of_two() {
-                record.members_due = true;
-                step.effects.transmit(from);
-            }
-        } else {
-            record.disagreements = 0;
-        }
-        let before = record.peer_digest.replace(digest.clone());
-        if let (true, Some(before), [Some(seen_before), Some(seen)]) = (agreed, &before, &record.row_digests)
-        {
-            let buckets = Digest::stable_differences([before, &digest], [seen_before, seen]);
-            if !buckets.is_empty() {
-                record.repair_request = Some(buckets);
-                step.effects.transmit(from);
-            }
-        }
-        self.republish(step);
-    }
-}
-
 // Outputs.
 impl Coordinator {
     /// Returns the next message for `to` on `lane` and marks it as sent.
@@ -779,7 +703,7 @@ impl Coordinator {
             return Some(Message::Announce { version: announced, hash });
         }
         if record.heartbeat.is_some() && may_announce {
-            let digest = record.heartbeat.take().unwrap_or_default().to_buckets();
+            let digest = record.repeats.encode(&record.heartbeat.take().unwrap_or_default());
             return Some(Message::Heartbeat { version: announced, hash, draining, digest });
         }
         if std::mem::take(&mut record.members_due) {

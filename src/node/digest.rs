@@ -6,6 +6,9 @@
 //!
 //! Digests are computed incrementally while claims are in flight, so a single mismatch proves nothing. A
 //! bucket is repaired only if it differs and has stayed the same on both sides for two consecutive digests.
+//!
+//! A digest that has not changed is sent as its [summary](Digest::summary), so a quiet cluster's traffic does not grow
+//! with its groups. A router that lacks that digest requests a repair, and the source then sends the digest whole.
 
 use std::collections::BTreeMap;
 
@@ -32,15 +35,24 @@ impl Digest {
         *xor ^= hash;
     }
 
-    pub(crate) fn to_buckets(&self) -> Vec<Bucket> {
+    fn to_buckets(&self) -> Vec<Bucket> {
         self.0
             .iter()
             .map(|(index, (count, xor))| Bucket { index: *index, count: *count, xor: *xor })
             .collect()
     }
 
-    pub(crate) fn from_buckets(buckets: &[Bucket]) -> Self {
-        Self(buckets.iter().map(|b| (b.index, (b.count, b.xor))).collect())
+    /// Returns the XOR of all hashes, in a bucket that no digest has.
+    fn summary(&self) -> Bucket {
+        Bucket { index: 0, count: 0, xor: self.0.values().fold(0, |all, (_, xor)| all ^ xor) }
+    }
+
+    /// Reads the digest of a heartbeat, given that of the sender's `previous` one.
+    pub(crate) fn from_heartbeat(buckets: &[Bucket], previous: Option<&Self>) -> Self {
+        let repeated = previous.filter(|previous| buckets == [previous.summary()]);
+        repeated
+            .cloned()
+            .unwrap_or_else(|| Self(buckets.iter().map(|b| (b.index, (b.count, b.xor))).collect()))
     }
 
     fn get(&self, index: u8) -> (u32, u64) {
@@ -60,7 +72,34 @@ impl Digest {
     }
 }
 
-/// Tests of order independence and of the two-digest rule.
+/// What one peer knows of this node's digest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Repeats {
+    /// True if the peer reads summaries.
+    enabled: bool,
+    /// The summary of the last digest that it was sent.
+    sent: Option<Bucket>,
+}
+
+impl Repeats {
+    pub(crate) fn enable(&mut self) {
+        self.enabled = true;
+    }
+
+    /// Makes the next heartbeat carry the whole digest.
+    pub(crate) fn forget(&mut self) {
+        self.sent = None;
+    }
+
+    /// Returns the buckets of the next heartbeat.
+    pub(crate) fn encode(&mut self, digest: &Digest) -> Vec<Bucket> {
+        let summary = (self.enabled && !digest.0.is_empty()).then(|| digest.summary());
+        let previous = std::mem::replace(&mut self.sent, summary);
+        summary.filter(|_| previous == summary).map_or_else(|| digest.to_buckets(), |summary| vec![summary])
+    }
+}
+
+/// Tests of order independence, of summaries and of the two-digest rule.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -74,7 +113,27 @@ mod tests {
     #[test]
     fn a_digest_is_independent_of_group_order() {
         assert_eq!(digest(&["a", "b", "c"]), digest(&["c", "a", "b"]));
-        assert_eq!(Digest::from_buckets(&digest(&["a", "b"]).to_buckets()), digest(&["b", "a"]));
+        assert_eq!(Digest::from_heartbeat(&digest(&["a", "b"]).to_buckets(), None), digest(&["b", "a"]));
+    }
+
+    #[test]
+    fn an_unchanged_digest_is_summarised_for_a_peer_that_reads_summaries() {
+        let (two, three, mut repeats) = (digest(&["a", "b"]), digest(&["a", "b", "c"]), Repeats::default());
+        assert_eq!([&two, &two].map(|it| repeats.encode(it).len()), [2, 2]);
+        repeats.enable();
+        let mut received = None;
+        for (sent, len) in
+            [(&two, 2), (&two, 1), (&two, 1), (&three, 3), (&Digest::default(), 0), (&three, 3)]
+        {
+            let buckets = repeats.encode(sent);
+            received = Some(Digest::from_heartbeat(&buckets, received.as_ref()));
+            assert_eq!((buckets.len(), received.as_ref()), (len, Some(sent)));
+        }
+        // A router that has missed a digest sees a difference, and its request for a repair brings the digest.
+        let unknown = Digest::from_heartbeat(&repeats.encode(&three), Some(&two));
+        assert!(!Digest::stable_differences([&unknown, &unknown], [&two, &two]).is_empty());
+        repeats.forget();
+        assert_eq!(Digest::from_heartbeat(&repeats.encode(&three), Some(&unknown)), three);
     }
 
     #[test]

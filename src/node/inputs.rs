@@ -1,7 +1,6 @@
 //! Dispatches the transport's reports, control messages and timers to the node's components.
 
 use super::claims::ShardOutput;
-use super::digest::Digest;
 use super::effect::Effects;
 use super::message::Message;
 use super::outbox::Outbox;
@@ -90,7 +89,7 @@ impl<M: Clone> Node<M> {
                 if draining {
                     c.handle_draining(from, step);
                 }
-                c.handle_heartbeat(from, version, hash, Digest::from_buckets(&digest), step);
+                c.handle_heartbeat(from, version, hash, &digest, step);
             }),
             Message::Draining => self.step(now, |c, step| c.handle_draining(from, step)),
             Message::Data { round, kind, index, last, groups } => {

@@ -70,7 +70,9 @@ pub enum Message {
         hash: ViewHash,
         /// True if the sender is draining.
         draining: bool,
-        /// A digest of the groups that the sender claims at the receiver. Empty buckets are omitted.
+        /// A digest of the groups that the sender claims at the receiver. Empty buckets are omitted. Between
+        /// nodes with `repeated-digests`, one bucket with a count of 0 stands for the previous digest, and has the XOR
+        /// of all its hashes.
         digest: Vec<Bucket>,
     },
     /// Declares that the sender is draining. It remains a view member, source and origin, but gives up its

@@ -165,7 +165,9 @@ impl<M: Clone> Node<M> {
     pub(super) fn handle_repair_request(&self, from: &Peer, hash: ViewHash, mut buckets: Vec<u8>) {
         let wanted = self.coordinator.with(|coordinator| {
             let ours = coordinator.is_stable() && coordinator.hash() == hash;
-            coordinator.record(from).is_some_and(|r| ours && !r.has_transfer() && r.repair.is_none())
+            let Some(record) = coordinator.record(from) else { return false };
+            record.repeats.forget();
+            ours && !record.has_transfer() && record.repair.is_none()
         });
         if !wanted || self.settings.rules.breaks(Mutation::RepairsIgnored) {
             return;

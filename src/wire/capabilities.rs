@@ -55,10 +55,12 @@ pub(crate) enum Capability {
     RoomQueries = 17,
     /// The node accepts a broadcast to several groups.
     GroupLists = 18,
+    /// The node accepts a heartbeat that repeats the previous digest in one bucket.
+    RepeatedDigests = 19,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 16] = [
+const ALL: [(Capability, &str); 17] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -75,6 +77,7 @@ const ALL: [(Capability, &str); 16] = [
     (Capability::HistoryEdits, "history-edits"),
     (Capability::RoomQueries, "room-queries"),
     (Capability::GroupLists, "group-lists"),
+    (Capability::RepeatedDigests, "repeated-digests"),
 ];
 
 impl Capability {
@@ -142,10 +145,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 7, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 15, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests"]"#
         );
     }
 

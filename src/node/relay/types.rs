@@ -88,6 +88,8 @@ pub(crate) struct Features {
     pub(crate) keeps_order: bool,
     /// It understands a [broadcast to several groups](crate::node::group_list).
     pub(crate) group_lists: bool,
+    /// It understands a heartbeat that repeats the previous digest in one bucket.
+    pub(crate) repeated_digests: bool,
 }
 
 impl Features {
@@ -99,6 +101,7 @@ impl Features {
         gap_reports: true,
         keeps_order: true,
         group_lists: true,
+        repeated_digests: true,
     };
 }
 

@@ -22,21 +22,17 @@ async fn bytes_a_minute(nodes: &[Muster]) -> u64 {
 #[tokio::test(start_paused = true)]
 async fn quiet_groups_cost_no_traffic_and_no_read_after_a_join_or_a_crash() {
     let (network, nodes, histories) = open("h").await;
-    // The routing's heartbeats grow with the groups, up to a digest of 256 buckets.
-    let rounds = if cfg!(debug_assertions) { 1 } else { 2_500 };
-    let plain =
-        join_all((0..40 * rounds).map(|n| nodes[n % 3].subscribe(n.to_string()).map(Result::unwrap))).await;
-    let routing = bytes_a_minute(&nodes).await;
-    drop(plain);
-    sleep(35 * SECOND).await;
+    let empty = bytes_a_minute(&nodes).await;
+    let rounds = if cfg!(debug_assertions) { 25 } else { 2_500 };
     let mut subscriptions = Vec::new();
     for round in 0..rounds {
         let subscribe = |n: usize| histories[n % 3].subscribe(format!("{round}/{n}"), Start::Now);
         subscriptions.extend(join_all((0..40).map(subscribe)).await.into_iter().map(Result::unwrap));
     }
     let quiet = bytes_a_minute(&nodes).await;
-    println!("{} groups: {quiet} B a minute, and {routing} B for as many plain groups", subscriptions.len());
-    assert!(quiet <= routing + 4_000);
+    println!("{} groups: {quiet} B a minute, and {empty} B without groups", subscriptions.len());
+    // These are the bytes of frames. On TCP, the pings of an empty cluster take more than twice this allowance.
+    assert!(quiet <= empty + 4_000);
 
     let before: u64 = histories.iter().map(calls).sum();
     let joined = start(&network, "d").await;
