@@ -111,6 +111,17 @@ pub enum Reason {
         /// The nodes that have vanished without a goodbye.
         absent: Vec<Peer>,
     },
+    /// A cache with `require_majority` refuses calls here, although the scope has a majority. The cache counts only the
+    /// nodes that have it open, and a node that has just returned only once all have confirmed it.
+    #[error("cache {cache:?} reaches {present} of the {needed} nodes that its majority needs")]
+    CacheMinority {
+        /// The name of the cache.
+        cache: String,
+        /// The number of its voters that this node reaches.
+        present: usize,
+        /// The number of them that would be a majority.
+        needed: usize,
+    },
     /// This node has met no other, although it has seeds. It may have started on the smaller side of a split.
     #[error("no seed has answered since this node started")]
     StartedAlone,

@@ -28,6 +28,7 @@ pub struct Health {
     pub safe_to_restart: Check,
     /// For an alert. Fails while this node may be on the smaller side of a
     /// [network split](crate::guide::operations#network-splits), which the survivor of several crashes may also be.
+    /// It also fails while a cache or history with `require_majority` lacks its own majority.
     pub majority: Check,
 }
 
@@ -108,11 +109,15 @@ pub(crate) fn health(driver: &Driver) -> Health {
     started.retain(|reason| *reason != Reason::ViewChange || !driver.is_past_waiting());
     driver.extensions().for_each(|extension| extension.check_started(driver, &mut started));
     driver.extensions().for_each(|extension| extension.check_restart(driver, &mut restart));
+    let mut majority = Vec::from_iter(driver.minority());
+    if majority.is_empty() {
+        driver.extensions().for_each(|extension| extension.check_majority(&mut majority));
+    }
     Health {
         live: Check::new(Vec::new()),
         serving: Check::new(serving),
         started: Check::new(started),
         safe_to_restart: Check::new(restart),
-        majority: Check::new(driver.minority().into_iter().collect()),
+        majority: Check::new(majority),
     }
 }

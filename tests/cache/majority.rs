@@ -103,11 +103,11 @@ async fn the_majority_reads_nothing_stale_and_loses_no_increment_through_a_heal(
 // Catches: a hold that begins with the returning peer's `Hello`, after the node has reported its majority
 #[tokio::test(start_paused = true)]
 async fn a_node_that_has_regained_the_majority_reads_nothing_stale() {
-    for cut_off in 0..3 {
+    for (cut_off, alone) in NAMES.into_iter().enumerate() {
         let split = Split::prepare(config(), cut_off).await;
         split.cut().await;
         fill(&split.majority, KEYS, "new").await;
-        let (alone, keys) = (NAMES[cut_off], split.held_by_minority(0..KEYS));
+        let keys = split.held_by_minority(0..KEYS);
         for other in NAMES.into_iter().filter(|name| *name != alone) {
             split.network.delay(other, alone, Duration::from_millis(20)..Duration::from_millis(120));
             split.network.delay(alone, other, Duration::from_millis(20)..Duration::from_millis(120));
@@ -120,6 +120,60 @@ async fn a_node_that_has_regained_the_majority_reads_nothing_stale() {
         for (key, found) in keys.iter().zip(futures_util::future::join_all(reads).await) {
             assert_eq!(found.unwrap(), [user(*key, "new")], "{alone} was cut off");
         }
+    }
+}
+
+// Catches: a hold that has ended when the successor of a crashed primary takes over
+#[tokio::test(start_paused = true)]
+async fn a_crash_during_the_merge_loses_no_increment_of_the_returning_node() {
+    for (crashes, survivor, pause) in [("b", 2, 0), ("c", 1, 20), ("b", 2, 50)] {
+        let split = Split::prepare(config().partitions(16), 0).await;
+        split.cut().await;
+        let keys: Vec<String> =
+            split.held_by_minority(1000..1040).iter().map(|key| format!("user:{key}")).collect();
+        for key in &keys {
+            assert_eq!(split.minority.increment(key.as_str(), 5).await, Ok(5));
+        }
+        for (from, to) in [("a", "b"), ("b", "a"), ("a", "c"), ("c", "a")] {
+            split.network.delay(from, to, Duration::from_millis(19)..Duration::from_millis(20));
+        }
+        split.network.heal_all();
+        while !split.nodes[1..].iter().all(|node| node.summary().capabilities.contains_key(&node_id("a"))) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(Duration::from_millis(pause)).await;
+        // Silence takes longer to detect than the hold lasts.
+        split.network.freeze(crashes);
+        let count = async |key: &String| loop {
+            if let Ok(sum) = split.all[survivor].increment(key.as_str(), 0).await {
+                break assert_eq!(sum, 5, "{crashes} crashed after {pause} ms");
+            }
+        };
+        futures_util::future::join_all(keys.iter().map(count)).await;
+    }
+}
+
+// Catches: increments that vanish unreported, because both sides have counted to the same value
+#[tokio::test(start_paused = true)]
+async fn equal_counters_of_both_sides_are_reported_as_conflicts() {
+    for cut_off in 0..3 {
+        let (split, reported) = (Split::prepare(config(), cut_off).await, Arc::new(AtomicUsize::new(0)));
+        for (cache, reported) in split.all.iter().zip(std::iter::repeat(reported.clone())) {
+            cache.on_conflict(move |_, _| _ = reported.fetch_add(1, Ordering::Relaxed));
+        }
+        for key in 1000..1020 {
+            split.majority.increment(format!("user:{key}"), 1).await.unwrap();
+        }
+        split.cut().await;
+        let (counters, users) = (split.held_by_minority(1000..1020), split.held_by_minority(0..KEYS));
+        for side in [&split.minority, &split.majority] {
+            for key in &counters {
+                assert_eq!(side.increment(format!("user:{key}"), 1).await, Ok(2));
+            }
+            side.put_batch(users.iter().map(|key| user(*key, "same"))).await.unwrap();
+        }
+        heal(&split.network, &split.nodes, &split.all).await;
+        assert!(counters.len() > 3 && reported.load(Ordering::Relaxed) == counters.len(), "{reported:?}");
     }
 }
 
@@ -318,6 +372,21 @@ async fn require_majority_loses_nothing_when_one_split_follows_another() {
         }
         assert!(writers == ["b"] || !writers.contains(&"b".to_owned()), "after {pause} ms: {writers:?}");
     }
+}
+
+// Catches: a check that passes on a node whose cache refuses every call
+#[tokio::test(start_paused = true)]
+async fn the_majority_check_fails_while_a_cache_lacks_the_majority_that_it_requires() {
+    let network = Network::new();
+    let nodes = cluster(&network, NAMES).await;
+    let all = open_all(&nodes[..2], &config().partitions(4).require_majority(true)).await;
+    split(&network, &nodes, &["a"], &["b", "c"]).await;
+    assert_eq!(all[1].put(user(0, "v")).await, Err(CacheError::NoQuorum { got: 1, need: 2 }));
+    let reason = Reason::CacheMinority { cache: "users".into(), present: 1, needed: 2 };
+    assert_eq!(nodes[1].health().majority.reasons, [reason]);
+    assert!(nodes[2].health().majority.ok);
+    heal(&network, &nodes, &all).await;
+    assert!(nodes.iter().all(|node| node.health().majority.ok));
 }
 
 // Catches: a drain after a crash that leaves the last node without a majority

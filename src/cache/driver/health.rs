@@ -50,6 +50,12 @@ impl HostedCache {
             .then(|| Reason::CacheHandOver { cache: self.name.to_string(), partitions })
     }
 
+    pub(super) fn check_majority(&self) -> Option<Reason> {
+        let shards = self.config.require_majority.then(|| self.inspect_all(|node| node.shortfall()))?;
+        let (present, needed) = shards.into_iter().flatten().next()?;
+        Some(Reason::CacheMinority { cache: self.name.to_string(), present, needed })
+    }
+
     pub(super) fn check_restart(&self, driver: &Driver) -> Option<Reason> {
         if self.is_drained() {
             return None;

@@ -330,6 +330,10 @@ impl Extension for Caches {
         }
     }
 
+    fn check_majority(&self, reasons: &mut Vec<Reason>) {
+        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_majority()));
+    }
+
     fn check_restart(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
         reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_restart(driver)));
     }

@@ -19,6 +19,11 @@ impl CacheNode {
         self.stable.absent().any(|(peer, _)| !self.members.given_up.contains(peer))
     }
 
+    /// Outside the majority, returns the number of voters in the view and the number that a majority needs.
+    pub(crate) fn shortfall(&self) -> Option<(usize, usize)> {
+        self.members.outside
+    }
+
     /// Returns `true` if the cache requires a majority, and the nodes that stay would lose it without this one. That
     /// ends when the absent nodes return or are given up.
     pub(crate) fn is_needed_for_majority(&self) -> bool {

@@ -13,6 +13,9 @@ use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::Capability;
 
+/// How long after a hold a lost peer renews it. The transports detect a crash sooner.
+const RENEW_HOLDS_FOR: Duration = Duration::from_secs(15);
+
 impl CacheNode {
     /// Acts on a change of a peer's handshake state.
     pub(super) fn apply_peer_update(&mut self, peer: &Peer, outcome: PeerUpdate, now: Duration) {
@@ -42,11 +45,25 @@ impl CacheNode {
 
     /// Lets the primaries hold their operations until they know whether `peer` has writes of another side.
     pub(super) fn await_replicas(&mut self, peer: &Peer, now: Duration) {
+        let until = self.hold_deadline(now);
         let Members { returning, missing, .. } = &mut self.members;
-        returning.retain(|_, arrival| now < arrival.until);
-        let was_missing = missing.contains(peer) || returning.get(peer).is_some_and(|it| it.was_missing);
-        let until = now.saturating_add(self.config.operation_timeout / 2);
+        let is_returning = returning.get(peer).is_some_and(|it| it.was_missing && now < it.until);
+        let was_missing = missing.contains(peer) || is_returning;
         returning.insert(peer.clone(), Arrival { until, was_missing });
+    }
+
+    fn hold_deadline(&self, now: Duration) -> Duration {
+        now.saturating_add(self.config.operation_timeout / 2)
+    }
+
+    /// Renews the holds for the peers that have just returned, because the `lost` peer may not have merged them.
+    fn await_replicas_again(&mut self, lost: &Peer, now: Duration) {
+        let until = self.hold_deadline(now);
+        for (peer, arrival) in &mut self.members.returning {
+            if peer != lost && arrival.was_missing && now < arrival.until.saturating_add(RENEW_HOLDS_FOR) {
+                arrival.until = until;
+            }
+        }
     }
 
     /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
@@ -67,6 +84,7 @@ impl CacheNode {
     /// lost.
     pub(super) fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.members.up.remove(peer);
+        self.await_replicas_again(peer, now);
         self.briefings.forget(peer);
         self.clocks.remove(peer);
         self.uses.forget_peer(peer);

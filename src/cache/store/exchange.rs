@@ -423,11 +423,10 @@ impl Store {
         up_to.map(|(record, held)| (record.get(self.key_field).cloned(), Some(record), held))
     }
 
-    /// Returns the record or tombstone that putting `by` would replace in a set. Replacing an equal record loses
-    /// nothing.
+    /// Returns the record or tombstone that putting `by` would replace in a set, unless that loses nothing.
     fn replaced(&self, slot: &Slot, by: &Record) -> Option<OverriddenWrite> {
         let (version, record) = (slot.stamp()?.version(), slot.record());
-        (record.as_ref() != Some(by)).then(|| (Some(slot.decode_key(self.key_field)), record, version))
+        (!slot.has_effect_of(by)).then(|| (Some(slot.decode_key(self.key_field)), record, version))
     }
 }
 

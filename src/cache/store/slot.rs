@@ -132,6 +132,13 @@ impl Slot {
             || self.bag().is_some_and(|bag| bag.versions().any(|held| held <= version))
     }
 
+    /// Returns `true` if a concurrent write of `record` loses nothing to this slot. Counters that are equal still lack
+    /// each other's increments.
+    pub(super) fn has_effect_of(&self, record: &Record) -> bool {
+        matches!(self, Slot::Live { marks, .. } if marks.counters() == 0)
+            && self.record().as_ref() == Some(record)
+    }
+
     /// Predicts the effect of absorbing `entry`:
     /// * `None`: the entry would change the slot.
     /// * `Some(None)`: the entry is redundant.
@@ -143,7 +150,7 @@ impl Slot {
         let given = entry.version();
         let stamp = self.stamp().filter(|stamp| *stamp >= given)?;
         let same = match entry {
-            Entry::Put { record, .. } => self.record().as_ref() == Some(record),
+            Entry::Put { record, .. } => self.has_effect_of(record),
             _ => matches!(self, Slot::Deleted { .. }),
         };
         Some((!same && stamp != given).then(|| stamp.version()))
