@@ -129,6 +129,14 @@ fn strong_recovers_from_crashes_during_a_change_of_the_voters() {
     }
 }
 
+// Catches: a new owner that drops its replica when the primary crashes, before it has learned that it is an owner
+#[test]
+fn a_learner_keeps_its_replica_while_it_may_have_become_an_owner() {
+    let report = execute(&window(1_798_433_734, 100, Rules::all()), &mut Counts::default());
+    assert!(report.violation.is_none(), "{:?}", report.violation);
+    assert!(report.histories.iter().all(|history| is_linearizable(history)));
+}
+
 #[test]
 fn a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began() {
     let prepare = |seed: u64, operations| {

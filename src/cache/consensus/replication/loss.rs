@@ -1,8 +1,8 @@
 //! Continuing a `Strong` partition after the loss of all its owners, or of the group that decided its config.
 //!
-//! A partition restarts empty only by a decision of the group, and only while no owner is in the proposer's
+//! A partition restarts empty only by a decision of the group, and only while no other owner is in the proposer's
 //! view. The proposer is an operator's node, or the ring's first owner if the loss policy allows it or the
-//! owners ended together with the previous group.
+//! owners ended together with the previous group. A last owner without a complete replica proposes in its place.
 
 use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongEffect, StrongReplica};
 use crate::cache::error::CacheError;
@@ -36,15 +36,16 @@ impl StrongReplica {
         self.reconcile_at = Some(ctx.base.now + RETRY_INTERVAL);
     }
 
-    /// Restarts or stalls a partition that has no owner in the view. Returns true if a retry is needed.
+    /// Restarts or stalls a partition that has no owner with data in the view. Returns true if a retry is needed.
     pub(super) fn consider_restart(&mut self, ctx: StrongContext<'_>) -> bool {
         let (Some(config), members) = (&self.config, ctx.base.members) else { return false };
-        let ended_with_group = config.is_inherited() && config.owners.iter().all(|o| members.has_ended(o));
+        let ended_with_group =
+            config.is_inherited() && config.owners.iter().all(|o| o == ctx.base.me || members.has_ended(o));
         if !ended_with_group && !members.may_continue(&config.owners) {
             self.stall();
             return false;
         }
-        let is_first = self.wanted.first() == Some(ctx.base.me);
+        let is_first = config.has(ctx.base.me) || self.wanted.first() == Some(ctx.base.me);
         if is_first && ctx.consensus.can_decide() {
             self.propose_restart(ctx);
         }

@@ -427,11 +427,11 @@ impl StrongReplica {
         }
         let since = *self.gone_since.get_or_insert(now);
         let living: Vec<_> = config.owners.iter().filter(|owner| live.contains(*owner)).collect();
-        if living.is_empty() {
+        let whole = self.data.as_ref().is_some_and(|data| data.whole);
+        if living.iter().all(|owner| *owner == me && !whole) {
             return self.consider_restart(ctx);
         }
         let Some(rank) = living.iter().position(|owner| *owner == me) else { return false };
-        let whole = self.data.as_ref().is_some_and(|data| data.whole);
         let unbound = ctx.base.rules.breaks(Mutation::TakeoverUnderLease);
         let bound = !unbound && ctx.leases.granted_until(primary).is_some_and(|until| now <= until);
         let turn = now >= since + TAKEOVER_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX);
@@ -458,10 +458,15 @@ impl StrongReplica {
         }
     }
 
-    /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring.
+    /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring. It waits while the
+    /// primary is unreachable, because the group may have made it an owner at that primary's last request.
     fn drop_unneeded_data(&mut self, ctx: StrongContext<'_>) {
-        let owner = self.config.as_ref().is_some_and(|config| config.has(ctx.base.me));
-        if !owner && self.follow.is_none() && !self.wanted.contains(ctx.base.me) {
+        let (me, members) = (ctx.base.me, ctx.base.members);
+        let is_lost = |primary: &Peer| primary != me && !members.up.contains(primary);
+        let may_own = |config: &Decided| {
+            config.has(me) || (is_lost(&config.epoch.primary) && !members.draining.contains(me))
+        };
+        if !self.config.as_ref().is_some_and(may_own) && self.follow.is_none() && !self.wanted.contains(me) {
             self.data = None;
         }
     }
