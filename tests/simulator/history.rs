@@ -206,3 +206,9 @@ mod mutations {
         no_sweep: NoSweep by ["unmerged"],
     }
 }
+
+// Catches: a partition that stalls because all its owners have restarted, and the candidate knows only their new config
+#[test]
+fn nodes_that_restart_while_the_survivor_is_frozen_serve_every_partition() {
+    run(Scenario::Chaos, 1_798_433_431, &|config| config).unwrap_or_else(|failure| panic!("{failure}"));
+}

@@ -18,7 +18,7 @@
 //!
 //! * **The candidate is the first owner of the newest config that is still in the view**, or the ring's first
 //!   owner if there is none, or a nominee. The primary may have died before all owners learned of that
-//!   config, so every node that knows it sends it to that first owner.
+//!   config, so every node that knows it sends it to the candidate.
 //! * **Every member of the view must promise.** A quorum of the owners that the candidate knows is not
 //!   enough: with two owners the quorum is one, and the other owner may have moved the partition to new
 //!   owners in the meantime. The inquiry waits for a silent member until the failure detector removes it from
@@ -238,14 +238,13 @@ impl Replica {
         }
     }
 
-    /// Sends the newest config to its first owner in the view, if its primary is gone. That owner must take
-    /// over, but may know only an older config in which another node comes first.
+    /// Sends the newest config to the candidate, if its primary is gone. That node must take over, but may know only an
+    /// older config in which another node comes first.
     fn notify_candidate(&mut self, ctx: Context<'_>) {
         let Some(known) = &self.known else { return };
         let KnownConfig { config, effective } = &**known;
-        let Some(first) = config.owners.iter().find(|owner| ctx.members.live.contains(*owner)) else {
-            return;
-        };
+        let owner = config.owners.iter().find(|owner| ctx.members.live.contains(*owner));
+        let Some(first) = owner.or(self.wanted.first()) else { return };
         let notified_candidate = (first.clone(), config.epoch.clone());
         if *first == config.epoch.primary || first == ctx.me || !ctx.members.can_reach(first) {
             return;
