@@ -121,7 +121,7 @@ impl History {
         &self.0.config
     }
 
-    /// Returns the counters of the cache that stores the history, on this node.
+    /// Returns the counters of the cache that stores the history, on this node. Its reads count as `writes`.
     pub fn stats(&self) -> CacheStats {
         self.0.cache.stats()
     }

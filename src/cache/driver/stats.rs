@@ -68,7 +68,8 @@ macro_rules! counters {
 counters! {
     /// Reads started on this node. A read of several partitions counts once per partition.
     reads,
-    /// Writes started on this node. A batch counts once per partition.
+    /// Writes started on this node. A batch counts once per partition. The reads of a history count here
+    /// too, because they are confirmed like writes.
     writes,
     /// Operations that failed without being applied.
     failed,
