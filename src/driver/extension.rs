@@ -110,7 +110,7 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// Adds the reasons why restarting this node now could lose data.
     fn check_restart(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
 
-    /// Adds the reasons why this node refuses calls for lack of a majority, although the scope has one.
+    /// Adds the reasons why this node is outside the extension's majority, although the scope has one.
     fn check_majority(&self, _reasons: &mut Vec<Reason>) {}
 
     /// The scope is stopping. Called while the transport still runs, and again after it has stopped.

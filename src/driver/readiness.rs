@@ -111,8 +111,8 @@ pub enum Reason {
         /// The nodes that have vanished without a goodbye.
         absent: Vec<Peer>,
     },
-    /// A cache with `require_majority` refuses calls here, although the scope has a majority. The cache counts only the
-    /// nodes that have it open, and a node that has just returned only once all have confirmed it.
+    /// A cache or history is outside its majority here, although the scope has one. It counts only the nodes that have
+    /// it open, and drops an absent one after its `loss_grace`.
     #[error("cache {cache:?} reaches {present} of the {needed} nodes that its majority needs")]
     CacheMinority {
         /// The name of the cache.

@@ -28,7 +28,7 @@ pub struct Health {
     pub safe_to_restart: Check,
     /// For an alert. Fails while this node may be on the smaller side of a
     /// [network split](crate::guide::operations#network-splits), which the survivor of several crashes may also be.
-    /// It also fails while a cache or history with `require_majority` lacks its own majority.
+    /// It also fails while a history or an `Async` or `Sync` cache lacks the majority of its own nodes.
     pub majority: Check,
 }
 

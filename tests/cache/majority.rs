@@ -153,6 +153,32 @@ async fn a_crash_during_the_merge_loses_no_increment_of_the_returning_node() {
     }
 }
 
+// Catches: an owner that is replaced just after it was cut off, takes over unopposed, and wins the merge
+#[tokio::test(start_paused = true)]
+async fn the_majority_wins_a_split_that_begins_while_partitions_move() {
+    for (returning, alone, pause) in [(1, "a", 20), (0, "b", 40), (1, "c", 40), (2, "a", 60)] {
+        let first = Split::prepare(config().partitions(8), returning).await;
+        first.cut().await;
+        for (from, to) in [("a", "b"), ("b", "a"), ("a", "c"), ("c", "a"), ("b", "c"), ("c", "b")] {
+            first.network.delay(from, to, Duration::from_millis(19)..Duration::from_millis(20));
+        }
+        first.network.heal_all();
+        while !first.nodes[returning].health().majority.ok {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(Duration::from_millis(pause)).await;
+        let minority = first.all.iter().find(|cache| name(cache) == alone).unwrap().clone();
+        let split = Split { minority, majority: first.minority.clone(), ..first };
+        split.cut().await;
+        for key in split.held_by_minority(0..KEYS) {
+            split.minority.put(user(key, "alone")).await.unwrap();
+        }
+        fill(&split.majority, KEYS, "new").await;
+        heal(&split.network, &split.nodes, &split.all).await;
+        assert_eq!(count_readable(&split.majority, KEYS, "new").await, KEYS, "{alone} after {pause} ms");
+    }
+}
+
 // Catches: increments that vanish unreported, because both sides have counted to the same value
 #[tokio::test(start_paused = true)]
 async fn equal_counters_of_both_sides_are_reported_as_conflicts() {
@@ -374,19 +400,22 @@ async fn require_majority_loses_nothing_when_one_split_follows_another() {
     }
 }
 
-// Catches: a check that passes on a node whose cache refuses every call
+// Catches: a check that passes on a node whose cache refuses every call, or whose writes will lose
 #[tokio::test(start_paused = true)]
-async fn the_majority_check_fails_while_a_cache_lacks_the_majority_that_it_requires() {
-    let network = Network::new();
-    let nodes = cluster(&network, NAMES).await;
-    let all = open_all(&nodes[..2], &config().partitions(4).require_majority(true)).await;
-    split(&network, &nodes, &["a"], &["b", "c"]).await;
-    assert_eq!(all[1].put(user(0, "v")).await, Err(CacheError::NoQuorum { got: 1, need: 2 }));
-    let reason = Reason::CacheMinority { cache: "users".into(), present: 1, needed: 2 };
-    assert_eq!(nodes[1].health().majority.reasons, [reason]);
-    assert!(nodes[2].health().majority.ok);
-    heal(&network, &nodes, &all).await;
-    assert!(nodes.iter().all(|node| node.health().majority.ok));
+async fn the_majority_check_fails_while_a_cache_lacks_its_own_majority() {
+    for strict in [true, false] {
+        let network = Network::new();
+        let nodes = cluster(&network, NAMES).await;
+        let all = open_all(&nodes[..2], &config().partitions(4).require_majority(strict)).await;
+        split(&network, &nodes, &["a"], &["b", "c"]).await;
+        let refused = strict.then_some(CacheError::NoQuorum { got: 1, need: 2 });
+        assert_eq!(all[1].put(user(0, "v")).await.err(), refused);
+        let reason = Reason::CacheMinority { cache: "users".into(), present: 1, needed: 2 };
+        assert_eq!(nodes[1].health().majority.reasons, [reason]);
+        assert!(nodes[2].health().majority.ok);
+        heal(&network, &nodes, &all).await;
+        assert!(nodes.iter().all(|node| node.health().majority.ok));
+    }
 }
 
 // Catches: a drain after a crash that leaves the last node without a majority

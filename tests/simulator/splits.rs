@@ -251,6 +251,18 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.cluster.set_cut(|_, _| false);
         run.check_the_end()?;
     }
+    if !strict && nodes > 2 && policy == LossPolicy::Auto && seed % 3 == 2 {
+        // The split begins while the partitions move back to a node that has just returned.
+        let returning = run.majority[run.random.below(run.majority.len())];
+        run.cluster.set_cut(|a, b| (a == returning) != (b == returning));
+        run.wait(ms(1800))?;
+        run.cluster.set_cut(|_, _| false);
+        let time = run.random.between(1, 600);
+        run.wait(ms(time))?;
+        run.cut();
+        // Until it has reconnected, it is still the minority of the first split.
+        run.wait(ms(600))?;
+    }
     run.cut();
     let time = run.random.between(2500, 6500);
     run.traffic(ms(2500), true, true)?;

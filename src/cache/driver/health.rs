@@ -51,7 +51,8 @@ impl HostedCache {
     }
 
     pub(super) fn check_majority(&self) -> Option<Reason> {
-        let shards = self.config.require_majority.then(|| self.inspect_all(|node| node.shortfall()))?;
+        let merges = self.config.write_mode != WriteMode::Strong;
+        let shards = merges.then(|| self.inspect_all(|node| node.shortfall()))?;
         let (present, needed) = shards.into_iter().flatten().next()?;
         Some(Reason::CacheMinority { cache: self.name.to_string(), present, needed })
     }

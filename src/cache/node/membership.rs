@@ -13,7 +13,7 @@ use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::Capability;
 
-/// How long after a hold a lost peer renews it. The transports detect a crash sooner.
+/// How long after a hold a missing peer renews it. The transports detect a crash sooner.
 const RENEW_HOLDS_FOR: Duration = Duration::from_secs(15);
 
 impl CacheNode {
@@ -56,16 +56,6 @@ impl CacheNode {
         now.saturating_add(self.config.operation_timeout / 2)
     }
 
-    /// Renews the holds for the peers that have just returned, because the `lost` peer may not have merged them.
-    fn await_replicas_again(&mut self, lost: &Peer, now: Duration) {
-        let until = self.hold_deadline(now);
-        for (peer, arrival) in &mut self.members.returning {
-            if peer != lost && arrival.was_missing && now < arrival.until.saturating_add(RENEW_HOLDS_FOR) {
-                arrival.until = until;
-            }
-        }
-    }
-
     /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
     pub(super) fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.members.up.insert(peer.clone());
@@ -84,7 +74,6 @@ impl CacheNode {
     /// lost.
     pub(super) fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.members.up.remove(peer);
-        self.await_replicas_again(peer, now);
         self.briefings.forget(peer);
         self.clocks.remove(peer);
         self.uses.forget_peer(peer);
@@ -106,6 +95,12 @@ impl CacheNode {
         let absent = self.stable.absent().map(|(peer, _)| peer);
         let mut returning = self.members.returning.clone();
         returning.retain(|peer, _| self.peers.may_take_part(peer));
+        if self.stable.absence_count() != self.members.absence_count {
+            // The missing peer may have been a primary that had yet to merge them.
+            let is_recent =
+                |it: &&mut Arrival| it.was_missing && now < it.until.saturating_add(RENEW_HOLDS_FOR);
+            returning.values_mut().filter(is_recent).for_each(|it| it.until = self.hold_deadline(now));
+        }
         let reports_losses = self.support(Capability::CacheHeals).is_unanimous();
         let members = Members {
             live,

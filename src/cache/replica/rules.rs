@@ -82,6 +82,8 @@ mutations! {
         UnbriefedVoters in SPLITS,
         /// A counter that has restarted in an empty partition overrides the record from before the split.
         CountersStayRestarted in SPLITS,
+        /// A primary expects no rival in a former owner that was cut off as it was replaced.
+        FormerOwnersForgotten in SPLITS,
         /// A primary stores a loaded record although its key was written or deleted during the load.
         InvalidationIgnored in UPKEEP,
         /// A full partition purges tombstones although the other side of a split needs them.

@@ -4,7 +4,8 @@
 //! Both sides may begin epochs, and the later epoch survives. So only the majority takes large steps:
 //!
 //! * **A primary is *contested*** if another node may be continuing its partition: it has replaced a missing owner, or
-//!   is in a minority. Its epochs count up by one.
+//!   is in a minority. So it is if a former owner goes missing before it has learned that it was replaced. Its epochs
+//!   count up by one.
 //! * **It asks every member to adopt its config as a *witness*.** Its own view proves nothing, because a node that is
 //!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it skips [`STRIDE`]
 //!   epochs, which no minority catches up with. Until then it commits only if it knows that it is in a minority: the
@@ -18,6 +19,7 @@
 //! they must be a majority. Every takeover skips [`STRIDE`] epochs. Takeovers are then ordered like the terms of Raft:
 //! of two rival configs, the witnesses adopt only one.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::message::{ReplicaMessage, next_counter};
@@ -50,6 +52,8 @@ pub(super) struct Contest {
     pub(super) open: bool,
     /// The last value of [`Members::absence_count`](super::Members::absence_count).
     absence_count: Option<u64>,
+    /// The former owners that have not adopted a config without them. They would take over if they were cut off.
+    pub(super) uninformed: BTreeSet<Peer>,
     /// True while the primary accepts no operation, because a merge may be due.
     pub(super) holds: bool,
 }
@@ -109,12 +113,30 @@ impl Leading {
     }
 
     /// Returns the members that get a stream whether or not they are to hold a replica.
-    pub(super) fn witnesses<'a>(&self, ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> + use<'a> {
+    pub(super) fn witnesses<'a>(&'a self, ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> {
         let contested = self.contest.open;
         let all =
             (contested && ctx.members.minority.is_none()) || (ctx.config.require_majority && !self.effective);
         let arrived = returning(ctx).filter(move |(_, arrival)| contested || arrival.was_missing);
-        all.then_some(&ctx.members.live).into_iter().flatten().chain(arrived.map(|(peer, _)| peer))
+        let all = all.then_some(&ctx.members.live).into_iter().flatten();
+        all.chain(arrived.map(|(peer, _)| peer)).chain(&self.contest.uninformed)
+    }
+
+    /// Updates the uninformed former owners. Returns `true` if one of them has gone missing.
+    fn follow_former_owners(&mut self, ctx: Context<'_>) -> bool {
+        let (mut former, live) = (std::mem::take(&mut self.contest.uninformed), &ctx.members.live);
+        if !self.effective && !ctx.rules.breaks(Mutation::FormerOwnersForgotten) {
+            former.extend(self.config.before.iter().flatten().filter(|peer| live.contains(*peer)).cloned());
+        }
+        former.retain(|peer| {
+            !self.config.owners.contains(peer)
+                && !self.is_adopted_by(peer, ctx)
+                && !ctx.members.has_ended(peer)
+        });
+        let is_missing = !former.is_subset(live);
+        former.retain(|peer| live.contains(peer));
+        self.contest.uninformed = former;
+        is_missing
     }
 
     /// Returns `true` if a returning peer may have writes of another side, or has and is being merged.
@@ -151,11 +173,12 @@ impl Replica {
         // Under this policy the other side continues even the partitions of which it has no replica.
         let copied = seen.is_some_and(|seen| seen != members.absence_count)
             && ctx.config.loss_policy == LossPolicy::AnySide;
-        if took_over || copied || members.minority.is_some() {
+        let has_rival = leading.follow_former_owners(ctx) || copied;
+        if took_over || has_rival || members.minority.is_some() {
             leading.contest(ctx);
         }
         // Only a config that is adopted after the absence shows who is still here.
-        leading.renew |= copied && leading.contest.open;
+        leading.renew |= has_rival && leading.contest.open;
         let has_company = members.live.len() > 1 || !members.up.is_empty();
         leading.contest.open |= has_company && !leading.is_established(ctx);
         leading.contest.open &= members.all_rank_sides;

@@ -196,14 +196,14 @@ impl Replica {
             (stream.phase, stream.config_sent) = (Phase::AwaitingPosition, false);
         }
         let peers = followers().chain(leading.witnesses(ctx));
-        let mut peers: SmallVec<[&Peer; 8]> =
-            peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).collect();
+        let mut peers: SmallVec<[Peer; 8]> =
+            peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).cloned().collect();
         peers.sort_unstable();
         peers.dedup();
         let lives = |peer: &Peer| ctx.members.live.contains(peer) && ctx.rules.breaks(Mutation::OutOfOrder);
         let announced = &mut leading.announced;
         leading.streams.retain(|peer, _| {
-            let kept = peers.contains(&peer) || lives(peer);
+            let kept = peers.contains(peer) || lives(peer);
             if !kept {
                 // The peer may have built a replica since its last `Announce`. Announce again once the owners
                 // are settled, so that it asks to be released.
@@ -211,8 +211,7 @@ impl Replica {
             }
             kept
         });
-        let new: Vec<Peer> =
-            peers.into_iter().filter(|peer| !leading.streams.contains_key(*peer)).cloned().collect();
+        let new: Vec<Peer> = peers.into_iter().filter(|peer| !leading.streams.contains_key(peer)).collect();
         for peer in new {
             self.last_stream_id += 1;
             leading.streams.insert(peer, Stream::new(self.last_stream_id));
@@ -275,6 +274,9 @@ impl Replica {
                 } else if !leading.config.followers(leading.effective, &self.wanted).any(|peer| peer == from)
                 {
                     (stream.phase, stream.whole) = (Phase::Witness, false);
+                    if whole && leading.settled {
+                        self.send(from, Lane::Bulk, ReplicaMessage::Release { epoch: epoch.clone() });
+                    }
                 } else {
                     let applied = header.applied.filter(|_| whole);
                     stream.phase = Phase::Open;
