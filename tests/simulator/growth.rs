@@ -625,22 +625,17 @@ fn broadcast(c: &mut Cluster, caller: usize, name: &Group, holders: usize) {
     );
 }
 
-/// Returns the total size of the digests between all pairs of nodes. A digest holds a bucket count and, for
-/// each non-empty bucket, its index, its number of groups and the XOR of their hashes.
+/// Returns the total size of the unchanged digests between all pairs of nodes. Each holds a bucket count and, unless it
+/// is empty, one bucket: an index, a count of 0 and the XOR of all hashes.
 fn digests_len(names: &[Group], n: usize, ring: &Ring) -> usize {
-    let mut buckets: HashMap<(usize, usize, u8), (u64, u64)> = HashMap::new();
+    let mut sums: HashMap<(usize, usize), u64> = HashMap::new();
     for (number, name) in names.iter().enumerate() {
         let (source, router) = (number % n, place_of_node(ring.router_for(name).unwrap()));
         if router != source {
-            let hash = xxh3_64(name.as_bytes());
-            let (count, sum) = buckets.entry((source, router, (hash >> 56) as u8)).or_default();
-            (*count, *sum) = (*count + 1, *sum ^ hash);
+            *sums.entry((source, router)).or_default() ^= xxh3_64(name.as_bytes());
         }
     }
-    let mut lengths = vec![0; n * n];
-    buckets.keys().for_each(|(source, router, _)| lengths[source * n + router] += 1);
-    let heads = lengths.iter().map(|length| varint_len(*length)).sum::<usize>() - n;
-    heads + buckets.values().map(|(count, sum)| 1 + varint_len(*count) + varint_len(*sum)).sum::<usize>()
+    n * (n - 1) + sums.values().map(|sum| 2 + varint_len(*sum)).sum::<usize>()
 }
 
 fn heartbeats(c: &mut Cluster, n: usize, names: &[Group]) {
@@ -651,6 +646,9 @@ fn heartbeats(c: &mut Cluster, n: usize, names: &[Group]) {
     let expected = messages as f64 * each;
     // If heartbeats rotate among the peers, one interval carries only a sample of the digests.
     let tolerance = if messages == n * (n - 1) { 0.5 } else { expected * 0.03 };
+    // The first rotation through the peers carries the digests that have changed.
+    (0..(n - 1).div_ceil(c.settings.beat_peers)).for_each(|_| c.pass(c.settings.heartbeat_interval));
+    c.take();
     for _ in 0..2 {
         c.pass(c.settings.heartbeat_interval);
         let counts = c.take();
