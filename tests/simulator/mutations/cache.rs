@@ -16,17 +16,17 @@ const RUNS: u64 = sized(40, 2_000);
 const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::BlindExecution, 16),
     (Mutation::PutsOnly, 1),
-    (Mutation::OutOfOrder, 24),
+    (Mutation::OutOfOrder, 7),
     (Mutation::QuorumCountsSilence, 7),
     (Mutation::TombstoneDroppedEarly, 1),
     (Mutation::ServeBeforeActive, 3),
     (Mutation::AckBeforeMajority, 10),
     (Mutation::BirthUnasked, 3),
-    (Mutation::CopyNotOffered, 4),
+    (Mutation::CopyNotOffered, 9),
     (Mutation::OneCopyIsQuorum, 160),
     (Mutation::TokenIgnored, 1),
-    (Mutation::HandOverUnflushed, 79),
-    (Mutation::AnswersForgotten, 15),
+    (Mutation::HandOverUnflushed, 376),
+    (Mutation::AnswersForgotten, 16),
     (Mutation::OwnersDroppedEarly, 3),
     (Mutation::MinCopiesForgotten, 26),
     (Mutation::ExpectedIgnored, 42),
@@ -66,6 +66,7 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::MinorityPurges, 7),
     (Mutation::UnbriefedVoters, 354),
     (Mutation::CountersStayRestarted, 139),
+    (Mutation::FormerOwnersForgotten, 11),
 ];
 
 #[test]
