@@ -125,12 +125,13 @@ impl<'a> Planner<'a> {
         }
         let (clear_age, mut cleared) = (self.clear_age(&head), Vec::new());
         for found in self.messages(&all, retention) {
-            if clear_age.is_some_and(|age| found.age >= age) && !head.extent.contains(found.mark) {
-                cleared.push(found.key);
-            } else if found.stored.is_removed() {
-                // The record of its removal may have been evicted.
+            let is_cleared =
+                clear_age.is_some_and(|age| found.age >= age) && !head.extent.contains(found.mark);
+            // Its publisher may have repeated it after the clear, and the record of a removal may have been evicted.
+            if is_cleared || found.stored.is_removed() {
                 targets.insert(found.mark, found.stored.origin.0.as_ref(), found.age);
             }
+            cleared.extend(is_cleared.then_some(found.key));
         }
         if !self.rules.breaks(MergeMutation::IgnoreRemovals) {
             self.erase(&mut head, &all, targets, retention);
