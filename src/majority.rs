@@ -15,11 +15,15 @@
 //!   side of a split therefore cannot turn it into a majority.
 //! * The *voters* are the nodes of the stable view that are present or absent. One that has ended counts for neither
 //!   side. Two disjoint sets of voters are never both a majority.
+//! * A minority counts no restart while another absent peer may be running. The two may have been the majority, and the
+//!   restarted one has forgotten that.
 //! * While a new view awaits agreement, a majority is needed of that view too, because other nodes may have made it
 //!   their stable one. This is the joint consensus of Raft.
-//! * Where writes depend on the majority, giving a peer up takes two steps. A member first *nominates* it, and from then
-//!   on also needs a majority of the view without it. It gives the peer up once all members have nominated it. Otherwise
-//!   the lowest name could win a tie in the smaller view, while the others and the returning peer form the old majority.
+//! * Giving a peer up takes two steps. A member first *nominates* it, and from then on also needs a majority of the view
+//!   without it. It gives the peer up once all members have nominated it. Otherwise the lowest name could win a tie in
+//!   the smaller view, while the others and the returning peer form the old majority.
+//! * The member with the lowest name nominates first, and the others follow its message. If it has been cut off
+//!   unnoticed, they have promised nothing, and can be the majority with the returning peer.
 //!
 //! A node that joins has not seen the departures, so its peers send it their [`Departures`].
 
@@ -34,6 +38,8 @@ use crate::types::{NodeId, Peer};
 const MAX_REMEMBERED: usize = 1024;
 /// The longest time by which a disagreement about the view postpones giving a peer up, before it is checked again.
 const DISPUTE_DELAY: Duration = Duration::from_secs(1);
+/// How long a minority waits for the absent nodes that may still be running.
+const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
 
 /// The reason for which nothing waits for a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,22 +63,27 @@ pub(crate) struct Departures {
 
 /// The nodes among which a majority is counted: those of the stable view, and those of the views that may follow it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Voters(Vec<BTreeSet<NodeId>>);
+pub(crate) struct Voters {
+    views: Vec<BTreeSet<NodeId>>,
+    /// The names of the absent peers. A later incarnation does not vote in their place.
+    absent: BTreeSet<NodeId>,
+}
 
 impl Voters {
     pub(crate) fn len(&self) -> usize {
-        self.0.first().map_or(0, BTreeSet::len)
+        self.views.first().map_or(0, BTreeSet::len)
     }
 
     /// Unless the nodes that `chosen` selects are a majority, returns their number and the number that would be one.
     /// Half suffice if they include the lowest name.
     pub(crate) fn shortfall(&self, chosen: impl Fn(&NodeId) -> bool) -> Option<(usize, usize)> {
+        let chosen = |name: &NodeId| chosen(name) && !self.absent.contains(name);
         let count = |voters: &BTreeSet<NodeId>| {
-            let wins_ties = voters.first().is_none_or(&chosen);
+            let wins_ties = voters.first().is_none_or(chosen);
             let needed = if wins_ties { voters.len().div_ceil(2) } else { voters.len() / 2 + 1 };
             (voters.iter().filter(|name| chosen(name)).count(), needed)
         };
-        self.0.iter().map(count).find(|(got, needed)| got < needed)
+        self.views.iter().map(count).find(|(got, needed)| got < needed)
     }
 }
 
@@ -88,6 +99,8 @@ pub(crate) struct Side {
     pub(crate) minority: Option<(usize, usize)>,
     /// The absent nodes. A minority that has started alone knows none.
     pub(crate) absent: Vec<Peer>,
+    /// The former peers whose process has certainly ended.
+    pub(crate) dead: Vec<Peer>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +108,8 @@ struct Absence {
     since: Duration,
     /// When to consider giving the peer up.
     due: Duration,
+    /// True once the member with the lowest name has had its turn to nominate the peer.
+    deferred: bool,
 }
 
 /// See the [module documentation](self). Methods are getters, inputs (`handle_*`) and commands.
@@ -116,6 +131,8 @@ pub(crate) struct StableView {
     shrunk: BTreeSet<NodeId>,
     /// The number of members before the first absence. A peer's stable view can be smaller.
     former_len: usize,
+    /// The peers whose process has certainly ended. `None` if a majority must never be presumed dead.
+    dead: Option<Vec<Peer>>,
     /// Oldest first.
     gone: VecDeque<(Peer, Fate)>,
     /// True while the nodes in the view do not agree on it.
@@ -159,10 +176,14 @@ impl StableView {
     }
 
     fn voters_without(&self, ended: impl Fn(&NodeId) -> bool) -> Voters {
-        let away: BTreeSet<&NodeId> = self.absent.keys().map(|peer| &peer.node).collect();
-        let counts = |name: &&NodeId| (self.view.contains_key(*name) || away.contains(name)) && !ended(name);
+        let absent: BTreeSet<NodeId> = self.absent.keys().map(|peer| peer.node.clone()).collect();
+        let counts =
+            |name: &&NodeId| (self.view.contains_key(*name) || absent.contains(*name)) && !ended(name);
         let views = [&self.stable, &self.proposed, &self.shrunk].into_iter().chain(&self.promised);
-        Voters(views.map(|names| names.iter().filter(counts).cloned().collect()).collect())
+        let views = views.map(|names| names.iter().filter(counts).cloned().collect()).collect();
+        // A peer that returns is in the view before it is a member.
+        let is_back = |name: &NodeId| self.view.get(name).is_some_and(|peer| self.absent.contains_key(peer));
+        Voters { views, absent: absent.iter().filter(|name| !is_back(name)).cloned().collect() }
     }
 
     /// Outside the majority, returns the number of voters in the view and the number that a majority needs.
@@ -190,9 +211,23 @@ impl StableView {
         self.was_agreed
     }
 
-    /// Returns `true` if new nodes have made up for the absent ones.
-    pub(crate) fn is_replenished(&self) -> bool {
-        self.members.len() >= self.voters().len().max(self.former_len)
+    /// Returns `true` if a minority may give the absent nodes up, because other nodes have made up for them.
+    pub(crate) fn is_replaced(&self, now: Duration) -> bool {
+        self.members.len() >= self.voters().len().max(self.former_len) && self.are_absent_gone(now)
+    }
+
+    /// Returns `true` if the absent peers cannot be the majority of a split: each has restarted, is dead, or has been away
+    /// for very long.
+    fn are_absent_gone(&self, now: Duration) -> bool {
+        self.absent().all(|(peer, since)| {
+            let is_presumed_dead =
+                |dead: &Vec<Peer>| dead.contains(peer) || now >= since.saturating_add(PRESUMED_DEAD_AFTER);
+            self.has_restarted(peer) || self.dead.as_ref().is_some_and(is_presumed_dead)
+        })
+    }
+
+    fn has_restarted(&self, peer: &Peer) -> bool {
+        self.view.get(&peer.node).is_some_and(|now| now.incarnation > peer.incarnation)
     }
 
     /// Returns what to tell the peer `to`: the absent peers, the gone peers that still matter, and whether it has been
@@ -209,6 +244,18 @@ impl StableView {
             given_up: given_up.chain(self.nominated.keys().cloned()).collect(),
         };
         (departures != Departures::default()).then_some(departures)
+    }
+
+    /// Returns the fates of the peers that `theirs` nominates and that are gone already. Their sender would otherwise
+    /// wait for this node's nomination. The answer nominates nothing, so it gets none.
+    pub(crate) fn answer(&self, theirs: &Departures) -> Option<Departures> {
+        let (absent, given_up): (BTreeSet<&Peer>, BTreeSet<&Peer>) =
+            (theirs.absent.iter().collect(), theirs.given_up.iter().collect());
+        let is_nominee = |peer: &&Peer| absent.contains(peer) && given_up.contains(peer);
+        let gone = |fate| self.with_fate(fate).filter(is_nominee).cloned().collect();
+        let answer =
+            Departures { ended: gone(Fate::Ended), given_up: gone(Fate::GivenUp), ..Departures::default() };
+        (answer != Departures::default()).then_some(answer)
     }
 
     /// Returns `true` for a node that may not have seen the absences begin.
@@ -235,6 +282,11 @@ impl StableView {
     /// Records whether the nodes agree on the view that is passed to [`StableView::handle_members`] next.
     pub(crate) fn handle_agreement(&mut self, agreed: bool, joined_in_dispute: bool) {
         (self.disputed, self.joined_in_dispute) = (!agreed, joined_in_dispute);
+    }
+
+    /// Records the peers whose process has certainly ended. Without this input, only a restart shows that.
+    pub(crate) fn handle_deaths(&mut self, dead: Vec<Peer>) {
+        self.dead = Some(dead);
     }
 
     /// Records whether all members have confirmed those that are passed to [`StableView::handle_members`] next.
@@ -267,10 +319,9 @@ impl StableView {
             self.gone.retain(|(gone, fate)| gone != peer || *fate == Fate::Ended);
             self.add_absent(peer, now);
         }
-        let has_restarted =
-            |peer: &&Peer| self.view.get(&peer.node).is_some_and(|now| now.incarnation > peer.incarnation);
-        let waited_for = self.absent.keys().chain(self.with_fate(Fate::GivenUp));
-        let restarted: Vec<Peer> = waited_for.filter(has_restarted).cloned().collect();
+        let counts_restarts = self.has_majority() || self.are_absent_gone(now);
+        let waited_for = self.absent.keys().filter(|_| counts_restarts).chain(self.with_fate(Fate::GivenUp));
+        let restarted: Vec<Peer> = waited_for.filter(|peer| self.has_restarted(peer)).cloned().collect();
         restarted.iter().for_each(|peer| self.record(peer, Fate::Ended));
         if was_minority && self.has_majority() {
             // The split is healing, and the other absent peers are about to return too.
@@ -327,10 +378,14 @@ impl StableView {
         self.nominated.len() > before
     }
 
-    /// Like [`StableView::handle_timeout`], but only nominates. Returns `true` if the others must be told.
-    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches nominate"))]
-    pub(crate) fn nominate_overdue(&mut self, may: impl Fn(&Peer) -> bool, now: Duration) -> bool {
-        let overdue = self.take_overdue(may, now);
+    /// Like [`StableView::handle_timeout`], but only nominates, and a timeout later unless `me` has the lowest name.
+    /// Returns `true` if the others must be told.
+    pub(crate) fn nominate_overdue(&mut self, me: &Peer, may: impl Fn(&Peer) -> bool, now: Duration) -> bool {
+        let is_first = self.members.iter().all(|peer| me.node <= peer.node);
+        let mut overdue = self.take_overdue(may, now);
+        overdue.retain(|peer| {
+            self.absent.get_mut(peer).is_some_and(|it| std::mem::replace(&mut it.deferred, true) || is_first)
+        });
         overdue.iter().for_each(|peer| self.nominate(peer));
         !overdue.is_empty()
     }
@@ -347,7 +402,6 @@ impl StableView {
     }
 
     /// Gives up the absent peers that all members have nominated, and returns them.
-    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches nominate"))]
     pub(crate) fn give_up_nominated(&mut self, me: &Peer) -> Vec<Peer> {
         let is_unanimous =
             |others: &BTreeSet<Peer>| self.members.iter().all(|it| it == me || others.contains(it));
@@ -359,7 +413,7 @@ impl StableView {
     }
 
     /// Gives up the peers whose grace period is over and that `may` selects, and returns them. The others get another
-    /// grace period.
+    /// grace period. This is for a minority, and beside releases that cannot nominate.
     pub(crate) fn handle_timeout(&mut self, may: impl Fn(&Peer) -> bool, now: Duration) -> Vec<Peer> {
         let overdue = self.take_overdue(may, now);
         overdue.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
@@ -388,7 +442,8 @@ impl StableView {
         let known = self.absent.contains_key(peer) || self.gone.iter().any(|(gone, _)| gone == peer);
         let new = !known && self.absent.len() < MAX_REMEMBERED;
         if new {
-            self.absent.insert(peer.clone(), Absence { since: now, due: now.saturating_add(self.grace) });
+            let due = now.saturating_add(self.grace);
+            self.absent.insert(peer.clone(), Absence { since: now, due, deferred: false });
             self.absence_count += 1;
         }
         new
@@ -442,11 +497,26 @@ mod tests {
     #[test]
     fn the_majority_is_that_of_the_stable_view() {
         assert!(after(&["a b c d e", "c d e"]).has_majority());
-        assert!(after(&["a b c d e", "d e", "c2 d e"]).has_majority());
+        assert!(after(&["a b c d e", "d e", "c d e"]).has_majority());
         assert!(!after(&["a b c d e", "a b c d", "a b c", "a b"]).has_majority());
         assert!(!after(&["a b c", "a", "a x y z"]).has_majority());
         assert!(!after(&["a b c", "a b c x y?", "c x y"]).has_majority(), "a and b never saw x and y");
         assert!(!after(&["b c", "a b c?", "b"]).has_majority(), "a and c may have agreed on the view");
+    }
+
+    // Catches: a node that has forgotten its part in the majority, and makes the minority another one.
+    #[test]
+    fn a_minority_counts_a_restart_only_if_the_other_absent_peers_are_gone() {
+        assert!(after(&["a b c d e", "a b c", "a b c d2", "b c d2"]).has_majority());
+        assert!(after(&["a b c", "a", "a c2", "a b2 c2"]).has_majority());
+        let mut stable = after(&["a b c", "a", "a c2"]);
+        let mut restarted = after(&["a c2"]);
+        let departures = stable.departures(&peer("c2"), |_| true).unwrap();
+        restarted.handle_departures(&peer("c2"), &peer("a"), departures, Duration::ZERO);
+        assert!(!stable.has_majority() && !restarted.has_majority());
+        stable.handle_deaths(vec![peer("b")]);
+        stable.handle_members(&peers("a c2"), &peers("a c2"), Duration::ZERO);
+        assert!(stable.has_majority());
     }
 
     #[test]
@@ -484,6 +554,20 @@ mod tests {
             stable.handle_members(&peers("a d"), &peers("a d"), Duration::ZERO);
             assert!(!stable.has_majority(), "b and c are a majority without d");
         }
+    }
+
+    // Catches: a nomination that waits for ever, because only one member has heard the goodbye.
+    #[test]
+    fn a_member_that_knows_the_fate_of_a_nominee_answers_with_it() {
+        let (mut of_a, mut of_b) = (after(&["a b c", "a b"]), after(&["a b c", "a b"]));
+        of_a.record(&peer("c"), Fate::Ended);
+        let nominates =
+            |stable: &mut StableView| stable.nominate_overdue(&peer("b"), |_| true, Duration::ZERO);
+        assert_eq!((nominates(&mut of_b), nominates(&mut of_b)), (false, true), "a has the first turn");
+        let answer = of_a.answer(&of_b.departures(&peer("a"), |_| false).unwrap()).unwrap();
+        assert_eq!(of_b.answer(&answer), None);
+        of_b.handle_departures(&peer("b"), &peer("a"), answer, Duration::ZERO);
+        assert_eq!(of_b.absent().count(), 0);
     }
 
     // Catches: a newcomer that takes the minority which it joined for the whole cluster.

@@ -219,6 +219,10 @@ impl Gaps {
         self.absent.contains_key(peer)
     }
 
+    pub(crate) fn dead_peers(&self) -> Vec<Peer> {
+        self.absent.keys().filter(|peer| self.is_dead(peer)).cloned().collect()
+    }
+
     pub(crate) fn is_dead(&self, peer: &Peer) -> bool {
         self.absent.get(peer).is_some_and(|absent| absent.stage == Stage::Dead)
     }

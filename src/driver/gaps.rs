@@ -61,8 +61,13 @@ impl GapTracker {
     }
 
     /// Returns true if the process of an absent peer has certainly ended.
+    #[cfg(feature = "cache")]
     pub(super) fn is_dead(&self, peer: &Peer) -> bool {
         self.core.lock().is_dead(peer)
+    }
+
+    pub(super) fn dead_peers(&self) -> Vec<Peer> {
+        self.core.lock().dead_peers()
     }
 
     pub(super) fn has_vanished(&self, peer: &Peer) -> bool {

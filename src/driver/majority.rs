@@ -21,9 +21,6 @@ use crate::types::Peer;
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capability;
 
-/// How long a minority whose absent nodes have been replaced waits for those that may still be running.
-const REPLACED_AFTER: Duration = Duration::from_secs(3600);
-
 /// The scope's stable view, with flags that keep its lock off the path of a join.
 pub(super) struct Majority {
     stable: Mutex<StableView>,
@@ -98,7 +95,8 @@ impl Driver {
             other => (other.map(|_| (1, 2)), Vec::new()),
         };
         let (disputed, joined_in_dispute) = (!stable.is_agreed(), self.is_past_waiting());
-        (published, crate::majority::Side { disputed, joined_in_dispute, minority, absent })
+        let dead = self.gaps.dead_peers();
+        (published, crate::majority::Side { disputed, joined_in_dispute, minority, absent, dead })
     }
 
     /// Gives the stable view the current view, and returns that.
@@ -110,6 +108,7 @@ impl Driver {
         stable.with_fate(Fate::Ended).for_each(|peer| _ = members.remove(peer));
         let (agreed, is_past_waiting) = (self.status_of(&published) == Status::Ready, self.is_past_waiting());
         stable.handle_agreement(agreed, is_past_waiting);
+        stable.handle_deaths(self.gaps.dead_peers());
         stable.handle_members(&view, &members, self.now());
         if view.len() > 1 {
             self.majority.started_alone.store(false, Ordering::Release);
@@ -172,11 +171,18 @@ impl Driver {
                 .for_each(|session| self.share_departures(session, &[]));
         }
         if self.majority.stable.lock().next_wake().is_some_and(|due| due <= now) {
+            let lacks_nominations = |session: &Arc<Session>| {
+                session.capabilities().is_some_and(|theirs| !theirs.has(Capability::CacheSplits))
+            };
+            let all_nominate = !self.sessions().iter().any(lacks_nominations);
             self.give_up(|stable| {
-                let is_gone = |(peer, since)| self.gaps.is_dead(peer) || now >= since + REPLACED_AFTER;
-                let replaced = stable.is_replenished() && stable.absent().all(is_gone);
-                let may = stable.is_agreed() && (stable.has_majority() || replaced);
-                stable.handle_timeout(|_| may, now)
+                let (is_agreed, has_majority) = (stable.is_agreed(), stable.has_majority());
+                if has_majority && all_nominate {
+                    let has_nominated = stable.nominate_overdue(self.node.me(), |_| is_agreed, now);
+                    return (has_nominated, stable.give_up_nominated(self.node.me()));
+                }
+                let replaced = stable.is_replaced(now);
+                (false, stable.handle_timeout(|_| is_agreed && (has_majority || replaced), now))
             });
         }
     }
@@ -184,23 +190,28 @@ impl Driver {
     /// Makes this side the majority, in the scope and in every cache.
     pub(crate) fn accept_loss(self: &Arc<Self>) {
         self.majority.started_alone.store(false, Ordering::Release);
-        self.give_up(StableView::give_up_absent);
+        self.give_up(|stable| (false, stable.give_up_absent()));
         self.extensions().for_each(|extension| extension.accept_loss(self));
     }
 
-    fn give_up(self: &Arc<Self>, choose: impl FnOnce(&mut StableView) -> Vec<Peer>) {
-        let mut given_up = Vec::new();
-        self.update_majority(|stable| given_up = choose(stable));
-        for session in self.sessions().iter().filter(|_| !given_up.is_empty()) {
+    /// Applies an input that returns whether it has nominated a peer, and those that it has given up. Tells the others.
+    fn give_up(self: &Arc<Self>, input: impl FnOnce(&mut StableView) -> (bool, Vec<Peer>)) {
+        let (mut has_nominated, mut given_up) = (false, Vec::new());
+        self.update_majority(|stable| (has_nominated, given_up) = input(stable));
+        for session in self.sessions().iter().filter(|_| has_nominated || !given_up.is_empty()) {
             self.share_departures(session, &given_up);
         }
     }
 
     /// Tells a peer of the absent nodes, and of those that have just been `given_up`.
     pub(super) fn share_departures(self: &Arc<Self>, session: &Arc<Session>, given_up: &[Peer]) {
-        let understood = session.capabilities().is_some_and(|theirs| theirs.has(Capability::CacheSplits));
         let departures =
             self.majority.stable.lock().departures(&session.peer, |peer| given_up.contains(peer));
+        self.send_departures(session, departures);
+    }
+
+    fn send_departures(self: &Arc<Self>, session: &Arc<Session>, departures: Option<Departures>) {
+        let understood = session.capabilities().is_some_and(|theirs| theirs.has(Capability::CacheSplits));
         let Some(Ok(request)) = departures.filter(|_| understood).as_ref().map(postcard::to_allocvec) else {
             return;
         };
@@ -214,10 +225,19 @@ impl Driver {
         });
     }
 
-    pub(super) fn serve_departures(&self, from: &Peer, request: &Bytes) -> Result<Bytes, Declined> {
+    pub(super) fn serve_departures(
+        self: &Arc<Self>,
+        from: &Peer,
+        request: &Bytes,
+    ) -> Result<Bytes, Declined> {
         let departures: Departures = postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        self.update_majority(|stable| {
-            _ = stable.handle_departures(self.node.me(), from, departures, self.now())
+        let answer = self.majority.stable.lock().answer(&departures);
+        if let Some(session) = self.session(from) {
+            self.send_departures(&session, answer);
+        }
+        self.give_up(|stable| {
+            let has_nominated = stable.handle_departures(self.node.me(), from, departures, self.now());
+            (has_nominated, stable.give_up_nominated(self.node.me()))
         });
         Ok(Bytes::new())
     }

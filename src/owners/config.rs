@@ -79,7 +79,7 @@ impl ServiceConfig {
         Self { minority_grace, ..self }
     }
 
-    /// Forbids the takeover after `minority_grace`. The survivors of crashes then own nothing until enough nodes have
+    /// Forbids the takeover after `minority_grace`. The survivors of crashes then own nothing until the others have
     /// restarted, or until [`Muster::accept_loss`](crate::Muster::accept_loss).
     ///
     /// Default: `false`.

@@ -212,7 +212,7 @@ impl Roster {
         let is_due = self.stable.next_wake().is_some_and(|due| due <= now);
         if is_due {
             let may = self.stable.has_majority() && self.stable.is_agreed();
-            self.stable.nominate_overdue(|_| may, now);
+            self.stable.nominate_overdue(&self.me, |_| may, now);
             self.stable.give_up_nominated(&self.me);
         }
         if is_due || !ended.is_empty() || (&links, complete) != (&self.links, self.complete) {

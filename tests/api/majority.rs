@@ -86,6 +86,28 @@ async fn shutdowns_and_crashes_one_at_a_time_keep_the_majority() {
     assert!(c.health().majority.ok && majority_events(&mut events).is_empty());
 }
 
+// Catches: a node that drops an absent peer while it is itself cut off unnoticed, and the peer returns to the other side
+#[tokio::test(start_paused = true)]
+async fn a_second_split_while_a_node_is_dropped_leaves_one_majority() {
+    let mut winners = Vec::new();
+    for seconds in (18..34).step_by(2) {
+        let network = Network::new();
+        let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+        network.cut("a", "c");
+        network.cut("b", "c");
+        sleep(Duration::from_secs(seconds)).await;
+        network.cut_one_way("a", "b");
+        network.cut_one_way("b", "a");
+        network.heal("b", "c");
+        sleep(MINUTE).await;
+        let [of_a, of_b, of_c] = [a, b, c].map(|node| node.health().majority.ok);
+        assert!(of_a != of_b && of_b == of_c, "after {seconds} s: {of_a}, {of_b}, {of_c}");
+        winners.push(if of_a { "a" } else { "b" });
+    }
+    winners.dedup();
+    assert_eq!(winners, ["b", "a"], "a wins the tie once c has been dropped");
+}
+
 // Catches: presuming a node dead that a peer still reaches, so that receipts omit it and new members are not told
 #[tokio::test(start_paused = true)]
 async fn a_node_behind_a_broken_link_is_named_until_the_others_lose_it_too() {

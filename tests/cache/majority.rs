@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, Record, Table, Term};
+use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, LossPolicy, Record, Table, Term};
 use muster_router::transport::memory::Network;
 use muster_router::{Muster, Reason, record};
 use tokio::time::{Instant, sleep};
@@ -176,6 +176,62 @@ async fn the_majority_wins_a_split_that_begins_while_partitions_move() {
         fill(&split.majority, KEYS, "new").await;
         heal(&split.network, &split.nodes, &split.all).await;
         assert_eq!(count_readable(&split.majority, KEYS, "new").await, KEYS, "{alone} after {pause} ms");
+    }
+}
+
+// Catches: a minority that takes new nodes for replacements of the absent ones, and outranks the majority
+#[tokio::test(start_paused = true)]
+async fn new_nodes_do_not_make_a_minority_win() {
+    for cut_off in 0..3 {
+        let config = config().partitions(8).replicas(3).loss_policy(LossPolicy::AnySide);
+        let mut split = Split::prepare(config.clone(), cut_off).await;
+        split.cut().await;
+        for new in ["x", "y"] {
+            NAMES.iter().filter(|it| **it != NAMES[cut_off]).for_each(|other| split.network.cut(new, other));
+            let node = start(&split.network, new).await;
+            split.all.push(node.cache(config.clone()).await.unwrap());
+            split.nodes.push(node);
+        }
+        sleep(Duration::from_secs(45)).await;
+        fill(&split.minority, KEYS, "alone").await;
+        fill(&split.majority, KEYS, "new").await;
+        heal(&split.network, &split.nodes, &split.all).await;
+        assert_eq!(
+            count_readable(&split.majority, KEYS, "new").await,
+            KEYS,
+            "{} was cut off",
+            NAMES[cut_off]
+        );
+    }
+}
+
+// Catches: a node that restarts on the minority's side and gives it the majority, with replicas from before the split
+#[tokio::test(start_paused = true)]
+async fn a_restart_across_the_split_does_not_make_a_minority_win() {
+    for (cut_off, seconds, is_strict) in [(0, 5, true), (1, 40, true), (2, 5, false), (0, 40, false)] {
+        let config = config().partitions(8).require_majority(is_strict);
+        let mut split = Split::prepare(config.clone(), cut_off).await;
+        split.cut().await;
+        sleep(Duration::from_secs(seconds)).await;
+        fill(&split.majority, KEYS, "new").await;
+        let (stays, moves) = ((cut_off + 1) % 3, (cut_off + 2) % 3);
+        split.network.crash(NAMES[moves]);
+        split.network.cut(NAMES[moves], NAMES[stays]);
+        split.network.heal(NAMES[moves], NAMES[cut_off]);
+        split.nodes[moves] = start(&split.network, NAMES[moves]).await;
+        split.all[moves] = split.nodes[moves].cache(config).await.unwrap();
+        sleep(Duration::from_secs(45)).await;
+        assert!(!split.nodes[cut_off].health().majority.ok && !split.nodes[moves].health().majority.ok);
+        let puts = (0..KEYS).map(|key| split.minority.put(user(key, "alone")));
+        let accepted = futures_util::future::join_all(puts).await.iter().flatten().count();
+        assert_eq!(accepted == 0, is_strict);
+        heal(&split.network, &split.nodes, &split.all).await;
+        assert_eq!(
+            count_readable(&split.majority, KEYS, "new").await,
+            KEYS,
+            "{} was cut off",
+            NAMES[cut_off]
+        );
     }
 }
 

@@ -14,6 +14,8 @@ mod hazards;
 mod history;
 #[cfg(feature = "consensus")]
 mod linearizable;
+#[cfg(feature = "cache")]
+mod majorities;
 mod model;
 mod mutations;
 #[cfg(feature = "cache")]

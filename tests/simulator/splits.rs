@@ -173,6 +173,7 @@ impl Run {
 
 /// Runs one split and its heal. Returns the number of acknowledged increments.
 pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
+    crate::majorities::run(seed, rules)?;
     let mut random = Random::new(seed);
     let nodes = [2, 3, 3, 3, 4, 5][random.below(6)];
     let strict = seed.is_multiple_of(3);
@@ -243,7 +244,7 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.cluster.set_cut(|_, _| false);
         run.check_the_end()?;
     }
-    if !strict && nodes == 3 && policy == LossPolicy::Auto && seed % 3 == 1 {
+    if !strict && nodes == 3 && seed % 3 == 1 {
         // Both ends of one broken link see a majority.
         let spared = run.random.below(nodes);
         run.cluster.set_cut(|a, b| a != spared && b != spared);
@@ -340,6 +341,12 @@ fn the_majority_loses_nothing_and_reads_nothing_stale() {
 #[test]
 fn a_split_while_a_voter_is_given_up_leaves_one_majority() {
     assert!(run(1_798_330_743, Rules::all()).is_ok());
+}
+
+// Catches: the same with default settings, where both sides then continue as the majority.
+#[test]
+fn a_voter_is_not_given_up_by_a_node_that_is_cut_off_unnoticed() {
+    assert!(run(1_798_433_753, Rules::all()).is_ok());
 }
 
 // Catches: a node that was given up, and votes as soon as it returns.

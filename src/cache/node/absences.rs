@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::{CacheNode, Message};
 use crate::cache::config::LossPolicy;
+use crate::cache::replica::Mutation;
 use crate::majority::{Departures, Fate};
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
@@ -19,9 +20,10 @@ impl CacheNode {
         self.stable.absent().any(|(peer, _)| !self.members.given_up.contains(peer))
     }
 
-    /// Outside the majority, returns the number of voters in the view and the number that a majority needs.
+    /// If a participant on this side is outside the majority, returns the number of voters in its view and the number
+    /// that it needs. The writes to its partitions may lose, whichever node they come from.
     pub(crate) fn shortfall(&self) -> Option<(usize, usize)> {
-        self.members.outside
+        self.members.outside.or_else(|| self.briefings.shortfall())
     }
 
     /// Returns `true` if the cache requires a majority, and the nodes that stay would lose it without this one. That
@@ -44,8 +46,16 @@ impl CacheNode {
         let is_overdue = |since: Duration| {
             policy == LossPolicy::AnySide && since.saturating_add(self.config.loss_grace) <= now
         };
-        let overdue = self.stable.absent().filter(|(_, since)| is_overdue(*since)).map(|(peer, _)| peer);
-        self.stable.with_fate(Fate::GivenUp).chain(overdue).cloned().collect()
+        let overdue =
+            self.stable.absent().filter(|(peer, since)| is_overdue(*since) && self.do_all_miss(peer));
+        self.stable.with_fate(Fate::GivenUp).chain(overdue.map(|(peer, _)| peer)).cloned().collect()
+    }
+
+    /// Returns `true` if no participant reaches the `absent` peer. Two nodes that only cannot reach each other must not
+    /// give each other up.
+    fn do_all_miss(&self, absent: &Peer) -> bool {
+        let others = self.peers.participants().filter(|peer| **peer != self.me);
+        self.stable.is_agreed() || self.briefings.all_miss(others, absent)
     }
 
     /// Starts the grace period for the owners of a stalled partition that this node has never seen. No majority
@@ -67,17 +77,18 @@ impl CacheNode {
             return;
         }
         let all_live = |owners: &[Peer]| owners.iter().all(|owner| self.members.live.contains(owner));
-        let recovered = self.stable.is_replenished()
+        let recovered = self.stable.is_replaced(now)
             && self
                 .replicas
                 .iter()
                 .all(|replica| replica.config().is_some_and(|known| all_live(&known.owners)));
-        // Two nodes that only cannot reach each other must not give each other up.
-        let (has_majority, is_agreed) = (self.stable.has_majority(), self.stable.is_agreed());
-        let others = || self.members.live.iter().filter(|peer| **peer != self.me);
-        let may = |peer: &Peer| has_majority && (is_agreed || self.briefings.all_miss(others(), peer));
-        if self.config.require_majority {
-            let has_nominated = self.stable.nominate_overdue(may, now);
+        let has_majority = self.stable.has_majority();
+        let absent = self.stable.absent().map(|(peer, _)| peer);
+        let missed: BTreeSet<Peer> = absent.filter(|peer| self.do_all_miss(peer)).cloned().collect();
+        let may = |peer: &Peer| has_majority && missed.contains(peer);
+        let nominates = self.members.all_rank_sides && !self.rules.breaks(Mutation::VoterDroppedAlone);
+        if self.config.require_majority || (has_majority && nominates) {
+            let has_nominated = self.stable.nominate_overdue(&self.me, may, now);
             self.follow_nominations(has_nominated);
         } else {
             let given_up = self.stable.handle_timeout(|peer| may(peer) || (recovered && !has_majority), now);
@@ -108,6 +119,9 @@ impl CacheNode {
 
     pub(super) fn handle_departures(&mut self, from: &Peer, departures: Departures, now: Duration) {
         if !self.closed && self.peers.opening_of(from).is_some() {
+            if let Some(answer) = self.stable.answer(&departures) {
+                self.send(from.clone(), Lane::Control, Message::Departures(Box::new(answer)));
+            }
             let has_nominated = self.stable.handle_departures(&self.me, from, departures, now);
             self.follow_nominations(has_nominated);
             self.members_changed(now);

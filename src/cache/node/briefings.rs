@@ -1,9 +1,11 @@
 //! What each participant tells the others of its own participants. The scope's agreement on the view does not say
 //! that a peer's shard has acted on it, nor who reaches whom while the nodes disagree.
 //!
-//! * With `require_majority`, new voters replace the former ones only once every participant has sent a [`Briefing`]
-//!   for them. A briefing follows the configs that its sender knows, on the same lane. So the new majority knows what
-//!   the former one has decided, even if that was a single node.
+//! * New voters replace the former ones only once every participant has sent a [`Briefing`] for them, so no participant
+//!   still counts the former ones alone.
+//! * With `require_majority`, a briefing follows the configs that its sender knows, on the same lane. So the new majority
+//!   knows what the former one has decided, even if that was a single node.
+//! * A split during that exchange leaves the nodes of a side with different voters. They report a minority if one does.
 //! * While the nodes disagree, an absent peer is given up only if every participant misses it too.
 
 use std::collections::BTreeMap;
@@ -25,6 +27,8 @@ pub(crate) struct Briefing {
     /// The hash of the participants.
     pub(super) members: u64,
     pub(super) absent: Vec<Peer>,
+    /// Outside the majority: the number of voters in the view, and the number that a majority needs.
+    pub(super) minority: Option<(usize, usize)>,
 }
 
 impl Briefing {
@@ -46,6 +50,11 @@ impl Briefings {
     pub(super) fn forget(&mut self, peer: &Peer) {
         self.sent.remove(peer);
         self.received.remove(peer);
+    }
+
+    /// Returns the minority that a peer with the same participants has reported.
+    pub(super) fn shortfall(&self) -> Option<(usize, usize)> {
+        self.received.values().filter(|theirs| theirs.members == self.own.members).find_map(|it| it.minority)
     }
 
     /// Returns `true` if each of `others` has reported that it misses `absent`.
@@ -71,8 +80,8 @@ impl CacheNode {
                 || peers.has(peer, Capability::CacheSplits) == Some(false)
                 || briefings.received.get(*peer).is_some_and(|theirs| theirs.members == members)
         };
-        let waits = self.config.require_majority && !self.rules.breaks(Mutation::UnbriefedVoters);
-        !waits || (peers.unknown().next().is_none() && live.iter().all(confirms))
+        self.rules.breaks(Mutation::UnbriefedVoters)
+            || (peers.unknown().next().is_none() && live.iter().all(confirms))
     }
 
     pub(super) fn handle_briefing(&mut self, from: &Peer, briefing: Briefing, now: Duration) {
@@ -91,8 +100,9 @@ impl CacheNode {
         if self.closed || is_changing {
             return;
         }
-        if self.briefings.own.absent != absent {
-            self.briefings.own.absent = absent;
+        let own = Briefing { members: self.briefings.own.members, absent, minority: self.members.minority };
+        if self.briefings.own != own {
+            self.briefings.own = own;
             self.briefings.sent.values_mut().for_each(|is_current| *is_current = false);
         }
         let is_strict = self.config.require_majority;
@@ -113,9 +123,7 @@ impl CacheNode {
                 self.input_replica(index, now, |replica, context| replica.tell_config(&peer, context));
                 self.process_replica_effects(index, now);
             }
-            if is_strict {
-                self.stable.promise_proposed();
-            }
+            self.stable.promise_proposed();
             self.briefings.sent.insert(peer.clone(), true);
             self.send(peer, Lane::Control, Message::Briefing(Box::new(self.briefings.own.clone())));
         }

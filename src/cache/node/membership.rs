@@ -112,6 +112,7 @@ impl CacheNode {
                 .cloned()
                 .collect(),
             complete: self.peers.is_complete(),
+            confirmed: is_confirmed,
             ended: self.stable.with_fate(Fate::Ended).cloned().collect(),
             given_up: self.given_up(now),
             heals: self.config.continues_after_loss() && reports_losses,

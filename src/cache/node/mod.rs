@@ -422,6 +422,9 @@ impl CacheNode {
     ) {
         if !self.closed && ((side != self.side) | self.peers.handle_view(members, settled)) {
             self.stable.handle_agreement(!side.disputed, side.joined_in_dispute);
+            if !self.config.require_majority {
+                self.stable.handle_deaths(side.dead.clone());
+            }
             self.side = side;
             self.members_changed(now);
             self.settle(now);

@@ -90,7 +90,7 @@ fn mark_reported(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool
 
 /// Returns true for the cache of a history. Its sides write their messages under different keys, so the deletes of
 /// one side never concern the other's.
-fn holds_logs(ctx: Context<'_>) -> bool {
+pub(super) fn holds_logs(ctx: Context<'_>) -> bool {
     ctx.config.name.starts_with(CACHE_PREFIX)
 }
 

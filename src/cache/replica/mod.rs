@@ -151,6 +151,8 @@ pub(crate) struct Members {
     /// True if membership is settled: the view is stable, and every node in it has announced whether it
     /// participates.
     pub(crate) complete: bool,
+    /// True if every participant has reported the same participants.
+    pub(crate) confirmed: bool,
     /// Former participants that are known to have restarted or closed the cache.
     pub(crate) ended: BTreeSet<Peer>,
     /// Former participants that stayed away for the grace period, if this side may continue without them.
@@ -263,6 +265,8 @@ pub(crate) struct Replica {
     notified_candidate: Option<(Peer, Epoch)>,
     /// A primary that a later config has left out. It may not know that, if it cannot reach its successor.
     deposed: Option<Peer>,
+    /// When this node learned of a majority's stride, if that majority does not count it as a member.
+    outranked_at: Option<Duration>,
     /// A promise above the followed epoch, and when to report it to the primary. `Duration::MAX` once it has
     /// been reported.
     stale_promise: Option<(Epoch, Duration)>,
@@ -304,6 +308,7 @@ impl Replica {
             awaited_successor: None,
             notified_candidate: None,
             deposed: None,
+            outranked_at: None,
             stale_promise: None,
             last_stream_id: 0,
             // A reopened cache is the same peer and must not reuse an epoch, so the counter grows with the
@@ -416,6 +421,7 @@ impl Replica {
             self.wanted = wanted.to_vec();
         }
         self.forget_unreachable(ctx);
+        self.follow_strides(None, None, ctx);
         self.reconcile(ctx);
     }
 
@@ -445,7 +451,9 @@ impl Replica {
             }
             M::Ack { epoch, end, whole } => self.on_ack(from, &epoch, end, whole, ctx),
             other => {
+                let before = self.config().map(|config| config.epoch.counter);
                 self.handle_control_message(from, other, ctx);
+                self.follow_strides(before, Some(from), ctx);
                 false
             }
         };

@@ -78,8 +78,12 @@ mutations! {
         BothEndsContinue in SPLITS,
         /// A minority purges its tombstones by their age alone.
         MinorityPurges in SPLITS,
-        /// With `require_majority`, the voters grow before the new ones have been told the configs.
+        /// The voters grow before every participant has confirmed them.
         UnbriefedVoters in SPLITS,
+        /// Without `require_majority`, a node gives an absent voter up without a nomination.
+        VoterDroppedAlone in SPLITS,
+        /// The loss policy replaces the owners of a config that the majority has begun without this node.
+        StrideInherited in SPLITS,
         /// A counter that has restarted in an empty partition overrides the record from before the split.
         CountersStayRestarted in SPLITS,
         /// A primary expects no rival in a former owner that was cut off as it was replaced.

@@ -10,6 +10,8 @@
 //!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it skips [`STRIDE`]
 //!   epochs, which no minority catches up with. Until then it commits only if it knows that it is in a minority: the
 //!   two ends of a broken link each see a majority, and the witnesses choose one of them.
+//! * **A node that only hears of a stride does not build on it.** The loss policy then waits for the config's owners: for
+//!   another grace period, and for as long as the node is in a minority.
 //! * **A new partition is contested too**, until all of several members have adopted it. It then skips
 //!   [`ESTABLISHED`] epochs, and so outranks what a node that starts alone creates later.
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
@@ -22,12 +24,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::merge::holds_logs;
 use super::message::{ReplicaMessage, next_counter};
 use super::primary::Leading;
 use super::stream::Phase;
 use super::{Context, Members, Mutation, Replica, Role, initial_counter};
 use crate::cache::config::LossPolicy;
 use crate::cache::error::CacheError;
+use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Peer;
 
@@ -171,7 +175,7 @@ impl Replica {
         let took_over =
             seen.is_none() && leading.since == leading.config.epoch && !members.missing.is_empty();
         // Under this policy the other side continues even the partitions of which it has no replica.
-        let copied = seen.is_some_and(|seen| seen != members.absence_count)
+        let copied = seen.map_or(!members.missing.is_empty(), |seen| seen != members.absence_count)
             && ctx.config.loss_policy == LossPolicy::AnySide;
         let has_rival = leading.follow_former_owners(ctx) || copied;
         if took_over || has_rival || members.minority.is_some() {
@@ -224,6 +228,31 @@ impl Replica {
         self.changed |= std::mem::replace(&mut leading.contest.holds, holds) != holds;
         // Also without a hold, to close the witnesses' streams.
         returning(ctx).for_each(|(_, arrival)| self.wake_at(arrival.until));
+    }
+
+    /// Notes a stride since the counter `before`, and forgets it once its primary counts this node as a member. `from`
+    /// is the sender of the input, if that was a message.
+    pub(super) fn follow_strides(&mut self, before: Option<u64>, from: Option<&Peer>, ctx: Context<'_>) {
+        let Some(Epoch { counter, primary, .. }) = self.config().map(|config| &config.epoch) else { return };
+        if ctx.members.confirmed && ctx.members.live.contains(primary) && from.is_none_or(|it| it == primary)
+        {
+            self.outranked_at = None;
+        } else if before.is_some_and(|before| counter.saturating_sub(before) > STRIDE / 2) {
+            self.outranked_at = Some(ctx.now);
+        }
+    }
+
+    /// Returns `true` if the loss policy must wait for these `owners`, because the takeover would outrank their majority.
+    /// A history's minority continues all the same, since its merge keeps both sides.
+    pub(super) fn would_outrank<'a>(
+        &self,
+        mut owners: impl Iterator<Item = &'a Peer>,
+        ctx: Context<'_>,
+    ) -> bool {
+        let is_minority = ctx.members.minority.is_some() && !holds_logs(ctx);
+        self.outranked_at.is_some_and(|at| is_minority || ctx.now < at.saturating_add(ctx.config.loss_grace))
+            && owners.any(|owner| ctx.members.given_up.contains(owner))
+            && !ctx.rules.breaks(Mutation::StrideInherited)
     }
 
     /// Passes an effective config on to the primary that it has replaced, which would otherwise serve stale reads for as

@@ -538,15 +538,20 @@ impl Replica {
         let sets = inquiry.required_owner_sets(known);
         let early = ctx.rules.breaks(Mutation::ServeBeforeActive);
         let required = || config.owners.iter().chain(sets.iter().flatten());
+        let outranks = self.would_outrank(required(), ctx);
         let (best, missing) = match inquiry.safe_successor(known, &sets, ctx) {
             _ if early => (Some(ctx.me), None),
             Ok(best) => (Some(best), None),
-            Err(_) if self.is_loss_accepted(ctx) || ctx.members.may_continue(required()) => {
+            Err(_) if self.is_loss_accepted(ctx) || (ctx.members.may_continue(required()) && !outranks) => {
                 let missing: BTreeSet<&Peer> = required().filter(|peer| !inquiry.has_replica(peer)).collect();
                 let best = inquiry.best_replica(config, ctx.me, |_, _| true).map(|(peer, _)| peer);
                 (best, Some(missing.into_iter().cloned().collect::<Vec<_>>()))
             }
-            Err((got, need)) => return self.stall(got, need),
+            Err((got, need)) => {
+                let due = self.outranked_at.map(|at| at.saturating_add(ctx.config.loss_grace));
+                due.filter(|due| ctx.now < *due).into_iter().for_each(|due| self.wake_at(due));
+                return self.stall(got, need);
+            }
         };
         let replace = self.nominated.as_ref().is_some_and(|nominated| nominated.replace) && self.whole;
         match best.cloned() {

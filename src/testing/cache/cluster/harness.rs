@@ -130,6 +130,17 @@ impl Harness {
             && self.is_ready()
     }
 
+    /// Returns the places in the view of the node at `place`.
+    pub fn view(&self, place: usize) -> Vec<usize> {
+        let view = &self.cluster.slots[place].view;
+        (0..self.cluster.len()).filter(|other| view.contains(&self.cluster.peer(*other))).collect()
+    }
+
+    /// True if the node at `place` takes its side for the majority.
+    pub fn is_in_majority(&self, place: usize) -> bool {
+        self.cluster.slots[place].nodes.iter().all(|node| node.shortfall().is_none())
+    }
+
     /// Returns the running nodes that any node takes for a voter of the consensus group.
     pub fn voters(&self) -> BTreeSet<usize> {
         self.cluster.voters().flat_map(|(running, _)| running).collect()

@@ -10,7 +10,7 @@ impl Setup {
         self.config.write_mode == WriteMode::Strong
     }
 
-    /// True if this place stands for a node of release 0.1.0: it has no capabilities and learns none.
+    /// True if this place stands for a node of release 0.1.0: it has no capabilities, and uses none of its peers.
     pub(super) fn is_released(&self, place: usize) -> bool {
         self.mixed && place % 2 == 1
     }

@@ -71,9 +71,9 @@ impl Cluster {
             }
             Event::Learn { at, of, session } => {
                 let (link, side) = self.links.link(at, of);
-                if link.session == session && link.ends[side] == End::Up && !self.setup.is_released(at) {
+                if link.session == session && link.ends[side] == End::Up {
                     let peer = self.session_peer(at, of);
-                    let theirs = self.setup.capabilities(of);
+                    let theirs = self.setup.capabilities(if self.setup.is_released(at) { at } else { of });
                     self.input(at, |node, now| node.handle_capabilities(&peer, theirs, now))?;
                 }
             }
@@ -268,7 +268,11 @@ impl Cluster {
             let is_told = others().any(|other| other == at && is_heard(other) && (agreed || !is_same(other)));
             if place == at || (is_told && !self.is_paused(place)) {
                 let (view, settled): (Vec<Peer>, _) = (slot.view.iter().cloned().collect(), slot.settled);
-                let side = Side { disputed: !agreed, ..Side::default() };
+                let dead = (0..self.len())
+                    .filter(|other| !self.is_running(*other))
+                    .map(|it| self.peer(it))
+                    .collect();
+                let side = Side { disputed: !agreed, dead, ..Side::default() };
                 self.input(place, |node, now| node.handle_view_and_side(&view, settled, side.clone(), now))?;
             }
         }
