@@ -349,6 +349,12 @@ fn a_voter_is_not_given_up_by_a_node_that_is_cut_off_unnoticed() {
     assert!(run(1_798_433_753, Rules::all()).is_ok());
 }
 
+// Catches: a primary that is cut off just as it strides, and reaches the same epochs as its successor.
+#[test]
+fn a_stride_that_the_majority_has_missed_does_not_outrank_it() {
+    assert!(crate::majorities::run(1_798_330_743, Rules::all()).is_ok());
+}
+
 // Catches: a node that was given up, and votes as soon as it returns.
 #[test]
 fn a_returning_node_does_not_vote_while_others_are_absent() {

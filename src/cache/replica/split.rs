@@ -35,10 +35,16 @@ use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// The number of epochs by which the majority gets ahead.
+/// The least number of epochs by which the majority gets ahead.
 pub(super) const STRIDE: u64 = 1 << 20;
 /// The lead of an established partition over a node's initial counter: 570 years, if that counts microseconds.
 const ESTABLISHED: u64 = 1 << 54;
+
+/// Returns the counter after a stride from `counter`: a multiple of [`STRIDE`], one further for each epoch since the last
+/// multiple. A primary that is cut off just as it strides then stays far behind the successor, which begins later.
+fn after_stride(counter: u64) -> u64 {
+    (counter / STRIDE + counter % STRIDE + 1).saturating_mul(STRIDE)
+}
 
 /// The connection of a peer that may have writes of another side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,7 +208,7 @@ impl Replica {
         }
         let (counter, live) = (leading.config.epoch.counter, &ctx.members.live);
         let counter = if leading.is_established(ctx) {
-            counter.saturating_add(if ctx.rules.breaks(Mutation::MinorityOutranks) { 0 } else { STRIDE })
+            if ctx.rules.breaks(Mutation::MinorityOutranks) { counter } else { after_stride(counter) }
         } else if ctx.members.outside.is_none()
             && live.len() > 1
             && live.iter().all(|peer| leading.is_adopted_by(peer, ctx))

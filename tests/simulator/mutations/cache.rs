@@ -65,6 +65,8 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::BothEndsContinue, 136),
     (Mutation::MinorityPurges, 7),
     (Mutation::UnbriefedVoters, 354),
+    (Mutation::VoterDroppedAlone, 18),
+    (Mutation::StrideInherited, 14),
     (Mutation::CountersStayRestarted, 139),
     (Mutation::FormerOwnersForgotten, 11),
 ];
