@@ -182,12 +182,12 @@ async fn the_majority_wins_a_split_that_begins_while_partitions_move() {
 // Catches: a minority that takes new nodes for replacements of the absent ones, and outranks the majority
 #[tokio::test(start_paused = true)]
 async fn new_nodes_do_not_make_a_minority_win() {
-    for cut_off in 0..3 {
+    for (cut_off, alone) in NAMES.into_iter().enumerate() {
         let config = config().partitions(8).replicas(3).loss_policy(LossPolicy::AnySide);
         let mut split = Split::prepare(config.clone(), cut_off).await;
         split.cut().await;
         for new in ["x", "y"] {
-            NAMES.iter().filter(|it| **it != NAMES[cut_off]).for_each(|other| split.network.cut(new, other));
+            NAMES.iter().filter(|it| **it != alone).for_each(|other| split.network.cut(new, other));
             let node = start(&split.network, new).await;
             split.all.push(node.cache(config.clone()).await.unwrap());
             split.nodes.push(node);
@@ -196,12 +196,7 @@ async fn new_nodes_do_not_make_a_minority_win() {
         fill(&split.minority, KEYS, "alone").await;
         fill(&split.majority, KEYS, "new").await;
         heal(&split.network, &split.nodes, &split.all).await;
-        assert_eq!(
-            count_readable(&split.majority, KEYS, "new").await,
-            KEYS,
-            "{} was cut off",
-            NAMES[cut_off]
-        );
+        assert_eq!(count_readable(&split.majority, KEYS, "new").await, KEYS, "{} was cut off", alone);
     }
 }
 
