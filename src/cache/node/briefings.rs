@@ -5,7 +5,8 @@
 //!   still counts the former ones alone.
 //! * With `require_majority`, a briefing follows the configs that its sender knows, on the same lane. So the new majority
 //!   knows what the former one has decided, even if that was a single node.
-//! * A split during that exchange leaves the nodes of a side with different voters. They report a minority if one does.
+//! * A split during that exchange can leave the nodes of one side with different voters. If one of them counts itself
+//!   in a minority, all of them fail the `majority` check.
 //! * While the nodes disagree, an absent peer is given up only if every participant misses it too.
 
 use std::collections::BTreeMap;

@@ -7,11 +7,11 @@
 //!   is in a minority. So it is if a former owner goes missing before it has learned that it was replaced. Its epochs
 //!   count up by one.
 //! * **It asks every member to adopt its config as a *witness*.** Its own view proves nothing, because a node that is
-//!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it skips [`STRIDE`]
-//!   epochs, which no minority catches up with. Until then it commits only if it knows that it is in a minority: the
-//!   two ends of a broken link each see a majority, and the witnesses choose one of them.
-//! * **A node that only hears of a stride does not build on it.** The loss policy then waits for the config's owners: for
-//!   another grace period, and for as long as the node is in a minority.
+//!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it takes a *stride*: it skips
+//!   at least [`STRIDE`] epochs, which no minority catches up with. Until then it commits only if it knows that it is in
+//!   a minority: the two ends of a broken link each see a majority, and the witnesses choose one of them.
+//! * **A node that learns of another side's stride does not take over without that side's owners**, because its epoch
+//!   would be the later one. The loss policy waits for another grace period, and for as long as the node is in a minority.
 //! * **A new partition is contested too**, until all of several members have adopted it. It then skips
 //!   [`ESTABLISHED`] epochs, and so outranks what a node that starts alone creates later.
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer

@@ -127,7 +127,7 @@ impl<'a> Planner<'a> {
         for found in self.messages(&all, retention) {
             let is_cleared =
                 clear_age.is_some_and(|age| found.age >= age) && !head.extent.contains(found.mark);
-            // Its publisher may have repeated it after the clear, and the record of a removal may have been evicted.
+            // A publisher may have retried a cleared message on another side. The record of a removal may have been evicted.
             if is_cleared || found.stored.is_removed() {
                 targets.insert(found.mark, found.stored.origin.0.as_ref(), found.age);
             }
