@@ -161,6 +161,18 @@ impl StableView {
         self.absent.iter().map(|(peer, absence)| (peer, absence.since))
     }
 
+    /// Returns the names of the members before the first absence.
+    #[cfg(feature = "cache")]
+    pub(crate) fn names_before_absences(&self) -> &BTreeSet<NodeId> {
+        &self.proposed
+    }
+
+    /// Returns `true` if any incarnation of the node is in the view.
+    #[cfg(feature = "cache")]
+    pub(crate) fn has_in_view(&self, name: &NodeId) -> bool {
+        self.view.contains_key(name)
+    }
+
     /// Returns how often a peer has become absent.
     pub(crate) fn absence_count(&self) -> u64 {
         self.absence_count
@@ -258,9 +270,10 @@ impl StableView {
         (answer != Departures::default()).then_some(answer)
     }
 
-    /// Returns `true` for a node that may not have seen the absences begin.
+    /// Returns `true` for a node that may not have seen the absences begin, because it is new or has restarted.
     pub(crate) fn is_newcomer(&self, peer: &Peer) -> bool {
-        !self.stable.contains(&peer.node)
+        let mut former = self.absent.keys().chain(self.with_fate(Fate::Ended));
+        !self.stable.contains(&peer.node) || former.any(|it| it.node == peer.node && it != peer)
     }
 
     /// Returns the scope's minority, unless all its absent nodes are known here. The others may have become members on
@@ -504,6 +517,15 @@ mod tests {
         assert!(!after(&["b c", "a b c?", "b"]).has_majority(), "a and c may have agreed on the view");
     }
 
+    // Catches: a restarted node that never hears of a peer whose loss the others notice after the restart.
+    #[test]
+    fn a_restarted_node_is_a_newcomer() {
+        for views in [&["a b c", "a c2"][..], &["a b c", "a b c2?", "a c2"]] {
+            let stable = after(views);
+            assert!(stable.is_newcomer(&peer("c2")) && !stable.is_newcomer(&peer("a")));
+        }
+    }
+
     // Catches: a node that has forgotten its part in the majority, and makes the minority another one.
     #[test]
     fn a_minority_counts_a_restart_only_if_the_other_absent_peers_are_gone() {
@@ -517,6 +539,21 @@ mod tests {
         stable.handle_deaths(vec![peer("b")]);
         stable.handle_members(&peers("a c2"), &peers("a c2"), Duration::ZERO);
         assert!(stable.has_majority());
+    }
+
+    #[test]
+    fn a_minority_presumes_silent_peers_dead_after_an_hour_unless_it_is_told_of_no_deaths() {
+        for is_told in [false, true] {
+            let mut stable = after(&["a b c", "a"]);
+            if is_told {
+                stable.handle_deaths(Vec::new());
+            }
+            let majorities = [3599, 3600].map(|seconds| {
+                stable.handle_members(&peers("a c2"), &peers("a c2"), Duration::from_secs(seconds));
+                stable.has_majority()
+            });
+            assert_eq!(majorities, [false, is_told]);
+        }
     }
 
     #[test]

@@ -114,6 +114,53 @@ async fn a_minority_continues_when_the_other_nodes_have_said_goodbye() {
     assert!(losses(&all) > 0);
 }
 
+/// Makes the named nodes fall silent, like machines that lose power.
+async fn vanish(network: &Network, names: &[&str], (nodes, all): (&mut Vec<Muster>, &mut Vec<Cache>)) {
+    let (gone, staying): (Vec<Muster>, _) =
+        nodes.drain(..).partition(|it| names.contains(&it.node().as_str()));
+    *nodes = staying;
+    all.retain(|cache| !names.contains(&name(cache).as_str()));
+    names.iter().for_each(|name| network.freeze(name));
+    settle(nodes).await;
+    names.iter().for_each(|name| network.crash(name));
+    drop(gone);
+}
+
+// Catches: a loss policy that counts no restart while another node may be running, and so stalls where 0.1.1 continued.
+#[tokio::test(start_paused = true)]
+async fn three_of_five_nodes_vanish_and_the_cache_continues_when_one_has_restarted() {
+    let config = config().partitions(16).loss_grace(GRACE);
+    let (network, mut nodes, mut all) = five_nodes(&config).await;
+    vanish(&network, &["a", "b", "c"], (&mut nodes, &mut all)).await;
+    sleep(2 * GRACE).await;
+    assert_eq!(losses(&all), 0);
+    nodes.push(start(&network, "c").await);
+    all.push(open(&nodes[2], &config).await);
+    sleep(2 * GRACE).await;
+    assert!(losses(&all) > 0 && all.iter().all(|cache| cache.readiness().is_ready()));
+    fill(&all[2], KEYS, "new").await;
+    assert!(!nodes[0].health().majority.ok, "a and b may still be running");
+}
+
+// Catches: a loss policy that keeps counting the nodes from before a crash that every partition has survived.
+#[tokio::test(start_paused = true)]
+async fn a_lone_survivor_that_has_grown_again_continues_after_the_next_loss() {
+    let (network, config) = (Network::new(), config().partitions(32).loss_grace(GRACE));
+    let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
+    let mut all = open_all(&nodes, &config).await;
+    vanish(&network, &["a"], (&mut nodes, &mut all)).await;
+    sleep(2 * GRACE).await;
+    for name in ["c", "d", "e", "f"] {
+        let node = start(&network, name).await;
+        all.push(open(&node, &config).await);
+        nodes.push(node);
+    }
+    placed(&all).await;
+    vanish(&network, &["e", "f"], (&mut nodes, &mut all)).await;
+    sleep(2 * GRACE).await;
+    assert!(losses(&all) > 0 && all.iter().all(|cache| cache.readiness().is_ready()));
+}
+
 // Catches: continuing before the grace period is over, or on the minority side, even once it has grown.
 #[tokio::test(start_paused = true)]
 async fn after_the_grace_period_only_the_majority_side_of_a_split_continues() {

@@ -568,6 +568,35 @@ async fn counters_that_the_majority_has_restarted_are_added_up_at_the_heal() {
     assert!(restarted > 3 && conflicts.load(Ordering::Relaxed) == 0, "{restarted}, {conflicts:?}");
 }
 
+// Catches: a minority's counter that is not added, because its epoch is later than the majority's empty start
+#[tokio::test(start_paused = true)]
+async fn restarted_counters_are_added_up_although_the_minority_has_reconfigured() {
+    let network = Network::new();
+    let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
+    let all = open_all(&nodes, &config().partitions(64)).await;
+    let add = async |cache: &Cache, key: i64, delta| cache.increment_field(record![key, 0], 1, delta).await;
+    for key in 0..200 {
+        add(&all[4], key, 1).await.unwrap();
+    }
+    let is_cut_off = |key: &i64| holders(&all, all[0].partition_of(*key)).iter().all(|it| it.as_str() < "c");
+    let keys: Vec<i64> = (0..200).filter(is_cut_off).collect();
+    split(&network, &nodes, &["a", "b"], &["c", "d", "e"]).await;
+    for _ in 0..5 {
+        network.cut("a", "b");
+        sleep(Duration::from_secs(4)).await;
+        network.heal("a", "b");
+        sleep(Duration::from_secs(4)).await;
+    }
+    for key in &keys {
+        assert_eq!((add(&all[0], *key, 10).await, add(&all[4], *key, 100).await), (Ok(11), Ok(100)));
+    }
+    heal(&network, &nodes, &all).await;
+    for key in &keys {
+        assert_eq!(all[4].get_key(*key).await.unwrap(), [record![*key, 111]]);
+    }
+    assert!(keys.len() > 3);
+}
+
 // Catches: a minority that purges its tombstones by age, so that the merge restores the records; one that keeps them all
 #[tokio::test(start_paused = true)]
 async fn the_minoritys_deletes_outlast_a_split_that_is_longer_than_tombstone_ttl() {

@@ -1,4 +1,4 @@
-//! A second split in the moment in which the voters of a cache change, without `require_majority`.
+//! A second fault in a split, without `require_majority`: another split while the voters change, or a restart across it.
 //!
 //! Which side is then the majority depends on the timing. This checker requires that at most one side says so, and that
 //! its writes win. The split checker runs it with each of its seeds.
@@ -80,20 +80,76 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<bool, Violation> {
     let late = random.next();
     cluster.set_cut(|a, b| mask >> a & 1 != mask >> b & 1 && late >> (a * 8 + b) & 1 == 1);
     cluster.run_for(ms(random.below(1000)))?;
+    let story = format!("{winner} of {sides:?} wins, after {first} was cut off");
+    heal_and_read(&mut cluster, written[winner].keys(), &[winner as i64 + 1], &story)?;
+    Ok(true)
+}
+
+/// Restarts a node of the majority on the other side, which then has more than half of the names. That side must continue
+/// all partitions. It must not become a majority, unless it has met the restarted node before it noticed the split.
+pub(crate) fn run_restart(seed: u64, rules: Rules) -> Result<(), Violation> {
+    let mut random = Random::new(seed);
+    let nodes = [3, 5, 5][random.below(3)];
+    let config = CacheConfig::new("restarts").partitions(8).loss_grace(ms(GRACE));
+    let mut cluster = Harness::new(nodes, config, rules, seed)?;
+    apply(&mut cluster, 0, KeyOp::Put(0))?;
+    let mut stayers: Vec<usize> = (0..nodes).collect();
+    let mut others: Vec<usize> =
+        (0..=nodes / 2).map(|_| stayers.remove(random.below(stayers.len()))).collect();
+    let mover = others.remove(0);
+    cluster.set_cut(|a, b| others.contains(&a) != others.contains(&b));
+    let (time, crashes_at_once) = (ms(1500 + random.below(2 * GRACE)), random.one_in(3));
+    if crashes_at_once {
+        cluster.crash(mover)?;
+    }
+    cluster.run_for(time)?;
+    if !crashes_at_once {
+        apply(&mut cluster, mover, KeyOp::Put(1))?;
+        cluster.crash(mover)?;
+    }
+    let has_noticed = others.iter().all(|place| cluster.view(*place) == others);
+    others.push(mover);
+    cluster.set_cut(|a, b| others.contains(&a) != others.contains(&b));
+    cluster.start(mover)?;
+    cluster.run_for(ms(2 * GRACE + 2000))?;
+
+    let story = format!("{mover} has restarted away from {stayers:?}");
+    let accepted = apply(&mut cluster, mover, KeyOp::Put(2))?;
+    if accepted.len() < KEYS.count() {
+        return Err(Violation::new("loss policy", format!("only {} writes; {story}", accepted.len())));
+    }
+    let is_majority = |side: &[usize]| side.iter().any(|place| cluster.is_in_majority(*place));
+    if is_majority(&others) && (has_noticed || is_majority(&stayers)) {
+        return Err(Violation::new("one majority", story));
+    }
+    if crashes_at_once {
+        // The stayers have never been the majority, and have only the records from before the split.
+        return heal_and_read(&mut cluster, accepted.keys(), &[2], &story);
+    }
+    let written = apply(&mut cluster, stayers[0], KeyOp::Put(3))?;
+    let allowed: &[i64] = if cluster.is_in_majority(stayers[0]) { &[3] } else { &[2, 3] };
+    heal_and_read(&mut cluster, written.keys(), allowed, &story)
+}
+
+/// Heals all links, and requires one of the `allowed` values for each of the `keys`.
+fn heal_and_read<'a>(
+    cluster: &mut Harness,
+    keys: impl Iterator<Item = &'a i64>,
+    allowed: &[i64],
+    story: &str,
+) -> Result<(), Violation> {
     cluster.set_cut(|_, _| false);
     cluster.run_for(ms(8000))?;
-    let read = apply(&mut cluster, 0, KeyOp::Get)?;
-    for key in written[winner].keys() {
+    let read = apply(cluster, 0, KeyOp::Get)?;
+    for key in keys {
         let record = match read.get(key) {
             Some(Outcome::Records(records)) => records.first(),
             _ => None,
         };
         let value = record.and_then(|record| record.get(1)).and_then(Term::as_int);
-        if value != Some(winner as i64 + 1) {
-            let what =
-                format!("key {key} has {value:?}, sides {sides:?}, {winner} wins, after {first} was cut off");
-            return Err(Violation::new("majority", what));
+        if value.is_none_or(|value| !allowed.contains(&value)) {
+            return Err(Violation::new("majority", format!("key {key} has {value:?}; {story}")));
         }
     }
-    Ok(true)
+    Ok(())
 }

@@ -174,21 +174,21 @@ impl Run {
 /// Runs one split and its heal. Returns the number of acknowledged increments.
 pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     crate::majorities::run(seed, rules)?;
+    if seed % 4 == 1 {
+        crate::majorities::run_restart(seed, rules)?;
+    }
     let mut random = Random::new(seed);
     let nodes = [2, 3, 3, 3, 4, 5][random.below(6)];
     let strict = seed.is_multiple_of(3);
     let splits_again = random.one_in(3);
-    // In a second split, `AnySide` would restart the minority's counters from nothing.
-    let policy = if nodes == 3 && !strict && !splits_again && random.one_in(3) {
-        LossPolicy::AnySide
-    } else {
-        LossPolicy::Auto
-    };
+    let may_start_empty = nodes == 3 && !strict && !splits_again && random.one_in(3);
+    let any_side = may_start_empty || (nodes == 2 && seed % 3 == 1);
+    let policy = if any_side { LossPolicy::AnySide } else { LossPolicy::Auto };
     let config = CacheConfig::new("splits")
         .partitions(4)
         .replicas(if nodes > 2 && random.one_in(4) { 3 } else { 2 })
         // Replicas without a common write are merged completely only if no tombstone was ever purged.
-        .tombstone_ttl(ms(if policy == LossPolicy::AnySide { 600_000 } else { 1000 }))
+        .tombstone_ttl(ms(if may_start_empty { 600_000 } else { 1000 }))
         .loss_grace(ms(3000))
         .loss_policy(policy)
         .require_majority(strict);
@@ -267,7 +267,7 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     run.cut();
     let time = run.random.between(2500, 6500);
     run.traffic(ms(2500), true, true)?;
-    for key in DELETED.filter(|_| nodes <= 3 && policy == LossPolicy::Auto) {
+    for key in DELETED.filter(|_| nodes <= 3 && !may_start_empty) {
         run.begin(run.minority[0], key, KeyOp::Delete, ms(1000))?;
     }
     run.traffic(ms(time), true, true)?;
@@ -285,7 +285,8 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.traffic(ms(4000), false, false)?;
         run.cluster.set_cut(|_, _| false);
     }
-    run.traffic(ms(2500), false, true)?;
+    // After a second split, `AnySide` would restart the minority's counters from nothing.
+    run.traffic(ms(2500), false, !(any_side && splits_again))?;
     run.check_the_end()?;
     // With more nodes, the majority can lack a quorum of a partition's owners. The loss policy then reports a loss, and
     // reads are stale until the heal. If it continues with a lagging replica, the increments that only the minority's

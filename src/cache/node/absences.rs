@@ -43,12 +43,15 @@ impl CacheNode {
         if self.config.require_majority && policy == LossPolicy::Auto {
             return BTreeSet::new();
         }
-        let is_overdue = |since: Duration| {
-            policy == LossPolicy::AnySide && since.saturating_add(self.config.loss_grace) <= now
-        };
-        let overdue =
-            self.stable.absent().filter(|(peer, since)| is_overdue(*since) && self.do_all_miss(peer));
-        self.stable.with_fate(Fate::GivenUp).chain(overdue.map(|(peer, _)| peer)).cloned().collect()
+        let overdue = (policy == LossPolicy::AnySide).then(|| self.overdue(now)).into_iter().flatten();
+        self.stable.with_fate(Fate::GivenUp).chain(self.waivers.waived()).chain(overdue).cloned().collect()
+    }
+
+    /// Returns the peers that have been away for the grace period, and that no participant reaches.
+    fn overdue(&self, now: Duration) -> impl Iterator<Item = &Peer> {
+        let is_overdue = move |since: Duration| since.saturating_add(self.config.loss_grace) <= now;
+        let overdue = self.stable.absent().filter(move |(_, since)| is_overdue(*since));
+        overdue.map(|(peer, _)| peer).filter(|peer| self.do_all_miss(peer))
     }
 
     /// Returns `true` if no participant reaches the `absent` peer. Two nodes that only cannot reach each other must not
@@ -77,12 +80,14 @@ impl CacheNode {
             return;
         }
         let all_live = |owners: &[Peer]| owners.iter().all(|owner| self.members.live.contains(owner));
-        let recovered = self.stable.is_replaced(now)
-            && self
-                .replicas
-                .iter()
-                .all(|replica| replica.config().is_some_and(|known| all_live(&known.owners)));
+        let has_continued =
+            self.replicas.iter().all(|replica| replica.config().is_some_and(|known| all_live(&known.owners)));
+        let recovered = has_continued && self.stable.is_replaced(now);
         let has_majority = self.stable.has_majority();
+        if !has_majority && !self.config.require_majority {
+            let overdue: Vec<Peer> = self.overdue(now).cloned().collect();
+            self.waivers.handle_overdue(&self.stable, &overdue, has_continued);
+        }
         let absent = self.stable.absent().map(|(peer, _)| peer);
         let missed: BTreeSet<Peer> = absent.filter(|peer| self.do_all_miss(peer)).cloned().collect();
         let may = |peer: &Peer| has_majority && missed.contains(peer);

@@ -92,6 +92,7 @@ impl CacheNode {
         let is_confirmed = self.compare_briefings();
         self.stable.handle_confirmation(is_confirmed);
         self.stable.handle_members(self.peers.view(), &live, now);
+        self.waivers.handle_members(&self.stable, &live);
         let absent = self.stable.absent().map(|(peer, _)| peer);
         let mut returning = self.members.returning.clone();
         returning.retain(|peer, _| self.peers.may_take_part(peer));
@@ -118,6 +119,7 @@ impl CacheNode {
             heals: self.config.continues_after_loss() && reports_losses,
             rescues: self.config.continues_for_a_drain() && reports_losses,
             missing: absent.chain(self.stable.with_fate(Fate::GivenUp)).cloned().collect(),
+            has_absent: self.stable.absent().next().is_some(),
             absence_count: self.stable.absence_count(),
             returning,
             voters: self.stable.voters(),

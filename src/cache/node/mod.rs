@@ -89,6 +89,7 @@ mod tagged;
 #[cfg(test)]
 mod tests;
 mod uses;
+mod waivers;
 
 pub use codec::CodecError;
 pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
@@ -123,6 +124,7 @@ pub struct CacheNode {
     stable: StableView,
     side: Side,
     briefings: briefings::Briefings,
+    waivers: waivers::Waivers,
     members: Members,
     /// The nodes from which `wanted` was last computed.
     ring: Vec<NodeId>,
@@ -197,6 +199,7 @@ impl CacheNode {
             stable: StableView::new(config.loss_grace),
             side: Side::default(),
             briefings: briefings::Briefings::default(),
+            waivers: waivers::Waivers::default(),
             members,
             ring: Vec::new(),
             replicas,

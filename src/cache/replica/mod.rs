@@ -165,6 +165,8 @@ pub(crate) struct Members {
     pub(crate) rescues: bool,
     /// Former participants that have not ended, and so may be across a network split.
     pub(crate) missing: BTreeSet<Peer>,
+    /// True unless all missing participants have been dropped from the voters.
+    pub(crate) has_absent: bool,
     /// How often a participant has gone missing.
     pub(crate) absence_count: u64,
     /// The peers that have just connected.

@@ -115,9 +115,8 @@ impl Replica {
     pub(super) fn hand_over(&mut self, ctx: Context<'_>) {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return };
-        // The successor would not know that the majority has yet to get ahead, or may have to.
-        let is_contested = leading.contest.open || !leading.contest.uninformed.is_empty();
-        let is_free = may_begin_epochs(ctx) && (!is_contested || ctx.members.outside.is_some());
+        // The successor would not know that the majority has yet to get ahead.
+        let is_free = may_begin_epochs(ctx) && (!leading.contest.open || ctx.members.outside.is_some());
         let may = ctx.members.complete && leading.effective && is_free;
         let successor = self.wanted.first().filter(|first| *first != ctx.me && may);
         if let Some(pending_hand_over) = &leading.pending_hand_over {

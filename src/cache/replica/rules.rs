@@ -84,10 +84,14 @@ mutations! {
         VoterDroppedAlone in SPLITS,
         /// The loss policy replaces the owners of a config that the majority has begun without this node.
         StrideInherited in SPLITS,
+        /// A primary expects no rival on a side that has no replica of its partition.
+        OnlyOwnersRival in SPLITS,
+        /// A minority that has continued without the other side purges its deletes when that side reconnects.
+        LossPolicyOutlasts in SPLITS,
+        /// A partition that continues empty ranks below the other side's records from before the split.
+        EmptyStartBehind in SPLITS,
         /// A counter that has restarted in an empty partition overrides the record from before the split.
         CountersStayRestarted in SPLITS,
-        /// A primary expects no rival in a former owner that was cut off as it was replaced.
-        FormerOwnersForgotten in SPLITS,
         /// A primary stores a loaded record although its key was written or deleted during the load.
         InvalidationIgnored in UPKEEP,
         /// A full partition purges tombstones although the other side of a split needs them.

@@ -3,13 +3,14 @@
 //!
 //! Both sides may begin epochs, and the later epoch survives. So only the majority takes large steps:
 //!
-//! * **A primary is *contested*** if another node may be continuing its partition: it has replaced a missing owner, or
-//!   is in a minority. So it is if a former owner goes missing before it has learned that it was replaced. Its epochs
-//!   count up by one.
+//! * **A primary is *contested*** if another node may be continuing its partition: a participant has gone missing, or
+//!   the primary is in a minority. Its epochs count up by one.
 //! * **It asks every member to adopt its config as a *witness*.** Its own view proves nothing, because a node that is
 //!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it takes a *stride*: it skips
 //!   at least [`STRIDE`] epochs, which no minority catches up with. Until then it commits only if it knows that it is in
 //!   a minority: the two ends of a broken link each see a majority, and the witnesses choose one of them.
+//! * **A side without an owner skips [`EMPTY_LEAD`] epochs**, far fewer than a stride. If it continues the partition empty,
+//!   its writes are then later than all records of a minority, and override them or are added to them in the merge.
 //! * **A node that learns of another side's stride does not take over without that side's owners**, because its epoch
 //!   would be the later one. The loss policy waits for another grace period, and for as long as the node is in a minority.
 //! * **A new partition is contested too**, until all of several members have adopted it. It then skips
@@ -21,15 +22,13 @@
 //! they must be a majority. Every takeover skips [`STRIDE`] epochs. Takeovers are then ordered like the terms of Raft:
 //! of two rival configs, the witnesses adopt only one.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::merge::holds_logs;
-use super::message::{ReplicaMessage, next_counter};
+use super::message::{Config, ReplicaMessage, next_counter};
 use super::primary::Leading;
 use super::stream::Phase;
 use super::{Context, Members, Mutation, Replica, Role, initial_counter};
-use crate::cache::config::LossPolicy;
 use crate::cache::error::CacheError;
 use crate::cache::version::Epoch;
 use crate::transport::Lane;
@@ -37,6 +36,8 @@ use crate::types::Peer;
 
 /// The least number of epochs by which the majority gets ahead.
 pub(super) const STRIDE: u64 = 1 << 20;
+/// More epochs than a minority begins during one split.
+const EMPTY_LEAD: u64 = 1 << 12;
 /// The lead of an established partition over a node's initial counter: 570 years, if that counts microseconds.
 const ESTABLISHED: u64 = 1 << 54;
 
@@ -44,6 +45,13 @@ const ESTABLISHED: u64 = 1 << 54;
 /// multiple. A primary that is cut off just as it strides then stays far behind the successor, which begins later.
 fn after_stride(counter: u64) -> u64 {
     (counter / STRIDE + counter % STRIDE + 1).saturating_mul(STRIDE)
+}
+
+/// Returns the counter that a takeover of `config` must exceed because no owner is on this side, or else zero.
+pub(super) fn ownerless_counter(config: &Config, ctx: Context<'_>) -> u64 {
+    let has_owner = config.owners.iter().any(|owner| ctx.members.live.contains(owner));
+    let leads = !has_owner && ctx.members.all_rank_sides && !ctx.rules.breaks(Mutation::EmptyStartBehind);
+    if leads { config.epoch.counter.saturating_add(EMPTY_LEAD) } else { 0 }
 }
 
 /// The connection of a peer that may have writes of another side.
@@ -62,8 +70,6 @@ pub(super) struct Contest {
     pub(super) open: bool,
     /// The last value of [`Members::absence_count`](super::Members::absence_count).
     absence_count: Option<u64>,
-    /// The former owners that have not adopted a config without them. They would take over if they were cut off.
-    pub(super) uninformed: BTreeSet<Peer>,
     /// True while the primary accepts no operation, because a merge may be due.
     pub(super) holds: bool,
 }
@@ -81,13 +87,17 @@ pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
     !ctx.config.require_majority || (ctx.members.has_joined && ctx.members.outside.is_none())
 }
 
-/// Returns `true` if this side is the majority and has given the absent nodes up.
+/// Returns `true` if this side is the majority and has dropped the missing nodes from its voters. The loss policy proves
+/// nothing: a minority that has continued without them counts as the majority as soon as they reconnect.
 pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
     let members = ctx.members;
+    let trusts_policy = ctx.rules.breaks(Mutation::LossPolicyOutlasts);
     members.minority.is_none()
         && members.all_rank_sides
         && !members.missing.is_empty()
-        && (ctx.config.require_majority || members.missing.is_subset(&members.given_up))
+        && (ctx.config.require_majority
+            || !members.has_absent
+            || (trusts_policy && members.missing.is_subset(&members.given_up)))
 }
 
 /// Returns the peers that have just connected.
@@ -123,30 +133,12 @@ impl Leading {
     }
 
     /// Returns the members that get a stream whether or not they are to hold a replica.
-    pub(super) fn witnesses<'a>(&'a self, ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> {
+    pub(super) fn witnesses<'a>(&self, ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> + use<'a> {
         let contested = self.contest.open;
         let all =
             (contested && ctx.members.minority.is_none()) || (ctx.config.require_majority && !self.effective);
         let arrived = returning(ctx).filter(move |(_, arrival)| contested || arrival.was_missing);
-        let all = all.then_some(&ctx.members.live).into_iter().flatten();
-        all.chain(arrived.map(|(peer, _)| peer)).chain(&self.contest.uninformed)
-    }
-
-    /// Updates the uninformed former owners. Returns `true` if one of them has gone missing.
-    fn follow_former_owners(&mut self, ctx: Context<'_>) -> bool {
-        let (mut former, live) = (std::mem::take(&mut self.contest.uninformed), &ctx.members.live);
-        if !self.effective && !ctx.rules.breaks(Mutation::FormerOwnersForgotten) {
-            former.extend(self.config.before.iter().flatten().filter(|peer| live.contains(*peer)).cloned());
-        }
-        former.retain(|peer| {
-            !self.config.owners.contains(peer)
-                && !self.is_adopted_by(peer, ctx)
-                && !ctx.members.has_ended(peer)
-        });
-        let is_missing = !former.is_subset(live);
-        former.retain(|peer| live.contains(peer));
-        self.contest.uninformed = former;
-        is_missing
+        all.then_some(&ctx.members.live).into_iter().flatten().chain(arrived.map(|(peer, _)| peer))
     }
 
     /// Returns `true` if a returning peer may have writes of another side, or has and is being merged.
@@ -167,7 +159,7 @@ impl Leading {
             || ctx.rules.breaks(Mutation::MinorityOutranks)
     }
 
-    /// Records that an owner has been dropped which may still be running.
+    /// Records that another node may be continuing the partition.
     pub(super) fn contest(&mut self, ctx: Context<'_>) {
         self.contest.open |= ctx.members.all_rank_sides && !ctx.config.require_majority;
     }
@@ -178,13 +170,10 @@ impl Replica {
     pub(super) fn update_contest(&mut self, ctx: Context<'_>) {
         let (Role::Leading(leading), members) = (&mut self.role, ctx.members) else { return };
         let seen = leading.contest.absence_count.replace(members.absence_count);
-        let took_over =
-            seen.is_none() && leading.since == leading.config.epoch && !members.missing.is_empty();
-        // Under this policy the other side continues even the partitions of which it has no replica.
-        let copied = seen.map_or(!members.missing.is_empty(), |seen| seen != members.absence_count)
-            && ctx.config.loss_policy == LossPolicy::AnySide;
-        let has_rival = leading.follow_former_owners(ctx) || copied;
-        if took_over || has_rival || members.minority.is_some() {
+        // Any missing node may be a rival: a former owner, or one whose loss policy continues without a replica.
+        let has_rival = seen.map_or(!members.missing.is_empty(), |seen| seen != members.absence_count)
+            && !ctx.rules.breaks(Mutation::OnlyOwnersRival);
+        if has_rival || members.minority.is_some() {
             leading.contest(ctx);
         }
         // Only a config that is adopted after the absence shows who is still here.

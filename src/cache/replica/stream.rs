@@ -196,14 +196,14 @@ impl Replica {
             (stream.phase, stream.config_sent) = (Phase::AwaitingPosition, false);
         }
         let peers = followers().chain(leading.witnesses(ctx));
-        let mut peers: SmallVec<[Peer; 8]> =
-            peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).cloned().collect();
+        let mut peers: SmallVec<[&Peer; 8]> =
+            peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).collect();
         peers.sort_unstable();
         peers.dedup();
         let lives = |peer: &Peer| ctx.members.live.contains(peer) && ctx.rules.breaks(Mutation::OutOfOrder);
         let announced = &mut leading.announced;
         leading.streams.retain(|peer, _| {
-            let kept = peers.contains(peer) || lives(peer);
+            let kept = peers.contains(&peer) || lives(peer);
             if !kept {
                 // The peer may have built a replica since its last `Announce`. Announce again once the owners
                 // are settled, so that it asks to be released.
@@ -211,7 +211,8 @@ impl Replica {
             }
             kept
         });
-        let new: Vec<Peer> = peers.into_iter().filter(|peer| !leading.streams.contains_key(peer)).collect();
+        let new: Vec<Peer> =
+            peers.into_iter().filter(|peer| !leading.streams.contains_key(*peer)).cloned().collect();
         for peer in new {
             self.last_stream_id += 1;
             leading.streams.insert(peer, Stream::new(self.last_stream_id));

@@ -45,7 +45,7 @@ use std::time::Duration;
 
 use super::history::{is_prefix, quorum};
 use super::message::{Config, ReplicaMessage, Report, next_counter};
-use super::split::{STRIDE, may_begin_epochs};
+use super::split::{STRIDE, may_begin_epochs, ownerless_counter};
 use super::{CacheEvent, Context, KnownConfig, Mutation, Replica, Role};
 use crate::cache::version::{Epoch, Version};
 use crate::ring::key_hash;
@@ -282,7 +282,9 @@ impl Replica {
         // The primary may be behind a broken link, and begin its next epoch without an inquiry. That one must rank lower.
         let lead = if ctx.config.require_majority { STRIDE } else { 1 };
         let skipped = if self.known.is_some() { lead } else { 0 };
-        let Some(counter) = next_counter(self.highest_counter.max(promised).saturating_add(skipped)) else {
+        let least = self.config().map_or(0, |config| ownerless_counter(config, ctx));
+        let highest = self.highest_counter.max(promised).saturating_add(skipped).max(least);
+        let Some(counter) = next_counter(highest) else {
             return;
         };
         let attempt = Epoch::new(counter, ctx.me.clone());

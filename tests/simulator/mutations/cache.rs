@@ -67,8 +67,10 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::UnbriefedVoters, 354),
     (Mutation::VoterDroppedAlone, 18),
     (Mutation::StrideInherited, 14),
+    (Mutation::OnlyOwnersRival, 10),
+    (Mutation::LossPolicyOutlasts, 13),
+    (Mutation::EmptyStartBehind, 9),
     (Mutation::CountersStayRestarted, 139),
-    (Mutation::FormerOwnersForgotten, 11),
 ];
 
 #[test]

@@ -1,0 +1,49 @@
+//! When the `Majority` loss policy continues without absent participants although this side ranks as a minority.
+//!
+//! The [`StableView`] decides who wins a merge, so it trusts no restart while an absent node may be running. The loss
+//! policy only decides whether to keep serving, and counts by name: three of five nodes continue even if one of them has
+//! restarted. A node that is *waived* in this way remains a voter, and its side can still win the merge.
+
+use std::collections::BTreeSet;
+
+use crate::majority::StableView;
+use crate::types::{NodeId, Peer};
+
+#[derive(Debug, Default)]
+pub(super) struct Waivers {
+    waived: BTreeSet<Peer>,
+    /// The absent peers that no longer count: the waived ones, and those without which all partitions have continued.
+    uncounted: BTreeSet<Peer>,
+    /// The participants when no absent peer counted. `None` stands for those before the first absence.
+    counted: Option<BTreeSet<NodeId>>,
+}
+
+impl Waivers {
+    pub(super) fn waived(&self) -> impl Iterator<Item = &Peer> {
+        self.waived.iter()
+    }
+
+    /// Handles the `live` participants, after `stable` has.
+    pub(super) fn handle_members(&mut self, stable: &StableView, live: &BTreeSet<Peer>) {
+        let absent: BTreeSet<&Peer> = stable.absent().map(|(peer, _)| peer).collect();
+        self.waived.retain(|peer| absent.contains(peer));
+        self.uncounted.retain(|peer| absent.contains(peer));
+        if self.uncounted.len() == absent.len() {
+            self.counted = (!absent.is_empty()).then(|| live.iter().map(|peer| peer.node.clone()).collect());
+        }
+    }
+
+    /// Handles the peers whose grace period is over. `has_continued` is true if no partition has an absent owner.
+    pub(super) fn handle_overdue(&mut self, stable: &StableView, overdue: &[Peer], has_continued: bool) {
+        let counted = self.counted.as_ref().unwrap_or(stable.names_before_absences());
+        let absent: BTreeSet<&NodeId> = stable.absent().map(|(peer, _)| &peer.node).collect();
+        let here = counted.iter().filter(|name| stable.has_in_view(name)).count();
+        let away = counted.iter().filter(|name| !stable.has_in_view(name) && absent.contains(name)).count();
+        if here > away {
+            self.waived.extend(overdue.iter().filter(|peer| !self.uncounted.contains(*peer)).cloned());
+        }
+        if here > away || has_continued {
+            self.uncounted.extend(overdue.iter().cloned());
+        }
+    }
+}
