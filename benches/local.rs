@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 
-use counted::{bare_senders, cluster, names, runtime};
+use counted::{bare_senders, cluster, names};
 use support::Round;
 use support::report::{Report, Row, Target, Unit};
 
@@ -413,6 +413,12 @@ fn instructions(report: &mut Report) {
         let round = Round { ours: count(case), baseline: count(&format!("bare_{case}")) };
         report.row(Row::paired(what, Unit::Count, &[round], against, Target::Shown));
     }
+}
+
+/// Returns a single-threaded runtime. Its tasks run only inside `block_on`, so they cannot disturb a
+/// measurement outside it.
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
 }
 
 fn main() {

@@ -84,7 +84,7 @@ fn run(case: &str, calls: u64) {
     let at = |call: u64| &groups[call as usize % groups.len()];
     match case {
         "router" => {
-            let runtime = runtime();
+            let runtime = paused_runtime();
             let nodes = cluster(&runtime, NODES);
             (0..calls).for_each(|call| drop(black_box(nodes[0].router(at(call)))));
         }
@@ -106,7 +106,7 @@ fn run(case: &str, calls: u64) {
             });
         }
         "join" => {
-            let runtime = runtime();
+            let runtime = paused_runtime();
             let node = cluster(&runtime, 1).remove(0);
             let join = |group: &Group| node.join_fn(group.clone(), |_| ()).now_or_never().unwrap().unwrap();
             let held: Vec<_> = groups
@@ -131,7 +131,7 @@ fn run(case: &str, calls: u64) {
 }
 
 fn targets(calls: u64) {
-    let runtime = runtime();
+    let runtime = paused_runtime();
     let nodes = cluster(&runtime, NODES);
     let me = nodes[0].node().clone();
     let routed = |group: &Group| matches!(nodes[0].router(group), Route::Router(node) if node == me);
@@ -145,7 +145,7 @@ fn targets(calls: u64) {
 
 /// Delivers to mailboxes, or to plain channels if `ours` is false. One call is one delivery and its read.
 fn fan_out(ours: bool, calls: u64) {
-    let runtime = runtime();
+    let runtime = paused_runtime();
     let node = cluster(&runtime, 1).remove(0);
     let payload = Bytes::from(vec![7; 100]);
     let broadcasts = calls / MAILBOXES as u64;
@@ -172,10 +172,9 @@ fn fan_out(ours: bool, calls: u64) {
     }
 }
 
-/// Returns a single-threaded runtime. Its tasks run only inside `block_on`, so they cannot disturb a
-/// measurement outside it.
-pub fn runtime() -> Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+/// Returns a single-threaded runtime in virtual time, so that the setup runs the same timers however loaded the machine is.
+fn paused_runtime() -> Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
 }
 
 /// Starts `count` nodes on one in-memory network and waits until all are `Ready` with the full view.

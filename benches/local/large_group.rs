@@ -8,7 +8,8 @@ use muster_router::{BroadcastId, Message, Muster, Peer};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
-use crate::counted::{bare_senders, cluster, runtime};
+use crate::counted::{bare_senders, cluster};
+use crate::runtime;
 use crate::support::report::{Row, Target, Unit};
 use crate::support::{Round, selected, smoke};
 use crate::{Bench, FAN_OUT_BASELINE, GROUP, JOIN_BATCH, Metric};
