@@ -293,10 +293,13 @@ impl World {
         self.note(format!("drain {name}"));
         let drained = muster.drain(Duration::from_secs(8)).await;
         self.note(format!("stop {name}: {drained:?}"));
-        // While a link is missing, its ends cannot offer each other their replicas of a cache.
+        // While a link is missing, its ends cannot offer each other their replicas of a cache. The error then also
+        // names the other end, which is outside the view.
         let is_lasting = self.scenario == Scenario::LastingCuts;
-        let has_failed =
-            drained.is_err_and(|left| !is_lasting || left.caches != ["data"] || !left.waiting_for.is_empty());
+        let is_in_view = |node| muster.members().peer_of(node).is_some();
+        let has_failed = drained.as_ref().is_err_and(|left| {
+            !is_lasting || left.caches != ["data"] || left.waiting_for.iter().any(is_in_view)
+        });
         self.oracle.lock().has_crashed |= has_failed;
         if has_failed && (is_lasting || self.scenario == Scenario::Planned) {
             self.oracle.lock().fail(format!("stuck: the drain of {name}"));
