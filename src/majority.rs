@@ -22,6 +22,8 @@
 //! * Giving a peer up takes two steps. A member first *nominates* it, and from then on also needs a majority of the view
 //!   without it. It gives the peer up once all members have nominated it. Otherwise the lowest name could win a tie in
 //!   the smaller view, while the others and the returning peer form the old majority.
+//! * A shard that still reaches a peer which another voter drops needs a majority of that voter's view too. It could
+//!   otherwise form the old majority with both of them.
 //! * The member with the lowest name nominates first, and the others follow its message. If it has been cut off
 //!   unnoticed, they have promised nothing, and can be the majority with the returning peer.
 //!
@@ -249,8 +251,9 @@ impl StableView {
         let is_outdated = self.was_given_up(to);
         let absent: BTreeSet<&Peer> = self.absent.keys().chain(self.nominated.keys()).collect();
         let given_up = gone(Fate::GivenUp).chain(is_outdated.then(|| to.clone()));
+        let has_changed = is_outdated || !absent.is_empty() || self.with_fate(Fate::GivenUp).next().is_some();
         let departures = Departures {
-            stable: self.stable.iter().filter(|_| is_outdated || !absent.is_empty()).cloned().collect(),
+            stable: self.stable.iter().filter(|_| has_changed).cloned().collect(),
             absent: absent.into_iter().cloned().collect(),
             ended: gone(Fate::Ended).collect(),
             given_up: given_up.chain(self.nominated.keys().cloned()).collect(),
@@ -283,6 +286,12 @@ impl StableView {
         let is_known =
             |peer: &Peer| self.absent.contains_key(peer) || self.gone.iter().any(|(gone, _)| gone == peer);
         scope.minority.filter(|_| scope.absent.is_empty() || !scope.absent.iter().all(is_known))
+    }
+
+    /// Returns `true` if the voter `from` is dropping a voter that is still a member here, by counting only `theirs`.
+    fn is_dropped_by(&self, from: &Peer, theirs: &BTreeSet<NodeId>) -> bool {
+        let is_dropped = |peer: &Peer| self.stable.contains(&peer.node) && !theirs.contains(&peer.node);
+        self.unconfirmed && !self.is_newcomer(from) && self.members.iter().any(is_dropped)
     }
 
     fn was_given_up(&self, peer: &Peer) -> bool {
@@ -364,11 +373,13 @@ impl StableView {
     ) -> bool {
         let absent: BTreeSet<&Peer> = theirs.absent.iter().collect();
         let nominees: Vec<Peer> = theirs.given_up.extract_if(.., |peer| absent.contains(peer)).collect();
+        let names = theirs.stable.iter().chain(absent.iter().chain([&from]).map(|peer| &peer.node));
+        let stays = |name: &&NodeId| !nominees.iter().take(MAX_REMEMBERED).any(|peer| peer.node == **name);
+        let their_voters: BTreeSet<NodeId> = names.take(MAX_REMEMBERED).filter(stays).cloned().collect();
         if self.shrunk.is_empty() && nominees.contains(me) {
-            let names = theirs.stable.iter().chain(absent.iter().chain([&from]).map(|peer| &peer.node));
-            let stays =
-                |name: &&NodeId| !nominees.iter().take(MAX_REMEMBERED).any(|peer| peer.node == **name);
-            self.shrunk = names.take(MAX_REMEMBERED).filter(stays).cloned().collect();
+            self.shrunk = their_voters;
+        } else if !theirs.stable.is_empty() && self.is_dropped_by(from, &their_voters) {
+            self.promise(their_voters);
         }
         let is_outdated =
             theirs.given_up.contains(me) && !self.was_given_up(from) && !theirs.stable.is_empty();
@@ -515,6 +526,19 @@ mod tests {
         assert!(!after(&["a b c", "a", "a x y z"]).has_majority());
         assert!(!after(&["a b c", "a b c x y?", "c x y"]).has_majority(), "a and b never saw x and y");
         assert!(!after(&["b c", "a b c?", "b"]).has_majority(), "a and c may have agreed on the view");
+    }
+
+    // Catches: a node that forms the old majority with a peer and with a voter that has dropped that peer.
+    #[test]
+    fn a_node_that_reaches_a_dropped_voter_needs_the_smaller_majority_too() {
+        let mut dropping = after(&["a b c d e", "b c d e"]);
+        dropping.give_up_absent();
+        let mut stable = after(&["a b c d e", "a c e"]);
+        assert!(stable.has_majority());
+        stable.handle_confirmation(false);
+        let departures = dropping.departures(&peer("c"), |_| false).unwrap();
+        stable.handle_departures(&peer("c"), &peer("e"), departures, Duration::ZERO);
+        assert!(!stable.has_majority(), "b and d are the majority of b, c, d and e");
     }
 
     // Catches: a restarted node that never hears of a peer whose loss the others notice after the restart.

@@ -244,6 +244,17 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.cluster.set_cut(|_, _| false);
         run.check_the_end()?;
     }
+    if strict && nodes == 5 {
+        // Node 0 is given up while it is a witness for node 2. Nodes 1 and 3 are then half of the voters.
+        let first = [(0, 2), (0, 3), (0, 4), (1, 3), (1, 4)];
+        run.cluster.set_cut(|a, b| first.contains(&(a, b)));
+        let time = run.random.between(3000, 4000);
+        run.increments_everywhere(HIGH, ms(time))?;
+        run.cluster.set_cut(|a, b| ![(0, 2), (1, 3), (2, 4), (3, 4)].contains(&(a, b)));
+        run.increments_everywhere(HIGH, ms(3000))?;
+        run.cluster.set_cut(|_, _| false);
+        run.check_the_end()?;
+    }
     if !strict && nodes == 3 && seed % 3 == 1 {
         // Both ends of one broken link see a majority.
         let spared = run.random.below(nodes);
@@ -360,6 +371,12 @@ fn a_stride_that_the_majority_has_missed_does_not_outrank_it() {
 #[test]
 fn a_returning_node_does_not_vote_while_others_are_absent() {
     assert!(run(2286, Rules::all()).is_ok());
+}
+
+// Catches: a primary whose witnesses are a voter and a node that this voter has nominated.
+#[test]
+fn a_witness_that_has_nominated_another_one_makes_no_majority_with_it() {
+    assert!(run(1302, Rules::all()).is_ok());
 }
 
 // Catches: a takeover with the same counter as the primary's next epoch, which then wins the tie although it came later.

@@ -125,7 +125,7 @@ impl CacheNode {
     pub(super) fn handle_departures(&mut self, from: &Peer, departures: Departures, now: Duration) {
         if !self.closed && self.peers.opening_of(from).is_some() {
             if let Some(answer) = self.stable.answer(&departures) {
-                self.send(from.clone(), Lane::Control, Message::Departures(Box::new(answer)));
+                self.send_departures(from.clone(), answer);
             }
             let has_nominated = self.stable.handle_departures(&self.me, from, departures, now);
             self.follow_nominations(has_nominated);
@@ -152,8 +152,15 @@ impl CacheNode {
         };
         let tell = |peer: &Peer| Some((peer.clone(), self.stable.departures(peer, matters)?));
         for (peer, departures) in self.peers.up().filter(receives).filter_map(tell).collect::<Vec<_>>() {
-            self.send(peer, Lane::Control, Message::Departures(Box::new(departures)));
+            self.send_departures(peer, departures);
         }
+    }
+
+    fn send_departures(&mut self, to: Peer, departures: Departures) {
+        if !departures.given_up.is_empty() && !self.rules.breaks(Mutation::VoterDroppedUntold) {
+            self.tell_configs(&to);
+        }
+        self.send(to, Lane::Control, Message::Departures(Box::new(departures)));
     }
 
     /// Returns the voters of a `Strong` shard's consensus group, as far as this node knows them.

@@ -355,11 +355,11 @@ impl Replica {
         either!(self, replica => replica.forget(ticket));
     }
 
-    pub(super) fn tell_config(&mut self, to: &Peer, context: InputContext<'_>) {
+    pub(super) fn decided_config(&self) -> Option<ReplicaMessage> {
         match self {
-            Replica::Plain(replica) => replica.tell_config(to, context.base),
+            Replica::Plain(replica) => replica.decided_config(),
             #[cfg(feature = "consensus")]
-            Replica::Strong(_) => {}
+            Replica::Strong(_) => None,
         }
     }
 

@@ -4,7 +4,8 @@
 //! * New voters replace the former ones only once every participant has sent a [`Briefing`] for them, so no participant
 //!   still counts the former ones alone.
 //! * With `require_majority`, a briefing follows the configs that its sender knows, on the same lane. So the new majority
-//!   knows what the former one has decided, even if that was a single node.
+//!   knows what the former one has decided, even if that was a single node. So does a message that nominates or gives up a
+//!   voter: half of the remaining voters need not overlap with a majority of the former ones.
 //! * A split during that exchange can leave the nodes of one side with different voters. If one of them counts itself
 //!   in a minority, all of them fail the `majority` check.
 //! * While the nodes disagree, an absent peer is given up only if every participant misses it too.
@@ -15,7 +16,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::any_replica::Replica;
-use super::{CacheNode, Message};
+use super::{CacheMessage, CacheNode, Message};
 use crate::cache::replica::Mutation;
 use crate::ring::key_hash;
 use crate::transport::Lane;
@@ -93,8 +94,21 @@ impl CacheNode {
         }
     }
 
+    /// With `require_majority`, sends `peer` the configs that this node knows. This precedes each step towards new voters.
+    pub(super) fn tell_configs(&mut self, peer: &Peer) {
+        let Some(session) = self.peers.session_up(peer).filter(|_| self.config.require_majority) else {
+            return;
+        };
+        for index in 0..self.replicas.len() {
+            if let Some(message) = self.replicas.get(index).and_then(Replica::decided_config) {
+                let partition = self.partition_at(index);
+                self.send(peer.clone(), Lane::Control, CacheMessage::Replica { partition, session, message });
+            }
+        }
+    }
+
     /// Briefs the participants that lack the current briefing. The replicas' messages must have been sent.
-    pub(super) fn send_briefings(&mut self, now: Duration) {
+    pub(super) fn send_briefings(&mut self) {
         let absent: Vec<Peer> = self.stable.absent().map(|(peer, _)| peer.clone()).collect();
         let is_changing = self.side.disputed && absent.is_empty() && self.briefings.own.absent.is_empty();
         self.briefings.is_due = false;
@@ -106,9 +120,8 @@ impl CacheNode {
             self.briefings.own = own;
             self.briefings.sent.values_mut().for_each(|is_current| *is_current = false);
         }
-        let is_strict = self.config.require_majority;
-        // A primary announces its config only when that is effective.
-        let may_begin = !(is_strict && self.replicas.iter().any(Replica::awaits_effect));
+        // A primary tells of its config only when that is effective.
+        let may_begin = !(self.config.require_majority && self.replicas.iter().any(Replica::awaits_effect));
         let lacks = |peer: &&Peer| {
             self.members.live.contains(*peer)
                 && self.peers.has(peer, Capability::CacheSplits) == Some(true)
@@ -120,9 +133,8 @@ impl CacheNode {
                 self.briefings.is_due = true;
                 continue;
             }
-            for index in (0..self.replicas.len()).filter(|_| is_first && is_strict) {
-                self.input_replica(index, now, |replica, context| replica.tell_config(&peer, context));
-                self.process_replica_effects(index, now);
+            if is_first {
+                self.tell_configs(&peer);
             }
             self.stable.promise_proposed();
             self.briefings.sent.insert(peer.clone(), true);

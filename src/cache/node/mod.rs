@@ -622,7 +622,7 @@ impl CacheNode {
             }
         }
         if self.briefings.is_due {
-            self.send_briefings(now);
+            self.send_briefings();
         }
         if std::mem::take(&mut self.changed) && !self.effects.ends_with_changed() {
             self.effects.push_back(CacheEffect::Changed);

@@ -82,6 +82,8 @@ mutations! {
         UnbriefedVoters in SPLITS,
         /// Without `require_majority`, a node gives an absent voter up without a nomination.
         VoterDroppedAlone in SPLITS,
+        /// The voters shrink before the remaining ones know the configs that the former majority has adopted.
+        VoterDroppedUntold in SPLITS,
         /// The loss policy replaces the owners of a config that the majority has begun without this node.
         StrideInherited in SPLITS,
         /// A primary expects no rival on a side that has no replica of its partition.

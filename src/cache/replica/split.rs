@@ -265,15 +265,10 @@ impl Replica {
         matches!(&self.role, Role::Leading(leading) if !leading.effective)
     }
 
-    /// Sends the newest config to a peer that has just connected, unless its primary announces it.
-    pub(crate) fn tell_config(&mut self, to: &Peer, ctx: Context<'_>) {
-        let (Some(config), effective) = self.known_config() else { return };
-        let primary = &config.epoch.primary;
-        if !matches!(self.role, Role::Leading(_))
-            && (primary == ctx.me || !ctx.members.live.contains(primary))
-        {
-            self.send(to, Lane::Control, ReplicaMessage::Known { config, effective });
-        }
+    /// Returns the message that tells a peer of the newest config, if a majority may have decided on it.
+    pub(crate) fn decided_config(&self) -> Option<ReplicaMessage> {
+        let (config, effective) = self.known_config();
+        config.filter(|_| !self.awaits_effect()).map(|config| ReplicaMessage::Known { config, effective })
     }
 
     pub(super) fn is_contested(&self) -> bool {
