@@ -581,6 +581,10 @@ async fn restarted_counters_are_added_up_although_the_minority_has_reconfigured(
     let is_cut_off = |key: &i64| holders(&all, all[0].partition_of(*key)).iter().all(|it| it.as_str() < "c");
     let keys: Vec<i64> = (0..200).filter(is_cut_off).collect();
     split(&network, &nodes, &["a", "b"], &["c", "d", "e"]).await;
+    // These wait for the empty start, and so are written in its first epoch.
+    sleep(Duration::from_secs(8)).await;
+    let sums = futures_util::future::join_all(keys.iter().map(|key| add(&all[4], *key, 100))).await;
+    assert!(sums.iter().all(|sum| *sum == Ok(100)), "{sums:?}");
     for _ in 0..5 {
         network.cut("a", "b");
         sleep(Duration::from_secs(4)).await;
@@ -588,7 +592,7 @@ async fn restarted_counters_are_added_up_although_the_minority_has_reconfigured(
         sleep(Duration::from_secs(4)).await;
     }
     for key in &keys {
-        assert_eq!((add(&all[0], *key, 10).await, add(&all[4], *key, 100).await), (Ok(11), Ok(100)));
+        assert_eq!(add(&all[0], *key, 10).await, Ok(11));
     }
     heal(&network, &nodes, &all).await;
     for key in &keys {
