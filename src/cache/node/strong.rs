@@ -150,9 +150,12 @@ impl CacheNode {
     /// 0.1.0 never arranges that. Nor is it needed if all nodes leave, but a missing node may be one that stays, and a
     /// successor group inherits only the decisions that its founders know.
     pub(super) fn is_needed_as_voter(&self, has_taker: bool) -> bool {
-        let is_missing = |voter: &Peer| !self.members.live.contains(voter) && !self.members.has_ended(voter);
-        self.strong.as_ref().is_some_and(|strong| strong.needs_me())
-            && (has_taker || self.is_any_absent() || self.voters().iter().any(is_missing) || self.is_ahead())
+        let Some(strong) = self.strong.as_ref().filter(|strong| strong.needs_me()) else { return false };
+        let is_missing = |peer: &Peer| !self.members.live.contains(peer) && !self.members.has_ended(peer);
+        // Also after such a node has been given up, because the group still waits for it.
+        let mut owners = strong.consensus.configs().flat_map(|(_, config)| &config.owners);
+        let misses_any = self.voters().iter().any(is_missing) || owners.any(is_missing);
+        (has_taker || self.is_any_absent() || misses_any || self.is_ahead())
             && self
                 .peers
                 .participants()
