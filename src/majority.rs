@@ -247,6 +247,8 @@ impl StableView {
     /// Returns what to tell the peer `to`: the absent peers, the gone peers that still matter, and whether it has been
     /// given up itself. Returns `None` if there is nothing.
     pub(crate) fn departures(&self, to: &Peer, matters: impl Fn(&Peer) -> bool) -> Option<Departures> {
+        let matters =
+            |peer: &Peer| matters(peer) || (!self.absent.is_empty() && self.has_left_the_voters(peer));
         let gone = |fate| self.with_fate(fate).filter(|peer| *peer != to && matters(peer)).cloned();
         let is_outdated = self.was_given_up(to);
         let absent: BTreeSet<&Peer> = self.absent.keys().chain(self.nominated.keys()).collect();
@@ -261,13 +263,22 @@ impl StableView {
         (departures != Departures::default()).then_some(departures)
     }
 
-    /// Returns the fates of the peers that `theirs` nominates and that are gone already. Their sender would otherwise
-    /// wait for this node's nomination. The answer nominates nothing, so it gets none.
-    pub(crate) fn answer(&self, theirs: &Departures) -> Option<Departures> {
+    /// Returns `true` for a gone peer whose name is still in the stable view. An absent node has missed its goodbye.
+    fn has_left_the_voters(&self, peer: &Peer) -> bool {
+        self.stable.contains(&peer.node) && !self.view.contains_key(&peer.node)
+    }
+
+    /// Returns the fates of the peers that `theirs` nominates and that are gone already, and the goodbyes that its sender
+    /// has missed. It would otherwise wait for those peers. The answer lists none as absent, so it gets none.
+    pub(crate) fn answer(&self, from: &Peer, theirs: &Departures) -> Option<Departures> {
         let (absent, given_up): (BTreeSet<&Peer>, BTreeSet<&Peer>) =
             (theirs.absent.iter().collect(), theirs.given_up.iter().collect());
-        let is_nominee = |peer: &&Peer| absent.contains(peer) && given_up.contains(peer);
-        let gone = |fate| self.with_fate(fate).filter(is_nominee).cloned().collect();
+        // A sender that has been given up must not become the majority of its outdated stable view.
+        let has_left = |peer: &Peer| !self.view.contains_key(&peer.node) && !self.was_given_up(from);
+        let is_news = |peer, fate| given_up.contains(peer) || (fate == Fate::Ended && has_left(peer));
+        let gone = |fate| {
+            self.with_fate(fate).filter(|it| absent.contains(it) && is_news(*it, fate)).cloned().collect()
+        };
         let answer =
             Departures { ended: gone(Fate::Ended), given_up: gone(Fate::GivenUp), ..Departures::default() };
         (answer != Departures::default()).then_some(answer)
@@ -625,8 +636,8 @@ mod tests {
         let nominates =
             |stable: &mut StableView| stable.nominate_overdue(&peer("b"), |_| true, Duration::ZERO);
         assert_eq!((nominates(&mut of_b), nominates(&mut of_b)), (false, true), "a has the first turn");
-        let answer = of_a.answer(&of_b.departures(&peer("a"), |_| false).unwrap()).unwrap();
-        assert_eq!(of_b.answer(&answer), None);
+        let answer = of_a.answer(&peer("b"), &of_b.departures(&peer("a"), |_| false).unwrap()).unwrap();
+        assert_eq!(of_b.answer(&peer("a"), &answer), None);
         of_b.handle_departures(&peer("b"), &peer("a"), answer, Duration::ZERO);
         assert_eq!(of_b.absent().count(), 0);
     }

@@ -231,7 +231,7 @@ impl Driver {
         request: &Bytes,
     ) -> Result<Bytes, Declined> {
         let departures: Departures = postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        let answer = self.majority.stable.lock().answer(&departures);
+        let answer = self.majority.stable.lock().answer(from, &departures);
         if let Some(session) = self.session(from) {
             self.send_departures(&session, answer);
         }

@@ -104,7 +104,8 @@ impl Muster {
     /// # Errors
     /// Returns [`DrainTimeout`] if the drain did not finish within `timeout`, or if this node has data for nodes that
     /// may be across a network split. The scope has stopped in those cases too. To keep the data until the heal, call
-    /// [`Muster::drain`] until it succeeds.
+    /// [`Muster::drain`] until it succeeds. A node that the majority has missed for 25 s counts as crashed, so the
+    /// majority's last node then succeeds, and names the discarded caches.
     ///
     /// # Cancel safety
     /// If the future is dropped, the drain continues, but the scope may keep running.

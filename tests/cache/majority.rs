@@ -484,6 +484,32 @@ async fn a_drain_waits_while_the_others_need_the_node_for_their_majority() {
     fill(&all[1], KEYS, "v").await;
 }
 
+// Catches: a node that has missed the goodbyes, and keeps the healed cluster outside the majority
+#[tokio::test(start_paused = true)]
+async fn a_rollout_during_a_split_leaves_a_majority_after_the_heal() {
+    for successors in [&["d", "e"][..], &["d", "e", "f", "g"]] {
+        let config = config().partitions(8);
+        let split = Split::prepare(config.clone(), 2).await;
+        split.cut().await;
+        let Split { network, mut nodes, mut all, .. } = split;
+        for (old, new) in ["a", "b", "d", "e"].into_iter().zip(successors) {
+            network.cut("c", new);
+            nodes.push(start(&network, new).await);
+            all.push(open(nodes.last().unwrap(), &config).await);
+            sleep(Duration::from_secs(2)).await;
+            let leaving = nodes.iter().find(|node| node.node().as_str() == old).unwrap();
+            leaving.graceful_shutdown(WATCHDOG).await.unwrap();
+            remove_node(old, &mut nodes, &mut all);
+        }
+        heal(&network, &nodes, &all).await;
+        sleep(Duration::from_secs(1)).await;
+        for node in &nodes {
+            assert!(node.health().majority.ok, "{}: {}", node.node(), node.health().majority);
+        }
+        assert_eq!(count_readable(&all[0], KEYS, "old").await, KEYS);
+    }
+}
+
 // Catches: a cut-off node that takes itself for the last one, and discards what it has acknowledged
 #[tokio::test(start_paused = true)]
 async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {

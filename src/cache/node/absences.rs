@@ -124,7 +124,7 @@ impl CacheNode {
 
     pub(super) fn handle_departures(&mut self, from: &Peer, departures: Departures, now: Duration) {
         if !self.closed && self.peers.opening_of(from).is_some() {
-            if let Some(answer) = self.stable.answer(&departures) {
+            if let Some(answer) = self.stable.answer(from, &departures) {
                 self.send_departures(from.clone(), answer);
             }
             let has_nominated = self.stable.handle_departures(&self.me, from, departures, now);
