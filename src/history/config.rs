@@ -152,12 +152,13 @@ impl HistoryConfig {
             } else {
                 WriteMode::Sync
             })
-            // A reset reports the loss, so a partition need not wait for an operator. Crashed nodes may be
-            // replaced under other names, which leaves no majority of the former ones.
-            .loss_policy(if self.expected_nodes.is_some() || self.require_majority {
-                LossPolicy::Majority
-            } else {
-                LossPolicy::AnySide
+            .loss_policy(match (self.require_majority, self.expected_nodes) {
+                // Waits for the owners that may be running, because an empty start would move their messages.
+                (true, _) => LossPolicy::Auto,
+                // A reset reports the loss, so a partition need not wait for an operator.
+                (false, Some(_)) => LossPolicy::Majority,
+                // Crashed nodes may be replaced under other names, which leaves no majority of the former ones.
+                (false, None) => LossPolicy::AnySide,
             })
             .loss_grace(LOSS_GRACE)
             // The key of a record contains the group's name, of up to 64 KiB.

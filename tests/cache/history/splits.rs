@@ -90,6 +90,30 @@ async fn splits_without_a_larger_side_lose_nothing() {
     }
 }
 
+// Catches: a majority that starts an empty log although `require_majority` promises stable positions.
+#[tokio::test(start_paused = true)]
+async fn require_majority_keeps_the_positions_of_groups_whose_owners_are_cut_off() {
+    let (network, config) = (Network::new(), HistoryConfig::new("h").require_majority(true));
+    let nodes = cluster(&network, ["a", "b", "c", "d"]).await;
+    let histories = join_all(nodes.iter().map(|node| node.history(config.clone()).map(Result::unwrap))).await;
+    for history in &histories {
+        history.until_ready(WATCHDOG).await.unwrap();
+    }
+    let publish_all = |text| join_all((0..24).map(|group| histories[0].publish(group.to_string(), text)));
+    let before = publish_all("before").await;
+    [("a", "c"), ("a", "d"), ("b", "c"), ("b", "d")].into_iter().for_each(|(a, b)| network.cut(a, b));
+    sleep(40 * SECOND).await;
+    let during = publish_all("during").await;
+    network.heal_all();
+    sleep(8 * SECOND).await;
+    for (group, results) in before.iter().zip(&during).enumerate() {
+        let page = histories[3].read(group.to_string(), Start::Last(9), 9).await.unwrap();
+        let stored: Vec<Position> = page.messages.iter().map(HistoryMessage::position).collect();
+        assert_eq!(stored, results.0.iter().chain(results.1).copied().collect::<Vec<_>>(), "group {group}");
+    }
+    assert!(during.iter().any(Result::is_ok) && during.iter().any(Result::is_err));
+}
+
 // Catches: losing what a minority has committed in the epoch before the split, whose head the majority deletes.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

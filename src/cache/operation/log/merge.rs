@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::head::Head;
 use super::{
@@ -46,6 +47,8 @@ pub(super) struct Known {
     marks: BTreeMap<(u64, u64, usize), Mark>,
     /// Each idempotency key with the age of its message.
     keys: BTreeSet<(Bytes, Duration)>,
+    /// The hashes of the payloads, for comparison with messages that have no origin.
+    payloads: BTreeSet<u64>,
 }
 
 impl Known {
@@ -143,7 +146,7 @@ impl Planner<'_> {
         {
             self.tally.lost = self.tally.lost.saturating_add(missing);
         }
-        let mut known = self.scan(&head.extent, shared.unwrap_or(0));
+        let mut known = self.scan(&head.extent, shared.unwrap_or(0), loser);
         let mut tail = self.open_tail(head, retention);
         let mut latest =
             self.message_until(&head.extent, head.extent.last).map_or(self.now, |(_, until)| until);
@@ -153,7 +156,10 @@ impl Planner<'_> {
             if is_cleared(age) {
                 continue;
             }
-            if stored.origin.0.is_none() && may_be_shared {
+            // An equal payload is probably a retry. That is not certain, so it counts as a loss.
+            if stored.origin.0.is_none()
+                && (may_be_shared || known.payloads.contains(&xxh3_64(&stored.payload)))
+            {
                 self.tally.lost = self.tally.lost.saturating_add(1);
                 continue;
             }
@@ -209,15 +215,21 @@ impl Planner<'_> {
         (batch, through)
     }
 
-    /// Returns the origins of the messages after the offset `shared`.
-    fn scan(&self, extent: &Extent, shared: u64) -> Known {
+    /// Returns the origins of the messages after the offset `shared`, and the payloads that are not from `loser`.
+    fn scan(&self, extent: &Extent, shared: u64, loser: &Head) -> Known {
         let (first, mut known) = (shared.saturating_add(1).max(extent.first), Known::default());
         let oldest_end = first.saturating_add(SCAN_LEN).min(extent.end().next());
         let newest = oldest_end.max(extent.end().next().saturating_sub(SCAN_LEN))..=extent.last;
         for offset in (first..oldest_end).chain(newest) {
-            if let Some((Stored { origin: Trailer(Some(origin)), .. }, until)) =
+            let Some((Stored { origin: Trailer(origin), payload, .. }, until)) =
                 self.message_until(extent, offset)
-            {
+            else {
+                continue;
+            };
+            if !origin.as_ref().and_then(|origin| origin.former).is_some_and(|former| loser.covers(former)) {
+                known.payloads.insert(xxh3_64(&payload));
+            }
+            if let Some(origin) = origin {
                 known.insert(&origin, extent.mark_near(offset), self.age(until, origin.lifetime));
             }
         }

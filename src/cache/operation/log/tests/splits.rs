@@ -238,6 +238,24 @@ fn with_an_old_node_the_loser_is_discarded_and_counted() {
     assert_eq!([idle.tally, busy.tally], [Tally { reappended: 0, lost: 2 }; 2]);
 }
 
+// Catches: doubling an append in flight, or a repeated key, whose losing copy was written beside an old node.
+#[test]
+fn a_message_without_an_origin_is_recognized_by_its_payload() {
+    for winner_has_origins in [true, false] {
+        let (mut many, mut few) = sides(10);
+        (many.keeps_both, few.keeps_both) = (winner_has_origins, false);
+        few.append(1, 1, "retried");
+        few.append(2, 1, "k:once x x");
+        few.keeps_both = true;
+        few.append(2, 2, "a");
+        many.append(1, 1, "retried");
+        many.append(1, 2, "a k:once");
+        let mut healed = Side { keeps_both: true, ..many.heal(&few) };
+        assert_eq!(healed.merged(), "shared retried a k:once x@4 x@5 a@6");
+        assert_eq!(healed.tally, Tally { reappended: 3, lost: 2 });
+    }
+}
+
 /// A change here breaks rolling upgrades. Each encoding starts with that of release 0.1.1.
 #[test]
 fn golden_bytes_of_the_extensions() {
