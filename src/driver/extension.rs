@@ -12,8 +12,8 @@ use bytes::Bytes;
 use super::Driver;
 use super::readiness::Reason;
 use super::session::Session;
+use crate::transport::Frame;
 use crate::types::{Group, Peer};
-use crate::wire::CacheHead;
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capabilities;
 
@@ -64,8 +64,10 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// The node has published a new view or status.
     fn view_changed(&self, _driver: &Driver) {}
 
-    /// Handles the cache frames of one batch from `from`, and removes them from `frames`.
-    fn cache_frames(&self, _driver: &Driver, _from: &Peer, _frames: &mut Vec<(CacheHead, Bytes)>) {}
+    /// Handles the cache frames of one batch from `from`, or returns `false` if they are not for this extension.
+    fn cache_frames(&self, _driver: &Driver, _from: &Peer, _frames: &[Frame]) -> bool {
+        false
+    }
 
     /// Answers a request, or returns `None` if `service` is not this extension's.
     fn serve(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::{Driver, Out, session};
 use crate::majority::Fate;
@@ -68,23 +69,31 @@ impl Driver {
 
     /// Handles a batch of frames. Their effects are carried out once, which makes a burst cheap.
     pub(super) fn frames(self: &Arc<Self>, peer: &Peer, frames: impl IntoIterator<Item = Frame>) {
-        let (now, mut cache_frames, mut count, mut bytes) = (self.now(), Vec::new(), 0, 0);
-        self.update(|_, _| {
-            for frame in frames {
-                (count, bytes) = (count + 1, bytes + frame.len() as u64);
-                if wire::is_groups(&frame) {
-                    self.queue_chunk(peer, frame);
-                } else if frame.lane == Lane::Data {
-                    self.data_frame(peer, frame, now);
-                } else {
-                    self.dispatch(peer, frame, now, &mut cache_frames);
-                }
+        let (mut cache_frames, mut now, mut count, mut bytes) = (SmallVec::<[Frame; 2]>::new(), None, 0, 0);
+        for frame in frames {
+            (count, bytes) = (count + 1, bytes + frame.len() as u64);
+            if wire::is_cache(&frame) {
+                self.heard_from(peer);
+                cache_frames.push(frame);
+                continue;
             }
-            self.stats.frames_in.add(count);
-            self.stats.bytes_in.add(bytes);
-        });
+            let now = *now.get_or_insert_with(|| self.now());
+            if wire::is_groups(&frame) {
+                self.queue_chunk(peer, frame);
+            } else if frame.lane == Lane::Data {
+                self.data_frame(peer, frame, now);
+            } else {
+                self.dispatch(peer, frame, now);
+            }
+        }
+        self.stats.frames_in.add(count);
+        self.stats.bytes_in.add(bytes);
+        // The frames of caches are no inputs of the node, so they need none of its locks.
+        if now.is_some() {
+            self.update(|_, _| {});
+        }
         if !cache_frames.is_empty() {
-            self.cache_frames(peer, cache_frames);
+            self.cache_frames(peer, &cache_frames);
         }
     }
 
@@ -99,24 +108,17 @@ impl Driver {
         }
     }
 
-    /// Handles a frame of the control or bulk lane. Must be called from [`Driver::update`].
-    pub(super) fn dispatch(
-        self: &Arc<Self>,
-        peer: &Peer,
-        frame: Frame,
-        now: Time,
-        cache_frames: &mut Vec<(CacheHead, Bytes)>,
-    ) {
+    /// Handles a frame of the control or bulk lane. [`Driver::update`] must carry out its effects.
+    pub(super) fn dispatch(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time) {
         self.heard_from(peer);
         match wire::decode(&frame) {
-            // Valid on the data lane only.
-            Ok(wire::Incoming::Data(_)) => {}
+            // `frames` does not pass these on.
+            Ok(wire::Incoming::Data(_) | wire::Incoming::Cache(_)) => {}
             Ok(wire::Incoming::Control(message)) => {
                 self.node.handle_message(peer, message, &mut Out(self), now);
             }
             Ok(wire::Incoming::Selective(acks)) => self.node.handle_selective(peer, acks, &mut Out(self)),
             Ok(wire::Incoming::Call(message)) => self.call_message(peer, message, frame.body),
-            Ok(wire::Incoming::Cache(head)) => cache_frames.push((head, frame.body)),
             Err(error) => self.ignore(peer, error),
         }
     }
@@ -160,15 +162,17 @@ impl Driver {
     }
 
     /// Passes the cache frames of a batch on together, so that their responses share frames.
-    fn cache_frames(self: &Arc<Self>, peer: &Peer, mut frames: Vec<(CacheHead, Bytes)>) {
-        self.extensions().for_each(|extension| extension.cache_frames(self, peer, &mut frames));
-        frames.into_iter().for_each(|(head, _)| self.no_such_cache(peer, head));
+    fn cache_frames(self: &Arc<Self>, peer: &Peer, frames: &[Frame]) {
+        if !self.extensions().any(|extension| extension.cache_frames(self, peer, frames)) {
+            frames.iter().for_each(|frame| self.no_such_cache(peer, frame));
+        }
     }
 
     /// Tells the peer that this build has no caches. The peer's cache waits for that answer.
-    fn no_such_cache(self: &Arc<Self>, peer: &Peer, head: CacheHead) {
-        let CacheHead::Messages { cache } = head else { return };
-        let Some(head) = wire::encode_cache(&CacheHead::NotOpen { cache }) else { return };
+    fn no_such_cache(self: &Arc<Self>, peer: &Peer, frame: &Frame) {
+        let head = wire::decode_cache(frame).map_err(|error| self.ignore(peer, error));
+        let Ok(CacheHead::Messages { cache }) = head else { return };
+        let Some(head) = wire::encode_cache(&CacheHead::NotOpen { cache: cache.into() }) else { return };
         let frame = Frame::new(Lane::Control, head, Bytes::new());
         if let Err(SendError::Busy(frame)) = self.try_send(peer, frame) {
             let (driver, Some(session)) = (self.clone(), self.session(peer)) else { return };

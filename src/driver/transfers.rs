@@ -39,7 +39,7 @@ impl Transfers {
         driver.update(|_, _| {
             let ended = self.ended.lock();
             let next = if *ended { None } else { self.chunks.lock().pop_front() };
-            next.map(|frame| driver.dispatch(peer, frame, driver.now(), &mut Vec::new())).is_some()
+            next.map(|frame| driver.dispatch(peer, frame, driver.now())).is_some()
         })
     }
 }

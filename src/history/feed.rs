@@ -163,6 +163,10 @@ impl Feed {
         std::mem::take(&mut self.wakers)
     }
 
+    pub(super) fn waker_count(&self) -> usize {
+        self.wakers.len()
+    }
+
     fn wake_idle(&mut self) {
         if self.idle.len() == 1 {
             // This keeps the map's node, which the subscriber is about to need again.

@@ -1,4 +1,5 @@
-//! The task that drives the [`Feed`] of one group while it has subscribers on this node.
+//! The task that drives the [`Feed`] of one group while it has subscribers on this node. It runs the reads and the
+//! timers. A notice goes to the feed on the thread that delivers it.
 //!
 //! The task joins the group before its first read, so each later append reaches it as a notice or a gap. A
 //! publisher that shuts down in order between append and broadcast raises no gap, but it changes the view. The
@@ -11,7 +12,6 @@ use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep_until;
 
@@ -22,13 +22,15 @@ use super::notice::Notice;
 use super::shared::Shared;
 use crate::cache::operation::log::{LogPage, Mark};
 use crate::cache::{CacheError, PartitionId};
-use crate::delivery::{ClosedReason, Received};
-use crate::muster::Subscription;
+use crate::delivery::{Gap, Message};
+use crate::driver::member::Target;
+use crate::driver::subscriber::{Delivered, Subscriber};
+use crate::muster::join;
 use crate::sync::Mutex;
 use crate::types::Group;
 
-/// The most notices that are handled before the subscribers are woken.
-const NOTICES_PER_TURN: usize = 8;
+/// The most subscribers that the delivery of a notice wakes itself. The task wakes a larger number.
+const MAX_WOKEN_INLINE: usize = 16;
 
 type ExtentSender = oneshot::Sender<Result<Arc<LogPage>, HistoryError>>;
 type Read = Pin<Box<dyn Future<Output = Result<LogPage, CacheError>> + Send>>;
@@ -44,6 +46,7 @@ pub(super) struct Followed {
     state: Mutex<State>,
     /// Wakes the task.
     work: Notify,
+    /// True once the task must end.
     abandoned: AtomicBool,
 }
 
@@ -84,8 +87,7 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
 pub(super) fn notify(shared: &Shared, group: &Group, notice: Notice) {
     let follower = shared.followers.lock().get(group).cloned();
     if let Some(follower) = follower.as_ref().and_then(Weak::upgrade) {
-        follower.0.take_input(|feed| feed.handle_notice(notice, shared.driver.now()));
-        follower.0.work.notify_one();
+        follower.0.handle_notice(notice);
     }
 }
 
@@ -132,8 +134,7 @@ impl Follower {
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        self.0.abandoned.store(true, Ordering::Release);
-        self.0.work.notify_one();
+        self.0.end();
         let mut followers = self.0.shared.followers.lock();
         if followers.get(&self.0.group).is_some_and(|follower| follower.strong_count() == 0) {
             followers.remove(&self.0.group);
@@ -156,10 +157,23 @@ impl Followed {
         self.work.notify_one();
     }
 
-    /// Passes notices or a page to the feed.
-    fn take_input(&self, input: impl FnOnce(&mut Feed)) {
-        self.update(|state| input(&mut state.feed));
+    fn handle_notice(&self, notice: Notice) {
+        let (now, mut state) = (self.shared.driver.now(), self.state.lock());
+        let due = state.feed.poll_timeout(false);
+        state.feed.handle_notice(notice, now);
+        let needs_task = state.feed.poll_timeout(false) < due || state.feed.waker_count() > MAX_WOKEN_INLINE;
+        let wakers = (!needs_task).then(|| state.feed.take_wakers());
+        drop(state);
         self.shared.signals.note_change(self.partition);
+        match wakers {
+            Some(wakers) => wakers.into_iter().for_each(Waker::wake),
+            None => self.work.notify_one(),
+        }
+    }
+
+    fn end(&self) {
+        self.abandoned.store(true, Ordering::Release);
+        self.work.notify_one();
     }
 
     /// Changes the state, and then wakes subscribers without the lock.
@@ -170,6 +184,31 @@ impl Followed {
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
         result
+    }
+}
+
+/// The member of the group that carries the notices.
+struct Listener(Arc<Followed>);
+
+impl Subscriber for Listener {
+    fn deliver(&self, message: &Message) -> Delivered {
+        self.0.handle_notice(Notice::decode(message.payload()));
+        Delivered::Accepted
+    }
+
+    fn on_gap(&self, gap: &Gap) {
+        if gap.is_known() { self.0.handle_notice(Notice::Check) } else { self.0.shared.signals.disturb() }
+    }
+
+    fn is_prompt(&self) -> bool {
+        true
+    }
+}
+
+/// A scope drops its members when it stops or is superseded.
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.0.end();
     }
 }
 
@@ -190,7 +229,8 @@ impl Task {
     async fn follow(&mut self) -> Result<(), HistoryError> {
         let inner = self.inner.clone();
         let driver = &inner.shared.driver;
-        let mut inbox = Subscription::internal(driver, inner.shared.notice_group(&inner.group)).await?;
+        let listener = Target::user(Listener(inner.clone()));
+        let _membership = join(driver, inner.shared.notice_group(&inner.group), None, listener).await?;
         let mut timer = pin!(sleep_until(driver.started_at()));
         while !inner.abandoned.load(Ordering::Acquire) {
             self.begin_read();
@@ -204,34 +244,12 @@ impl Task {
             tokio::select! {
                 biased;
                 result = read => self.end_read(result)?,
-                received = inbox.recv_or_gap() => match received {
-                    Some(received) => self.receive(received, &mut inbox),
-                    None if inbox.closed_reason() == Some(ClosedReason::Superseded) => {
-                        return Err(HistoryError::Superseded);
-                    }
-                    None => break,
-                },
                 () = inner.work.notified() => {}
                 () = &mut timer, if !is_reading => {}
             }
         }
-        Ok(())
-    }
-
-    fn receive(&self, first: Received, inbox: &mut Subscription) {
-        let now = self.inner.shared.driver.now();
-        let queued = std::iter::from_fn(|| inbox.try_recv_or_gap());
-        let notices: SmallVec<[Notice; 1]> = (std::iter::once(first).chain(queued).take(NOTICES_PER_TURN))
-            .filter_map(|received| match received {
-                Received::Message(message) => Some(Notice::decode(message.payload())),
-                Received::Gap(gap) if gap.is_known() => Some(Notice::Check),
-                Received::Gap(_) => (self.inner.shared.signals.disturb(), None).1,
-            })
-            .collect();
-        if !notices.is_empty() {
-            self.inner
-                .take_input(|feed| notices.into_iter().for_each(|notice| feed.handle_notice(notice, now)));
-        }
+        let is_superseded = driver.node.with_published(|published| published.superseded);
+        if is_superseded { Err(HistoryError::Superseded) } else { Ok(()) }
     }
 
     fn begin_read(&mut self) {
@@ -252,10 +270,11 @@ impl Task {
         let extent = match result {
             Ok(page) => {
                 let page = Arc::new(page);
-                self.inner.take_input(|feed| {
+                self.inner.update(|State { feed, .. }| {
                     feed.expire(now);
                     feed.handle_page(&page, now);
                 });
+                self.inner.shared.signals.note_change(self.inner.partition);
                 Ok(page)
             }
             Err(CacheError::Stopped | CacheError::Interrupted) => return Err(CacheError::Stopped.into()),

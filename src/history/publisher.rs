@@ -1,9 +1,9 @@
 //! Publishing, with group commit: the calls that wait for one group share an append and a broadcast.
 //!
 //! # Invariants
-//! * A group has a queue exactly while a task empties it, so the node has one append per group in flight.
-//! * The task, not the caller, appends and broadcasts. A cancelled call therefore never leaves an append
-//!   without its notice.
+//! * A group has a queue exactly while an [`Appender`] empties it, so the node has one append per group in flight.
+//! * An append never depends on its caller being polled. The thread that brings its result broadcasts the notice, or
+//!   else a task does. A cancelled call therefore never leaves an append without its notice.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -18,8 +18,12 @@ use super::extension::{Accepted, Histories};
 use super::notice::{Batch, Notice, broadcast};
 use super::shared::Shared;
 use super::{HistoryError, MAX_PAYLOAD_LEN, Position, Start};
-use crate::cache::operation::log::{Action, Append, Appended, BATCH_BYTES, BATCH_LEN, Mark};
+use crate::cache::operation::log::{
+    Action, Append, Appended, BATCH_BYTES, BATCH_LEN, LogCommand, LogResult, Mark,
+};
 use crate::cache::{Applied, CacheError};
+use crate::driver::random_seed;
+use crate::node::hashing::SeededState;
 use crate::sync::Mutex;
 use crate::types::Group;
 
@@ -47,13 +51,14 @@ impl Call {
 }
 
 pub(super) struct Queues {
-    by_group: Mutex<HashMap<Group, VecDeque<Call>>>,
+    by_group: Mutex<HashMap<Group, VecDeque<Call>, SeededState>>,
     capacity: Arc<Semaphore>,
 }
 
 impl Queues {
     pub(super) fn new() -> Self {
-        Self { by_group: Mutex::new(HashMap::new()), capacity: Arc::new(Semaphore::new(QUEUE_BYTES)) }
+        let by_group = Mutex::new(HashMap::with_hasher(SeededState(random_seed())));
+        Self { by_group, capacity: Arc::new(Semaphore::new(QUEUE_BYTES)) }
     }
 
     /// Waits for the capacity to queue a payload of `len` bytes.
@@ -66,7 +71,7 @@ impl Queues {
         }
     }
 
-    /// Queues a call. Returns `true` if the group needs a task.
+    /// Queues a call. Returns `true` if the group needs an [`Appender`].
     fn push(&self, group: &Group, call: Call) -> bool {
         let mut queues = self.by_group.lock();
         let entry = queues.entry(group.clone());
@@ -95,37 +100,95 @@ pub(super) async fn publish(
     let _capacity = shared.queues.reserve(given, shared.config.timeout).await.ok_or(NOT_STARTED)?;
     let (reply, result) = oneshot::channel();
     if shared.queues.push(&group, Call { key, payload, deadline, reply, _capacity, _accepted }) {
-        shared.driver.spawn_untracked(Task { shared: shared.clone(), group, has_queue: true }.run());
+        Appender { shared: shared.clone(), group, has_queue: true }.start();
     }
     let mark = result.await.map_err(|_| CacheError::Interrupted)??;
     Ok(Position { tag, mark })
 }
 
 /// Empties the queue of one group.
-struct Task {
+struct Appender {
     shared: Arc<Shared>,
     group: Group,
     has_queue: bool,
 }
 
-impl Task {
-    async fn run(mut self) {
-        let notices = self.shared.notice_group(&self.group);
-        while let Some(mut calls) = self.take_batch() {
-            let (now, is_alone) = (self.shared.driver.now(), calls.len() == 1);
-            let late = calls.extract_if(.., |call| now >= call.deadline || call.reply.is_closed());
-            late.for_each(|call| call.finish(Err(NOT_STARTED.into())));
-            if !calls.is_empty() {
-                self.append(calls, &notices).await;
+/// An append, and the calls that share it.
+struct Commit {
+    calls: Vec<Call>,
+    command: LogCommand,
+    deadline: Duration,
+}
+
+impl Appender {
+    /// Begins the first append on this thread. If it succeeds and no call follows, no task is needed.
+    fn start(mut self) {
+        let Some(commit) = self.next_commit() else { return };
+        let shared = self.shared.clone();
+        shared.cache.begin_append(commit.command.clone(), commit.deadline, move |answer, has_waited| {
+            match answer.map(|answer| self.shared.cache.end_append(answer)) {
+                // An immediate result goes through a task, or a loop of calls would outrun the local subscribers.
+                Some(Ok(Some(appended))) if has_waited => {
+                    let unsent = self.finish(commit.calls, Ok(appended));
+                    if unsent.is_some() || !self.end_if_idle() {
+                        self.shared.driver.clone().spawn_untracked(self.run(unsent));
+                    }
+                }
+                first => self.shared.driver.clone().spawn_untracked(async move {
+                    let unsent = self.complete(commit, first).await;
+                    self.run(unsent).await;
+                }),
             }
-            if self.shared.driver.node.with_published(|published| published.draining) {
-                self.shared.driver.pulse.notify_waiters();
-            }
-            if is_alone && self.end_if_idle() {
-                return;
+        });
+    }
+
+    /// Continues after an append, whose notice may be `unsent`.
+    async fn run(mut self, mut unsent: Option<Bytes>) {
+        loop {
+            if let Some(body) = unsent {
+                let Shared { driver, config, .. } = &*self.shared;
+                let notice = broadcast(&self.shared.notice_group(&self.group), &body);
+                // If this fails too, the subscribers find the messages by the next notice or check.
+                // Boxed, so that every task need not have room for it.
+                drop(Box::pin(timeout(config.timeout, driver.broadcast(notice))).await);
             }
             // Lets the callers that were just answered join the next batch.
             tokio::task::yield_now().await;
+            let Some(commit) = self.next_commit() else { return };
+            let is_alone = commit.calls.len() == 1;
+            unsent = self.complete(commit, None).await;
+            if is_alone && unsent.is_none() && self.end_if_idle() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the next append, and fails the calls that cannot be in one. Returns `None` once the queue is removed.
+    fn next_commit(&mut self) -> Option<Commit> {
+        loop {
+            let (mut calls, shared) = (self.take_batch()?, &self.shared);
+            let now = shared.driver.now();
+            let is_superseded = shared.driver.node.with_published(|published| published.superseded);
+            for call in
+                calls.extract_if(.., |call| is_superseded || now >= call.deadline || call.reply.is_closed())
+            {
+                call.finish(Err(if is_superseded { HistoryError::Superseded } else { NOT_STARTED.into() }));
+            }
+            if !calls.is_empty() {
+                let messages = calls.iter().map(|call| (call.key.clone(), call.payload.clone())).collect();
+                let append =
+                    Append { number: shared.next_number(), messages, retention: shared.config.retention() };
+                let command = shared.command(&self.group, Action::Append(append));
+                return Some(Commit { calls, command, deadline: now + shared.config.timeout });
+            }
+            self.report_progress();
+        }
+    }
+
+    /// Lets a drain see that calls have finished.
+    fn report_progress(&self) {
+        if self.shared.driver.node.with_published(|published| published.draining) {
+            self.shared.driver.pulse.notify_waiters();
         }
     }
 
@@ -159,14 +222,15 @@ impl Task {
         Some(if count == queue.len() { std::mem::take(queue).into() } else { queue.drain(..count).collect() })
     }
 
-    async fn append(&self, calls: Vec<Call>, notices: &Group) {
-        let (shared, driver) = (&self.shared, &self.shared.driver);
-        if driver.node.with_published(|published| published.superseded) {
-            return calls.into_iter().for_each(|call| call.finish(Err(HistoryError::Superseded)));
-        }
-        let messages = calls.iter().map(|call| (call.key.clone(), call.payload.clone())).collect();
-        let append = Append { number: shared.next_number(), messages, retention: shared.config.retention() };
-        let (results, notice) = match shared.call(&self.group, Action::Append(append)).await {
+    async fn complete(&self, commit: Commit, first: Option<LogResult<Appended>>) -> Option<Bytes> {
+        let result = self.shared.complete(&self.group, commit.command, commit.deadline, first).await;
+        self.finish(commit.calls, result)
+    }
+
+    /// Broadcasts the notice of an append and answers its calls. Returns the notice if there is no capacity for it.
+    fn finish(&self, calls: Vec<Call>, result: Result<Appended, CacheError>) -> Option<Bytes> {
+        let (driver, notices) = (&self.shared.driver, self.shared.notice_group(&self.group));
+        let (results, notice) = match result {
             Ok(appended) => assign(&calls, &appended),
             Err(error) => {
                 let notice = (error.applied() != Applied::No).then_some(Notice::Check);
@@ -178,18 +242,15 @@ impl Task {
             _ => Notice::Check.encode(),
         });
         // Before the replies, so that a shutdown that follows a publish waits for the notice.
-        let unsent = body.filter(|body| !driver.try_broadcast(broadcast(notices, body)));
+        let unsent = body.filter(|body| !driver.try_broadcast(broadcast(&notices, body)));
         calls.into_iter().zip(results).for_each(|(call, result)| call.finish(result));
-        if let Some(body) = unsent {
-            // If this fails too, the subscribers find the messages by the next notice or check.
-            // Boxed, so that every task need not have room for it.
-            drop(Box::pin(timeout(shared.config.timeout, driver.broadcast(broadcast(notices, &body)))).await);
-        }
+        self.report_progress();
+        unsent
     }
 }
 
-/// Fails the queued calls if the task panics or its runtime is dropped.
-impl Drop for Task {
+/// Fails the queued calls after a panic, or if the runtime is dropped.
+impl Drop for Appender {
     fn drop(&mut self) {
         if self.has_queue {
             let queue = self.shared.queues.by_group.lock().remove(&self.group);

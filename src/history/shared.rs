@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
+use smallvec::SmallVec;
 
 use super::checker::{Checker, Signals};
 use super::follower::Follower;
@@ -15,7 +16,7 @@ use super::position::Tag;
 use super::publisher::Queues;
 use super::rules::Mutation;
 use super::{HistoryConfig, HistoryError, Start};
-use crate::cache::operation::log::{Action, LogCommand, LogPage};
+use crate::cache::operation::log::{Action, LogCommand, LogPage, LogResult};
 use crate::cache::{Applied, Cache, CacheError, PartitionId};
 use crate::driver::{Driver, random_seed};
 use crate::sync::Mutex;
@@ -79,14 +80,18 @@ impl Shared {
 
     /// Returns the broadcast group that carries the notices of `group`.
     pub(super) fn notice_group(&self, group: &Group) -> Group {
-        [GROUP_PREFIX, self.config.name.as_bytes(), b"\0", group.as_bytes()].concat().into()
+        let mut name = SmallVec::<[u8; 128]>::new();
+        for part in [GROUP_PREFIX, self.config.name.as_bytes(), b"\0", group.as_bytes()] {
+            name.extend_from_slice(part);
+        }
+        name.as_slice().into()
     }
 
     pub(super) async fn read(&self, group: &Group, from: u64) -> Result<LogPage, CacheError> {
         self.call(group, Action::Read(from)).await
     }
 
-    fn command(&self, group: &Group, action: Action) -> LogCommand {
+    pub(super) fn command(&self, group: &Group, action: Action) -> LogCommand {
         LogCommand::new(Bytes::copy_from_slice(group.as_bytes()), self.writer, action)
     }
 
@@ -118,11 +123,24 @@ impl Shared {
         group: &Group,
         action: Action,
     ) -> Result<T, CacheError> {
-        let mut command = self.command(group, action);
-        let deadline = self.driver.now() + self.config.timeout;
+        self.complete(group, self.command(group, action), self.driver.now() + self.config.timeout, None).await
+    }
+
+    /// Like [`Shared::call`]. `first` is the result of an attempt that the caller has made.
+    pub(super) async fn complete<T: DeserializeOwned>(
+        &self,
+        group: &Group,
+        mut command: LogCommand,
+        deadline: Duration,
+        mut first: Option<LogResult<T>>,
+    ) -> Result<T, CacheError> {
         let mut in_doubt = false;
         loop {
-            let error = match self.cache.call_log(&command, deadline).await {
+            let result = match first.take() {
+                Some(result) => result,
+                None => self.cache.call_log(&command, deadline).await,
+            };
+            let error = match result {
                 Ok(Some(result)) => return Ok(result),
                 Ok(None) => {
                     // The cache may have made an earlier attempt.

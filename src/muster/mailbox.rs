@@ -57,14 +57,6 @@ impl Subscription {
         Self { mailbox, membership }
     }
 
-    /// Subscribes to one of the library's own groups, whose name may exceed `max_group_len`.
-    #[cfg(feature = "history")]
-    pub(crate) async fn internal(driver: &Arc<Driver>, group: Group) -> Result<Self, crate::JoinError> {
-        let mailbox = driver.mailbox(crate::MailboxOptions::default());
-        let target = crate::driver::member::Target::Mailbox(mailbox.clone());
-        Ok(Self::new(mailbox, super::membership::join(driver, group, None, target).await?))
-    }
-
     /// Receives the next message, in order of arrival.
     ///
     /// Returns `None` once the subscription is closed and the mailbox is empty; see

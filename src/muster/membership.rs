@@ -134,7 +134,7 @@ impl Drop for UnusedTarget<'_> {
 }
 
 /// Adds a member to `group`. `number` names a member that may already be in it; `None` allocates a new one.
-pub(super) async fn join(
+pub(crate) async fn join(
     driver: &Arc<Driver>,
     group: Group,
     number: Option<u64>,

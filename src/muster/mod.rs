@@ -36,6 +36,8 @@ pub use inbox::{Inbox, InboxHandle};
 pub use lifecycle::ShutdownReport;
 pub use mailbox::Subscription;
 pub use membership::Membership;
+#[cfg(feature = "history")]
+pub(crate) use membership::join;
 pub use publisher::{Flushed, Publisher};
 pub use readiness::NotReady;
 

@@ -115,6 +115,11 @@ impl Capabilities {
         self.0 & capability.bit() != 0
     }
 
+    #[cfg(feature = "cache")]
+    pub(crate) fn intersection(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
     pub(crate) fn encode(self) -> Bytes {
         Bytes::copy_from_slice(&self.0.to_le_bytes())
     }

@@ -100,7 +100,7 @@ fn write_long_varint(number: u64, to: &mut Vec<u8>) {
 }
 
 /// Decodes one message. Trailing bytes are an error.
-#[inline]
+#[inline(always)]
 pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
     let mut rest = message;
     let kind @ (ROUTE | DELIVER) = read_byte(&mut rest)? else { return Err(WireError::Malformed) };
@@ -116,6 +116,7 @@ pub(super) fn read(message: &[u8]) -> Result<DataMessage, WireError> {
     if rest.is_empty() { Ok(message) } else { Err(WireError::Malformed) }
 }
 
+#[inline(always)]
 fn read_cast(rest: &mut &[u8]) -> Result<Cast, WireError> {
     Ok(Cast {
         hop: read_varint(rest)?,
@@ -139,7 +140,7 @@ fn read_cast(rest: &mut &[u8]) -> Result<Cast, WireError> {
     })
 }
 
-#[inline]
+#[inline(always)]
 fn read_list<T>(
     rest: &mut &[u8],
     read_item: impl Fn(&mut &[u8]) -> Result<T, WireError>,

@@ -26,7 +26,6 @@ use std::borrow::Borrow;
 use std::cell::RefCell;
 
 use bytes::{Bytes, BytesMut};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::calls::CallMessage;
@@ -69,11 +68,11 @@ pub(crate) enum Incoming {
 /// A node built without the `cache` feature still decodes this head and replies `NotOpen`. Without that
 /// reply, its peers could not tell whether it holds data that they lack.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum CacheHead {
+pub(crate) enum CacheHead<Name = String> {
     /// The body holds messages for the named cache.
-    Messages { cache: String },
+    Messages { cache: Name },
     /// The sender has not opened the named cache. The receiver never replies to this.
-    NotOpen { cache: String },
+    NotOpen { cache: Name },
 }
 
 /// The reason why a frame could not be decoded. The driver counts the frame and drops it.
@@ -186,6 +185,16 @@ pub(crate) fn is_groups(frame: &Frame) -> bool {
     frame.lane == Lane::Bulk && frame.head.get(PREFIX - 1) == Some(&FAMILY_CONTROL)
 }
 
+/// Returns `true` for a frame of a cache, on a lane that caches use.
+pub(crate) fn is_cache(frame: &Frame) -> bool {
+    frame.lane != Lane::Data && frame.head.get(PREFIX - 1) == Some(&FAMILY_CACHE)
+}
+
+/// Like [`decode`], for a frame that [`is_cache`].
+pub(crate) fn decode_cache(frame: &Frame) -> Result<CacheHead<&str>, WireError> {
+    fields(open(frame)?.2)
+}
+
 /// Decodes a frame's head, after checking its version, kind and lane.
 pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
     let (family, kind, message) = open(frame)?;
@@ -204,7 +213,7 @@ pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
 }
 
 /// Like [`decode`], for a frame of the data lane.
-#[inline]
+#[inline(always)]
 pub(crate) fn decode_data(frame: &Frame) -> Result<DataMessage, WireError> {
     let message = data::read(open(frame)?.2)?;
     let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = &message;
@@ -241,7 +250,7 @@ fn open(frame: &Frame) -> Result<(u8, u8, &[u8]), WireError> {
     Ok((family, kind, message))
 }
 
-fn fields<T: DeserializeOwned>(message: &[u8]) -> Result<T, WireError> {
+fn fields<'a, T: Deserialize<'a>>(message: &'a [u8]) -> Result<T, WireError> {
     match postcard::take_from_bytes(message) {
         Ok((message, [])) => Ok(message),
         Ok(_) => Err(WireError::Malformed),

@@ -246,9 +246,28 @@ async fn callers_share_appends_and_subscribers_share_checks() {
     let mut subscriptions = join_all((0..50).map(subscribe)).await;
     publish(&a, "g", 0..64).await;
     join_all(subscriptions.iter_mut().map(items)).await;
-    assert_eq!((calls(&a), calls(&b)), (1, 1));
+    // The first call finds the group idle and starts at once. The other 63 share the next append.
+    assert_eq!((calls(&a), calls(&b)), (2, 1));
     assert!(timeout(60 * SECOND, subscriptions[0].recv()).await.is_err());
     assert_eq!(calls(&b), 1);
+}
+
+// Catches: a task for each publish; an append or a notice that waits until its caller is polled again.
+#[tokio::test(start_paused = true)]
+async fn a_lone_publish_needs_neither_a_task_nor_a_second_poll() {
+    let (_network, _nodes, histories) = open("h").await;
+    let mut live = histories[0].subscribe("g", Start::Now).await.unwrap();
+    for history in &histories {
+        history.publish("other", "first").await.unwrap();
+        sleep(SECOND).await;
+        let (tasks, mut stalled) = (alive_tasks(), Box::pin(history.publish("g", "stalled")));
+        assert!(stalled.as_mut().now_or_never().is_none());
+        assert_eq!(alive_tasks(), tasks);
+        assert_eq!(timeout(SECOND / 100, next(&mut live)).await.unwrap(), "stalled");
+        let later = history.publish("g", "later").await.unwrap();
+        assert_eq!(next(&mut live).await, "later");
+        assert_eq!(stalled.await.unwrap().offset() + 1, later.offset());
+    }
 }
 
 // Catches: a read for each subscriber, which overloads the cache.
@@ -321,8 +340,8 @@ async fn cancelling_dropping_and_stopping_leave_nothing_behind() {
         "*",
         muster_router::transport::memory::Fault::Delay(10 * millisecond..11 * millisecond),
     );
-    assert!(a.publish("g", "never started").now_or_never().is_none());
-    assert!(timeout(millisecond, a.publish("g", "started")).await.is_err());
+    assert!(a.publish("g", "started").now_or_never().is_none());
+    assert!(timeout(millisecond, a.publish("g", "never started")).await.is_err());
     assert_eq!(items(&mut live).await, "started");
     drop(live);
     assert!(b.subscribe("g2", Start::Now).now_or_never().is_none());

@@ -10,22 +10,23 @@ use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Cache;
+use crate::cache::driver::Answer;
 use crate::cache::node::CacheNode;
-use crate::cache::operation::log::{LogCommand, Mark, forked_logs, head_identity};
+use crate::cache::operation::log::{Appended, LogCommand, LogResult, Mark, forked_logs, head_identity};
 use crate::cache::operation::{Outcome, WriteCommand};
-use crate::cache::{Applied, CacheError, PartitionId, Version};
+use crate::cache::{Applied, CacheError, Options, PartitionId, Reply, Version};
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
 impl Cache {
-    /// Runs a command on a log, and decodes its result. Returns `None` if the log must be merged first.
+    /// Runs a command on a log, and decodes its result.
     ///
     /// After [`CacheError::Busy`] an append may have been applied, because a congested link drops the result.
     pub(crate) async fn call_log<T: DeserializeOwned>(
         &self,
         command: &LogCommand,
         deadline: Duration,
-    ) -> Result<Option<T>, CacheError> {
+    ) -> LogResult<T> {
         if !self.hosted.has_new_format() {
             self.until_deadline(deadline)?.require_new_format("history").await?;
         }
@@ -34,11 +35,39 @@ impl Cache {
         let check = || if is_edit { self.require_edits(partition) } else { Ok(()) };
         check()?;
         let answer = cache.call_and_wait(partition, WriteCommand::Log(Box::new(command.clone())).into());
-        let reply = match answer.await {
+        match answer.await {
             // The primary may have refused because of an old node that was not known here yet.
-            Err(error) if error.applied() == Applied::No => return check().and(Err(error)),
-            result => result?,
+            Err(error) if error.applied() == Applied::No => check().and(Err(error)),
+            answer => self.log_result(answer?),
+        }
+    }
+
+    /// Like [`Cache::call_log`] for an append, without a task. Calls `then` with the answer for [`Cache::end_append`], or
+    /// with `None` if the cache cannot make the attempt now, and with `true` if the append had to wait.
+    pub(crate) fn begin_append(
+        &self,
+        command: LogCommand,
+        deadline: Duration,
+        then: impl FnOnce(Option<Answer>, bool) + Send + 'static,
+    ) {
+        let options = self.check_open().and_then(|()| self.options());
+        let Some(options) = options.ok().filter(|_| self.hosted.has_new_format()) else {
+            return then(None, false);
         };
+        let (partition, options) = (command.partition(self.config()), Options { deadline, ..options });
+        let write = WriteCommand::Log(Box::new(command)).into();
+        self.hosted.stats.record_start(&write);
+        let then = |answer, has_waited| then(Some(answer), has_waited);
+        self.hosted.begin_then(&self.driver, partition, write, options, then);
+    }
+
+    /// Counts and decodes the answer to [`Cache::begin_append`].
+    pub(crate) fn end_append(&self, answer: Answer) -> LogResult<Appended> {
+        self.hosted.stats.record_result(&answer);
+        self.log_result(answer?)
+    }
+
+    fn log_result<T: DeserializeOwned>(&self, reply: Reply) -> LogResult<T> {
         match reply.outcome {
             Outcome::Nothing => Ok(None),
             outcome => LogCommand::result(&outcome).map(Some).ok_or_else(|| self.unexpected_response()),

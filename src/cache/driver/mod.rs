@@ -21,8 +21,6 @@ mod turns;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use crate::cache::config::NAME_LEN;
 use crate::cache::node::codec::body::Body;
 use crate::cache::operation::log::CACHE_PREFIX;
@@ -33,10 +31,10 @@ use crate::driver::readiness::Reason;
 use crate::driver::session::Session;
 use crate::driver::{Driver, random_seed};
 use crate::sync::{Mutex, RwLock};
-use crate::transport::Lane;
+use crate::transport::{Frame, Lane};
 use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
-use crate::wire::{CacheHead, WireError};
+use crate::wire::{self, CacheHead, WireError};
 
 pub use events::CacheEvents;
 pub(crate) use events::report_conflicts;
@@ -184,14 +182,8 @@ impl Caches {
     }
 
     /// Handles one incoming frame. The caller flushes the responses, together with those to other frames.
-    fn handle_frame(
-        &self,
-        driver: &Driver,
-        from: &Peer,
-        head: &CacheHead,
-        body: &Bytes,
-        flushes: &mut PendingFlushes,
-    ) {
+    fn handle_frame(&self, driver: &Driver, from: &Peer, frame: &Frame, flushes: &mut PendingFlushes) {
+        let Ok(head) = &wire::decode_cache(frame).map_err(|error| driver.ignore(from, error)) else { return };
         let (CacheHead::Messages { cache: name } | CacheHead::NotOpen { cache: name }) = head;
         let Some(hosted) = self.get(name).or_else(|| self.reply_not_open(driver, from, head)) else {
             return;
@@ -199,7 +191,7 @@ impl Caches {
         hosted.stats.frames_in.add(1);
         match head {
             CacheHead::NotOpen { .. } => hosted.handle_not_open(driver, from),
-            CacheHead::Messages { .. } => match Body::new(body, shards::SHARDS) {
+            CacheHead::Messages { .. } => match Body::new(&frame.body, shards::SHARDS) {
                 Ok(body) => {
                     let skipped = hosted.handle_messages(driver, from, body, flushes);
                     if skipped > 0 {
@@ -218,7 +210,12 @@ impl Caches {
     /// Tells the peer that the cache is not open. If it has been opened meanwhile, returns it instead: its
     /// `Hello` is then on the way, and a `NotOpen` must not follow that. Both use the control lane, which keeps
     /// their order.
-    fn reply_not_open(&self, driver: &Driver, from: &Peer, head: &CacheHead) -> Option<Arc<HostedCache>> {
+    fn reply_not_open(
+        &self,
+        driver: &Driver,
+        from: &Peer,
+        head: &CacheHead<&str>,
+    ) -> Option<Arc<HostedCache>> {
         // Never reply to a `NotOpen`, or two nodes would exchange them forever.
         let CacheHead::Messages { cache } = head else { return None };
         if !NAME_LEN.contains(&cache.len()) {
@@ -232,7 +229,7 @@ impl Caches {
             return Some(open);
         }
         let link = registry.links.get(from).cloned()?;
-        link.push_not_open(Lane::Control, cache.clone());
+        link.push_not_open(Lane::Control, (*cache).into());
         drop(registry);
         link.flush(driver, from);
         None
@@ -291,10 +288,11 @@ impl Extension for Caches {
         caches.iter().for_each(|hosted| hosted.view_changed(driver));
     }
 
-    fn cache_frames(&self, driver: &Driver, from: &Peer, frames: &mut Vec<(CacheHead, Bytes)>) {
+    fn cache_frames(&self, driver: &Driver, from: &Peer, frames: &[Frame]) -> bool {
         let mut flushes = PendingFlushes::default();
-        frames.drain(..).for_each(|(head, body)| self.handle_frame(driver, from, &head, &body, &mut flushes));
+        frames.iter().for_each(|frame| self.handle_frame(driver, from, frame, &mut flushes));
         flushes.flush(driver);
+        true
     }
 
     fn drain(&self, driver: &Driver) {

@@ -1,5 +1,6 @@
 //! One cache on this node. Its partitions are divided among shards, each a sans-IO [`CacheNode`] behind a lock.
 
+mod calls;
 mod memory;
 
 use std::collections::BTreeMap;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::PendingFlushes;
@@ -21,7 +22,7 @@ use super::turns::Turns;
 use crate::cache::id_map::IdMap;
 use crate::cache::node::codec::body::Body;
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
-use crate::cache::operation::{Command, ReadCommand};
+use crate::cache::operation::ReadCommand;
 use crate::cache::replica::{Budget, CacheEvent};
 use crate::cache::term::EncodedTerm;
 use crate::cache::{
@@ -33,6 +34,8 @@ use crate::sync::{Mutex, MutexGuard};
 use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
+pub(crate) use calls::Started;
+use calls::Waiter;
 
 /// The number of shards of a cache. Partition `n` is in shard `n % 16`, which is part of the protocol.
 pub(crate) const SHARDS: u8 = 16;
@@ -92,7 +95,7 @@ struct ShardState {
     node: CacheNode,
     /// The send queues of the peers that this shard knows to be up.
     links: BTreeMap<Peer, Arc<Outbound>>,
-    waiters: IdMap<oneshot::Sender<Answer>>,
+    waiters: IdMap<Waiter>,
     /// The number of reads answered without waiting. It needs no atomic, because those reads hold the lock
     /// anyway.
     immediate_reads: u64,
@@ -106,58 +109,13 @@ pub(super) type Destinations = SmallVec<[(Peer, Arc<Outbound>); 2]>;
 #[derive(Default)]
 pub(super) struct Effects {
     destinations: Destinations,
-    answers: Vec<(oneshot::Sender<Answer>, Answer)>,
+    answers: Vec<(Waiter, Answer)>,
     /// The answer of an operation that completed in its first step, before a waiter was registered.
     immediate_answer: Option<Box<Answer>>,
     events: Vec<CacheEvent>,
     changed: bool,
     /// True to defer the flush, so that the messages of other callers can share its frames.
     defer_flush: bool,
-}
-
-/// An operation that has been started.
-pub(crate) enum Started {
-    /// The operation completed immediately.
-    Done(Box<Answer>),
-    /// The operation is in flight.
-    Pending(PendingAnswer),
-}
-
-/// The answer of an operation in flight. Dropping it cancels the operation on this node, but the operation may
-/// still be applied.
-pub(crate) struct PendingAnswer {
-    driver: Arc<Driver>,
-    hosted: Arc<HostedCache>,
-    partition: PartitionId,
-    ticket: u64,
-    is_write: bool,
-    receiver: Option<oneshot::Receiver<Answer>>,
-}
-
-impl Drop for PendingAnswer {
-    fn drop(&mut self) {
-        if self.receiver.take().is_some() {
-            self.hosted.cancel(&self.driver, self.partition, self.ticket);
-        }
-    }
-}
-
-impl Started {
-    pub(crate) async fn answer(self) -> Answer {
-        match self {
-            Started::Done(answer) => *answer,
-            Started::Pending(mut pending) => {
-                let Some(receiver) = &mut pending.receiver else { return Err(CacheError::Stopped) };
-                let answer = receiver.await;
-                pending.receiver = None;
-                match answer.unwrap_or(Err(CacheError::Stopped)) {
-                    // The write was in flight, so it may have been applied.
-                    Err(CacheError::Stopped) if pending.is_write => Err(CacheError::Interrupted),
-                    answer => answer,
-                }
-            }
-        }
-    }
 }
 
 impl ShardState {
@@ -241,8 +199,7 @@ impl Effects {
             }
         }
         for (waiter, answer) in self.answers {
-            // The caller may have dropped its receiver.
-            let _ = waiter.send(answer);
+            waiter.answer(driver, answer);
         }
         for event in self.events {
             hosted.events.publish(&hosted.stats, event);
@@ -497,7 +454,7 @@ impl HostedCache {
         });
         for waiter in waiters {
             self.pending.fetch_sub(1, Ordering::Relaxed);
-            let _ = waiter.send(Err(CacheError::Stopped));
+            waiter.answer(driver, Err(CacheError::Stopped));
         }
         self.events.close();
         // Wake the timer task, so that it exits.
@@ -536,7 +493,7 @@ impl HostedCache {
     }
 }
 
-// Operations.
+// Reads.
 impl HostedCache {
     /// Returns the answer to a read, if this node can serve it without waiting.
     pub(crate) fn try_read(
@@ -580,85 +537,6 @@ impl HostedCache {
             stats.memory_bytes += node.heap_bytes();
         });
         stats
-    }
-
-    /// Starts one operation.
-    pub(crate) fn begin(
-        self: &Arc<Self>,
-        driver: &Arc<Driver>,
-        partition: PartitionId,
-        operation: Command,
-        options: Options,
-    ) -> Started {
-        let mut effects = Effects::default();
-        let started = self.begin_one(driver, &mut effects, partition, operation, options);
-        // A lone caller flushes immediately, because no other messages could join its frame.
-        effects.defer_flush = self.pending.load(Ordering::Relaxed) > 1;
-        effects.carry_out(driver, self);
-        started
-    }
-
-    /// Starts several operations, each on its partition. Their messages share frames.
-    pub(crate) fn begin_all(
-        self: &Arc<Self>,
-        driver: &Arc<Driver>,
-        operations: impl IntoIterator<Item = (PartitionId, Command, Options)>,
-    ) -> Vec<Started> {
-        let mut effects = Effects::default();
-        let started = operations
-            .into_iter()
-            .map(|(partition, operation, options)| {
-                self.begin_one(driver, &mut effects, partition, operation, options)
-            })
-            .collect();
-        effects.carry_out(driver, self);
-        started
-    }
-
-    fn begin_one(
-        self: &Arc<Self>,
-        driver: &Arc<Driver>,
-        effects: &mut Effects,
-        partition: PartitionId,
-        operation: Command,
-        options: Options,
-    ) -> Started {
-        if self.pending.load(Ordering::Relaxed) >= self.config.max_pending {
-            return Started::Done(Box::new(Err(CacheError::Busy)));
-        }
-        let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
-        let (index, cell) = self.cell(partition);
-        let is_write = operation.is_write();
-        let mut state = cell.state.lock();
-        if state.closed {
-            return Started::Done(Box::new(Err(CacheError::Stopped)));
-        }
-        state.node.execute_command(ticket, partition, operation, options, driver.now());
-        state.collect(self, driver, index, effects);
-        self.update_timer(cell, &state);
-        if let Some(answer) = effects.immediate_answer.take() {
-            return Started::Done(answer);
-        }
-        let (waiter, receiver) = oneshot::channel();
-        state.waiters.insert(ticket, waiter);
-        self.pending.fetch_add(1, Ordering::Relaxed);
-        let (driver, hosted, receiver) = (driver.clone(), self.clone(), Some(receiver));
-        Started::Pending(PendingAnswer { driver, hosted, partition, ticket, is_write, receiver })
-    }
-
-    fn cancel(&self, driver: &Driver, partition: PartitionId, ticket: u64) {
-        let mut effects = Effects::default();
-        let waiter = self.step(driver, self.cell(partition), &mut effects, |state| {
-            let waiter = state.waiters.remove(ticket);
-            if waiter.is_some() {
-                state.node.cancel(ticket);
-            }
-            waiter
-        });
-        if waiter.is_some() {
-            self.pending.fetch_sub(1, Ordering::Relaxed);
-        }
-        effects.carry_out(driver, self);
     }
 }
 

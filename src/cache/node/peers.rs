@@ -135,6 +135,8 @@ pub(super) struct Peers {
     settled: bool,
     view: BTreeSet<Peer>,
     known: BTreeMap<Peer, PeerState>,
+    /// The capabilities that all nodes in the view are known to have, which saves a write the pass over them.
+    common: Capabilities,
     /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
     lingering: BTreeMap<Peer, Duration>,
     /// Some peer has announced matching options since the cache was opened.
@@ -159,6 +161,7 @@ impl Peers {
             settled: false,
             view,
             known,
+            common: Capabilities::current(),
             lingering,
             new_format: false,
             met_old_release: false,
@@ -224,6 +227,9 @@ impl Peers {
     /// Returns the participants that lack a capability or have not answered.
     pub(super) fn support(&self, capability: Capability) -> Support {
         let mut support = Support::default();
+        if self.common.has(capability) {
+            return support;
+        }
         for peer in self.view.iter().filter(|peer| **peer != self.me) {
             let known = self.known.get(peer);
             let has = known.and_then(|known| known.capabilities).map(|it| it.has(capability));
@@ -330,7 +336,14 @@ impl Peers {
         let view = &self.view;
         self.lingering.retain(|peer, _| !view.contains(peer));
         self.prune_departed();
+        self.update_common();
         true
+    }
+
+    fn update_common(&mut self) {
+        let of = |peer| self.known.get(peer).and_then(|known| known.capabilities).unwrap_or_default();
+        let others = self.view.iter().filter(|peer| **peer != self.me);
+        self.common = others.map(of).fold(Capabilities::current(), Capabilities::intersection);
     }
 
     /// Drops the state of the peers that are neither connected nor in the view.
@@ -350,7 +363,10 @@ impl Peers {
 
     /// Records the capabilities of a known peer. Returns `true` if they are new.
     pub(super) fn handle_capabilities(&mut self, peer: &Peer, capabilities: Capabilities) -> bool {
-        self.known.get_mut(peer).is_some_and(|known| known.capabilities.replace(capabilities).is_none())
+        let are_new =
+            self.known.get_mut(peer).is_some_and(|it| it.capabilities.replace(capabilities).is_none());
+        self.update_common();
+        are_new
     }
 
     /// Records that a link is down, and returns `true` if the peer was up. Its announcement remains valid

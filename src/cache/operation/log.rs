@@ -88,6 +88,10 @@ const HEAD_TTL: Duration = Duration::from_secs(7 * 86_400);
 /// The number of earlier epochs whose heads the first append in an epoch deletes. A takeover takes two or three.
 const SUPERSEDED_EPOCHS: usize = 8;
 
+/// The result of a command, or `None` if the log must be merged first.
+#[cfg(feature = "history")]
+pub(crate) type LogResult<T> = Result<Option<T>, CacheError>;
+
 /// A command on one log. The only binding of its outcome is the result.
 ///
 /// The outcome of any other action is [`Outcome::Nothing`] while the log awaits an [`Action::Merge`].

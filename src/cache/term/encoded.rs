@@ -140,10 +140,14 @@ impl<'a> Reader<'a> {
 /// Compares the valid terms with which `a` and `b` begin.
 #[inline(always)]
 pub(crate) fn compare_encoded(a: &[u8], b: &[u8]) -> Ordering {
-    match (split_string(a), split_string(b)) {
-        (Some((tag, a, _)), Some((other, b, _))) if tag == other => a.cmp(b),
-        _ => compare_any(a, b),
+    // Most keys are short strings.
+    if let (&[tag @ (STR | BYTES), a_len @ ..0x80, ref a @ ..], &[other, b_len @ ..0x80, ref b @ ..]) = (a, b)
+        && tag == other
+        && let (Some(a), Some(b)) = (a.get(..a_len.into()), b.get(..b_len.into()))
+    {
+        return a.cmp(b);
     }
+    compare_any(a, b)
 }
 
 #[inline(never)]

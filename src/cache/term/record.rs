@@ -94,7 +94,7 @@ impl Deadline {
     }
 
     pub(crate) fn has_passed(self, now: Duration) -> bool {
-        self.time().is_some_and(|time| time <= now)
+        self != Self::NEVER && u128::from(self.millis()) <= now.as_millis()
     }
 }
 
