@@ -388,6 +388,24 @@ impl Cast {
             .map(|((start, group), end)| (start..end, group))
     }
 
+    /// Iterates over the segments that have one of `places`: their indices, first sequence number and group. The others
+    /// take no time, which matters for a batch of many groups that completes in many steps.
+    pub(crate) fn segments_at(&self, places: Places) -> impl Iterator<Item = (Range<usize>, u64, &Group)> {
+        let (count, mut end, mut turns) = (self.lengths.len().max(1), 0, self.turns.as_slice());
+        std::iter::from_fn(move || {
+            let place = (end < count).then(|| places.first_from(end))?.filter(|place| *place < count)?;
+            // Turns have distinct places from `end` on, which bounds the search.
+            let near = turns.get(..=place - end).unwrap_or(turns);
+            let passed;
+            (passed, turns) = turns.split_at(near.partition_point(|turn| turn.place as usize <= place));
+            end = turns.first().map_or(count, |turn| turn.place as usize);
+            Some(match passed.last() {
+                Some(turn) => (turn.place as usize..end, turn.seq, &turn.group),
+                None => (0..end, self.id.seq, &self.group),
+            })
+        })
+    }
+
     /// Returns the sequence number of the last broadcast.
     pub(crate) fn last_seq(&self) -> u64 {
         let (seq, place) = self.turns.last().map_or((self.id.seq, 0), |turn| (turn.seq, turn.place as usize));
@@ -443,5 +461,31 @@ impl Cast {
         part.headers =
             self.annotation_table().map_or_else(|| self.headers.clone(), |_| table_as_headers(table));
         (!part.lengths.is_empty()).then(|| (part, payloads.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::types::{Incarnation, NodeId};
+
+    proptest! {
+        #[test]
+        fn segments_at_equals_a_filter_over_all_segments(
+            groups in vec(0..3_u8, 0..MOST_IN_RUN),
+            places in vec(0..MOST_IN_RUN, 0..MOST_IN_RUN),
+        ) {
+            let id = BroadcastId::new(Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN), 7);
+            let (hop, floor, except, at_most_once, headers, lengths, turns) = Default::default();
+            let mut cast = Cast { hop, id, floor, group: "g".into(), except, at_most_once, headers, lengths, turns };
+            (7..).zip(groups).for_each(|(seq, group)| cast.push(seq, &Group::from(&[group]), 0));
+            let places: Places = places.into_iter().collect();
+            let met = cast.segments().filter(|(range, _)| range.clone().any(|place| places.contains(place)));
+            let expected: Vec<_> = met.map(|(range, group)| (range.clone(), 7 + range.start as u64, group)).collect();
+            prop_assert_eq!(cast.segments_at(places).collect::<Vec<_>>(), expected);
+        }
     }
 }

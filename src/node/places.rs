@@ -83,7 +83,19 @@ impl Places {
     }
 
     fn iter(self) -> impl Iterator<Item = usize> {
-        (0..MOST_IN_RUN).filter(move |place| self.contains(*place))
+        std::iter::successors(self.first_from(0), move |place| self.first_from(place + 1))
+    }
+
+    /// Returns the lowest place that is not below `from`.
+    #[inline]
+    pub(super) fn first_from(&self, from: usize) -> Option<usize> {
+        let mut index = from / WORD_BITS;
+        let mut word = self.0.get(index)? & (u64::MAX << (from % WORD_BITS));
+        while word == 0 {
+            index += 1;
+            word = *self.0.get(index)?;
+        }
+        Some(index * WORD_BITS + word.trailing_zeros() as usize)
     }
 }
 

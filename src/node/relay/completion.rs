@@ -58,16 +58,17 @@ impl OpenBatch {
         freed
     }
 
-    /// Forgets the router's interim result, with the charges to its slow holders.
-    fn clear_interim(&mut self, links: &mut Links) {
-        let load = self.load();
-        let Some(delays) = &mut self.delays else { return };
+    /// Forgets the router's interim result, with the charges to its slow holders. Returns those.
+    fn clear_interim(&mut self, links: &mut Links) -> Vec<Peer> {
+        let Some(delays) = &mut self.delays else { return Vec::new() };
         delays.interim = None;
-        for peer in delays.slow.drain(..) {
-            if let Some(link) = links.get_mut(&peer) {
+        let (slow, load) = (std::mem::take(&mut delays.slow), self.load());
+        for peer in &slow {
+            if let Some(link) = links.get_mut(peer) {
                 link.charged -= load;
             }
         }
+        slow
     }
 
     /// Stops waiting for the response of `router`. Returns `false` if it was not pending.
@@ -83,15 +84,12 @@ impl OpenBatch {
 
     /// Makes the groups at `places` subject to the budget of `holder`.
     fn blame(&self, holder: &Peer, places: Places, streams: &mut Streams, lookups: &mut Lookups) {
-        let mut last = None;
-        for (_, (_, group)) in self.cast.items().enumerate().filter(|(place, _)| places.contains(*place)) {
-            if last.replace(group) != Some(group) {
-                streams.add_slow_holder(group, holder);
-                if let Some(Some(holders)) = lookups.get_mut(group)
-                    && !holders.contains(holder)
-                {
-                    holders.push(holder.clone());
-                }
+        for (_, _, group) in self.cast.segments_at(places) {
+            streams.add_slow_holder(group, holder);
+            if let Some(Some(holders)) = lookups.get_mut(group)
+                && !holders.contains(holder)
+            {
+                holders.push(holder.clone());
             }
         }
     }
@@ -117,6 +115,9 @@ impl OpenBatch {
         if self.reach == Reach::Flooded {
             return self.nodes + self.receivers.iter().filter(|it| !it.pending.contains(place)).count();
         }
+        if self.turns.is_empty() {
+            return self.nodes;
+        }
         let turns = self.cast.turns.partition_point(|turn| turn.place as usize <= place);
         let turn = turns.checked_sub(1).and_then(|turn| self.turns.get(turn));
         turn.map_or(self.nodes, |nodes| *nodes as usize)
@@ -135,13 +136,15 @@ impl OpenBatch {
         let complete = self.unreachable().is_empty()
             && self.absent().is_empty()
             && self.receivers.iter().all(|it| (it.pending & settled).is_empty());
-        for (place, ((seq, _), ticket)) in self.cast.items().zip(&self.tickets).enumerate() {
-            let Some(ticket) = ticket.filter(|_| settled.contains(place)) else { continue };
-            let id = BroadcastId::new(self.cast.id.origin.clone(), seq);
-            into.push_back(Confirmed {
-                settled: Settled { ticket, id, reach: self.reach, nodes: self.nodes_at(place) },
-                skipped: if complete { Skipped::default() } else { self.skipped_at(place) },
-            });
+        for (places, first_seq, _) in self.cast.segments_at(settled) {
+            for (place, seq) in places.zip(first_seq..).filter(|(place, _)| settled.contains(*place)) {
+                let Some(&Some(ticket)) = self.tickets.get(place) else { continue };
+                let id = BroadcastId::new(self.cast.id.origin.clone(), seq);
+                into.push_back(Confirmed {
+                    settled: Settled { ticket, id, reach: self.reach, nodes: self.nodes_at(place) },
+                    skipped: if complete { Skipped::default() } else { self.skipped_at(place) },
+                });
+            }
         }
     }
 
@@ -154,7 +157,7 @@ impl OpenBatch {
                 Completed { settled: load(settled), finished: load(finished), ordered: self.path.is_some() };
             return streams.remove(&self.cast.group, completed);
         }
-        for (places, group) in self.cast.segments() {
+        for (places, _, group) in self.cast.segments_at(settled | finished) {
             let mut completed = Completed { ordered: self.path.is_some(), ..Completed::default() };
             for place in places {
                 for (set, load) in [(settled, &mut completed.settled), (finished, &mut completed.finished)] {
@@ -163,9 +166,7 @@ impl OpenBatch {
                     }
                 }
             }
-            if completed.settled.count + completed.finished.count > 0 {
-                streams.remove(group, completed);
-            }
+            streams.remove(group, completed);
         }
     }
 
@@ -232,13 +233,16 @@ impl Relay {
             return;
         }
         open.seal();
-        open.clear_interim(&mut self.links);
+        let blamed = open.clear_interim(&mut self.links);
         (open.nodes, open.turns) = (interim.nodes as usize, interim.turns);
         open.delays_mut().interim = Some(interim.pending);
         for (holder, places) in interim.slow {
             let Some(link) = self.links.get_mut(&holder) else { continue };
             link.charged += open.load();
-            open.blame(&link.peer, places, &mut self.streams, &mut self.lookups);
+            // A holder's places only shrink, and their groups remember it. A lookup may be newer.
+            if !blamed.contains(&link.peer) || !self.lookups.is_empty() {
+                open.blame(&link.peer, places, &mut self.streams, &mut self.lookups);
+            }
             open.delays_mut().slow.push(link.peer.clone());
         }
         self.check_completion(interim.seq);

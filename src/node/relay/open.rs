@@ -81,6 +81,7 @@ pub(super) fn content_bytes(headers: &[(String, Bytes)], body: &Bytes) -> usize 
 }
 
 impl OpenBatch {
+    #[inline(always)]
     pub(super) fn new(cast: &NewCast, id: BroadcastId, plan: &Plan) -> Self {
         let NewCast { group, body, except, headers, ticket, at_most_once, audience: _ } = cast.clone();
         let except = except.or_else(|| plan.path.is_none().then(|| unordered_mark(&id.origin)));

@@ -320,6 +320,7 @@ impl Relay {
     }
 
     /// Creates the batch for the next acknowledged broadcast.
+    #[inline(always)]
     pub(super) fn new_batch(&self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> OpenBatch {
         let mut open = OpenBatch::new(cast, self.next_id(), plan);
         let named = cast.audience == Audience::Group && !self.rules.breaks(Mutation::AbsentNotNamed);
@@ -330,6 +331,7 @@ impl Relay {
     }
 
     /// Accepts a new broadcast as open.
+    #[inline(always)]
     pub(super) fn insert_open(&mut self, open: OpenBatch) {
         self.next_seq += 1;
         self.open_load += open.load();

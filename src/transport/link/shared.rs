@@ -48,7 +48,7 @@ impl Clone for Slot {
 }
 
 impl Sessions {
-    #[inline]
+    #[inline(always)]
     pub(super) fn get(&self, node: &NodeId) -> Option<MutexGuard<'_, Session>> {
         self.0.get(node).map(Slot::lock)
     }
