@@ -42,6 +42,7 @@ mod notice;
 mod pages;
 mod position;
 mod publisher;
+mod queues;
 mod rounds;
 pub(crate) mod rules;
 mod shared;

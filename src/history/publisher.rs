@@ -1,85 +1,25 @@
 //! Publishing, with group commit: the calls that wait for one group share an append and a broadcast.
 //!
-//! # Invariants
-//! * A group has a queue exactly while an [`Appender`] empties it, so the node has one append per group in flight.
-//! * An append never depends on its caller being polled. The thread that brings its result broadcasts the notice, or
-//!   else a task does. A cancelled call therefore never leaves an append without its notice.
+//! Invariant: an append never depends on its caller being polled. The thread that brings its result broadcasts the notice,
+//! or else a task does. A cancelled call therefore never leaves an append without its notice.
 
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::extension::{Accepted, Histories};
+use super::extension::Histories;
 use super::notice::{Batch, Notice, broadcast};
+use super::queues::{Call, Pushed};
 use super::shared::Shared;
 use super::{HistoryError, MAX_PAYLOAD_LEN, Position, Start};
-use crate::cache::operation::log::{
-    Action, Append, Appended, BATCH_BYTES, BATCH_LEN, LogCommand, LogResult, Mark,
-};
+use crate::cache::operation::log::{Action, Append, Appended, LogCommand, LogResult, Mark};
 use crate::cache::{Applied, CacheError};
-use crate::driver::random_seed;
-use crate::node::hashing::SeededState;
-use crate::sync::Mutex;
 use crate::types::Group;
 
-/// The most bytes in all queues of a history. Further calls wait.
-const QUEUE_BYTES: usize = 64 << 20;
-/// The bytes that a queued call takes in addition to its payload.
-const CALL_BYTES: usize = 512;
 const NOT_STARTED: CacheError = CacheError::Timeout { applied: Applied::No };
-
-struct Call {
-    key: Option<Bytes>,
-    payload: Bytes,
-    /// The call fails if its append has not begun by this time.
-    deadline: Duration,
-    reply: oneshot::Sender<Result<Mark, HistoryError>>,
-    _capacity: OwnedSemaphorePermit,
-    _accepted: Option<Accepted>,
-}
-
-impl Call {
-    fn finish(self, result: Result<Mark, HistoryError>) {
-        // An error means that the caller has been cancelled.
-        drop(self.reply.send(result));
-    }
-}
-
-pub(super) struct Queues {
-    by_group: Mutex<HashMap<Group, VecDeque<Call>, SeededState>>,
-    capacity: Arc<Semaphore>,
-}
-
-impl Queues {
-    pub(super) fn new() -> Self {
-        let by_group = Mutex::new(HashMap::with_hasher(SeededState(random_seed())));
-        Self { by_group, capacity: Arc::new(Semaphore::new(QUEUE_BYTES)) }
-    }
-
-    /// Waits for the capacity to queue a payload of `len` bytes.
-    async fn reserve(&self, len: usize, limit: Duration) -> Option<OwnedSemaphorePermit> {
-        let bytes = u32::try_from(len + CALL_BYTES).ok()?;
-        // Unlike the wait, this never yields, so calls are queued in the order of their first poll.
-        match self.capacity.clone().try_acquire_many_owned(bytes) {
-            Ok(permit) => Some(permit),
-            Err(_) => timeout(limit, self.capacity.clone().acquire_many_owned(bytes)).await.ok()?.ok(),
-        }
-    }
-
-    /// Queues a call. Returns `true` if the group needs an [`Appender`].
-    fn push(&self, group: &Group, call: Call) -> bool {
-        let mut queues = self.by_group.lock();
-        let entry = queues.entry(group.clone());
-        let is_new = matches!(entry, Entry::Vacant(_));
-        entry.or_default().push_back(call);
-        is_new
-    }
-}
 
 pub(super) async fn publish(
     shared: &Arc<Shared>,
@@ -97,13 +37,32 @@ pub(super) async fn publish(
     }
     let _accepted = shared.driver.extension::<Histories>().map(Histories::accept);
     let deadline = shared.driver.now() + shared.config.timeout;
-    let _capacity = shared.queues.reserve(given, shared.config.timeout).await.ok_or(NOT_STARTED)?;
-    let (reply, result) = oneshot::channel();
-    if shared.queues.push(&group, Call { key, payload, deadline, reply, _capacity, _accepted }) {
-        Appender { shared: shared.clone(), group, has_queue: true }.start();
+    let (reply, mut result) = oneshot::channel();
+    let pushed = shared.queues.lock().push(group.clone(), Call { key, payload, deadline, reply, _accepted });
+    let mut early = None;
+    match pushed {
+        Pushed::First => Appender::new(shared, group).start(),
+        Pushed::Queued => {}
+        Pushed::Waiting(number) => {
+            let _waiting = Waiting { shared, number };
+            early = timeout(shared.config.timeout, &mut result).await.ok();
+        }
     }
-    let mark = result.await.map_err(|_| CacheError::Interrupted)??;
-    Ok(Position { tag, mark })
+    let result = if let Some(early) = early { early } else { result.await };
+    Ok(Position { tag, mark: result.map_err(|_| CacheError::Interrupted)?? })
+}
+
+/// Fails a call that is still in the waiting list when this is dropped.
+struct Waiting<'a> {
+    shared: &'a Shared,
+    number: u64,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let call = self.shared.queues.lock().withdraw(self.number);
+        call.into_iter().for_each(|call| call.finish(Err(NOT_STARTED.into())));
+    }
 }
 
 /// Empties the queue of one group.
@@ -121,6 +80,10 @@ struct Commit {
 }
 
 impl Appender {
+    fn new(shared: &Arc<Shared>, group: Group) -> Self {
+        Self { shared: shared.clone(), group, has_queue: true }
+    }
+
     /// Begins the first append on this thread. If it succeeds and no call follows, no task is needed.
     fn start(mut self) {
         let Some(commit) = self.next_commit() else { return };
@@ -165,8 +128,9 @@ impl Appender {
 
     /// Returns the next append, and fails the calls that cannot be in one. Returns `None` once the queue is removed.
     fn next_commit(&mut self) -> Option<Commit> {
-        loop {
-            let (mut calls, shared) = (self.take_batch()?, &self.shared);
+        while !self.end_if_idle() {
+            let shared = &self.shared;
+            let mut calls = shared.queues.lock().take_batch(&self.group, &shared.config);
             let now = shared.driver.now();
             let is_superseded = shared.driver.node.with_published(|published| published.superseded);
             for call in
@@ -183,6 +147,7 @@ impl Appender {
             }
             self.report_progress();
         }
+        None
     }
 
     /// Lets a drain see that calls have finished.
@@ -192,34 +157,16 @@ impl Appender {
         }
     }
 
-    /// Removes the queue if it is empty, and returns `true` then.
+    /// Passes the capacity of the last batch on. Removes the queue if it is empty, and returns `true` then.
     fn end_if_idle(&mut self) -> bool {
-        let mut queues = self.shared.queues.by_group.lock();
-        if let Entry::Occupied(queue) = queues.entry(self.group.clone())
-            && queue.get().is_empty()
-        {
-            queue.remove();
-            self.has_queue = false;
+        let mut queues = self.shared.queues.lock();
+        self.has_queue = !queues.end_batch(&self.group);
+        let admitted = queues.admit_waiting();
+        drop(queues);
+        for group in admitted {
+            self.shared.driver.spawn_untracked(Self::new(&self.shared, group).run(None));
         }
         !self.has_queue
-    }
-
-    /// Takes as many calls as fit in one append and in the retention limits, or removes the empty queue.
-    fn take_batch(&mut self) -> Option<Vec<Call>> {
-        let config = &self.shared.config;
-        let mut queues = self.shared.queues.by_group.lock();
-        let Some(queue) = queues.get_mut(&self.group).filter(|queue| !queue.is_empty()) else {
-            queues.remove(&self.group);
-            self.has_queue = false;
-            return None;
-        };
-        let mut bytes = 0;
-        let fitting = queue.iter().take(BATCH_LEN.min(config.max_messages)).take_while(|call| {
-            bytes += call.payload.len();
-            bytes <= BATCH_BYTES.min(config.max_bytes)
-        });
-        let count = fitting.count().max(1);
-        Some(if count == queue.len() { std::mem::take(queue).into() } else { queue.drain(..count).collect() })
     }
 
     async fn complete(&self, commit: Commit, first: Option<LogResult<Appended>>) -> Option<Bytes> {
@@ -253,8 +200,8 @@ impl Appender {
 impl Drop for Appender {
     fn drop(&mut self) {
         if self.has_queue {
-            let queue = self.shared.queues.by_group.lock().remove(&self.group);
-            drop(queue);
+            let calls = self.shared.queues.lock().abandon(&self.group);
+            drop(calls);
         }
     }
 }

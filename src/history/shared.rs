@@ -13,7 +13,7 @@ use super::checker::{Checker, Signals};
 use super::follower::Follower;
 use super::notice::{Notice, broadcast};
 use super::position::Tag;
-use super::publisher::Queues;
+use super::queues::Queues;
 use super::rules::Mutation;
 use super::{HistoryConfig, HistoryError, Start};
 use crate::cache::operation::log::{Action, LogCommand, LogPage, LogResult};
@@ -31,7 +31,7 @@ pub(super) struct Shared {
     pub(super) driver: Arc<Driver>,
     pub(super) cache: Cache,
     pub(super) config: HistoryConfig,
-    pub(super) queues: Queues,
+    pub(super) queues: Mutex<Queues>,
     pub(super) followers: Mutex<HashMap<Group, Weak<Follower>>>,
     pub(super) signals: Signals,
     checker: Mutex<Weak<Checker>>,
@@ -41,7 +41,7 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn new(driver: Arc<Driver>, cache: Cache, config: HistoryConfig) -> Self {
-        let (queues, followers) = (Queues::new(), Mutex::new(HashMap::new()));
+        let (queues, followers) = (Mutex::new(Queues::new(random_seed())), Mutex::new(HashMap::new()));
         let (signals, checker) = (Signals::default(), Mutex::default());
         let (writer, numbers) = (random_seed(), AtomicU64::new(1));
         Self { driver, cache, config, queues, followers, signals, checker, writer, numbers }

@@ -270,6 +270,21 @@ async fn a_lone_publish_needs_neither_a_task_nor_a_second_poll() {
     }
 }
 
+// Catches: capacity that is reserved for callers that are no longer polled; waiting calls that change their order or
+// outlive their callers.
+#[tokio::test(start_paused = true)]
+async fn calls_beyond_the_queue_limit_proceed_without_being_polled() {
+    let [node] = cluster(&Network::new(), ["a"]).await;
+    let history = node.history("h").await.unwrap();
+    let payload = bytes::Bytes::from(vec![7; 1 << 20]);
+    let mut held: Vec<_> = (0..131).map(|_| Box::pin(history.publish("large", payload.clone()))).collect();
+    assert!(held.iter_mut().all(|call| call.now_or_never().is_none()));
+    drop(held.remove(100));
+    assert_eq!(history.publish("other", "x").await.map(|position| position.offset()), Ok(1));
+    let offsets: Vec<u64> = join_all(held).await.into_iter().map(|it| it.unwrap().offset()).collect();
+    assert_eq!(offsets, Vec::from_iter(1..=130));
+}
+
 // Catches: a read for each subscriber, which overloads the cache.
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_subscribers_resume_at_once() {
