@@ -19,7 +19,7 @@ use super::streams::{Completed, Path, Streams};
 use super::{Confirmed, Places, Reach, Relay, Settled, Skipped, Wire};
 
 impl OpenBatch {
-    /// Returns the broadcasts that wait for a peer that is not suspect, and those that wait for any peer.
+    /// Returns the broadcasts whose receipts may wait for a peer that is not suspect, and those that wait for any peer.
     pub(super) fn outstanding(&self, links: &Links) -> (Places, Places) {
         let at_router = match self.receivers.router() {
             Some(_) => self.delays.as_ref().and_then(|delays| delays.interim).unwrap_or(Places::ALL),
@@ -29,7 +29,8 @@ impl OpenBatch {
         for receiver in self.receivers.iter() {
             let expected = receiver.expected();
             pending = pending | expected;
-            if !(expected - awaited).is_empty() && !links.get(&receiver.peer).is_some_and(|link| link.suspect)
+            if !((expected & self.unsettled) - awaited).is_empty()
+                && !links.get(&receiver.peer).is_some_and(|link| link.suspect)
             {
                 awaited = awaited | expected;
             }

@@ -148,12 +148,12 @@ impl<T> SeqMap<T> {
     }
 
     fn search(&self, number: u64, ahead: u64) -> Result<usize, usize> {
-        // If the keys are consecutive, the offset from the first key is the index.
-        let index = usize::try_from(ahead).unwrap_or(usize::MAX).min(self.entries.len());
-        match self.entries.get(index) {
-            Some((there, _)) if *there == number => Ok(index),
-            _ => self.entries.binary_search_by_key(&number, |(number, _)| *number),
-        }
+        // Where the keys are consecutive, the distance from the first or the last key gives the index.
+        let behind = self.entries.back().map_or(0, |(last, _)| last.saturating_sub(number));
+        let guesses = [ahead, (self.entries.len() as u64).saturating_sub(behind.saturating_add(1))];
+        let is_right = |index: &usize| self.entries.get(*index).is_some_and(|(there, _)| *there == number);
+        let guessed = guesses.into_iter().filter_map(|guess| usize::try_from(guess).ok()).find(is_right);
+        guessed.map_or_else(|| self.entries.binary_search_by_key(&number, |(number, _)| *number), Ok)
     }
 }
 
