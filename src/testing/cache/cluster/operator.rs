@@ -64,7 +64,16 @@ impl Cluster {
     /// Checks that the run's faults and the loss policy allow a reported loss.
     pub(super) fn check_loss(&self, place: usize, partition: PartitionId, missing: &[Peer]) -> Checked {
         let (kind, setup) = (self.setup.kind, &self.setup);
-        let is_missing = |other: usize| self.is_open(other) && missing.contains(&self.peer(other));
+        // The event also names an owner that is present and has never received its replica.
+        let is_present_and_empty = |other: usize| {
+            self.slots[place].view.contains(&self.peer(other))
+                && self
+                    .store(other, partition)
+                    .is_none_or(|(store, active)| !active && store.applied().is_none())
+        };
+        let is_missing = |other: usize| {
+            self.is_open(other) && missing.contains(&self.peer(other)) && !is_present_and_empty(other)
+        };
         let is_rescue = setup.config.continues_for_a_drain()
             && (0..self.len()).any(|other| self.is_draining(other))
             && !(0..self.len()).any(is_missing);
@@ -80,7 +89,7 @@ impl Cluster {
         if by_itself || self.loss_accepted.contains(&partition.get()) {
             return Ok(());
         }
-        broken("loss policy", format!("n{place} gives up data of partition {partition}"))
+        broken("loss policy", format!("n{place} gives up data of partition {partition}, without {missing:?}"))
     }
 
     /// True if a node of release 0.1.0 is among the owners that this node's ring assigns to the partition.
