@@ -473,3 +473,20 @@ async fn a_strong_partition_without_owners_continues_by_policy_or_after_one_call
         assert_eq!(losses(&all), lost as u64);
     }
 }
+
+// Catches: voters that wait for each other when all nodes leave.
+#[tokio::test(start_paused = true)]
+async fn all_nodes_shut_down_gracefully_together_or_in_turn() {
+    for (keys, interval) in [0, 1, 40].into_iter().flat_map(|keys| [0, 5, 3000].map(|millis| (keys, millis)))
+    {
+        let (network, nodes, all) = three_nodes(&strong().partitions(4)).await;
+        add_latency(&network);
+        fill(&all[0], keys, "v").await;
+        let stops = nodes.iter().zip(0..).map(|(node, turn)| async move {
+            tokio::time::sleep(Duration::from_millis(interval * turn)).await;
+            node.graceful_shutdown(Duration::from_secs(10)).await
+        });
+        let results = futures_util::future::join_all(stops).await;
+        assert!(results.iter().all(Result::is_ok), "{keys} keys, {interval} ms: {results:?}");
+    }
+}

@@ -152,9 +152,13 @@ impl CacheNode {
     pub(super) fn is_needed_as_voter(&self, has_taker: bool) -> bool {
         let Some(strong) = self.strong.as_ref().filter(|strong| strong.needs_me()) else { return false };
         let is_missing = |peer: &Peer| !self.members.live.contains(peer) && !self.members.has_ended(peer);
-        // Also after such a node has been given up, because the group still waits for it.
-        let mut owners = strong.consensus.configs().flat_map(|(_, config)| &config.owners);
-        let misses_any = self.voters().iter().any(is_missing) || owners.any(is_missing);
+        // The group still waits for an owner that has been given up, and has yet to remove one that has ended.
+        let is_undecided = |(_, Decided { owners, .. }): (_, &Decided)| {
+            let live = owners.iter().filter(|owner| self.members.live.contains(owner)).count();
+            owners.iter().any(|it| is_missing(it) && !self.side.dead.contains(it))
+                || (1..owners.len()).contains(&live)
+        };
+        let misses_any = self.voters().iter().any(is_missing) || strong.consensus.configs().any(is_undecided);
         (has_taker || self.is_any_absent() || misses_any || self.is_ahead())
             && self
                 .peers
