@@ -366,7 +366,6 @@ impl Relay {
         self.forget_origin(&link);
         self.fail_relay_target(peer);
         self.forget_target(peer, link.since, wire);
-        self.give_up_router(peer, wire);
         self.advance_streams(wire);
         self.capacity_freed = true;
     }
@@ -404,7 +403,8 @@ impl Relay {
             (Sent::NoLink, _) => self.check_completion(seq),
             (Sent::Accepted | Sent::Busy, _) => {}
         }
-        sent != Sent::Busy
+        // The report that a suspect peer is down gives its backlog up at once, without encoding each frame.
+        sent == Sent::Accepted || (sent == Sent::NoLink && !self.link(peer).is_some_and(|link| link.suspect))
     }
 
     /// Runs the timers: expires idle hot groups and the windows of disconnected origins, retries queued frames,
