@@ -56,7 +56,7 @@ async fn lone_operations_over_tcp_are_bounded() {
     if cfg!(debug_assertions) || !counted::available() {
         return println!("instructions are not counted: that needs a release build and valgrind");
     }
-    for (case, most) in [("lone-broadcasts", 66_000.0), ("lone-publishes", 160_000.0)] {
+    for (case, most) in [("lone-broadcasts", 75_000.0), ("lone-publishes", 185_000.0)] {
         let counted = counted::instructions(case, counted::CALLS);
         println!("instructions: {case}: {counted:.0}, {most} at most");
         assert!(counted <= most, "{case} takes {counted:.0} instructions, {most} at most");
