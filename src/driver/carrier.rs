@@ -19,11 +19,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub(crate) struct Carrier {
     transport: Arc<dyn Transport>,
     max_frame: usize,
+    /// See [`Transport::allows_deferred_sends`].
+    pub(super) defers: bool,
 }
 
 impl Carrier {
     pub(super) fn new(transport: Arc<dyn Transport>, max_frame: usize) -> Self {
-        Self { transport, max_frame }
+        Self { defers: transport.allows_deferred_sends(), transport, max_frame }
     }
 
     pub(crate) fn max_frame(&self) -> usize {

@@ -2,64 +2,18 @@
 
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
-
 use super::events::Event;
 use super::member::Member;
-use super::{Driver, ScopeState};
-use crate::node::message::{Cast, DataMessage};
-use crate::node::relay::{Attempt, NewCast, Sent, Wire};
-use crate::node::{Action, Actions, Effect, Node, NodeEvent, Time};
+use super::{Driver, Out, ScopeState};
+use crate::node::relay::{Attempt, NewCast};
+use crate::node::{Action, Actions, Effect, Node, NodeEvent};
 use crate::transport::Cork;
-use crate::transport::{Frame, Lane, SendError};
-use crate::types::{Group, Peer};
-use crate::wire;
-
-/// Passes the relay's data frames straight to the transport.
-pub(crate) struct Out<'a>(pub(super) &'a Driver);
-
-impl Wire for Out<'_> {
-    fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent {
-        let Some(head) = wire::encode_data(&message) else { return Sent::NoLink };
-        match self.0.offer(to, Frame::new(Lane::Data, head, body.clone())) {
-            Some(Ok(())) => Sent::Accepted,
-            None | Some(Err(SendError::Busy(_))) => Sent::Busy,
-            Some(Err(SendError::NoLink(_))) => Sent::NoLink,
-            // The limits were checked against `max_frame` at the start, so the transport breaks its contract.
-            Some(Err(SendError::TooLarge(frame))) => {
-                self.0.stats.frames_too_large.add(1);
-                let (bytes, limit) = (frame.len(), self.0.carrier.max_frame());
-                tracing::error!(peer = %to, bytes, limit, "broadcast exceeds the transport's frame limit");
-                Sent::NoLink
-            }
-        }
-    }
-
-    fn records_broadcasts(&self) -> bool {
-        self.0.gaps.needs_broadcasts()
-    }
-
-    fn broadcast_accepted(&mut self, group: &Group) {
-        self.0.gaps.broadcast_accepted(group);
-    }
-
-    fn broadcast_abandoned(&mut self, peer: &Peer, cast: &Cast) {
-        self.0.gaps.broadcast_abandoned(peer, cast);
-    }
-
-    fn absent_peers(&self) -> Vec<Peer> {
-        self.0.gaps.absent_peers()
-    }
-
-    fn now(&self) -> Time {
-        self.0.now()
-    }
-}
+use crate::types::Peer;
 
 impl Driver {
     /// Gives the node one or more inputs, and carries out their effects. Wakers run, so the caller must hold no lock.
     pub(crate) fn update<R>(&self, act: impl FnOnce(&Node<Member>, &mut Out<'_>) -> R) -> R {
-        let result = act(&self.node, &mut Out(self));
+        let result = act(&self.node, &mut Out::new(self));
         let mut actions = Actions::new();
         let events = self.node.poll_actions(&mut actions);
         self.carry_out_all(&actions);
@@ -72,14 +26,23 @@ impl Driver {
 
     /// Starts a broadcast and carries out its effects; see [`Node::start_broadcast`].
     pub(super) fn pass_to_relay(&self, cast: &NewCast, look_ahead: bool) -> Attempt {
-        let (mut actions, cork) = (Actions::new(), Cork::all());
-        let attempt = self.node.start_broadcast(cast, look_ahead, &mut Out(self), &mut actions);
-        drop(cork);
-        if !actions.is_empty() {
-            self.carry_out_all(&actions);
-            self.report_progress();
+        loop {
+            let (mut actions, mut out, cork) = (Actions::new(), Out::new(self), Cork::all());
+            let attempt = self.node.start_broadcast(cast, look_ahead, &mut out, &mut actions);
+            let reopened = out.flush();
+            drop(cork);
+            if !actions.is_empty() {
+                self.carry_out_all(&actions);
+                self.report_progress();
+            }
+            if reopened {
+                self.update(|_, _| {});
+            }
+            // A full send queue is no reason to refuse the broadcast if the transport has just emptied it.
+            if !reopened || attempt.blocker.is_none() {
+                return attempt;
+            }
         }
-        attempt
     }
 
     fn carry_out_all(&self, actions: &[Action]) {

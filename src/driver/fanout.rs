@@ -145,11 +145,13 @@ impl Driver {
                 // The frame may be queued, and its payloads must not be copied under the lock.
                 members.unpacked = unpack(&arrival.frame, &self.node);
             }
+            let mut out = Out::new(self);
             // Under the lock, so that frames from all peers are queued in the order of their deduplication.
             let inline = self.deliveries.with(|queue| {
-                self.node.receive(arrival, &mut Out(self), now).then_some(())?;
+                self.node.receive(arrival, &mut out, now).then_some(())?;
                 queue.receive(&arrival.frame, allowance > 0, &members)
             });
+            drop(out);
             if let Some(mut inline) = inline {
                 let mut work = Work::up_to(allowance);
                 self.contain("delivery", || inline.deliver(&arrival.frame, &mut work, &mut members));

@@ -1,6 +1,7 @@
 //! Dispatches the transport's reports and frames to the node, the calls and the extensions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -30,7 +31,10 @@ impl Driver {
     }
 
     pub(super) fn peer_resumed(&self, peer: &Peer) {
-        self.update(|node, wire| node.handle_peer_resumed(peer, wire, self.now()));
+        self.update(|node, wire| {
+            node.handle_peer_resumed(peer, wire, self.now());
+            wire.retry(self.session(peer));
+        });
         self.extensions().for_each(|extension| extension.suspicion_changed(self));
     }
 
@@ -55,7 +59,13 @@ impl Driver {
 
     pub(super) fn handle_timeout(self: &Arc<Self>) {
         self.calls.handle_timeout(self.now());
-        self.update(|node, wire| node.handle_timeout(wire, self.now()));
+        self.update(|node, wire| {
+            node.handle_timeout(wire, self.now());
+            if self.data_blocked.swap(false, Ordering::AcqRel) {
+                wire.retry(self.sessions());
+            }
+        });
+        self.sessions().iter().for_each(|session| session.data.shrink());
         self.gap_timers();
         self.dispute_timer();
         self.majority_timers();
@@ -90,7 +100,11 @@ impl Driver {
         self.stats.bytes_in.add(bytes);
         // The frames of caches are no inputs of the node, so they need none of its locks.
         if now.is_some() {
-            self.update(|_, _| {});
+            self.update(|_, wire| {
+                if self.data_blocked.load(Ordering::Acquire) {
+                    wire.retry(self.session(peer));
+                }
+            });
         }
         if !cache_frames.is_empty() {
             self.cache_frames(peer, &cache_frames);
@@ -115,9 +129,11 @@ impl Driver {
             // `frames` does not pass these on.
             Ok(wire::Incoming::Data(_) | wire::Incoming::Cache(_)) => {}
             Ok(wire::Incoming::Control(message)) => {
-                self.node.handle_message(peer, message, &mut Out(self), now);
+                self.node.handle_message(peer, message, &mut Out::new(self), now);
             }
-            Ok(wire::Incoming::Selective(acks)) => self.node.handle_selective(peer, acks, &mut Out(self)),
+            Ok(wire::Incoming::Selective(acks)) => {
+                self.node.handle_selective(peer, acks, &mut Out::new(self))
+            }
             Ok(wire::Incoming::Call(message)) => self.call_message(peer, message, frame.body),
             Err(error) => self.ignore(peer, error),
         }

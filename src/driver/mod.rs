@@ -24,14 +24,18 @@ mod fanout;
 mod gaps;
 pub(crate) mod groups;
 mod inbound;
+#[cfg(all(test, muster_loom))]
+mod interleavings;
 mod majority;
 pub(crate) mod member;
+mod out;
 pub(crate) mod pipeline;
 mod port;
 pub(crate) mod readiness;
 pub(crate) mod receipts;
 mod reentry;
 pub(crate) mod registry;
+mod send_queue;
 pub(crate) mod session;
 pub(crate) mod stats;
 pub(crate) mod subscriber;
@@ -64,11 +68,11 @@ use crate::wire;
 use broadcasts::Broadcasts;
 use calls::Calls;
 use carrier::Carrier;
-use effects::Out;
 use events::EventHub;
 use extension::Extension;
 use fanout::Deliveries;
 use member::Member;
+use out::Out;
 use port::Port;
 use registry::Registry;
 use session::Session;
@@ -144,6 +148,8 @@ pub(crate) struct Driver {
     pub(crate) runtime: tokio::runtime::Handle,
     start: Instant,
     sessions: DashMap<Peer, Arc<Session>, SeededState>,
+    /// True if the transport may have refused a frame that is still in the send queue of a session.
+    data_blocked: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     tickets: AtomicU64,
     work: Notify,
@@ -220,6 +226,7 @@ impl Driver {
             gate: Mutex::default(),
             runtime,
             start,
+            data_blocked: AtomicBool::new(false),
             sessions: DashMap::with_hasher(SeededState(seed)),
             tasks: Mutex::default(),
             tickets: AtomicU64::new(1),

@@ -15,6 +15,8 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::AbortHandle;
 
 use super::Driver;
+use super::out::DataFrame;
+use super::send_queue::SendQueue;
 use super::transfers::{Transfers, apply_transfers};
 use crate::node::relay::Features;
 use crate::sync::Mutex;
@@ -38,6 +40,7 @@ pub(crate) struct Session {
     pub(super) serving: Arc<Semaphore>,
     /// Notified for each broadcast frame of the peer that cannot be decoded.
     pub(super) undecodable: Notify,
+    pub(super) data: SendQueue<DataFrame>,
     control: LaneState,
     bulk: LaneState,
     /// `None` once the session has ended.
@@ -128,6 +131,7 @@ impl Session {
 
     fn end(&self) {
         self.transfers.end();
+        self.data.end();
         self.control.sender.lock().ended = true;
         self.bulk.sender.lock().ended = true;
         let tasks = self.tasks.lock().take();
@@ -154,6 +158,7 @@ impl Driver {
             limits_compared: AtomicBool::new(false),
             serving: Arc::new(Semaphore::new(MAX_OPEN)),
             undecodable: Notify::new(),
+            data: SendQueue::new(),
             control: LaneState::default(),
             bulk: LaneState::default(),
             tasks: Mutex::new(Some(Vec::new())),
@@ -205,7 +210,7 @@ impl Driver {
     pub(crate) fn refused_as_too_large(&self, peer: &Peer, frame: &Frame) {
         self.stats.frames_too_large.add(1);
         let (bytes, limit) = (frame.len(), self.carrier.max_frame());
-        tracing::error!(%peer, bytes, limit, "protocol message exceeds the transport's frame limit");
+        tracing::error!(%peer, bytes, limit, "message exceeds the transport's frame limit");
     }
 }
 

@@ -99,6 +99,7 @@ async fn release_batches(driver: Arc<Driver>) {
         driver.update(|node, wire| {
             let _cork = Cork::all();
             node.release(wire);
+            wire.flush();
         });
     }
 }

@@ -40,6 +40,6 @@ impl Driver {
     }
 
     pub(super) fn serve_flood_request(&self, router: &Peer) {
-        self.node.handle_flood_request(router, &mut Out(self));
+        self.node.handle_flood_request(router, &mut Out::new(self));
     }
 }

@@ -67,7 +67,7 @@ impl<M: Clone> Node<M> {
 
     /// Sends the broadcasts that were held for batching. Call it in response to [`Effect::Release`](super::Effect).
     pub fn release(&self, wire: &mut impl Wire) {
-        self.relay.with(|relay| relay.release(wire));
+        self.relay.with_fairly(|relay| relay.release(wire));
     }
 
     /// Discards the receipt of this node's broadcast `seq`. The broadcast itself still completes.
@@ -82,7 +82,7 @@ impl<M: Clone> Node<M> {
 
     /// Retries the frames queued for `peer` after the transport has regained send capacity.
     pub fn handle_room(&self, peer: &Peer, wire: &mut impl Wire) {
-        self.relay.with(|relay| relay.handle_room(peer, wire));
+        self.relay.with_fairly(|relay| relay.handle_room(peer, wire));
     }
 
     /// Handles a peer's selective acknowledgements.

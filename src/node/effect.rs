@@ -64,7 +64,7 @@ pub enum Effect {
     Changed,
     /// A broadcast's receipt is available.
     Settled(Settled),
-    /// Broadcasts are held for batching: yield to the other runnable tasks, then call
+    /// Broadcasts are held for batching, or a lost peer's backlog remains: yield to the other runnable tasks, then call
     /// [`super::Node::release`].
     Release,
     /// Capacity may have been freed: retry the broadcasts that were refused as busy.

@@ -66,7 +66,7 @@ impl<M: Clone> Node<M> {
                 }
             });
         });
-        self.relay.with(|relay| relay.handle_peer_down(peer, wire));
+        self.relay.with(|relay| relay.remove_link(peer, wire));
     }
 
     /// Records that the transport has tried every known address. The node accepts joins from now on.

@@ -224,6 +224,16 @@ pub trait Transport: Send + Sync + 'static {
     /// frames fails to start.
     fn max_frame(&self) -> usize;
 
+    /// Returns `true` if the scope may accept a broadcast before it has offered the frame to [`Transport::try_send`]. The
+    /// value must never change.
+    ///
+    /// The scope then encodes and sends outside its node-wide lock, so its threads serve different peers at once. It keeps
+    /// a refused frame and offers it again, and only later broadcasts find the queue full. The built-in transports return
+    /// `true`. With the default, `Busy` refuses the very broadcast that is being started.
+    fn allows_deferred_sends(&self) -> bool {
+        false
+    }
+
     /// Leaves the network, closing every link and stopping every task of the transport.
     ///
     /// Nothing is reported to the [`Inbound`] handle after this returns.
@@ -251,6 +261,9 @@ macro_rules! forward {
             }
             fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
                 (**self).try_send(to, frame)
+            }
+            fn allows_deferred_sends(&self) -> bool {
+                (**self).allows_deferred_sends()
             }
             fn max_frame(&self) -> usize {
                 (**self).max_frame()

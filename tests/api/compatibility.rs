@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use muster_router::transport::memory::{MemoryTransport, Network};
+use muster_router::transport::memory::Network;
 use muster_router::transport::{Frame, Inbound, Lane, SendError, Transport, TransportError};
 use muster_router::{Capabilities, Decision, Incarnation, Muster, NodeId, Peer, Route};
 use parking_lot::Mutex;
@@ -153,46 +153,18 @@ async fn an_undecodable_broadcast_is_counted() {
     assert_eq!((gap.cause(), gap.is_known()), (muster_router::GapCause::Undecodable, false));
 }
 
-/// Gives the first broadcast frame that it sends a kind that no release knows.
-struct Corrupting {
-    inner: MemoryTransport,
-    done: AtomicBool,
-}
-
-#[async_trait]
-impl Transport for Corrupting {
-    fn node(&self) -> &NodeId {
-        self.inner.node()
-    }
-
-    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        self.inner.start(inbound).await
-    }
-
-    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.inner.send(to, frame).await
-    }
-
-    fn try_send(&self, to: &Peer, mut frame: Frame) -> Result<(), SendError> {
-        if frame.lane == Lane::Data && !self.done.swap(true, Ordering::SeqCst) {
-            frame.head = vec![1, 0, 1, 9].into();
-        }
-        self.inner.try_send(to, frame)
-    }
-
-    fn max_frame(&self) -> usize {
-        self.inner.max_frame()
-    }
-
-    async fn shutdown(&self) {
-        self.inner.shutdown().await;
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_broadcast_that_its_router_cannot_decode_is_flooded() {
     let network = Network::new();
-    let transport = Corrupting { inner: network.node("a"), done: AtomicBool::new(false) };
+    let done = AtomicBool::new(false);
+    let filter = move |mut frame: Frame| {
+        if !done.swap(true, Ordering::SeqCst) {
+            // A kind that no release knows.
+            frame.head = vec![1, 0, 1, 9].into();
+        }
+        Ok(frame)
+    };
+    let transport = crate::data_frames::Filtered { inner: network.node("a"), filter };
     let a = Muster::builder("s").transport(transport).start().await.unwrap();
     let b = Muster::builder("s").transport(network.node("b")).start().await.unwrap();
     let c = Muster::builder("s").transport(network.node("c")).start().await.unwrap();

@@ -5,6 +5,7 @@
 mod bad_input;
 mod compatibility;
 mod congestion;
+mod data_frames;
 mod explain;
 mod gaps;
 mod groups;

@@ -202,8 +202,13 @@ impl Relay {
         self.held = true;
     }
 
-    /// Sends the batches that are held for more broadcasts.
+    /// Sends the batches that are held for more broadcasts, and gives up the next part of a lost peer's backlog.
     pub fn release(&mut self, wire: &mut impl Wire) {
+        self.send_held(wire);
+        self.give_up_backlog(wire);
+    }
+
+    pub(super) fn send_held(&mut self, wire: &mut impl Wire) {
         if !std::mem::take(&mut self.held) {
             return;
         }

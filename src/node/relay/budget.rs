@@ -131,6 +131,11 @@ impl Budget {
         !charged.within(self.per_peer(light))
     }
 
+    /// The batches of a lost peer's backlog that are given up in one step.
+    pub(super) fn backlog_step(self) -> usize {
+        (self.per_peer.count / 16).clamp(1, 1024)
+    }
+
     /// The limit on unacknowledged at-most-once frames per link, in bytes.
     pub(super) fn at_most_once_bytes(self) -> usize {
         self.per_peer.bytes

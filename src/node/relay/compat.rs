@@ -15,6 +15,13 @@ impl Relay {
         self.try_broadcast(&cast, None, world, wire).begun
     }
 
+    /// Removes a link and its queue. Broadcasts that wait for the peer as router are flooded, and all others
+    /// stop waiting for it.
+    pub fn handle_peer_down(&mut self, peer: &Peer, wire: &mut impl Wire) {
+        self.remove_link(peer, wire);
+        self.finish_backlog(peer, wire);
+    }
+
     /// Handles a data-lane frame: forwards it if it is a route request, and returns the broadcasts that are
     /// new to this node.
     ///

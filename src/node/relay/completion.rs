@@ -277,24 +277,20 @@ impl Relay {
         }
     }
 
-    /// Floods every batch that waits for a response from `router`, and checks all batches for completion.
+    /// Floods every batch that waits for a response from `router`, and issues the receipts that are due.
     pub(super) fn give_up_router(&mut self, router: &Peer, wire: &mut impl Wire) {
-        self.continue_without(router, self.open.iter().map(|(seq, _)| seq).collect(), wire);
-    }
-
-    fn continue_without(&mut self, router: &Peer, batches: Vec<u64>, wire: &mut impl Wire) {
-        for seq in batches {
+        for seq in self.batches_in_flight() {
             self.flood_without_router(seq, router, wire);
             self.check_completion(seq);
         }
     }
 
-    /// Stops waiting for a disconnected peer in all open batches, and floods those that it routes.
+    /// Stops waiting for a disconnected peer in the batches in flight, and floods those that it routes.
     /// `since` is that of its link.
     pub(super) fn forget_target(&mut self, peer: &Peer, since: u64, wire: &mut impl Wire) {
         self.streams.forget_holder(peer);
-        let mut affected = Vec::new();
-        for (seq, open) in self.open.iter_mut() {
+        for seq in self.batches_in_flight() {
+            let Some(open) = self.open.get_mut(seq) else { continue };
             if open.is_unconfirmed_by(peer) {
                 wire.broadcast_abandoned(peer, &open.cast);
             }
@@ -311,15 +307,8 @@ impl Relay {
                     delays.departed.push(peer.clone());
                 }
             }
-            // A node that is cut off loses all its peers in a row, and only the last one completes its floods.
-            let still_waits = open.receivers.iter().any(|it| (open.unfinished - it.expected()).is_empty());
-            if routing || !open.unsettled.is_empty() || !still_waits {
-                affected.push(seq);
-            } else if let Some(receiver) = open.receivers.get_mut(peer) {
-                receiver.charged = false;
-            }
         }
-        self.continue_without(peer, affected, wire);
+        self.give_up_router(peer, wire);
     }
 
     /// Brings batch `seq` up to date: issues the receipts that are due, adjusts its charges, and closes it if it

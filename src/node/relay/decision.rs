@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::body::Copies;
 use super::{Places, World};
 use crate::node::message::Cast;
 use crate::node::published::Flood;
@@ -25,6 +26,7 @@ pub(super) struct Decision {
     pub(super) holders: Option<(u32, Vec<u32>)>,
     /// The holders of each segment of the batch. Empty if they are all the same.
     per_segment: Vec<Vec<Peer>>,
+    pub(super) copies: Copies,
 }
 
 /// The broadcasts of a batch whose groups one target holds.
@@ -62,12 +64,12 @@ impl Decision {
         };
         targets.retain(|peer| *peer != cast.id.origin && peer != me);
         targets.sort_unstable();
-        Ok(Self { targets, parts: Vec::new(), holders, per_segment })
+        Ok(Self { targets, parts: Vec::new(), holders, per_segment, copies: Copies::default() })
     }
 
     /// Returns the decision to flood a batch to `targets`, which are sorted.
     pub(super) fn flood(targets: Vec<Peer>) -> Self {
-        Self { targets, parts: Vec::new(), holders: None, per_segment: Vec::new() }
+        Self { targets, parts: Vec::new(), holders: None, per_segment: Vec::new(), copies: Copies::default() }
     }
 
     /// Copies each target's broadcasts into a frame of their own, if the groups have different holders.

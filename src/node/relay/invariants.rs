@@ -32,7 +32,10 @@ impl Relay {
             all += load;
             unfinished += open.unfinished.len();
             let mut awaited = open.receivers.waiting().chain(open.receivers.router());
-            if let Some(gone) = awaited.find(|it| self.link(&it.peer).is_none()) {
+            let is_given_up_later = |peer: &Peer| open.is_backlog() && self.backlog.covers(peer, seq);
+            if let Some(gone) =
+                awaited.find(|it| self.link(&it.peer).is_none() && !is_given_up_later(&it.peer))
+            {
                 return Err(format!("broadcast {seq} waits for {}, which is not connected", gone.peer));
             }
             if open.deferred {
@@ -48,7 +51,11 @@ impl Relay {
             {
                 return Err(format!("broadcast {seq} is complete but still open"));
             }
-            let receivers = open.receivers.iter().filter(|it| it.charged).map(|it| &it.peer);
+            let receivers = open
+                .receivers
+                .iter()
+                .filter(|it| it.charged && !is_given_up_later(&it.peer))
+                .map(|it| &it.peer);
             for peer in receivers.chain(open.delays.iter().flat_map(|delays| &delays.slow)) {
                 *charged.entry(peer).or_default() += load;
             }

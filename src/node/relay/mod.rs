@@ -50,7 +50,8 @@
 //!
 //! # Invariants
 //!
-//! * An open broadcast waits only for connected peers, and for at least one unless it is deferred.
+//! * An open broadcast waits for at least one peer unless it is deferred. That peer is connected, or its `backlog` is being
+//!   given up.
 //! * A relayed broadcast waits for at least one peer, and only for connected peers that are not suspect.
 //! * The low watermark never exceeds the number of an open broadcast.
 
@@ -58,9 +59,11 @@
 mod accounting_tests;
 mod acks;
 mod at_most_once;
+mod backlog;
 mod batch;
 #[cfg(test)]
 mod batch_tests;
+mod body;
 mod budget;
 mod compat;
 mod completion;
@@ -108,6 +111,7 @@ use seq_map::SeqMap;
 use streams::Streams;
 
 pub use super::places::Places;
+pub use body::Body;
 pub(crate) use budget::Blocker;
 #[cfg(feature = "testing")]
 pub(crate) use budget::DISTANCE_FACTOR;
@@ -135,6 +139,7 @@ pub struct Relay {
     open_load: Load,
     /// The sum of the deferred batches in `open`.
     deferred_load: Load,
+    backlog: backlog::Backlog,
     streams: Streams,
     lookups: lookup::Lookups,
     run_from: usize,
@@ -185,6 +190,7 @@ impl Relay {
             open: SeqMap::new(),
             open_load: Load::default(),
             deferred_load: Load::default(),
+            backlog: backlog::Backlog::default(),
             streams: Streams::new(settings.hash_seed),
             lookups: BTreeMap::new(),
             run_from: settings.run_from,
@@ -301,8 +307,9 @@ impl Relay {
     /// Creates the link to a newly connected peer. An existing link to that node is first treated as down.
     pub fn handle_peer_up(&mut self, peer: &Peer, wire: &mut impl Wire) {
         if let Some(earlier) = self.links.by_node(&peer.node).map(|link| link.peer.clone()) {
-            self.handle_peer_down(&earlier, wire);
+            self.remove_link(&earlier, wire);
         }
+        self.finish_backlog(peer, wire);
         self.sessions += 1;
         let mut link = Link::new(peer.clone(), self.sessions, self.next_seq);
         link.window = self.streams.min_window.map(|min| LinkWindow::new(min, wire.now()));
@@ -353,8 +360,8 @@ impl Relay {
     }
 
     /// Removes a link and its queue. Broadcasts that wait for the peer as router are flooded, and all others
-    /// stop waiting for it.
-    pub fn handle_peer_down(&mut self, peer: &Peer, wire: &mut impl Wire) {
+    /// stop waiting for it. A large backlog takes further calls of [`Relay::release`] for that.
+    pub(super) fn remove_link(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.links.remove(peer) else { return };
         self.wake.retain(|woken| woken != peer);
         // Copies of the peer's broadcasts can still be on their way through a router, however long it has been silent.
@@ -366,6 +373,7 @@ impl Relay {
         self.forget_origin(&link);
         self.fail_relay_target(peer);
         self.forget_target(peer, link.since, wire);
+        self.lose_backlog(peer, wire);
         self.advance_streams(wire);
         self.capacity_freed = true;
     }
@@ -403,7 +411,7 @@ impl Relay {
             (Sent::NoLink, _) => self.check_completion(seq),
             (Sent::Accepted | Sent::Busy, _) => {}
         }
-        // The report that a suspect peer is down gives its backlog up at once, without encoding each frame.
+        // The backlog of a suspect peer is given up in steps, once it is reported as down.
         sent == Sent::Accepted || (sent == Sent::NoLink && !self.link(peer).is_some_and(|link| link.suspect))
     }
 
@@ -413,6 +421,7 @@ impl Relay {
         self.single_group_batches = false;
         self.evict_hot_groups();
         self.expire_lookups();
+        self.skip_backlog();
         let (links, ttl) = (&self.links, self.window_ttl);
         self.origins.retain(|origin, state| {
             links.get(origin).is_some() || state.window.last_used.saturating_add(ttl) > now

@@ -14,6 +14,7 @@ use crate::node::effect::Ticket;
 use crate::node::message::{Cast, DataMessage};
 use crate::types::{BroadcastId, Group, Peer};
 
+use super::body::{Body, Payloads};
 use super::budget::Load;
 use super::link::{FrameOwner, Link};
 use super::order::unordered_mark;
@@ -27,7 +28,7 @@ use super::{NewCast, Places, Reach, Sent, Wire};
 pub(super) struct OpenBatch {
     /// The frame header. `hop` and `floor` are set for each send and are 0 otherwise.
     pub(super) cast: Cast,
-    body: Bytes,
+    body: Body,
     /// The content while the batch is unsealed. `body` and the headers are empty until then.
     unsealed: Option<Unsealed>,
     /// Total bytes of the group names in `cast.turns`.
@@ -51,7 +52,7 @@ pub(super) struct OpenBatch {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Unsealed {
-    payloads: Vec<u8>,
+    payloads: Payloads,
     annotations: Vec<u8>,
 }
 
@@ -77,7 +78,11 @@ fn length(payload: &[u8]) -> u32 {
 
 /// The bytes of a payload and its headers.
 pub(super) fn content_bytes(headers: &[(String, Bytes)], body: &Bytes) -> usize {
-    headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() + body.len()
+    header_bytes(headers) + body.len()
+}
+
+fn header_bytes(headers: &[(String, Bytes)]) -> usize {
+    headers.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 
 impl OpenBatch {
@@ -93,7 +98,7 @@ impl OpenBatch {
         let delays = |peers: &[Peer]| Box::new(Delays { unreachable: peers.to_vec(), ..Delays::default() });
         Self {
             cast: Cast { hop: 0, id, floor: 0, group, except, at_most_once, headers, lengths, turns },
-            body,
+            body: Body::ready(body),
             unsealed: None,
             turn_name_bytes: 0,
             tickets: smallvec![ticket],
@@ -113,7 +118,10 @@ impl OpenBatch {
     pub(super) fn load(&self) -> Load {
         let names = self.cast.group.as_bytes().len() + self.turn_name_bytes;
         let unsealed = self.unsealed.as_ref().map_or(0, |it| it.payloads.len() + it.annotations.len());
-        Load { bytes: names + content_bytes(&self.cast.headers, &self.body) + unsealed, count: self.count() }
+        Load {
+            bytes: names + header_bytes(&self.cast.headers) + self.body.len() + unsealed,
+            count: self.count(),
+        }
     }
 
     /// Number of broadcasts in the batch.
@@ -124,7 +132,7 @@ impl OpenBatch {
     /// The bytes of the broadcast at index `place`: its payload and, outside a batch, its headers.
     pub(super) fn bytes_at(&self, place: usize) -> usize {
         let batched = self.cast.lengths.get(place).map(|length| *length as usize);
-        batched.unwrap_or_else(|| content_bytes(&self.cast.headers, &self.body))
+        batched.unwrap_or_else(|| header_bytes(&self.cast.headers) + self.body.len())
     }
 
     pub(super) fn delays_mut(&mut self) -> &mut Delays {
@@ -133,17 +141,24 @@ impl OpenBatch {
 
     /// Turns a single broadcast into an unsealed batch.
     pub(super) fn start_batch(&mut self) {
-        let body = std::mem::take(&mut self.body);
-        self.cast.lengths = vec![length(&body)];
+        let (body, mut payloads) =
+            (std::mem::replace(&mut self.body, Body::ready(Bytes::new())), Payloads::default());
+        payloads.push(body.bytes());
+        self.cast.lengths = vec![length(body.bytes())];
         let (except, headers) = (self.cast.except.take(), std::mem::take(&mut self.cast.headers));
         let mut annotations = Vec::new();
         annotate(&mut annotations, 0, except.as_ref(), &headers);
-        self.unsealed = Some(Unsealed { payloads: body.into(), annotations });
+        self.unsealed = Some(Unsealed { payloads, annotations });
     }
 
     /// True if the batch is unsealed and will be an annotated one.
     pub(super) fn has_annotations(&self) -> bool {
         self.unsealed.as_ref().is_some_and(|unsealed| !unsealed.annotations.is_empty())
+    }
+
+    /// True if the batch has its receipts and waits for no router, but only for acknowledgements. It then stays so.
+    pub(super) fn is_backlog(&self) -> bool {
+        self.unsettled.is_empty() && self.receivers.router().is_none()
     }
 
     pub(super) fn is_sealed(&self) -> bool {
@@ -153,7 +168,7 @@ impl OpenBatch {
     /// Appends a broadcast and returns the load that it adds. Returns `None` if the batch is sealed.
     pub(super) fn append(&mut self, seq: u64, cast: &NewCast) -> Option<Load> {
         let Unsealed { payloads, annotations } = self.unsealed.as_mut()?;
-        payloads.extend_from_slice(&cast.body);
+        payloads.push(&cast.body);
         let before = annotations.len();
         annotate(annotations, self.tickets.len(), cast.except.as_ref(), &cast.headers);
         let annotation = annotations.len() - before;
@@ -170,7 +185,7 @@ impl OpenBatch {
     /// Closes the batch to further broadcasts. A plain batch of one reverts to the single-broadcast encoding.
     pub(super) fn seal(&mut self) {
         let Some(Unsealed { payloads, annotations }) = self.unsealed.take() else { return };
-        (self.body, self.cast.headers) = (payloads.into(), table_as_headers(annotations));
+        (self.body, self.cast.headers) = (payloads.into_body(), table_as_headers(annotations));
         if self.cast.lengths.len() == 1 && self.cast.headers.is_empty() {
             self.cast.lengths = Vec::new();
         }
@@ -212,7 +227,7 @@ impl OpenBatch {
             FrameKind::Route(RouteRequest { hash, sent_to }) => DataMessage::Route { cast, hash, sent_to },
             FrameKind::Deliver { targeted } => DataMessage::Deliver { cast, targeted },
         };
-        let sent = wire.try_send(&link.peer, message, &self.body);
+        let sent = wire.try_send_lazily(&link.peer, message, &self.body);
         (self.cast.hop, self.cast.floor) = (0, 0);
         let hop = link.next_hop();
         if let Some(window) = link.window.as_mut().filter(|_| sent == Sent::Accepted) {

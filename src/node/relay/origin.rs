@@ -115,7 +115,7 @@ impl Relay {
     /// members; see [`Begun::Sent`].
     ///
     /// Borrows the request, so that its caller need not clone it for the local members. Most join a batch, which
-    /// copies their content.
+    /// copies a short payload.
     pub(in crate::node) fn try_broadcast(
         &mut self,
         cast: &NewCast,
@@ -215,7 +215,7 @@ impl Relay {
         let batching = self.may_batch(cast, &plan);
         if !batching {
             // Send the held batches first, to preserve order.
-            self.release(wire);
+            self.send_held(wire);
         } else if let Some(id) = self.append_to_held(cast, &plan) {
             return Ok(id);
         }

@@ -186,7 +186,7 @@ impl Relay {
         (frame.session, frame.hop) = (link.session, link.inbox.push(cast.lengths.len().max(1)));
         let keeps_order = link.features.is_some_and(|features| features.keeps_order);
         if let Some(request) = *request {
-            self.route(&frame.peer, cast, request, decision.as_mut(), body, wire);
+            self.route(&frame.peer, cast, request, decision, body, wire);
         }
         *duplicates = self.find_duplicates(&frame.peer, keeps_order, cast, now);
         true

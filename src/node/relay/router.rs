@@ -26,6 +26,7 @@ use crate::node::message::{Cast, DataMessage, Interim, PeersMark, Routed, Routed
 use crate::node::rules::Mutation;
 use crate::types::{Group, Peer};
 
+use super::body::{Body, Copies};
 use super::budget::Load;
 use super::decision::{Decision, Part};
 use super::link::{FrameOwner, Link};
@@ -73,7 +74,7 @@ pub(super) struct Target {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Forward {
     pub(super) cast: Cast,
-    body: Bytes,
+    body: Body,
     targeted: bool,
     /// The first number of the original batch, of which `cast` may be a part.
     batch_seq: u64,
@@ -138,7 +139,7 @@ impl Relay {
         origin: &Peer,
         cast: &mut Cast,
         request: RouteRequest,
-        decision: Option<&mut Decision>,
+        decision: &mut Option<Decision>,
         body: &Bytes,
         wire: &mut impl Wire,
     ) {
@@ -151,16 +152,14 @@ impl Relay {
         let Some(link) = self.link_mut(origin).filter(|link| !link.relayed.contains(seq)) else { return };
         link.detours.handle_floor(cast.floor);
         if let Some(mark) = request.sent_to {
-            let outcome = self.verify(mark, decision);
+            let outcome = self.verify(mark, decision.as_mut());
             return self.reply(origin, Routed { seq, outcome });
         }
-        let mut relayed = match decision {
-            Some(decision) => self.forward(cast, body, decision, wire),
-            None => {
-                let others = self.links.iter().map(|link| &link.peer).filter(|peer| *peer != origin);
-                self.forward(cast, body, &mut Decision::flood(others.cloned().collect()), wire)
-            }
-        };
+        let decision = decision.get_or_insert_with(|| {
+            let others = self.links.iter().map(|link| &link.peer).filter(|peer| *peer != origin);
+            Decision::flood(others.cloned().collect())
+        });
+        let mut relayed = self.forward(cast, body, decision, wire);
         if cast.at_most_once {
             return;
         }
@@ -202,7 +201,7 @@ impl Relay {
         decision: &mut Decision,
         wire: &mut impl Wire,
     ) -> Box<RelayedBatch> {
-        let (Decision { targets, parts, holders, .. }, whole) =
+        let (Decision { targets, parts, holders, copies, .. }, whole) =
             (decision, Places::range(0..cast.lengths.len().max(1)));
         let (batch_seq, targeted) = (cast.id.seq, holders.is_some());
         let load = Load { bytes: content_bytes(&cast.headers, body), count: cast.lengths.len().max(1) };
@@ -252,7 +251,7 @@ impl Relay {
                     self.drops.at_most_once += places.len() as u64;
                 }
             } else if let Some(link) = link.filter(|_| used.count < limit.count && !detoured)
-                && link.forward(cast, body, targeted, batch_seq, may_queue, wire)
+                && link.forward(cast, body, targeted, batch_seq, may_queue.then_some(&mut *copies), wire)
             {
                 link.forwarded += load;
                 let slow = self.budget.is_slow(link.forwarded);
@@ -277,7 +276,7 @@ impl Relay {
         let Some(link) = self.link_mut(peer) else { return false };
         let Some(mut frame) = link.forwards.pop_front() else { return false };
         // After `NoLink` the transport reports the peer as down, which fails its queued frames.
-        if send(link, &mut frame.cast, &frame.body, frame.targeted, wire) != Sent::Accepted {
+        if send(link, &mut frame.cast, frame.body.bytes(), frame.targeted, wire) != Sent::Accepted {
             frame.cast.hop = 0;
             link.forwards.push_front(frame);
             return false;
@@ -288,29 +287,24 @@ impl Relay {
 }
 
 impl Link {
-    /// Sends a relayed frame, or queues it if `may_queue`. Returns `false` if it did neither.
+    /// Sends a relayed frame, or queues it if `copies` is given. Returns `false` if it did neither.
     fn forward(
         &mut self,
         cast: &mut Cast,
         body: &Bytes,
         targeted: bool,
         batch_seq: u64,
-        may_queue: bool,
+        copies: Option<&mut Copies>,
         wire: &mut impl Wire,
     ) -> bool {
-        match if self.is_backlogged() { Sent::Busy } else { send(self, cast, body, targeted, wire) } {
-            Sent::Accepted => self.sent(FrameOwner::Relayed(cast.id.origin.clone(), batch_seq)),
-            Sent::Busy if may_queue => {
-                let cast = Cast { hop: 0, ..cast.clone() };
-                // A copy, because a slice would keep the transport's whole read buffer alive.
-                self.forwards.push_back(Forward {
-                    cast,
-                    body: Bytes::copy_from_slice(body),
-                    targeted,
-                    batch_seq,
-                });
+        let sent = if self.is_backlogged() { Sent::Busy } else { send(self, cast, body, targeted, wire) };
+        match (sent, copies) {
+            (Sent::Accepted, _) => self.sent(FrameOwner::Relayed(cast.id.origin.clone(), batch_seq)),
+            (Sent::Busy, Some(copies)) => {
+                let (cast, body) = (Cast { hop: 0, ..cast.clone() }, copies.add(body.clone()));
+                self.forwards.push_back(Forward { cast, body, targeted, batch_seq });
             }
-            Sent::Busy | Sent::NoLink => return false,
+            (Sent::Busy | Sent::NoLink, _) => return false,
         }
         true
     }

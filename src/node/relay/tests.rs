@@ -141,3 +141,42 @@ fn the_window_of_a_silent_origin_outlasts_its_session() {
     let copy = relay.receive_frame(&router, deliver(1, 1, "c"), Bytes::new(), &world, &mut At(late), late);
     assert!(copy.unwrap().duplicates.contains(0));
 }
+
+// Catches: one input that walks a whole backlog; a returning peer whose gap report lacks the rest of it.
+#[test]
+fn a_lost_peers_backlog_is_given_up_in_steps() {
+    struct Full(usize);
+    impl Wire for Full {
+        fn try_send(&mut self, _to: &Peer, _message: DataMessage<&Cast>, _body: &Bytes) -> Sent {
+            Sent::Busy
+        }
+        fn broadcast_abandoned(&mut self, _peer: &Peer, _cast: &Cast) {
+            self.0 += 1;
+        }
+    }
+    for returns in [false, true] {
+        let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
+        let (world, b, mut wire) = (UnreadyWorld(peer("a")), peer("b"), Full(0));
+        relay.handle_peer_up(&b, &mut wire);
+        relay.handle_peer_suspect(&b, &mut wire);
+        let (group, body, headers, audience) =
+            ("g".into(), Bytes::new(), Vec::new(), Audience::Node(b.clone()));
+        let cast =
+            NewCast { group, body, except: None, headers, at_most_once: false, audience, ticket: None };
+        (0..3000).for_each(|_| _ = relay.broadcast(cast.clone(), &world, &mut wire));
+        relay.handle_timeout(&mut wire, Time::ZERO);
+        relay.remove_link(&b, &mut wire);
+        let mut steps = vec![std::mem::take(&mut wire.0)];
+        if returns {
+            relay.handle_peer_up(&b, &mut wire);
+            steps.push(std::mem::take(&mut wire.0));
+        }
+        while let Some(Action::Effect(Effect::Release)) = relay.poll_action() {
+            relay.check_invariants().unwrap();
+            relay.release(&mut wire);
+            steps.push(std::mem::take(&mut wire.0));
+        }
+        assert_eq!(steps, if returns { [1024, 1976, 0] } else { [1024, 1024, 952] });
+        assert_eq!((relay.footprint(), relay.drops().given_up), (0, 3000));
+    }
+}

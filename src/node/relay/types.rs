@@ -11,8 +11,8 @@ use crate::node::published::{Flood, Published};
 use crate::types::{BroadcastId, Group, MemberId, Peer};
 use crate::view::ViewHash;
 
-use super::Places;
 use super::budget::Blocker;
+use super::{Body, Places};
 
 /// The relay's read-only access to the rest of the node.
 pub trait World {
@@ -51,6 +51,11 @@ pub enum Sent {
 pub trait Wire {
     /// Queues one frame for `to` without blocking.
     fn try_send(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Bytes) -> Sent;
+
+    /// Like [`Wire::try_send`]. A driver overrides this to read `body` only after the relay has been unlocked.
+    fn try_send_lazily(&mut self, to: &Peer, message: DataMessage<&Cast>, body: &Body) -> Sent {
+        self.try_send(to, message, body.bytes())
+    }
 
     /// Returns `false` while [`Wire::broadcast_accepted`] need not be called.
     fn records_broadcasts(&self) -> bool {

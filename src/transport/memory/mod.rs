@@ -466,6 +466,10 @@ impl Transport for MemoryTransport {
         self.0.node.as_ref().unwrap_or(&PLACEHOLDER)
     }
 
+    fn allows_deferred_sends(&self) -> bool {
+        true
+    }
+
     fn max_frame(&self) -> usize {
         self.0.network.0.config.max_frame
     }

@@ -194,6 +194,10 @@ impl Transport for NatsTransport {
         &self.0.settings.node
     }
 
+    fn allows_deferred_sends(&self) -> bool {
+        true
+    }
+
     fn max_frame(&self) -> usize {
         self.0.settings.link.max_frame
     }

@@ -175,6 +175,10 @@ impl Transport for TcpTransport {
         &self.settings.node
     }
 
+    fn allows_deferred_sends(&self) -> bool {
+        true
+    }
+
     fn max_frame(&self) -> usize {
         self.settings.link.max_frame
     }
