@@ -153,6 +153,7 @@ impl HistoryConfig {
                 WriteMode::Sync
             })
             .loss_policy(match (self.require_majority, self.expected_nodes) {
+                (true, _) if self.rules.breaks(Mutation::EmptyStart) => LossPolicy::Majority,
                 // Waits for the owners that may be running, because an empty start would move their messages.
                 (true, _) => LossPolicy::Auto,
                 // A reset reports the loss, so a partition need not wait for an operator.

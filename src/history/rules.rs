@@ -23,6 +23,8 @@ pub enum Mutation {
     KeepBuffers,
     /// A page before a position includes the message at that position.
     OverlappingPages,
+    /// With `require_majority`, a group starts empty although its owners may be running.
+    EmptyStart,
 }
 
 rules!(pub(crate) struct Rules for Mutation);

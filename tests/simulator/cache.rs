@@ -109,12 +109,6 @@ fn a_drained_node_is_no_voter() {
     }
 }
 
-// Catches: a last voter that leaves once it has given up an owner which has yet to learn of the hand-over.
-#[test]
-fn the_last_voter_stays_for_a_missing_owner() {
-    run(&Options::of_seed(1_798_512_630).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
-}
-
 // Catches: a `Strong` snapshot that lacks a tombstone which the primary purged between two chunks.
 #[test]
 fn a_purge_during_a_strong_snapshot_leaves_a_watermark() {

@@ -18,10 +18,3 @@ fn no_schedule_returns_an_expired_or_replaced_record() {
     // Guard against a vacuous pass.
     assert!(runs < 8 || (read > 0 && expired > 0 && evicted > 0));
 }
-
-// Catches: a voter that leaves with all others before a lost owner has been removed, which is then reported as a loss.
-#[test]
-fn the_last_voters_stay_until_a_lost_owner_is_removed() {
-    run_with_expiry(&Options::of_seed(1_798_515_430).steps(400))
-        .unwrap_or_else(|violation| panic!("{violation}"));
-}

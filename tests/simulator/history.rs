@@ -95,6 +95,13 @@ fn with_an_old_node_losses_are_counted() {
     sweep(Scenario::MixedReleases, "with_an_old_node");
 }
 
+// Catches: a message that a minority acknowledges, or whose position changes at the heal.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn with_a_required_majority_splits_cause_no_reset() {
+    sweep(Scenario::RequiredMajority, "with_a_required_majority");
+}
+
 // Catches: a reset or a buffered message after a removal; a page that repeats or skips a message.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
@@ -178,6 +185,12 @@ mod mutations {
         is_caught(Mutation::OverlappingPages, Scenario::EditsInCrashes, &["page"]);
     }
 
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn empty_start() {
+        is_caught(Mutation::EmptyStart, Scenario::RequiredMajority, &["reset", "missed", "lost"]);
+    }
+
     macro_rules! merge_mutations {
         ($scenario:ident, $($test:ident: $mutation:ident by $by:expr,)*) => {$(
             #[test]
@@ -193,6 +206,11 @@ mod mutations {
         EditsInSplits,
         ignore_removals: IgnoreRemovals by ["returned"],
         ignore_clears: IgnoreClears by ["returned"],
+    }
+
+    merge_mutations! {
+        MixedReleases,
+        ignore_payloads: IgnorePayloads by ["duplicate"],
     }
 
     merge_mutations! {

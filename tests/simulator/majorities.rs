@@ -1,4 +1,5 @@
-//! A second fault in a split, without `require_majority`: another split while the voters change, or a restart across it.
+//! A second fault in a split, without `require_majority`: another split while the voters change, a restart across it, a
+//! rollout, or writes that arrive late.
 //!
 //! Which side is then the majority depends on the timing. This checker requires that at most one side says so, and that
 //! its writes win. The split checker runs it with each of its seeds.
@@ -131,6 +132,60 @@ pub(crate) fn run_restart(seed: u64, rules: Rules) -> Result<(), Violation> {
     heal_and_read(&mut cluster, written.keys(), allowed, &story)
 }
 
+/// Splits two nodes while the minority's writes are on a slow link. As soon as one of them has succeeded, the majority
+/// overwrites its key.
+pub(crate) fn run_late_writes(seed: u64, rules: Rules) -> Result<(), Violation> {
+    let mut random = Random::new(seed);
+    let mut cluster = Harness::new(2, CacheConfig::new("late").partitions(4), rules, seed)?;
+    apply(&mut cluster, 1, KeyOp::Put(0))?;
+    let delay = random.between(150, 1000);
+    cluster.slow(1, 0, delay as u16)?;
+    let cut_at = cluster.now() + ms(delay - random.below(150));
+    let (mut pending, mut overwritten) = (BTreeMap::new(), Vec::new());
+    for key in KEYS {
+        pending.extend(cluster.begin(1, key, KeyOp::Put(1), ms(4000))?.map(|ticket| (ticket, (1, key))));
+    }
+    while !pending.is_empty() {
+        if cluster.now() >= cut_at {
+            cluster.set_cut(|_, _| true);
+        }
+        for (ticket, result) in cluster.run_until(cluster.now() + ms(10))? {
+            match (pending.remove(&ticket), result) {
+                (_, Err(error)) => return Err(Violation::new("both sides write", error.to_string())),
+                (Some((1, key)), Ok(_)) => {
+                    pending.extend(cluster.begin(0, key, KeyOp::Put(2), ms(4000))?.map(|it| (it, (0, key))));
+                }
+                (write, Ok(_)) => overwritten.extend(write.map(|(_, key)| key)),
+            }
+        }
+    }
+    heal_and_read(&mut cluster, overwritten.iter(), &[2], "its write began after the minority's had returned")
+}
+
+/// Replaces both nodes of the majority while the third is cut off. After the heal, all must be the majority.
+pub(crate) fn run_rollout(seed: u64, rules: Rules) -> Result<(), Violation> {
+    let config = CacheConfig::new("rollout").partitions(4).loss_grace(ms(60_000));
+    let mut cluster = Harness::new(5, config, rules, seed)?;
+    for spare in [3, 4] {
+        cluster.drain(spare)?;
+        cluster.run_for(ms(4000))?;
+    }
+    cluster.set_cut(|a, b| (a == 2) != (b == 2));
+    cluster.run_for(ms(3000))?;
+    let written = apply(&mut cluster, 0, KeyOp::Put(1))?;
+    for (old, new) in [(0, 3), (1, 4)] {
+        cluster.start(new)?;
+        cluster.run_for(ms(4000))?;
+        cluster.drain(old)?;
+        cluster.run_for(ms(4000))?;
+    }
+    heal_and_read(&mut cluster, written.keys(), &[1], "the majority was replaced")?;
+    match cluster.running().into_iter().find(|place| !cluster.is_in_majority(*place)) {
+        Some(place) => Err(Violation::new("one majority", format!("{place} is outside it after the heal"))),
+        None => Ok(()),
+    }
+}
+
 /// Heals all links, and requires one of the `allowed` values for each of the `keys`.
 fn heal_and_read<'a>(
     cluster: &mut Harness,
@@ -140,7 +195,7 @@ fn heal_and_read<'a>(
 ) -> Result<(), Violation> {
     cluster.set_cut(|_, _| false);
     cluster.run_for(ms(8000))?;
-    let read = apply(cluster, 0, KeyOp::Get)?;
+    let read = apply(cluster, cluster.running()[0], KeyOp::Get)?;
     for key in keys {
         let record = match read.get(key) {
             Some(Outcome::Records(records)) => records.first(),

@@ -174,8 +174,10 @@ impl Run {
 /// Runs one split and its heal. Returns the number of acknowledged increments.
 pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     crate::majorities::run(seed, rules)?;
-    if seed % 4 == 1 {
-        crate::majorities::run_restart(seed, rules)?;
+    match seed % 4 {
+        1 => crate::majorities::run_restart(seed, rules)?,
+        3 => crate::majorities::run_rollout(seed, rules)?,
+        _ => crate::majorities::run_late_writes(seed, rules)?,
     }
     let mut random = Random::new(seed);
     let nodes = [2, 3, 3, 3, 4, 5][random.below(6)];

@@ -156,7 +156,10 @@ impl CacheNode {
         }
     }
 
-    fn send_departures(&mut self, to: Peer, departures: Departures) {
+    fn send_departures(&mut self, to: Peer, mut departures: Departures) {
+        if self.rules.breaks(Mutation::GoodbyesWithheld) {
+            departures.ended.clear();
+        }
         if !departures.given_up.is_empty() && !self.rules.breaks(Mutation::VoterDroppedUntold) {
             self.tell_configs(&to);
         }

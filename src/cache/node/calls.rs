@@ -5,16 +5,13 @@
 //!
 //! # Invariants
 //! * A write that may have been executed is never reported as [`Applied::No`].
-//! * A write in doubt is resent only to the opening of the cache that may have received it, which
-//!   deduplicates it. It goes elsewhere only if it is idempotent, the cache is not `Strong`, and that opening
-//!   is gone or has been superseded as primary.
 //! * A rejection counts only for the send attempt that it answers.
 
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::cache::config::{ReadMode, WriteMode};
+use crate::cache::config::ReadMode;
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::id_map::IdMap;
 use crate::cache::operation::{Command, Options, Outcome, Reply, WriteCommand, WriteOp};
@@ -285,7 +282,7 @@ impl CacheNode {
             return;
         };
         let Some(opening) = self.peers.opening_of(&target) else { return };
-        let Some(again) = self.may_send(pending, Some((&target, opening)), replica) else {
+        let Some(again) = self.may_send(pending, Some((&target, opening)), replica, now) else {
             self.wait_in_doubt(id, now);
             return;
         };
@@ -334,46 +331,6 @@ impl CacheNode {
         }
     }
 
-    /// Returns `true` if waiting for the doubted peer is pointless: it has left, has reopened the cache, or
-    /// has been superseded as primary.
-    fn is_doubt_unresolvable(&self, doubt: &InDoubtWrite, replica: &Replica) -> bool {
-        let gone =
-            !self.peers.takes_part(&doubt.peer) || self.peers.opening_of(&doubt.peer) != Some(doubt.opening);
-        let later = |known: &Epoch| doubt.epoch.as_ref().is_none_or(|sent| known > sent);
-        let other = |known: &Epoch| known.primary != doubt.peer && later(known);
-        gone || replica.config().is_some_and(|known| other(&known.epoch))
-    }
-
-    /// Decides whether the operation may be sent to `target`, or to the local replica if `target` is `None`.
-    ///
-    /// Returns `None` if it may not, `Some(true)` if it is a resend that the target must deduplicate, and
-    /// `Some(false)` if the target should treat it as new.
-    fn may_send(&self, pending: &Pending, target: Option<(&Peer, u32)>, replica: &Replica) -> Option<bool> {
-        let Some(doubt) = &pending.doubt else { return Some(false) };
-        if target == Some((&doubt.peer, doubt.opening)) {
-            return Some(true);
-        }
-        let twice = pending.options.write_mode != WriteMode::Strong
-            && self.config.write_mode != WriteMode::Strong
-            && pending.operation.is_idempotent(&self.config);
-        (twice && self.is_doubt_unresolvable(doubt, replica)).then_some(false)
-    }
-
-    /// Handles a write in doubt that cannot be sent now: waits for the doubted peer, or fails the write if
-    /// that is pointless.
-    fn wait_in_doubt(&mut self, id: u64, now: Duration) {
-        let Some(pending) = self.pending.get(id) else { return };
-        let (Some(replica), Some(doubt)) = (self.replica(pending.partition), &pending.doubt) else { return };
-        let partition = pending.partition;
-        let node = doubt.peer.node.clone();
-        let error = CacheError::Unreachable { partition, node, applied: Applied::Unknown };
-        if self.is_doubt_unresolvable(doubt, replica) {
-            self.finish(id, Err(error));
-        } else {
-            self.back_off(id, error, now);
-        }
-    }
-
     /// Sends an operation to a peer. `again` marks it as a resend that the peer must deduplicate.
     pub(super) fn forward(&mut self, id: u64, to: Peer, opening: u32, again: bool, now: Duration) {
         let Some(pending) = self.pending.get(id) else { return };
@@ -382,7 +339,9 @@ impl CacheNode {
             self.back_off(id, CacheError::NotActive { partition }, now);
             return;
         }
+        let (expires, expires_us) = self.expiry_of(pending, &to, now);
         let Some(pending) = self.pending.get_mut(id) else { return };
+        (pending.sent_at, pending.expires) = (now, expires);
         let hint = pending.hint.take();
         pending.repeated |= pending.earlier_doubt || (pending.doubt.is_some() && !again);
         let partition = pending.partition;
@@ -395,7 +354,7 @@ impl CacheNode {
             _ => self.known_epoch(partition, &to),
         };
         self.pending.enter(id, State::Sent { to: to.clone(), opening, epoch: epoch.clone() }, None);
-        self.send_command(to, ForwardCommand { request: id, partition, command, options, epoch });
+        self.send_command(to, ForwardCommand { request: id, partition, command, options, epoch, expires_us });
     }
 
     /// Returns the latest known epoch of the partition, if `peer` is its primary.
@@ -436,7 +395,7 @@ impl CacheNode {
             }
             return;
         }
-        if self.may_send(pending, None, replica).is_none() {
+        if self.may_send(pending, None, replica, now).is_none() {
             self.wait_in_doubt(id, now);
             return;
         }
@@ -468,6 +427,7 @@ impl CacheNode {
         let mut from = None;
         if let State::Sent { to, opening, .. } = &pending.state {
             from = Some(to.clone());
+            pending.slowest_refusal = pending.slowest_refusal.max(now.saturating_sub(pending.sent_at));
             // The peer deduplicates writes. Had it executed an earlier attempt, it would have returned that
             // result, so the doubt is resolved.
             if pending.doubt.as_ref().is_some_and(|doubt| (&doubt.peer, doubt.opening) == (to, *opening)) {
@@ -628,13 +588,11 @@ impl CacheNode {
     /// merely slow, a retry would only add to their load.
     fn may_repeat(&self, id: u64, error: &CacheError, now: Duration) -> bool {
         let Some(pending) = self.pending.get(id) else { return false };
-        let strong = [pending.options.write_mode, self.config.write_mode].contains(&WriteMode::Strong);
         let expired = matches!(pending.state, State::Sent { .. }) && pending.remote_deadline <= now;
         matches!(error, CacheError::NotEnoughAcks { .. })
-            && !strong
             && !expired
             && now < pending.options.deadline
-            && pending.operation.is_idempotent(&self.config)
+            && self.is_repeatable(pending)
     }
 
     /// Retries a write under a new request ID, so that deduplication does not replay the first result.
@@ -656,7 +614,12 @@ impl CacheNode {
             let Some(pending) = self.pending.get_mut(id) else { continue };
             match &mut pending.state {
                 State::Sent { to, opening, epoch } => {
-                    let doubt = InDoubtWrite { peer: to.clone(), opening: *opening, epoch: epoch.clone() };
+                    let doubt = InDoubtWrite {
+                        peer: to.clone(),
+                        opening: *opening,
+                        epoch: epoch.clone(),
+                        expires: pending.expires,
+                    };
                     let partition = pending.partition;
                     let node = doubt.peer.node.clone();
                     let mut applied = Applied::No;

@@ -14,6 +14,8 @@
 //! * Without a recent bound, a message with a deadline is held for a round trip. Later messages to that peer
 //!   wait behind it, which keeps the lanes in order. The windows and limits on messages in flight bound the
 //!   queue, and the end of the link discards it.
+//! * The expiry of a forwarded write is translated likewise, but with a bound of any age: the write is only sent again
+//!   if it expires early.
 //! * A peer without the capability is never asked, so it never receives a deadline.
 
 use std::collections::BTreeMap;
@@ -22,7 +24,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{CacheMessage, CacheNode, Message, Output};
-use crate::cache::operation::{Operation, Outcome, Reply, WriteOp};
+use crate::cache::operation::log::CACHE_PREFIX;
+use crate::cache::operation::{Command, Operation, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::Entry;
 use crate::cache::term::{Marks, Record};
@@ -37,7 +40,7 @@ const REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// A bound of this age is no longer used.
 const MAX_AGE: Duration = Duration::from_secs(60);
 /// If the bounds are further apart than this, in microseconds, the `Tell` may have been stalled. The peer is
-/// asked once more before held messages are released.
+/// asked once more before a deadline is translated.
 const MAX_FIRST_ERROR_US: i64 = 50_000;
 
 /// A clock reading exchange. Times are in microseconds since the start of the node that read them.
@@ -51,7 +54,7 @@ impl ClockMessage {
     pub(super) const TAG: u8 = 80;
 }
 
-/// The clocks of the peers to which this shard has sent a deadline on the current link.
+/// The clocks of the peers that this shard has asked on the current link.
 pub(super) type Clocks = BTreeMap<Peer, PeerClock>;
 
 #[derive(Debug, Default)]
@@ -63,9 +66,11 @@ pub(super) struct PeerClock {
     /// True if the unanswered `Ask` repeats one whose answer was slow.
     repeated: bool,
     held: Vec<(Lane, Message)>,
+    /// The time that the last answer took.
+    pub(super) round_trip: Option<Duration>,
 }
 
-fn micros(time: Duration) -> i64 {
+pub(super) fn micros(time: Duration) -> i64 {
     i64::try_from(time.as_micros()).unwrap_or(i64::MAX)
 }
 
@@ -77,6 +82,11 @@ impl PeerClock {
         Some(offset.saturating_sub(micros(age) / DRIFT_DIVISOR))
     }
 
+    /// Returns `true` if a message must wait, behind others or for a precise bound.
+    fn holds(&self, has_deadline: bool) -> bool {
+        !self.held.is_empty() || (has_deadline && self.repeated)
+    }
+
     /// Records a reading. Returns the distance between the bounds of the offset.
     fn learn(&mut self, asked: i64, time: i64, now: Duration) -> i64 {
         let (lower, upper) = (time.saturating_sub(micros(now)), time.saturating_sub(asked));
@@ -85,6 +95,7 @@ impl PeerClock {
         let earlier = self.offset(now, MAX_AGE).filter(|earlier| *earlier <= upper);
         let best = earlier.map_or(lower, |earlier| earlier.max(lower));
         self.offset = Some((best, now));
+        self.round_trip = Some(Duration::from_micros(micros(now).abs_diff(asked)));
         upper.saturating_sub(best)
     }
 }
@@ -95,6 +106,11 @@ fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
     #[cfg(feature = "consensus")]
     use {super::strong::StrongMessage, crate::cache::consensus::CopyMessage};
 
+    if let Message::Command(forward) = message
+        && let Command::Write(WriteCommand::Basic(WriteOp::Put(records))) = &mut forward.command
+    {
+        return records.iter_mut().for_each(visit);
+    }
     let Message::Base(message) = message else { return };
     match message {
         CacheMessage::Forward { operation: Operation::Write(WriteOp::Put(records)), .. }
@@ -148,24 +164,48 @@ impl CacheNode {
         });
         // The handshake is unordered, and must also reach a peer that is never asked.
         let is_handshake = matches!(message, Message::Base(CacheMessage::Hello { .. } | CacheMessage::Bye));
-        if is_handshake || !(has_deadline || self.clocks.get(to).is_some_and(|clock| !clock.held.is_empty()))
-        {
-            return;
+        let has_time = has_deadline || matches!(message, Message::Command(it) if it.expires_us.is_some());
+        let translate = |message: &mut Message, offset: i64| {
+            if has_deadline {
+                for_each_record(message, &mut |record| record.translate_for_wire(offset));
+            }
+            if let Message::Command(forward) = message {
+                forward.expires_us = forward.expires_us.map(|expires| expires.saturating_add(offset));
+            }
+        };
+        match self.clocks.get(to) {
+            _ if is_handshake => return,
+            Some(clock) if clock.holds(has_deadline) => {}
+            _ if !has_time => return,
+            clock => {
+                if let Some(offset) = clock.and_then(|clock| clock.offset(now, REFRESH_AFTER)) {
+                    return translate(message, offset);
+                }
+            }
         }
-        let to = to.clone();
+        let (to, max_age) = (to.clone(), if has_deadline { MAX_AGE } else { Duration::MAX });
         let clock = self.clocks.entry(to.clone()).or_default();
-        if let Some(offset) = clock.offset(now, MAX_AGE).filter(|_| clock.held.is_empty()) {
-            for_each_record(message, &mut |record| record.translate_for_wire(offset));
+        if let Some(offset) = clock.offset(now, max_age).filter(|_| !clock.holds(has_deadline)) {
+            translate(message, offset);
         } else if let Some(Output::Send { lane, message, .. }) = self.effects.pop_back() {
             clock.held.push((lane, message));
         }
         self.ask_for_clock(&to, now);
     }
 
+    /// Asks a new peer for its time, so that the first write to it need not wait. The writes of a `Strong` cache and the
+    /// appends of a history have no expiry.
+    pub(super) fn prepare_clock(&mut self, peer: &Peer, now: Duration) {
+        if !self.is_strong() && !self.config.name.starts_with(CACHE_PREFIX) {
+            self.clocks.entry(peer.clone()).or_default();
+            self.ask_for_clock(peer, now);
+        }
+    }
+
     /// Asks for the peer's time if that is needed and possible.
     pub(super) fn ask_for_clock(&mut self, peer: &Peer, now: Duration) {
         let Some(clock) = self.clocks.get_mut(peer) else { return };
-        let needed = !clock.held.is_empty() || clock.offset(now, REFRESH_AFTER).is_none();
+        let needed = clock.holds(true) || clock.offset(now, REFRESH_AFTER).is_none();
         if !needed || clock.asked.is_some() {
             return;
         }
@@ -194,14 +234,13 @@ impl CacheNode {
                     return;
                 };
                 clock.asked = None;
+                let is_first = clock.offset(now, MAX_AGE).is_none();
                 let is_imprecise = clock.learn(asked, time, now) > MAX_FIRST_ERROR_US;
-                clock.repeated = is_imprecise && !clock.repeated && !clock.held.is_empty();
-                if clock.repeated {
-                    return self.ask_for_clock(from, now);
-                }
+                clock.repeated = is_imprecise && is_first && !clock.repeated;
                 for (lane, message) in std::mem::take(&mut clock.held) {
                     self.send(from.clone(), lane, message);
                 }
+                self.ask_for_clock(from, now);
             }
         }
     }

@@ -30,6 +30,10 @@ pub(crate) struct ForwardCommand {
     pub(crate) command: Command,
     pub(crate) options: ForwardOptions,
     pub(crate) epoch: Option<Epoch>,
+    /// The time from which the receiver refuses the write, in microseconds: on the sender's clock until it is sent, and
+    /// then on the receiver's. Only the compact encoding carries it. Needs the capability `CacheSplits`.
+    #[serde(skip)]
+    pub(crate) expires_us: Option<i64>,
 }
 
 impl ForwardCommand {
@@ -42,7 +46,7 @@ impl ForwardCommand {
 
     /// Converts the command as [`Command::into_operation`] does.
     pub(super) fn into_base(self) -> Option<CacheMessage> {
-        let Self { request, partition, command, options, epoch } = self;
+        let Self { request, partition, command, options, epoch, expires_us: _ } = self;
         Some(CacheMessage::Forward {
             request,
             partition,
@@ -88,7 +92,10 @@ impl CacheNode {
         }
         let lane = lane_for(forward.command.wire_len());
         let is_upgraded = || self.peers.has(&to, Capability::CacheCommands) == Some(true);
-        if forward.is_lookup() || (!forward.command.is_basic() && is_upgraded()) {
+        if forward.is_lookup()
+            || forward.expires_us.is_some()
+            || (!forward.command.is_basic() && is_upgraded())
+        {
             self.send(to, lane, Message::Command(forward));
         } else if let Some(message) = forward.into_base() {
             self.send(to, lane, message);

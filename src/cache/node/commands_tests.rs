@@ -220,13 +220,27 @@ fn golden_bytes_of_the_commands() {
             again: true,
             attempt: 8,
         };
-        let forward =
-            ForwardCommand { request: 7, partition: PartitionId::new(3), command, options, epoch: None };
-        let message = Message::Command(forward);
-        let bytes = encode(&message);
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        assert_eq!(hex, format!("600703{golden}01020009010800"));
-        assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
+        let forward = ForwardCommand {
+            request: 7,
+            partition: PartitionId::new(3),
+            command,
+            options,
+            epoch: None,
+            expires_us: None,
+        };
+        let check = |forward: ForwardCommand, golden: &str| {
+            let message = Message::Command(forward);
+            let bytes = encode(&message);
+            assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
+            assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
+        };
+        check(forward.clone(), &format!("600703{golden}01020009010800"));
+        if forward.command.is_write() {
+            let expiring = ForwardCommand { expires_us: Some(258), ..forward };
+            check(expiring.clone(), &format!("4007030809190002020100000000000001{golden}"));
+            let command = put(record![1]).into();
+            check(ForwardCommand { command, ..expiring }, "40070308091900020201000000000000000108010302");
+        }
     }
 }
 

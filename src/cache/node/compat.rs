@@ -57,6 +57,7 @@ impl CacheNode {
         options: Options,
         now: Duration,
     ) {
+        self.learns_capabilities = false;
         self.execute_command(ticket, partition, operation.into(), options, now);
     }
 

@@ -60,6 +60,7 @@ impl CacheNode {
     pub(super) fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.members.up.insert(peer.clone());
         self.briefings.is_due = true;
+        self.prepare_clock(peer, now);
         self.share_departures(Some(peer), &[]);
         #[cfg(feature = "consensus")]
         self.strong_peer_up(peer, now);

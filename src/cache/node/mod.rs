@@ -26,10 +26,10 @@
 //!   primary, its operations wait, and are retried with backoff and whenever the partition's state changes.
 //! * **A write that is not idempotent is executed at most once.** A lost response leaves a write in doubt.
 //!   The origin resends it to the same opening of the cache on the same primary, which deduplicates it by
-//!   request ID. If another node has taken over, an idempotent write is executed again there, and any other
-//!   write fails with [`Applied::Unknown`](crate::cache::Applied::Unknown). A repeated delete may not know
-//!   how many records it removed; it then ends with [`Uncounted`](crate::cache::CacheError::Uncounted) and
-//!   its version.
+//!   request ID. If another node has taken over, an idempotent write is executed again there once its first
+//!   attempt has expired, and any other write fails with [`Applied::Unknown`](crate::cache::Applied::Unknown).
+//!   A repeated delete may not know how many records it removed; it then ends with
+//!   [`Uncounted`](crate::cache::CacheError::Uncounted) and its version.
 //! * **A primary that steps down** fails its unconfirmed writes with `NotEnoughAcks`. The origin retries the
 //!   idempotent ones at the next primary, and reports the error for the others.
 //!
@@ -69,6 +69,7 @@ mod clocks;
 pub mod codec;
 mod commands;
 mod compat;
+mod doubts;
 mod effect;
 mod expiry;
 mod loads;
@@ -120,6 +121,8 @@ pub struct CacheNode {
     seed: u64,
     closed: bool,
     draining: bool,
+    /// False under a driver that cannot report the peers' capabilities.
+    learns_capabilities: bool,
     peers: Peers,
     stable: StableView,
     side: Side,
@@ -227,6 +230,7 @@ impl CacheNode {
             max_message: usize::MAX,
             closed: false,
             draining: false,
+            learns_capabilities: true,
             me,
             config,
             shard,
@@ -517,7 +521,7 @@ impl CacheNode {
                 let command = operation.into();
                 self.handle_forward(
                     from,
-                    ForwardCommand { request, partition, command, options, epoch },
+                    ForwardCommand { request, partition, command, options, epoch, expires_us: None },
                     now,
                 );
             }

@@ -13,8 +13,7 @@
 //! An idempotent write whose primary stepped down before enough owners confirmed it also returns to
 //! `Waiting`, under a new request ID. The caller sees that failure only if no retry succeeds.
 //!
-//! A write in doubt is resent to the same opening of the cache on the same peer, which deduplicates it. It
-//! goes to another node only if it is idempotent and the cache is not `Strong`.
+//! [`doubts`](super::doubts) decides where a write in doubt is sent again.
 //!
 //! # Invariants
 //! * Every operation has exactly one timer, which is never later than its deadline. New operations share one,
@@ -56,6 +55,8 @@ pub(super) struct InDoubtWrite {
     pub(super) opening: u32,
     /// The epoch in which the peer was believed to be primary.
     pub(super) epoch: Option<Epoch>,
+    /// The time from which the peer refuses the write.
+    pub(super) expires: Duration,
 }
 
 /// An operation in flight.
@@ -85,6 +86,11 @@ pub(super) struct Pending {
     /// A lower bound on the remote primary's deadline. A failure that arrives later may be a timeout rather
     /// than a step-down.
     pub(super) remote_deadline: Duration,
+    /// The time of the last send, and the time from which its receiver refuses it; see [`doubts`](super::doubts).
+    pub(super) sent_at: Duration,
+    pub(super) expires: Duration,
+    /// The longest time that a peer has taken to refuse the operation.
+    pub(super) slowest_refusal: Duration,
     /// The reason for the last backoff, reported if the deadline expires.
     pub(super) last_error: Option<CacheError>,
     /// For a `Local` read, this node's last write to the partition when the read began.
@@ -110,6 +116,9 @@ impl Pending {
             doubt: None,
             unconfirmed: None,
             remote_deadline: Duration::ZERO,
+            sent_at: Duration::ZERO,
+            expires: Duration::ZERO,
+            slowest_refusal: Duration::ZERO,
             earlier_doubt: false,
             repeated: false,
             last_error: None,

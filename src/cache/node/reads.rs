@@ -187,7 +187,14 @@ impl CacheNode {
                 let (command, options) = (operation.clone(), options.clone());
                 self.send_command(
                     owner,
-                    ForwardCommand { request: id, partition, command, options, epoch: None },
+                    ForwardCommand {
+                        request: id,
+                        partition,
+                        command,
+                        options,
+                        epoch: None,
+                        expires_us: None,
+                    },
                 );
             }
         }

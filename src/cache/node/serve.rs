@@ -16,6 +16,7 @@ use crate::types::Peer;
 
 use super::CacheNode;
 use super::calls::lane_for;
+use super::clocks::micros;
 use super::commands::ForwardCommand;
 use super::message::{CacheMessage, ForwardOptions};
 use super::quorum::ReadResponse;
@@ -34,7 +35,7 @@ pub(super) struct ForwardedWrite {
 
 impl CacheNode {
     pub(super) fn handle_forward(&mut self, from: &Peer, forward: ForwardCommand, now: Duration) {
-        let ForwardCommand { request, partition, command: operation, options, epoch } = forward;
+        let ForwardCommand { request, partition, command: operation, options, epoch, expires_us } = forward;
         // Ignore a peer that has not opened the cache with matching options. The `Hello` exchange informs it
         // of a mismatch.
         if self.peers.opening_of(from).is_none() {
@@ -62,7 +63,9 @@ impl CacheNode {
                 self.answer(from, request, attempt, result);
             }
             Command::Write(op) => {
-                let result = self.serve_write(from, request, index, op, &options, epoch.as_ref(), now);
+                let is_late = expires_us.is_some_and(|expires| expires <= micros(now));
+                let result =
+                    self.serve_write(from, request, index, op, &options, epoch.as_ref(), is_late, now);
                 if let Some(result) = result {
                     self.answer(from, request, attempt, result);
                 }
@@ -144,6 +147,7 @@ impl CacheNode {
         mut op: WriteCommand,
         options: &ForwardOptions,
         known: Option<&Epoch>,
+        is_late: bool,
         now: Duration,
     ) -> Option<Result<Reply, CacheError>> {
         let partition = self.partition_at(index);
@@ -162,6 +166,10 @@ impl CacheNode {
                 return Some(Ok(Reply { outcome: op.outcome(0), version: None }));
             }
             return Some(Err(error));
+        }
+        if is_late && !self.rules.breaks(Mutation::ExpiredWriteExecuted) {
+            // The origin may have repeated it at another primary. If not, it sends it again.
+            return Some(Err(CacheError::NotActive { partition }));
         }
         if let Err(error) = self.prepare_write(index, &mut op) {
             return Some(Err(error));

@@ -155,8 +155,9 @@ impl CacheNode {
         // The group still waits for an owner that has been given up, and has yet to remove one that has ended.
         let is_undecided = |(_, Decided { owners, .. }): (_, &Decided)| {
             let live = owners.iter().filter(|owner| self.members.live.contains(owner)).count();
-            owners.iter().any(|it| is_missing(it) && !self.side.dead.contains(it))
-                || (1..owners.len()).contains(&live)
+            let may_run = owners.iter().any(|it| is_missing(it) && !self.side.dead.contains(it));
+            (may_run && !self.rules.breaks(Mutation::MissingOwnerAbandoned))
+                || ((1..owners.len()).contains(&live) && !self.rules.breaks(Mutation::LostOwnerAbandoned))
         };
         let misses_any = self.voters().iter().any(is_missing) || strong.consensus.configs().any(is_undecided);
         (has_taker || self.is_any_absent() || misses_any || self.is_ahead())

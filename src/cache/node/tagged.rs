@@ -73,6 +73,9 @@ impl Message {
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
             Message::Uses(report) => codec::write_tagged(Uses::TAG, report, out),
             Message::Command(forward) if compact::write_lookup(forward, out) => Ok(()),
+            Message::Command(forward @ ForwardCommand { expires_us: Some(expires), .. }) => {
+                compact::write_expiring(forward, *expires, out)
+            }
             Message::Command(forward) => codec::write_tagged(ForwardCommand::TAG, forward, out),
         }
     }

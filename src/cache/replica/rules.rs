@@ -98,6 +98,16 @@ mutations! {
         InvalidationIgnored in UPKEEP,
         /// A full partition purges tombstones although the other side of a split needs them.
         NeededTombstonesPurged in UPKEEP,
+        /// A write is repeated at another primary while its first attempt can still arrive.
+        RepeatedBeforeExpiry in SPLITS,
+        /// A primary executes a forwarded write that has expired.
+        ExpiredWriteExecuted in SPLITS,
+        /// A node that was cut off is not told of the goodbyes that it has missed.
+        GoodbyesWithheld in SPLITS,
+        /// The last voters leave while a missing owner has yet to learn of its hand-over.
+        MissingOwnerAbandoned in STRONG,
+        /// The last voters leave before a lost owner has been removed.
+        LostOwnerAbandoned in STRONG,
     }
 
     /// The mutations of `Async` and `Sync` that the cluster simulator detects.

@@ -49,6 +49,8 @@ pub(super) enum Scenario {
     CrashInMerge,
     /// Like `Splits`, but one node applies the rule of release 0.1.1.
     MixedReleases,
+    /// Like `Splits` with full retention and `require_majority`.
+    RequiredMajority,
     /// Like `Crashes`, while clients remove messages and scroll back.
     EditsInCrashes,
     /// Like `Splits` with full retention, while clients also clear a group.
@@ -57,7 +59,14 @@ pub(super) enum Scenario {
 
 impl Scenario {
     fn is_about_splits(self) -> bool {
-        matches!(self, Self::Splits | Self::CrashInMerge | Self::MixedReleases | Self::EditsInSplits)
+        matches!(
+            self,
+            Self::Splits
+                | Self::CrashInMerge
+                | Self::MixedReleases
+                | Self::RequiredMajority
+                | Self::EditsInSplits
+        )
     }
 
     pub(super) fn has_edits(self) -> bool {
@@ -145,12 +154,14 @@ pub(super) fn run(
             Scenario::CrashInMerge => 4 + dice.below(2),
             _ => 3 + dice.below(3),
         };
+        let is_strict = scenario == Scenario::RequiredMajority;
         let retains_few = (scenario == Scenario::Chaos && seed.is_multiple_of(2))
-            || (scenario.is_about_splits() && !scenario.has_edits() && seed.is_multiple_of(4));
+            || (scenario.is_about_splits() && !scenario.has_edits() && !is_strict && seed.is_multiple_of(4));
         let is_slow = scenario.is_about_splits() && seed.is_multiple_of(3);
         let config = HistoryConfig::new("sim")
             .replicas(2 + dice.below(2))
             .max_messages(if retains_few { 12 } else { 10_000 })
+            .require_majority(is_strict)
             .expected_nodes((scenario == Scenario::Isolation).then_some(size));
         let world = Rc::new(World {
             scenario,
@@ -253,7 +264,9 @@ impl World {
         let has_cause = self.scenario == Scenario::MixedReleases || self.config.max_messages < 10_000;
         if self.may_lose.get() || (has_cause && self.count(|stats| stats.messages_lost) > 0) {
             Allowed::Losses
-        } else if self.scenario == Scenario::Chaos || self.scenario.is_about_splits() {
+        } else if self.scenario == Scenario::Chaos
+            || (self.scenario.is_about_splits() && !self.config.require_majority)
+        {
             Allowed::Moves
         } else {
             Allowed::Nothing
@@ -397,6 +410,7 @@ impl World {
                 Scenario::Splits
                 | Scenario::CrashInMerge
                 | Scenario::MixedReleases
+                | Scenario::RequiredMajority
                 | Scenario::EditsInSplits => {
                     return self.split_and_heal(dice, is_last).await;
                 }

@@ -6,6 +6,8 @@
 //! parent module.
 
 use muster_router::cache::replica::{Mutation, Rules};
+use muster_router::testing::cache::{Options, run, run_with_expiry};
+use muster_router::testing::oracle::Violation;
 
 use super::{catch_all, runs_control, seeds};
 use crate::linearizable::failover::{
@@ -33,7 +35,10 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
 #[test]
 fn every_strong_mutation_is_caught() {
     catch_all("strong", Mutation::STRONG, |mutation| {
-        by_script(mutation).or_else(|| by_stall(mutation)).or_else(|| by_seed(mutation))
+        by_script(mutation)
+            .or_else(|| by_stall(mutation))
+            .or_else(|| by_drain(mutation))
+            .or_else(|| by_seed(mutation))
     });
 }
 
@@ -63,6 +68,21 @@ fn by_stall(mutation: Mutation) -> Option<String> {
     let seed = (0..20).find(|seed| !recovers(*seed, Rules::broken(mutation)))?;
     assert!(recovers(seed, Rules::all()), "seed {seed} does not recover without a mutation");
     Some(format!("scripted failover, seed {seed}: the cluster does not recover"))
+}
+
+/// Runs the schedule in which the last voters drain, for the rules without which they cause a false report of a loss.
+fn by_drain(mutation: Mutation) -> Option<String> {
+    let violation_under: fn(Rules) -> Option<Violation> = match mutation {
+        Mutation::MissingOwnerAbandoned => |rules| {
+            run(&Options::of_seed(1_798_512_630).rules(rules).unshortened()).err().map(|it| it.violation)
+        },
+        Mutation::LostOwnerAbandoned => {
+            |rules| run_with_expiry(&Options::of_seed(1_798_515_430).rules(rules).steps(400)).err()
+        }
+        _ => return None,
+    };
+    assert!(violation_under(Rules::all()).is_none(), "the schedule fails without a mutation");
+    Some(violation_under(Rules::broken(mutation))?.to_string().chars().take(110).collect())
 }
 
 /// Finds the first seed that catches the mutation, and describes the failure.

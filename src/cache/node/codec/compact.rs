@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! forward 40  request partition attempt timeout_ms modes (epoch) count at_least* put 0 records | get 1 key
+//!                 | expiring 2 expires_us (put 0 records | other 1 postcard)
 //! answer  41  request attempt   version   written 0 count | removed 1 count | records 2 records
 //! append  42  partition session   epoch all_have prev   awaited count (version record)*
 //! ack     43  partition session   epoch end whole
@@ -12,18 +13,21 @@
 //! epoch       counter incarnation length name
 //! records     count record*
 //! ```
-//! Message tags are hexadecimal. Integers are varints, except for an epoch's counter and incarnation, which
+//! Message tags are hexadecimal. Integers are varints, except for an expiry and an epoch's counter and incarnation, which
 //! are large and take eight little-endian bytes each. Records and keys use the term encoding. The tags do not
-//! overlap with those of the general encoding, which carries all other messages, including errors, deletes,
+//! overlap with those of the general encoding, which carries all other messages, including errors,
 //! matches and appends that contain a delete.
 
 use std::borrow::Cow;
 
+use super::CodecError;
 use crate::cache::config::{ReadMode, WriteMode};
 use crate::cache::node::commands::ForwardCommand;
 use crate::cache::node::message::{CacheMessage, ForwardOptions};
 use crate::cache::node::tagged::Message;
-use crate::cache::operation::{Command, Operation, Outcome, ReadCommand, ReadOp, Reply, WriteOp};
+use crate::cache::operation::{
+    Command, Operation, Outcome, ReadCommand, ReadOp, Reply, WriteCommand, WriteOp,
+};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{ReplicaMessage, Writes};
 use crate::cache::store::Write;
@@ -38,6 +42,9 @@ const ACK: u8 = 0x43;
 
 const PUT: u8 = 0;
 const GET: u8 = 1;
+const EXPIRING: u8 = 2;
+/// Follows `EXPIRING` instead of `PUT`.
+const OTHER: u8 = 1;
 
 const WRITTEN: u8 = 0;
 const REMOVED: u8 = 1;
@@ -103,6 +110,26 @@ pub(in crate::cache::node) fn write_lookup(forward: &ForwardCommand, out: &mut V
     out.push(GET);
     out.extend_from_slice(key.bytes());
     true
+}
+
+/// Appends a forwarded write with its expiry. `out` is unchanged after an error.
+pub(in crate::cache::node) fn write_expiring(
+    forward: &ForwardCommand,
+    expires_us: i64,
+    out: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    let length = out.len();
+    write_forward_header(forward.request, forward.partition, &forward.options, forward.epoch.as_ref(), out);
+    out.push(EXPIRING);
+    out.extend_from_slice(&expires_us.to_le_bytes());
+    let written = match &forward.command {
+        Command::Write(WriteCommand::Basic(WriteOp::Put(records))) => {
+            out.push(PUT);
+            write_records(records, out).map_err(|error| CodecError::Unwritable { reason: error.to_string() })
+        }
+        command => super::write_tagged(OTHER, command, out),
+    };
+    written.inspect_err(|_| out.truncate(length))
 }
 
 fn write_forward_header(
@@ -327,9 +354,37 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<Message, TermError> {
         }
         GET => {
             let command = ReadCommand::Lookup(reader.encoded_term()?).into();
-            Ok(Message::Command(ForwardCommand { request, partition, command, options, epoch }))
+            Ok(Message::Command(ForwardCommand {
+                request,
+                partition,
+                command,
+                options,
+                epoch,
+                expires_us: None,
+            }))
+        }
+        EXPIRING => {
+            let (expires_us, command) = (Some(reader.u64_le()? as i64), read_write(reader)?);
+            Ok(Message::Command(ForwardCommand { request, partition, command, options, epoch, expires_us }))
         }
         _ => Err(TermError::malformed("unknown operation")),
+    }
+}
+
+#[inline]
+fn read_write(reader: &mut Reader<'_>) -> Result<Command, TermError> {
+    match reader.byte()? {
+        PUT => return Ok(Command::Write(WriteCommand::Basic(WriteOp::Put(read_records(reader)?)))),
+        OTHER => {}
+        _ => return Err(TermError::malformed("unknown operation")),
+    }
+    match postcard::take_from_bytes(reader.rest()) {
+        Ok((command @ Command::Write(_), rest)) => {
+            *reader = Reader::new(rest);
+            Ok(command)
+        }
+        Ok((Command::Read(_), _)) => Err(TermError::malformed("a read with an expiry")),
+        Err(error) => Err(TermError::malformed(&error.to_string())),
     }
 }
 

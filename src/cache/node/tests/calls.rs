@@ -244,6 +244,24 @@ fn an_in_doubt_write_is_retried_only_if_safe() {
     });
 }
 
+// Catches: a slow link on which every attempt of a write expires.
+#[test]
+fn an_expired_write_is_refused_and_sent_again_with_more_time() {
+    let mut net = Net::of(1, &["a", "b"], &config());
+    let key = key_at(&net, "b");
+    net.put("a", &key, 1).unwrap();
+    let (partition, put) = put_of(&config(), &key, 2);
+    net.lose = sent_by("a", "Forward");
+    let ticket = net.begin("a", partition, put, |_| {});
+    for expected in [1, 2] {
+        net.run_for(SECOND);
+        let (from, _, late) = net.sent.iter().rfind(|(_, _, it)| kind(it) == "Forward").unwrap().clone();
+        net.with("b", |node, now| node.receive(&from, late, now));
+        assert_eq!(net.get("b", &key), Some(expected));
+    }
+    assert_eq!(net.answer(ticket).unwrap().unwrap().outcome, Outcome::Written(1));
+}
+
 #[test]
 fn an_unreachable_partition_is_an_error_not_an_empty_result() {
     let mut net = Net::of(1, &["a", "b"], &config().replicas(1));

@@ -157,9 +157,11 @@ impl Planner<'_> {
                 continue;
             }
             // An equal payload is probably a retry. That is not certain, so it counts as a loss.
-            if stored.origin.0.is_none()
-                && (may_be_shared || known.payloads.contains(&xxh3_64(&stored.payload)))
-            {
+            let is_retry = || {
+                known.payloads.contains(&xxh3_64(&stored.payload))
+                    && !self.rules.breaks(MergeMutation::IgnorePayloads)
+            };
+            if stored.origin.0.is_none() && (may_be_shared || is_retry()) {
                 self.tally.lost = self.tally.lost.saturating_add(1);
                 continue;
             }

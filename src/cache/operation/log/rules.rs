@@ -28,6 +28,8 @@ pub enum MergeMutation {
     IgnoreRemovals,
     /// A clear does not reach the messages of other sides.
     IgnoreClears,
+    /// A retry that was appended beside an old node is not recognized by its payload.
+    IgnorePayloads,
 }
 
 rules!(pub(crate) struct MergeRules for MergeMutation);
