@@ -191,6 +191,14 @@ mod mutations {
         is_caught(Mutation::EmptyStart, Scenario::RequiredMajority, &["reset", "missed", "lost"]);
     }
 
+    #[tokio::test(start_paused = true)]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    async fn ignore_payloads() {
+        let config = HistoryConfig::new("sim");
+        assert_eq!(released::most_copies_of_a_retry(config.clone()).await, 1);
+        assert_eq!(released::most_copies_of_a_retry(MergeMutation::IgnorePayloads.apply(config)).await, 2);
+    }
+
     macro_rules! merge_mutations {
         ($scenario:ident, $($test:ident: $mutation:ident by $by:expr,)*) => {$(
             #[test]
@@ -206,11 +214,6 @@ mod mutations {
         EditsInSplits,
         ignore_removals: IgnoreRemovals by ["returned"],
         ignore_clears: IgnoreClears by ["returned"],
-    }
-
-    merge_mutations! {
-        MixedReleases,
-        ignore_payloads: IgnorePayloads by ["duplicate"],
     }
 
     merge_mutations! {

@@ -166,18 +166,21 @@ pub(crate) fn run_late_writes(seed: u64, rules: Rules) -> Result<(), Violation> 
 pub(crate) fn run_rollout(seed: u64, rules: Rules) -> Result<(), Violation> {
     let config = CacheConfig::new("rollout").partitions(4).loss_grace(ms(60_000));
     let mut cluster = Harness::new(5, config, rules, seed)?;
-    for spare in [3, 4] {
-        cluster.drain(spare)?;
-        cluster.run_for(ms(4000))?;
-    }
+    // The node waits until its goodbye has arrived. One that nobody hears is a crash.
+    let leave = |cluster: &mut Harness, place| {
+        cluster.close(place)?;
+        cluster.run_for(ms(2000))?;
+        cluster.crash(place)?;
+        cluster.run_for(ms(2000))
+    };
+    [3, 4].into_iter().try_for_each(|spare| leave(&mut cluster, spare))?;
     cluster.set_cut(|a, b| (a == 2) != (b == 2));
     cluster.run_for(ms(3000))?;
     let written = apply(&mut cluster, 0, KeyOp::Put(1))?;
     for (old, new) in [(0, 3), (1, 4)] {
         cluster.start(new)?;
         cluster.run_for(ms(4000))?;
-        cluster.drain(old)?;
-        cluster.run_for(ms(4000))?;
+        leave(&mut cluster, old)?;
     }
     heal_and_read(&mut cluster, written.keys(), &[1], "the majority was replaced")?;
     match cluster.running().into_iter().find(|place| !cluster.is_in_majority(*place)) {

@@ -386,3 +386,9 @@ fn a_witness_that_has_nominated_another_one_makes_no_majority_with_it() {
 fn a_takeover_that_races_the_primary_across_a_broken_link_keeps_its_writes() {
     assert!(run(748, Rules::all()).is_ok());
 }
+
+// Catches: a merge that never ends, because a former primary's late config has cancelled the offer to its successor.
+#[test]
+fn a_late_config_does_not_interrupt_a_merge() {
+    assert!(run(251, Rules::all()).is_ok());
+}

@@ -96,7 +96,10 @@ impl Replica {
         self.highest_counter = self.highest_counter.max(epoch.counter);
         self.retract_creation();
         let promised = self.promised.as_ref();
-        let allowed = promised == Some(&epoch) || promised <= Some(&args.since);
+        // A later config has not raised the promise if this node still followed an old stream of its primary.
+        let is_replaced =
+            self.config().is_some_and(|known| known.epoch > epoch && known.epoch.primary != *from);
+        let allowed = (promised == Some(&epoch) || promised <= Some(&args.since)) && !is_replaced;
         if !allowed && !ctx.rules.breaks(Mutation::NoEpochCheck) {
             return self.reject(from, epoch);
         }

@@ -16,7 +16,7 @@ const RUNS: u64 = sized(40, 2_000);
 const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::BlindExecution, 16),
     (Mutation::PutsOnly, 1),
-    (Mutation::OutOfOrder, 7),
+    (Mutation::OutOfOrder, 10),
     (Mutation::QuorumCountsSilence, 7),
     (Mutation::TombstoneDroppedEarly, 1),
     (Mutation::ServeBeforeActive, 3),
@@ -26,7 +26,7 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::OneCopyIsQuorum, 160),
     (Mutation::TokenIgnored, 1),
     (Mutation::HandOverUnflushed, 376),
-    (Mutation::AnswersForgotten, 16),
+    (Mutation::AnswersForgotten, 6),
     (Mutation::OwnersDroppedEarly, 3),
     (Mutation::MinCopiesForgotten, 26),
     (Mutation::ExpectedIgnored, 42),
@@ -64,7 +64,7 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::UnwitnessedConfig, 12),
     (Mutation::BothEndsContinue, 136),
     (Mutation::MinorityPurges, 7),
-    (Mutation::UnbriefedVoters, 402),
+    (Mutation::UnbriefedVoters, 894),
     (Mutation::VoterDroppedAlone, 18),
     (Mutation::VoterDroppedUntold, 21),
     (Mutation::StrideInherited, 14),
@@ -72,6 +72,9 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::LossPolicyOutlasts, 13),
     (Mutation::EmptyStartBehind, 9),
     (Mutation::CountersStayRestarted, 139),
+    (Mutation::RepeatedBeforeExpiry, 10),
+    (Mutation::ExpiredWriteExecuted, 380),
+    (Mutation::GoodbyesWithheld, 3),
 ];
 
 #[test]

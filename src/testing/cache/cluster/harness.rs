@@ -190,6 +190,11 @@ impl Harness {
         self.cluster.crash(place)
     }
 
+    /// Closes the cache on a node, which says goodbye and keeps running.
+    pub fn close(&mut self, place: usize) -> Result<(), Violation> {
+        self.cluster.close(place)
+    }
+
     /// Drains a node, which stops when it is done. Returns false if the node cannot begin, as during a pause.
     pub fn drain(&mut self, place: usize) -> Result<bool, Violation> {
         if !self.cluster.is_paused(place) {
