@@ -158,21 +158,24 @@ impl Driver {
         self.node.with_published(|p| p.connection(peer).map(|c| c.slot))
     }
 
-    /// Waits while the session `connection` is suspect, and returns `true` if it is still up. A later session with
-    /// the same incarnation does not count, because the frames in flight were lost.
-    pub(crate) async fn still_there(&self, peer: &Peer, connection: Option<u32>) -> bool {
+    /// Waits for the acknowledgement of broadcast `seq` to `peer` alone, which its receipt omits for a suspect peer.
+    /// Returns `false` if the session `connection` has ended. A later session with the same incarnation does not count,
+    /// because the frames in flight were lost.
+    pub(crate) async fn until_acknowledged(&self, peer: &Peer, connection: Option<u32>, seq: u64) -> bool {
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = self.pulse.notified();
+            // In this order, because the end of the session closes the broadcast too.
+            let is_acknowledged = !self.node.is_open(seq) && self.sessions.contains_key(peer);
             let link = self.node.with_published(|p| {
                 p.connection(peer).filter(|c| Some(c.slot) == connection).map(|c| c.suspect)
             });
             match link {
                 _ if peer == self.node.me() => return true,
                 None => return false,
-                Some(false) => return true,
-                Some(true) if self.is_stopped() => return false,
-                Some(true) => pulse.await,
+                Some(false) if is_acknowledged => return true,
+                Some(_) if self.is_stopped() => return false,
+                Some(_) => pulse.await,
             }
         }
     }

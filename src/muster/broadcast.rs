@@ -340,7 +340,7 @@ impl Muster {
     /// Sends `payload` to the members of `group` on one node, and waits until that node acknowledges it.
     ///
     /// `node` may be this node. Unlike [`Muster::broadcast`], this method also waits for a suspect node,
-    /// until its link resumes or goes down.
+    /// until it has the message or its link goes down.
     ///
     /// # Errors
     /// Returns [`BroadcastError::NoSuchNode`] if `node` is not connected, and [`BroadcastError::NodeLost`] if
@@ -385,8 +385,8 @@ impl Muster {
         };
         let connection = driver.connection_number(&peer);
         request.audience = Audience::Node(peer.clone());
-        driver.broadcast(request).await?;
-        if driver.still_there(&peer, connection).await {
+        let (id, _) = driver.broadcast(request).await?;
+        if driver.until_acknowledged(&peer, connection, id.seq).await {
             Ok(())
         } else {
             Err(BroadcastError::NodeLost { node: peer.node })

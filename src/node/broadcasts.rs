@@ -105,6 +105,11 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.open_before(seq))
     }
 
+    /// True while the batch that begins with this node's broadcast `seq` waits for a peer.
+    pub(crate) fn is_open(&self, seq: u64) -> bool {
+        self.relay.with(|relay| relay.is_open(seq))
+    }
+
     /// True if some peer has yet to acknowledge one of this node's broadcasts to `group`.
     pub(crate) fn is_sending_to(&self, group: &Group) -> bool {
         self.relay.with(|relay| relay.is_sending_to(group))

@@ -33,3 +33,18 @@ async fn the_first_hop_is_a_router_with_its_hash_or_every_node_including_the_cal
     a.shutdown().await;
     assert_eq!((a.first_hop("g"), a.flood_targets().len()), (FirstHop::Flood([].into()), 0));
 }
+
+// Catches: a call that succeeds when an earlier message ends the suspicion of its link.
+#[tokio::test(start_paused = true)]
+async fn send_to_node_waits_for_its_own_acknowledgement() {
+    let network = Network::new();
+    let [a, b] = crate::support::cluster(&network, ["a", "b"]).await;
+    let mut member = b.subscribe("g").await.unwrap();
+    network.delay("a", "b", Duration::from_millis(900)..Duration::from_millis(901));
+    let second = async {
+        sleep(Duration::from_millis(800)).await;
+        a.send_to_node("b", "g", "two").await
+    };
+    assert_eq!(tokio::join!(a.send_to_node("b", "g", "one"), second), (Ok(()), Ok(())));
+    assert_eq!(crate::support::drain_texts(&mut member), ["one", "two"]);
+}

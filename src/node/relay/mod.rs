@@ -243,6 +243,10 @@ impl Relay {
         self.next_seq
     }
 
+    pub(super) fn is_open(&self, seq: u64) -> bool {
+        self.open.contains(seq)
+    }
+
     pub(super) fn is_sending_to(&self, group: &Group) -> bool {
         self.streams.contains(group)
     }

@@ -247,6 +247,8 @@ impl Network {
 
     /// Removes a node immediately, without a graceful shutdown. Its peers see their connections break. Its
     /// transport can be started again.
+    ///
+    /// Its own scope is not told, so calls on it that need a peer wait until it is shut down.
     pub fn crash(&self, node: &str) {
         let end = self.0.state.lock().nodes.get(node).cloned();
         if let Some(end) = end {
