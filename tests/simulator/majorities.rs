@@ -162,6 +162,42 @@ pub(crate) fn run_late_writes(seed: u64, rules: Rules) -> Result<(), Violation> 
     heal_and_read(&mut cluster, overwritten.iter(), &[2], "its write began after the minority's had returned")
 }
 
+/// Cuts one of three nodes off for so short a time that the others, on a slow link, may not have taken their stride.
+pub(crate) fn run_brief_split(seed: u64, rules: Rules) -> Result<(), Violation> {
+    let mut random = Random::new(seed);
+    let mut cluster = Harness::new(3, CacheConfig::new("brief").partitions(8), rules, seed)?;
+    apply(&mut cluster, 0, KeyOp::Put(0))?;
+    let (alone, delay) = (random.below(3), random.between(300, 600) as u16);
+    let (here, there) = ((alone + 1) % 3, (alone + 2) % 3);
+    [(here, there), (there, here)].into_iter().try_for_each(|(from, to)| cluster.slow(from, to, delay))?;
+    cluster.set_cut(|a, b| a == alone || b == alone);
+    let (mut pending, mut results) = (BTreeMap::new(), Vec::new());
+    for key in KEYS {
+        pending.extend(cluster.begin(here, key, KeyOp::Put(2), ms(8000))?.map(|ticket| (ticket, key)));
+    }
+    let mut wait = |cluster: &mut Harness, time: Duration| {
+        let end = cluster.now() + time;
+        while cluster.now() < end {
+            results.extend(cluster.run_until(end)?);
+        }
+        Ok::<(), Violation>(())
+    };
+    wait(&mut cluster, ms(random.between(400, 1000)))?;
+    for key in KEYS {
+        cluster.begin(alone, key, KeyOp::Put(1), ms(50))?;
+    }
+    wait(&mut cluster, ms(60))?;
+    cluster.set_cut(|_, _| false);
+    [here, there].into_iter().try_for_each(|to| cluster.slow(alone, to, delay))?;
+    wait(&mut cluster, ms(8000))?;
+    [(here, there), (there, here), (alone, here), (alone, there)]
+        .into_iter()
+        .try_for_each(|(from, to)| cluster.slow(from, to, 0))?;
+    let written =
+        results.iter().filter(|(_, result)| result.is_ok()).filter_map(|(ticket, _)| pending.get(ticket));
+    heal_and_read(&mut cluster, written, &[2], &format!("{alone} was cut off briefly"))
+}
+
 /// Replaces both nodes of the majority while the third is cut off. After the heal, all must be the majority.
 pub(crate) fn run_rollout(seed: u64, rules: Rules) -> Result<(), Violation> {
     let config = CacheConfig::new("rollout").partitions(4).loss_grace(ms(60_000));

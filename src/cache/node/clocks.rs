@@ -193,7 +193,7 @@ impl CacheNode {
         self.ask_for_clock(&to, now);
     }
 
-    /// Asks a new peer for its time, so that the first write to it need not wait. The writes of a `Strong` cache and the
+    /// Asks a new peer for its time, so that the writes to it can have an expiry. The writes of a `Strong` cache and the
     /// appends of a history have no expiry.
     pub(super) fn prepare_clock(&mut self, peer: &Peer, now: Duration) {
         if !self.is_strong() && !self.config.name.starts_with(CACHE_PREFIX) {

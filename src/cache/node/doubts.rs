@@ -27,7 +27,7 @@ use crate::wire::capabilities::Capability;
 
 /// The time in which an attempt must arrive, beyond a round trip. A longer one would delay a failover.
 const LIFETIME: Duration = Duration::from_millis(500);
-/// The lifetime of a large write, and of one on a link whose round trip is unknown or very long.
+/// The lifetime of a large write.
 const LONG_LIFETIME: Duration = Duration::from_secs(2);
 
 impl CacheNode {
@@ -54,12 +54,17 @@ impl CacheNode {
             None if self.learns_capabilities => return (Duration::MAX, None),
             Some(false) | None => return (now, None),
         }
+        let round_trip = match self.clocks.get(to).map(|clock| clock.round_trip) {
+            Some(Some(round_trip)) => round_trip,
+            // The link is new. Waiting for the peer's clock would delay every write, for the sake of a second fault.
+            Some(None) => return (Duration::MAX, None),
+            None => LIFETIME,
+        };
         let is_small = lane_for(pending.operation.wire_len()) == Lane::Control;
-        let round_trip = self.clocks.get(to).and_then(|clock| clock.round_trip).filter(|_| is_small);
-        let usual = round_trip.map_or(LONG_LIFETIME, |time| (LIFETIME + time).min(LONG_LIFETIME));
+        let usual = if is_small { LIFETIME } else { LONG_LIFETIME };
         // Leave time for the repetition, unless the peer has proved to be slower than that.
         let lifetime = usual.min(pending.options.deadline.saturating_sub(now) / 2);
-        let expires = now.saturating_add(lifetime + 2 * pending.slowest_refusal);
+        let expires = now.saturating_add(lifetime + round_trip + 2 * pending.slowest_refusal);
         (expires, Some(micros(expires)))
     }
 

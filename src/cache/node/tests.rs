@@ -106,7 +106,9 @@ impl Net {
     }
 
     fn tell_capabilities(&mut self, me: &Peer, of: &Peer) {
-        let has = if *of == peer("old") { Capabilities::default() } else { Capabilities::current() };
+        // An old node neither has a capability nor uses those of its peers.
+        let is_old = [me, of].contains(&&peer("old"));
+        let has = if is_old { Capabilities::default() } else { Capabilities::current() };
         self.with(me.node.as_str(), |node, now| node.handle_capabilities(of, has, now));
     }
 

@@ -442,8 +442,8 @@ impl Replica {
         ends.sort_unstable_by(|a, b| b.cmp(a));
         let of = |copies: usize| ends.get(copies.saturating_sub(1)).copied().unwrap_or(0);
         let merges = of(majority(ends.len()));
-        let committed =
-            if check_expected_nodes(ctx).is_ok() { of(required_acks(&leading.config, ctx)) } else { 0 };
+        let may_answer = check_expected_nodes(ctx).is_ok() && !leading.awaits_stride(&self.wanted, ctx);
+        let committed = if may_answer { of(required_acks(&leading.config, ctx)) } else { 0 };
         while let Some(Waiter { version, ticket, outcome, .. }) = leading.waiters.pop_through(committed) {
             let result = Ok(Reply { outcome, version: Some(version) });
             self.effects.push_back(ReplicaEffect::Written { ticket, result });

@@ -108,6 +108,8 @@ mutations! {
         MissingOwnerAbandoned in STRONG,
         /// The last voters leave before a lost owner has been removed.
         LostOwnerAbandoned in STRONG,
+        /// The majority acknowledges writes although a peer has returned before its stride.
+        AcknowledgesBeforeStride in SPLITS,
     }
 
     /// The mutations of `Async` and `Sync` that the cluster simulator detects.

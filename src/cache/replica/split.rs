@@ -100,6 +100,10 @@ pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
             || (trusts_policy && members.missing.is_subset(&members.given_up)))
 }
 
+fn sees_majority(ctx: Context<'_>) -> bool {
+    ctx.members.voters.shortfall(|name| ctx.members.live.iter().any(|peer| peer.node == *name)).is_none()
+}
+
 /// Returns the peers that have just connected.
 fn returning(ctx: Context<'_>) -> impl Iterator<Item = (&Peer, &Arrival)> {
     ctx.members.returning.iter().filter(move |(_, arrival)| ctx.now < arrival.until)
@@ -118,8 +122,7 @@ impl Leading {
 
     /// Returns `true` if the config cannot become effective yet for lack of witnesses.
     pub(super) fn lacks_witnesses(&self, ctx: Context<'_>) -> bool {
-        let Members { voters, live, missing, .. } = ctx.members;
-        let sees_majority = || voters.shortfall(|name| live.iter().any(|peer| peer.node == *name)).is_none();
+        let Members { live, missing, .. } = ctx.members;
         if ctx.config.require_majority {
             // A member that has just returned may be the only one that knows what an earlier majority has decided.
             let has_all = live.iter().all(|peer| self.is_adopted_by(peer, ctx)) && self.is_witnessed(ctx);
@@ -127,8 +130,18 @@ impl Leading {
         }
         self.contest.open
             && !missing.is_empty()
-            && sees_majority()
+            && sees_majority(ctx)
             && !self.is_witnessed(ctx)
+            && !ctx.rules.breaks(Mutation::BothEndsContinue)
+    }
+
+    /// Returns `true` if the primary must acknowledge no write yet: it takes itself for the majority, but a peer has
+    /// returned before the stride, and may have the later epoch.
+    pub(super) fn awaits_stride(&self, wanted: &[Peer], ctx: Context<'_>) -> bool {
+        self.contest.open
+            && sees_majority(ctx)
+            && (self.awaits_merge(wanted, ctx) || (self.is_established(ctx) && !self.is_witnessed(ctx)))
+            && !ctx.rules.breaks(Mutation::AcknowledgesBeforeStride)
             && !ctx.rules.breaks(Mutation::BothEndsContinue)
     }
 

@@ -244,7 +244,7 @@ fn an_in_doubt_write_is_retried_only_if_safe() {
     });
 }
 
-// Catches: a slow link on which every attempt of a write expires.
+// Catches: a link that has become slow, on which every attempt of a write expires.
 #[test]
 fn an_expired_write_is_refused_and_sent_again_with_more_time() {
     let mut net = Net::of(1, &["a", "b"], &config());
