@@ -425,8 +425,12 @@ impl CacheNode {
     fn refused(&mut self, id: u64, error: CacheError, now: Duration) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let mut from = None;
-        if let State::Sent { to, opening, .. } = &pending.state {
+        if let State::Sent { to, opening, epoch } = &pending.state {
             from = Some(to.clone());
+            if pending.sent_at < pending.expires && pending.expires <= now {
+                // The attempt may only have expired, and a detour over another owner would take as long again.
+                pending.hint = Some((to.clone(), epoch.clone()));
+            }
             pending.slowest_refusal = pending.slowest_refusal.max(now.saturating_sub(pending.sent_at));
             // The peer deduplicates writes. Had it executed an earlier attempt, it would have returned that
             // result, so the doubt is resolved.

@@ -244,10 +244,10 @@ fn an_in_doubt_write_is_retried_only_if_safe() {
     });
 }
 
-// Catches: a link that has become slow, on which every attempt of a write expires.
+// Catches: a link that has become slow, on which every attempt of a write expires; a detour over another owner.
 #[test]
 fn an_expired_write_is_refused_and_sent_again_with_more_time() {
-    let mut net = Net::of(1, &["a", "b"], &config());
+    let mut net = Net::of(1, &["a", "b", "c"], &config().replicas(3));
     let key = key_at(&net, "b");
     net.put("a", &key, 1).unwrap();
     let (partition, put) = put_of(&config(), &key, 2);
@@ -255,7 +255,8 @@ fn an_expired_write_is_refused_and_sent_again_with_more_time() {
     let ticket = net.begin("a", partition, put, |_| {});
     for expected in [1, 2] {
         net.run_for(SECOND);
-        let (from, _, late) = net.sent.iter().rfind(|(_, _, it)| kind(it) == "Forward").unwrap().clone();
+        let (from, to, late) = net.sent.iter().rfind(|(_, _, it)| kind(it) == "Forward").unwrap().clone();
+        assert_eq!(to, peer("b"));
         net.with("b", |node, now| node.receive(&from, late, now));
         assert_eq!(net.get("b", &key), Some(expected));
     }
