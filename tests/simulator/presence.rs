@@ -53,6 +53,12 @@ fn a_crash_while_the_witness_changes_loses_no_vacancy() {
     assert!(run(&Options::new(1_798_331_742)).is_ok());
 }
 
+// Catches: an owner that is cut off from the last stream, and tells its former witness to forget the tenure.
+#[test]
+fn a_cut_while_streams_close_loses_no_vacancy() {
+    assert!(run(&Options::new(1_798_558_538)).is_ok());
+}
+
 /// Returns the seed at which the search starts: one that is known to catch a rare mutation, to save time.
 fn first_seed(mutation: Mutation) -> u64 {
     match mutation {

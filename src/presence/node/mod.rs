@@ -297,6 +297,7 @@ impl Node {
         if self.links.rank(id) != Rank::Closed {
             self.handle_rank(id, Rank::Closed);
         }
+        self.tenures.handle_link_down(id);
         self.adopt_from(id);
         self.pass_on();
     }

@@ -11,8 +11,9 @@
 //! one. If the owner fails, the witness *adopts* the tenure: it makes it an ended tenure of its own. A former
 //! reporter or witness also adopts a tenure that moves away, because the next one may not have it yet. An owner
 //! that is the reporter would settle that at once, so it keeps its former witness until the next has acknowledged.
+//! An owner that reaches no listener leaves its tenures to their former keepers, which may still reach one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::links::{LinkId, Links, Topic};
 use super::message::{Message, Notice};
@@ -31,21 +32,27 @@ struct Tenure {
 }
 
 impl Tenure {
+    fn holders(&self) -> impl Iterator<Item = LinkId> {
+        self.keepers.into_iter().chain(self.former)
+    }
+
     fn send(&self, links: &mut Links, group: &Group) {
-        self.keepers.into_iter().chain(self.former).for_each(|to| links.mark(to, Topic::Tenure, group));
+        self.holders().for_each(|to| links.mark(to, Topic::Tenure, group));
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Tenures {
     groups: BTreeMap<Group, Tenure>,
+    /// The tenures that were dropped unsettled, with each node that has yet to be told.
+    dropped: BTreeSet<(LinkId, Group)>,
     /// The groups whose `track` calls no longer wait for a witness. The node wakes them.
     pub(super) released: Vec<Group>,
 }
 
 impl Tenures {
     pub(super) fn len(&self) -> usize {
-        self.groups.len()
+        self.groups.len() + self.dropped.len()
     }
 
     /// Returns the witness whose acknowledgement a `track` in `group` waits for.
@@ -78,6 +85,10 @@ impl Tenures {
     pub(super) fn handle_listeners(&mut self, links: &mut Links) {
         self.groups.retain(|group, tenure| {
             let keepers = links.keepers(group);
+            if keepers.is_none() {
+                let reached = tenure.holders().filter(|to| links.all.contains_key(to));
+                self.dropped.extend(reached.map(|to| (to, group.clone())));
+            }
             if keepers != Some(tenure.keepers) {
                 tenure.send(links, group);
                 let former = tenure.former.unwrap_or(tenure.keepers[1]);
@@ -93,6 +104,10 @@ impl Tenures {
             }
             keepers.is_some()
         });
+    }
+
+    pub(super) fn handle_link_down(&mut self, gone: LinkId) {
+        self.dropped.retain(|(to, _)| *to != gone);
     }
 
     pub(super) fn handle_ack(&mut self, links: &mut Links, from: LinkId, messages: &[(Group, Message)]) {
@@ -125,9 +140,10 @@ impl Tenures {
         }
     }
 
-    pub(super) fn poll_notice(&self, links: &Links, to: LinkId, group: &Group) -> Option<Notice> {
+    pub(super) fn poll_notice(&mut self, links: &Links, to: LinkId, group: &Group) -> Option<Notice> {
+        let was_dropped = self.dropped.remove(&(to, group.clone()));
         let Some(&Tenure { number, ended, keepers, witnessed, former }) = self.groups.get(group) else {
-            return Some(Notice::Gone);
+            return Some(if was_dropped { Notice::Moved } else { Notice::Gone });
         };
         if to == keepers[0] {
             // Without a witness, a crash after the report of the first entry would lose the report of the last.
