@@ -1,4 +1,4 @@
-//! The cache's tagged messages, deadlines and data format. Results and errors keep the encoding of release 0.1.0.
+//! The cache's tagged messages, deadlines and data format. Results and older errors keep the encoding of release 0.1.0.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,33 +8,33 @@ use serde_json::json;
 use super::{assert_covers, check, check_postcard, from_json, peer};
 use crate::cache::node::{CacheMessage, CacheNode, ForwardOptions, Message, Output, Shard};
 use crate::cache::operation::{
-    Command, CompareAndSet, Increment, Key, Operation, Outcome, Page, ReadCommand, ReadOp, Reply, Touch,
-    WriteCommand, WriteOp, scope,
+    Command, CompareAndSet, Fill, Increment, Key, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd, Operation,
+    Outcome, Page, ReadCommand, ReadOp, Reply, Touch, WriteCommand, WriteOp, scope,
 };
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::{Cursor, Entry, Write};
 use crate::cache::{
-    CacheConfig, Epoch, PartitionId, ReadMode, Record, RecordPattern, Term, Version, WriteMode,
+    CacheConfig, CacheError, Epoch, PartitionId, ReadMode, Record, RecordPattern, Term, Version, WriteMode,
 };
 use crate::{pattern, record};
 
-fn epoch() -> Epoch {
+pub(crate) fn epoch() -> Epoch {
     Epoch::new(2, peer("a"))
 }
 
-fn options() -> ForwardOptions {
+pub(crate) fn options() -> ForwardOptions {
     let (write_mode, read_mode, at_least) =
         (WriteMode::Sync, ReadMode::Quorum, vec![Version::new(epoch(), 9)]);
     ForwardOptions { write_mode, read_mode, at_least, patience_ms: 4500, again: true, attempt: 8 }
 }
 
-fn encode(message: &Message) -> Vec<u8> {
+pub(crate) fn encode(message: &Message) -> Vec<u8> {
     let mut bytes = Vec::new();
     message.encode(&mut bytes).unwrap();
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Message {
+pub(crate) fn decode(bytes: &[u8]) -> Message {
     let (message, rest) = Message::decode(bytes).unwrap();
     assert!(rest.is_empty());
     message
@@ -48,11 +48,12 @@ fn check_messages(samples: &[Message]) {
         #[cfg(feature = "consensus")]
         Message::Inheritance(_) => "inheritance",
         #[cfg(feature = "consensus")]
-        Message::Defunct(_) => unreachable!("`cache::node::strong` has this one"),
+        Message::Defunct(_) => "defunct",
         Message::Command(_) => "command",
         Message::Clock(_) => "clock",
         Message::Evict(_) => "evict",
-        Message::Uses(_) | Message::Briefing(_) => unreachable!("`cache::node::commands` has these"),
+        Message::Uses(_) => "uses",
+        Message::Briefing(_) => "briefing",
     };
     check(section, samples, encode, decode);
 }
@@ -72,6 +73,72 @@ fn departures_clock_readings_and_evictions() {
 fn the_inheritance_of_a_raft_group() {
     let config = crate::cache::consensus::Decided { epoch: epoch(), owners: vec![peer("b")], born: 4 };
     check_messages(&[Message::Inheritance(vec![(PartitionId::new(3), config)])]);
+}
+
+#[test]
+#[cfg(feature = "consensus")]
+fn the_notice_of_a_defunct_raft_group() {
+    let founder = crate::cache::consensus::Member { peer: peer("a"), opening: 4 };
+    let notice = json!({ "group": { "attempt": 3, "founder": founder }, "index": 5, "members": [peer("b")] });
+    check_messages(&[Message::Defunct(from_json(notice))]);
+}
+
+#[test]
+fn briefings() {
+    let in_majority = json!({ "members": 300, "absent": [], "minority": null });
+    let in_minority = json!({ "members": 300, "absent": [peer("b")], "minority": [1, 2] });
+    check_messages(&[Message::Briefing(from_json(in_majority)), Message::Briefing(from_json(in_minority))]);
+}
+
+#[test]
+fn a_report_of_the_keys_in_use() {
+    let report = json!({ "partition": 3, "keys": [[Term::from("k"), 18]] });
+    check_messages(&[Message::Uses(from_json(report))]);
+}
+
+#[test]
+fn the_status_of_a_lease() {
+    let refused = LeaseStatus {
+        granted: false,
+        fence: None,
+        failed_ago: Some(Duration::from_nanos(3)),
+        unstorable_ago: Some(Duration::from_nanos(4)),
+        failures: 2,
+    };
+    let granted = LeaseStatus { granted: true, fence: Some(u64::MAX), ..LeaseStatus::default() };
+    let encode = |status: &LeaseStatus| postcard::to_stdvec(&status.to_outcome()).unwrap();
+    let decode = |bytes: &[u8]| LeaseStatus::from_outcome(&postcard::from_bytes(bytes).unwrap()).unwrap();
+    check("lease-status", &[refused, granted], encode, decode);
+}
+
+/// `tests/cache/golden` has the errors of release 0.1.0.
+#[test]
+fn an_error_without_consensus() {
+    let error = CacheError::NoConsensus { reason: "r".into(), nodes: vec![peer("b").node] };
+    check_postcard("cache-error", &[error]);
+}
+
+/// Returns the commands of `get_or_load` that release 0.1.2 added.
+fn load_commands() -> Vec<Command> {
+    let key = Key { key: "k".into(), scope: Some(2.into()) };
+    let actions = [
+        LeaseAction::Acquire,
+        LeaseAction::Renew,
+        LeaseAction::Release(LoadEnd::Ordinary),
+        LeaseAction::Release(LoadEnd::Failed),
+        LeaseAction::Release(LoadEnd::Unstorable),
+    ];
+    assert_covers::<LeaseAction>(&actions, &[]);
+    assert_covers::<LoadEnd>(&actions, &[]);
+    let mut commands = Vec::new();
+    for action in actions {
+        let request = LeaseRequest { key: key.clone(), holder: 5, action };
+        commands.push(Command::Read(ReadCommand::Lease(Box::new(request))));
+    }
+    let swap =
+        CompareAndSet { key, expected: None, new: Some(record!["k", 4]), ttl: Some(Duration::new(5, 6)) };
+    commands.push(Command::Write(WriteCommand::Fill(Box::new(Fill { swap, fence: Some(7) }))));
+    commands
 }
 
 #[test]
@@ -96,7 +163,7 @@ fn commands() {
         WriteCommand::Touch(Box::new(Touch { key: key(), ttl })),
         WriteCommand::Log(from_json(json!({ "log": "g", "writer": 7, "action": { "Read": 1 } }))),
     ];
-    // `cache::node::commands` has the commands of later releases.
+    // `load_commands` has the exceptions.
     assert_covers::<ReadCommand>(&reads, &["Lease"]);
     assert_covers::<WriteCommand>(&writes, &["Fill"]);
     let forward = |command: Command| {
@@ -104,7 +171,7 @@ fn commands() {
         Message::Command(from_json(forward))
     };
     let commands = reads.map(Command::Read).into_iter().chain(writes.map(Command::Write));
-    check_messages(&commands.map(forward).collect::<Vec<_>>());
+    check_messages(&commands.chain(load_commands()).map(forward).collect::<Vec<_>>());
 }
 
 /// One replica issues the cursor of a page, and another may read it.
@@ -115,7 +182,7 @@ fn a_cursor() {
     check_postcard::<Cursor>("cursor", &[from_json(cursor)]);
 }
 
-fn first_record(message: &Message) -> Option<Record> {
+pub(crate) fn first_record(message: &Message) -> Option<Record> {
     let Message::Base(message) = message.clone() else { return None };
     match message {
         CacheMessage::Forward { operation: Operation::Write(WriteOp::Put(mut records)), .. }

@@ -1,15 +1,17 @@
-//! Golden bytes of the messages and stored records that release 0.1.1 added.
+//! Golden bytes of the messages and stored records that the releases after 0.1.0 added.
 //!
-//! That release wrote `tests/golden/0.1.1.txt`. Its nodes share a cluster with this one, so the file never changes;
-//! a later release gets a file of its own. A line holds hex digits, a section and a label. Fields of one type hold
-//! different values, so that swapping two of them is noticed.
+//! Each release wrote its file in `tests/golden`. Its nodes share a cluster with this one, so the file never changes;
+//! a later release gets a file of its own. A line holds hex digits, a section and a label. A section can continue in
+//! a later file, so new samples go last. Fields of one type hold different values, so that swapping two of them is
+//! noticed.
 //!
 //! The samples of types that are private to a module are in a `golden.rs` there.
 
 #[cfg(feature = "cache")]
-mod cache;
+pub(crate) mod cache;
 #[path = "../../tests/support/golden.rs"]
 mod checker;
+mod text;
 mod wire;
 
 use std::fmt::Debug;
@@ -20,6 +22,11 @@ use serde::de::DeserializeOwned;
 use crate::types::{Incarnation, NodeId, Peer};
 
 pub(crate) use checker::assert_covers;
+pub(crate) use wire::{check_frames, check_heads};
+
+/// The golden files, oldest first.
+const RELEASES: [&str; 2] =
+    [include_str!("../../tests/golden/0.1.1.txt"), include_str!("../../tests/golden/0.1.2.txt")];
 
 /// Asserts that `samples`, in order, encode to the lines of `section` and decode from them.
 pub(crate) fn check<T: Debug + PartialEq>(
@@ -28,7 +35,7 @@ pub(crate) fn check<T: Debug + PartialEq>(
     encode: impl Fn(&T) -> Vec<u8>,
     decode: impl Fn(&[u8]) -> T,
 ) {
-    let lines = include_str!("../../tests/golden/0.1.1.txt").split_inclusive('\n');
+    let lines = RELEASES.iter().flat_map(|file| file.split_inclusive('\n'));
     let golden: String = lines.filter(|line| line.split_whitespace().nth(1) == Some(section)).collect();
     checker::check(&golden, samples, encode, decode);
 }

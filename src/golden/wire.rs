@@ -1,22 +1,32 @@
 //! Frames, the bodies of calls, and the link's goodbye.
 
+use std::fmt::Debug;
+
 use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{assert_covers, check, check_postcard, from_json, peer};
+use crate::Muster;
 use crate::delivery::gaps;
+use crate::driver::groups::Names;
+use crate::majority::Departures;
 use crate::node::Outbound;
 use crate::node::message::{Cast, DataMessage, Interim, Progress, Routed, RoutedOutcome, SelectiveProgress};
 use crate::node::relay::Places;
+use crate::requests::wire::{self as requests, Address, Status};
 use crate::telemetry::report::Report;
 use crate::transport::link::packet::{self, ControlMessage, Decoded, LEAVING_TOKEN, Packet};
+use crate::transport::memory::Network;
 use crate::transport::{Frame, Lane};
 use crate::types::{BroadcastId, MemberId};
 use crate::wire::calls::{CallMessage, Declined, Service};
 use crate::wire::capabilities::Capabilities;
+use crate::wire::limits::SizeLimits;
 use crate::wire::{self, Incoming};
 
-fn check_frames(section: &str, lane: Lane, samples: &[Incoming]) {
+pub(crate) fn check_frames(section: &str, lane: Lane, samples: &[Incoming]) {
     let encode = |head: &Incoming| match head {
         Incoming::Control(message) => wire::encode_control(message),
         Incoming::Selective(progress) => wire::encode_outbound(&Outbound::Selective(progress.clone())),
@@ -28,20 +38,33 @@ fn check_frames(section: &str, lane: Lane, samples: &[Incoming]) {
     check(section, samples, |head| encode(head).unwrap().into(), decode);
 }
 
+/// Checks the bodies of requests or replies, each of which is one of `heads` followed by a payload.
+pub(crate) fn check_heads<H>(section: &str, heads: &[H])
+where
+    H: Debug + PartialEq + Serialize + DeserializeOwned,
+{
+    let decode = |body: &[u8]| {
+        let (head, payload) = requests::decode(body).unwrap();
+        assert_eq!(payload, "p");
+        head
+    };
+    check(section, heads, |head| requests::encode(head, b"p").into(), decode);
+}
+
 /// In release 0.1.1, requests for capabilities and for a flood have no body, so these heads are all that is sent.
 #[test]
 fn calls() {
     use Service::*;
     let services = [Members, Capabilities, Flood, Gaps, Status, Presence];
-    let released = (0..=u8::MAX)
-        .filter_map(Service::of)
-        .filter(|service| ![Departures, Groups, Requests].contains(service));
-    assert_eq!(released.collect::<Vec<_>>(), services);
-    assert_eq!([Departures, Groups, Requests].map(|service| service as u8), [6, 11, 13]);
-    let mut calls =
-        services.map(|service| CallMessage::Request { call: 300, service: service as u8 }).to_vec();
+    let added_in_0_1_2 = [Departures, Groups, Requests];
+    let mut sampled = [&services[..], &added_in_0_1_2].concat();
+    sampled.sort_by_key(|service| *service as u8);
+    assert_eq!((0..=u8::MAX).filter_map(Service::of).collect::<Vec<_>>(), sampled);
+    let request = |service: Service| CallMessage::Request { call: 300, service: service as u8 };
+    let mut calls = services.map(request).to_vec();
     let reasons = [Declined::Busy, Declined::Unknown, Declined::Malformed];
     calls.extend(reasons.map(|why| CallMessage::Declined { call: 300, why }));
+    calls.extend(added_in_0_1_2.map(request));
     assert_covers::<Declined>(&calls, &[]);
     check_frames("call", Lane::Control, &calls.into_iter().map(Incoming::Call).collect::<Vec<_>>());
 }
@@ -55,10 +78,59 @@ fn capabilities() {
         bits.find(|set| set.names().eq([*name])).unwrap().encode().into()
     };
     let names = "cache-skips-unknown floods-on-request selective-acks annotated-batches gap-reports cache-heals \
-                 cache-expiry cache-eviction cache-commands presence";
+                 cache-expiry cache-eviction cache-commands presence \
+                 keeps-order cache-splits cache-loads history-edits room-queries group-lists repeated-digests";
     let names: Vec<&str> = names.split(' ').collect();
     assert!(Capabilities::current().names().collect::<Vec<_>>().starts_with(&names));
     check("capability", &names, alone, |bytes| Capabilities::decode(bytes).names().next().unwrap());
+}
+
+/// The body of a request for capabilities.
+#[test]
+fn size_limits() {
+    let limits = SizeLimits { payload: 300, group: 2 };
+    check(
+        "size-limits",
+        &[limits],
+        |limits| limits.encode().into(),
+        |body| SizeLimits::decode(body).unwrap(),
+    );
+}
+
+#[test]
+fn the_departures_of_a_scope() {
+    let departures = Departures {
+        stable: vec![peer("a").node],
+        absent: vec![peer("b")],
+        ended: vec![peer("c")],
+        given_up: vec![peer("d")],
+    };
+    check_postcard("scope-departures", &[departures]);
+}
+
+/// The request for a page is only the name after which it starts.
+#[test]
+fn a_page_of_groups() {
+    let page = Names { groups: ["g".into(), "h".into()].into(), more: true };
+    let encode = |page: &Names| postcard::to_stdvec(page).unwrap();
+    check("group-page", &[page], encode, |body| Names::decode(body).unwrap());
+}
+
+#[test]
+fn requests_and_replies() {
+    let to_node = Address { handler: "h".into(), group: None };
+    let to_group = Address { handler: "h".into(), group: Some("g".into()) };
+    check_heads("request", &[to_node, to_group]);
+    let statuses = [
+        Status::Replied,
+        Status::NoSuchHandler,
+        Status::NotHeld,
+        Status::Busy,
+        Status::Panicked,
+        Status::ReplyTooLarge,
+    ];
+    assert_covers::<Status>(&statuses, &[]);
+    check_heads("reply", &statuses);
 }
 
 #[test]
@@ -110,6 +182,15 @@ fn a_status_report() {
     let (not_serving, unsafe_to_restart) = (vec!["x".into()], vec!["y".into()]);
     let numbers = vec![("n".into(), 300)];
     check_postcard("status", &[Report { status: "Ready".into(), not_serving, unsafe_to_restart, numbers }]);
+}
+
+/// A peer's status page looks these up by name. A later release may append others.
+#[tokio::test(start_paused = true)]
+async fn the_names_of_the_numbers_in_a_status_report() {
+    let muster = Muster::builder("chat").transport(Network::new().node("a")).start().await.unwrap();
+    let numbers = Report::of(muster.driver()).numbers;
+    let names: Vec<String> = numbers.into_iter().take(10).map(|(name, _)| name).collect();
+    check_postcard("status-numbers", &[names]);
 }
 
 #[test]

@@ -1,28 +1,57 @@
 //! Golden bytes of notices, queries, a position, and the names on which all nodes must agree. See [`crate::golden`].
 
+use std::time::Duration;
+
+use bytes::Bytes;
+
 use super::notice::{Batch, Notice};
-use super::rounds::Query;
+use super::rounds::{Query, Served};
 use super::{Position, Start};
-use crate::Muster;
-use crate::cache::PartitionId;
 use crate::cache::operation::log::Mark;
-use crate::golden::{assert_covers, check, check_postcard};
+use crate::cache::{PartitionId, Term};
+use crate::golden::{assert_covers, check, check_postcard, peer};
 use crate::transport::memory::Network;
+use crate::{Muster, requests};
 
 #[test]
 fn notices() {
     let batch = Batch { previous: Mark { epoch: 300, offset: 2 }, epoch: 3, payloads: vec!["p".into()] };
-    let notices = [Notice::Check, Notice::Batch(batch)];
-    assert_covers::<Notice>(&notices, &["Edited"]);
-    assert_eq!(Notice::Edited { through: 3 }.encode(), [2, 3][..]);
+    let notices = [Notice::Check, Notice::Batch(batch), Notice::Edited { through: 3 }];
+    assert_covers::<Notice>(&notices, &[]);
     check("history-notice", &notices, |notice| notice.encode().into(), Notice::decode);
 }
 
 #[test]
 fn queries() {
     let compare = Query::Compare(PartitionId::new(7), vec![("g".into(), Mark { epoch: 300, offset: 2 })]);
-    let encoded = [Query::Versions, compare].map(|query| postcard::to_stdvec(&query).unwrap());
-    assert_eq!(encoded, [&[0][..], &[1, 7, 1, 1, b'g', 0xac, 2, 2]]);
+    let queries = [Query::Versions, compare];
+    assert_covers::<Query>(&queries, &[]);
+    check_postcard("history-query", &queries);
+    check_postcard::<Vec<Served>>("history-versions", &[vec![(PartitionId::new(7), 300)]]);
+}
+
+/// The handler has the name of the history's cache. It replies `None` for a partition that it does not serve.
+#[tokio::test(start_paused = true)]
+async fn the_replies_to_a_comparison() {
+    let muster = Muster::builder("chat").transport(Network::new().node("a")).start().await.unwrap();
+    let history = muster.history("rooms").await.unwrap();
+    let end = history.publish("g", "p").await.unwrap().mark;
+    let config = history.0.config.cache_config();
+    let node = peer("a").node;
+    let logs = vec![(Bytes::from("g"), end), (Bytes::from("g"), Mark { offset: 9, ..end })];
+    let served = config.partition_of(&Term::Bytes("g".into()));
+    let mut replies = Vec::new();
+    for partition in [served, PartitionId::new(config.partitions)] {
+        let query = postcard::to_stdvec(&Query::Compare(partition, logs.clone())).unwrap();
+        let request =
+            requests::request(muster.driver(), &node, config.name.clone(), &query, Duration::from_secs(1));
+        replies.push(request.await.unwrap());
+    }
+    let samples = [Some(vec![1usize]), None];
+    for (reply, sample) in replies.iter().zip(&samples) {
+        assert_eq!(*reply, postcard::to_stdvec(sample).unwrap());
+    }
+    check_postcard("history-differences", &samples);
 }
 
 #[tokio::test(start_paused = true)]

@@ -54,6 +54,8 @@ mod compat;
 mod coordinator;
 mod digest;
 mod effect;
+#[cfg(test)]
+mod golden;
 pub(crate) mod group_list;
 pub(crate) mod hashing;
 mod inputs;

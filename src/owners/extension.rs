@@ -172,3 +172,7 @@ impl Extension for Services {
         drop(state);
     }
 }
+
+#[cfg(test)]
+#[path = "golden.rs"]
+mod golden;

@@ -72,6 +72,8 @@ mod compat;
 mod doubts;
 mod effect;
 mod expiry;
+#[cfg(test)]
+mod golden;
 mod loads;
 mod membership;
 mod memory;

@@ -1,14 +1,56 @@
-//! Golden bytes of presence batches, and the hashes that choose a directory. See [`crate::golden`].
+//! Golden bytes of presence batches, and the hashes that choose a directory and a reporter. See [`crate::golden`].
 
-use super::{best, link_id};
-use crate::golden::{assert_covers, check_postcard, peer};
-use crate::presence::node::message::{Answer, Batch, Lookup, Message};
-use crate::presence::types::Record;
+use std::time::Duration;
+
+use super::{best, best_listener, link_id};
+use crate::golden::{assert_covers, check, check_postcard, peer};
+use crate::presence::node::message::{Answer, Batch, Found, Lookup, Message, Notice, Question, Rank, Reply};
+use crate::presence::types::{Entry, Record};
+
+/// Returns the messages that need the capability `RoomQueries`.
+fn room_queries() -> Vec<Message> {
+    let delay = Duration::new(1, 2);
+    let record = Record::new("k".into(), [7].into());
+    let questions = [
+        Question::Nodes { placement: 2, watchers: true },
+        Question::Count,
+        Question::Key { key: "k".into(), after: 3 },
+        Question::Departed { delay, after: "k".into() },
+        Question::Recall { delay, except: vec![4], after: (6, 3) },
+    ];
+    let found = Found::new(Entry::new(&peer("a"), 3, record.clone()), Some(delay));
+    let replies = [
+        Reply::Nodes(Some(vec![4])),
+        Reply::Count(6),
+        Reply::Entries { entries: vec![found], next: Some(Question::Count) },
+    ];
+    let ranks = [Rank::Closed, Rank::CutOff, Rank::Full];
+    let notices =
+        [Notice::Report { number: 3, ended: true }, Notice::Witness(3), Notice::Moved, Notice::Gone];
+    assert_covers::<Question>(&questions, &[]);
+    assert_covers::<Reply>(&replies, &[]);
+    assert_covers::<Rank>(&ranks, &[]);
+    assert_covers::<Notice>(&notices, &[]);
+    let mut messages = vec![Message::Peers(2, vec![peer("a")])];
+    messages.extend(questions.map(|question| Message::Ask(5, question)));
+    messages.extend(replies.map(|reply| Message::Reply(5, reply)));
+    messages.extend(ranks.map(Message::Listening));
+    messages.extend(notices.map(Message::Tenure));
+    messages.push(Message::Settled(3));
+    messages.push(Message::Repeat);
+    messages.push(Message::Leaves {
+        id: 5,
+        changes: vec![(6, Some(record)), (8, None)],
+        left: vec![9],
+        synced: Some(1),
+    });
+    messages
+}
 
 #[test]
 fn batches() {
     let changes = vec![(6, Some(Record::new("k".into(), [7].into()))), (8, None)];
-    let messages = [
+    let mut messages = vec![
         Message::Register,
         Message::Unregister,
         Message::Watch(Some(Lookup { round: 1, placement: 2 })),
@@ -18,12 +60,12 @@ fn batches() {
         Message::Unsubscribe,
         Message::Changes { id: 5, changes, synced: Some(1) },
     ];
-    assert_covers::<Message>(
-        &messages,
-        &["Peers", "Ask", "Reply", "Listening", "Tenure", "Settled", "Repeat", "Leaves"],
-    );
+    messages.extend(room_queries());
+    assert_covers::<Message>(&messages, &[]);
     let batch = |message| Batch { seq: 300, promise: Some(9), messages: vec![("g".into(), message)] };
-    check_postcard("presence", &messages.map(batch));
+    let batches: Vec<Batch> = messages.into_iter().map(batch).collect();
+    let encode = |batch: &Batch| postcard::to_stdvec(batch).unwrap();
+    check("presence", &batches, encode, |body| Batch::decode(body).unwrap());
 }
 
 #[test]
@@ -32,4 +74,13 @@ fn link_ids_and_directories() {
     check_postcard("presence-link-ids", &[ids]);
     let directories = ["g", "h", "i", "j", "k", "l"].map(|group| best(&group.into(), ids.into_iter()));
     check_postcard("presence-directories", &[directories]);
+}
+
+/// The listeners of the highest rank share the groups.
+#[test]
+fn reporters() {
+    let ranks = [("a", Rank::Full), ("b", Rank::Full), ("c", Rank::CutOff), ("d", Rank::Full)];
+    let listeners = ranks.map(|(name, rank)| (link_id(&peer(name)), rank));
+    let reporter = |group: &str| best_listener(&group.into(), listeners.into_iter()).unwrap();
+    check_postcard("presence-reporters", &[["g", "h", "i", "j", "k", "l"].map(reporter)]);
 }

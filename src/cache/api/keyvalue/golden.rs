@@ -1,4 +1,4 @@
-//! Golden bytes of keys and values that are stored as MessagePack. See [`crate::golden`].
+//! Golden bytes of keys and values that are stored as MessagePack or as byte strings. See [`crate::golden`].
 
 use std::net::IpAddr;
 
@@ -40,4 +40,13 @@ fn packed_keys_and_values() {
     check("packed-key", &samples, |it| bytes(encode_key(it).unwrap()), |it| decode_key(&term(it)).unwrap());
     let encode = |value: &Account| bytes(encode_value(value, usize::MAX).unwrap());
     check("packed-value", &samples, encode, |it| decode_value(&term(it)).unwrap());
+}
+
+/// A sequence of `u8` is a list up to 15 items, and a byte string from 16.
+#[test]
+fn sequences_of_bytes() {
+    let samples: [Vec<u8>; 2] = [(1..=15).collect(), (1..=16).collect()];
+    let encode = |value: &Vec<u8>| encode_value(value, usize::MAX).unwrap().encode().unwrap();
+    let decode = |bytes: &[u8]| decode_value(&Term::decode(bytes).unwrap()).unwrap();
+    check("byte-sequence", &samples, encode, decode);
 }

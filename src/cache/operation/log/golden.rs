@@ -17,6 +17,47 @@ fn appended() -> Appended {
     Appended { previous: mark(3), end: mark(4), duplicates: [(1, mark(2))].into() }
 }
 
+fn origin() -> Origin {
+    Origin {
+        writer: 7,
+        number: 8,
+        index: 9,
+        key: Some("k".into()),
+        former: Some(mark(2)),
+        lifetime: Duration::new(3, 4),
+    }
+}
+
+fn edits() -> Edits {
+    Edits { stamp: 10, clear: Some(11), removed: [3, 4].into() }
+}
+
+fn message_with_origin() -> Stored {
+    Stored { offset: 5, bytes_before: 6, payload: "p".into(), origin: Trailer(Some(origin())) }
+}
+
+/// Returns a head that was written outside the majority, after a merge.
+fn merged_head() -> Head {
+    let mut branch = head::Branch::default();
+    branch.in_minority = true;
+    branch.absorbed.push(Mark { epoch: 8, offset: 9 });
+    Head {
+        extent: extent(),
+        written_in: Some(Epoch::new(2, peer("a"))),
+        nodes: 5,
+        owns_segment: false,
+        total_bytes: 7,
+        trimmed_bytes: 6,
+        branch: Trailer(Some(branch)),
+    }
+}
+
+fn edited_head() -> Head {
+    let mut head = merged_head();
+    *head.edits_mut() = edits();
+    head
+}
+
 fn check_result<T: Debug + PartialEq + Serialize + DeserializeOwned>(section: &str, result: T) {
     let read =
         |bytes: &[u8]| LogCommand::result(&Outcome::Bindings(vec![vec![Term::decode(bytes).unwrap()]]));
@@ -41,7 +82,7 @@ fn check_record<T: Serialize + DeserializeOwned>(section: &str, slot: Slot<'_>, 
         let (mut store, put) = (empty(), Write::Put(Record::decode(bytes).unwrap()));
         store.open_epoch(&Epoch::new(1, peer("a")), None).unwrap();
         store.apply(&put, &store.next_version().unwrap(), Duration::ZERO).unwrap();
-        serde_json::to_value(planner(&command, &store).get::<T>(&slot)).unwrap()
+        serde_json::to_value(planner(&command, &store).get::<T>(&slot).unwrap()).unwrap()
     };
     check(section, &[serde_json::to_value(&value).unwrap()], write, read);
 }
@@ -51,8 +92,15 @@ fn commands_and_results() {
     let (max_age, key_ttl) = (Duration::new(4, 5), Duration::new(6, 7));
     let retention = Retention { max_messages: 2, max_bytes: 3, max_age, key_ttl };
     let messages = vec![(Some("k".into()), "p".into()), (None, "q".into())];
-    let actions = [Action::Read(300), Action::Append(Append { number: 1, messages, retention })];
-    assert_covers::<Action>(&actions, &["Merge", "Edit"]);
+    let actions = [
+        Action::Read(300),
+        Action::Append(Append { number: 1, messages, retention }),
+        Action::Merge(retention),
+        Action::Edit(Edit::Remove(mark(8)), retention),
+        Action::Edit(Edit::Clear(9), retention),
+    ];
+    assert_covers::<Action>(&actions, &[]);
+    assert_covers::<Edit>(&actions, &[]);
     check_postcard("log-action", &actions);
     check_result("log-appended", appended());
     check_result(
@@ -80,4 +128,59 @@ fn stored_records() {
     };
     check_record("log-head", Slot::Head(Some(&epoch)), head(Some(epoch.clone())));
     check_record("log-empty-head", Slot::Head(None), head(None));
+}
+
+/// Checks the copy of a record that the cache's merge would discard. The copy has a key of its own.
+fn check_pinned(section: &str, slot: Slot<'_>, value: impl Serialize) {
+    let Write::Put(record) = put(slot.key(&"g".into()), &value, HEAD_TTL) else { panic!("not a put") };
+    let Some(Write::Put(copy)) = merge::pin(&record) else { panic!("{record:?} is not pinned") };
+    check(section, &[copy], |copy| copy.encode().unwrap(), |bytes| Record::decode(bytes).unwrap());
+}
+
+#[test]
+fn the_results_of_merges_and_edits() {
+    check_result("log-merge-result", true);
+    check_result("log-edit-result", 300u64);
+    let page = |edits| {
+        let extras = read::Extras { formers: [(6, mark(2))].into(), edits: Trailer(edits) };
+        LogPage {
+            extent: extent(),
+            from: 5,
+            start: 6,
+            payloads: vec!["p".into()],
+            extras: Trailer(Some(extras)),
+        }
+    };
+    check_result("log-merged-page", page(None));
+    check_result("log-edited-page", page(Some(edits())));
+}
+
+#[test]
+fn the_records_of_a_merge() {
+    let head = merged_head();
+    check_record("log-message-with-origin", Slot::message(&extent().segments[0], 5), message_with_origin());
+    check_record("log-merged-head", Slot::Head(head.written_in.as_ref()), head.clone());
+    check_record("log-moved", Slot::Moved(7), Moved { number: 8, marks: [(9, mark(4))].into() });
+    check_record("log-merged-flag", Slot::Merged, ());
+}
+
+#[test]
+fn the_records_of_edits() {
+    let tombstone = message_with_origin().into_tombstone();
+    check_record("log-tombstone", Slot::message(&extent().segments[0], 5), tombstone);
+    let removal = edit::Removal { mark: mark(5), origin: Some(origin()) };
+    check_record("log-removal", Slot::Removal(mark(5)), removal);
+    check_record("log-clear", Slot::Clear(11), Duration::new(3, 4));
+    let head = edited_head();
+    check_record("log-edited-head", Slot::Head(head.written_in.as_ref()), head.clone());
+    // A subscriber's node compares this with the identity that it has computed.
+    check_postcard("log-head-identity", &[head.identity()]);
+}
+
+#[test]
+fn pinned_copies() {
+    let head = edited_head();
+    check_pinned("log-pinned-message", Slot::message(&extent().segments[0], 5), message_with_origin());
+    check_pinned("log-pinned-writer", Slot::Writer(7), (9u64, appended()));
+    check_pinned("log-pinned-head", Slot::Head(head.written_in.as_ref()), &head);
 }

@@ -48,6 +48,8 @@ mod startup;
 
 #[cfg(test)]
 mod cluster_tests;
+#[cfg(test)]
+mod golden;
 #[cfg(all(test, feature = "gossip-no-provider"))]
 mod gossip_tests;
 #[cfg(test)]

@@ -1,0 +1,89 @@
+//! Golden bytes of expiring writes, the marks of records and the hash of the participants. See [`crate::golden`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{CacheMessage, CacheNode, ForwardCommand, Message, Output, Shard};
+use crate::cache::operation::{Command, WriteCommand, WriteOp};
+use crate::cache::replica::ReplicaMessage;
+use crate::cache::store::{Entry, Write};
+use crate::cache::term::Marks;
+use crate::cache::{CacheConfig, PartitionId, Version};
+use crate::golden::cache::{decode, encode, epoch, first_record, options};
+use crate::golden::{check, check_postcard, peer};
+use crate::record;
+use crate::wire::capabilities::Capabilities;
+
+/// A put has a compact form. The delete stands for all other writes.
+#[test]
+fn expiring_writes() {
+    let forward = |write| {
+        Message::Command(ForwardCommand {
+            request: 300,
+            partition: PartitionId::new(3),
+            command: Command::Write(WriteCommand::Basic(write)),
+            options: options(),
+            epoch: Some(epoch()),
+            expires_us: Some(-258),
+        })
+    };
+    let writes = [WriteOp::Put(vec![record!["k", 1]]), WriteOp::DeleteKeys(vec!["k".into()])];
+    check("expiring-write", &writes.map(forward), encode, decode);
+}
+
+/// Checks a record with this metadata in the compact encoding and in the general one.
+fn check_marks(section: &str, marks: Marks, deadline: Option<Duration>) {
+    let mut record = record!["k", 1].with_deadline(deadline);
+    record.set_marks(marks);
+    record.translate_for_wire(0);
+    let version = Version::new(epoch(), 9);
+    let entries = vec![(version.clone(), Write::Put(record.clone()))].into();
+    let append =
+        ReplicaMessage::Append { epoch: epoch(), prev: None, entries, all_have: None, awaited: true };
+    let entries = vec![Entry::Put { record, version }];
+    let offer = ReplicaMessage::Offer { epoch: epoch(), number: 7, entries, last: true };
+    let partition = PartitionId::new(3);
+    let samples = [append, offer]
+        .map(|message| Message::Base(CacheMessage::Replica { partition, session: 5, message }));
+    // Equality ignores a record's metadata.
+    let decode_with_metadata = |bytes: &[u8]| {
+        let message = decode(bytes);
+        let record = first_record(&message).unwrap();
+        assert_eq!(record.marks(), marks);
+        assert_eq!(record.deadline(), deadline);
+        message
+    };
+    check(section, &samples, encode, decode_with_metadata);
+}
+
+#[test]
+fn the_marks_of_a_record() {
+    check_marks("mark-loaded", Marks::LOADED, None);
+    check_marks("mark-counters", Marks::new(false, 5), None);
+    check_marks("mark-all", Marks::new(true, 5), Some(Duration::from_millis(300)));
+}
+
+/// The voters change only when all participants have sent the same hash.
+#[test]
+fn the_hash_of_the_participants() {
+    let now = Duration::ZERO;
+    let peers = [peer("a"), peer("b")];
+    let config = Arc::new(CacheConfig::default().partitions(1));
+    let mut nodes = peers.clone().map(|me| CacheNode::new(me, config.clone(), Shard::ALL, 1, now));
+    for (node, other) in nodes.iter_mut().zip(peers.iter().rev()) {
+        node.handle_peer_up(other, now);
+        node.handle_capabilities(other, Capabilities::current(), now);
+        node.handle_view(&peers, true, now);
+    }
+    let mut hash = None;
+    for sender in [0, 1].repeat(4) {
+        while let Some(output) = nodes[sender].poll_output() {
+            let Output::Send { message, .. } = output else { continue };
+            if let Message::Briefing(briefing) = &message {
+                hash = Some(briefing.members);
+            }
+            nodes[1 - sender].receive(&peers[sender], message, now);
+        }
+    }
+    check_postcard("briefing-members", &[hash.unwrap()]);
+}

@@ -1,0 +1,124 @@
+//! Golden bytes of a service's messages, its tokens, and the names and hashes on which all nodes must agree. See
+//! [`crate::golden`].
+
+use std::time::Duration;
+
+use super::FAREWELL;
+use crate::golden::{assert_covers, check_heads, check_postcard, peer};
+use crate::majority::Departures;
+use crate::owners::ServiceConfig;
+use crate::owners::config::{calls_name, control_name};
+use crate::owners::roster::Roster;
+use crate::owners::table::Table;
+use crate::owners::wire::{Answer, CHUNK_LEN, CallHead, Control, Grant, Kind, Link, Outcome, Report, Status};
+
+fn grant(token: u64) -> Grant {
+    Grant { token, branch: 8, origin: 6, owner: peer("a") }
+}
+
+fn report(kind: Kind) -> Report {
+    Report { latest: Some(grant(10)), kept: Some((grant(9), kind)) }
+}
+
+fn status() -> Box<Status> {
+    let links = vec![Link { peer: peer("b"), slot: 3, draining: true }];
+    let departures = Departures {
+        stable: vec![peer("c").node],
+        absent: vec![peer("d")],
+        ended: vec![peer("e")],
+        given_up: vec![peer("f")],
+    };
+    Box::new(Status { from: peer("a"), version: 2, links, members: 4, departures })
+}
+
+#[test]
+fn control_messages() {
+    let reports = vec![
+        (1, report(Kind::First)),
+        (2, report(Kind::HandedOver)),
+        (3, report(Kind::Lost)),
+        (4, report(Kind::Partial)),
+        (7, Report::default()),
+    ];
+    let messages = [
+        Control::Claim { partition: 3, members: 2, demand: true },
+        Control::Fetch { partition: 1, token: 2, offset: 3, clock: 4 },
+        Control::Announce { partition: 1, grant: grant(9) },
+        Control::Reports { from: peer("b").node, clock: 5, reports },
+        Control::Locate { hash: 300 },
+        Control::Status(status()),
+        Control::Forward { to: peer("b") },
+    ];
+    assert_covers::<Control>(&messages, &[]);
+    assert_covers::<Kind>(&messages, &[]);
+    check_heads("owners-control", &messages);
+}
+
+/// The payload of `Done` is a chunk of a state.
+#[test]
+fn answers() {
+    let answers = [
+        Answer::Refused,
+        Answer::Done,
+        Answer::Owned,
+        Answer::Free { clock: 5, report: report(Kind::HandedOver) },
+        Answer::Located { partitions: 6, owner: Some(peer("a")), relay: Some(peer("b")) },
+        Answer::Status(status()),
+    ];
+    assert_covers::<Answer>(&answers, &[]);
+    check_heads("owners-answer", &answers);
+    // A shorter chunk ends the state, so another length would truncate it.
+    check_postcard("owners-chunk-len", &[CHUNK_LEN]);
+}
+
+#[test]
+fn calls_and_outcomes() {
+    let calls = [
+        CallHead::Run { from: peer("a").node, key: "k".into() },
+        CallHead::Forward { to: peer("b"), timeout: Duration::new(2, 3) },
+    ];
+    assert_covers::<CallHead>(&calls, &[]);
+    check_heads("owners-call", &calls);
+    let outcomes = [
+        Outcome::Replied,
+        Outcome::NotOwner,
+        Outcome::Busy,
+        Outcome::Panicked,
+        Outcome::ReplyTooLarge,
+        Outcome::Cancelled,
+        Outcome::InDoubt,
+    ];
+    assert_covers::<Outcome>(&outcomes, &[]);
+    check_heads("owners-outcome", &outcomes);
+}
+
+/// Applications store tokens, so a later release must continue their scale: the incarnation plus the microseconds
+/// since the start, and at least a member's clock.
+#[test]
+fn tokens() {
+    let grant_after = |answers| {
+        let mut table = Table::new(peer("a"), ServiceConfig::new("s"));
+        table.choose(0, answers, Duration::from_millis(2)).grant
+    };
+    let first = grant_after(Vec::new());
+    let after_a_faster_clock = grant_after(vec![(5000, Report::default())]);
+    let report = Report { latest: Some(grant(7000)), kept: Some((grant(7000), Kind::HandedOver)) };
+    let after_a_hand_over = grant_after(vec![(5000, report)]);
+    check_postcard("owners-token", &[first, after_a_faster_clock, after_a_hand_over]);
+}
+
+/// A node supports a claim only if the claimant has sent the same hash.
+#[test]
+fn the_hash_of_the_members() {
+    let mut roster = Roster::new(peer("a"), &ServiceConfig::new("s"));
+    let links = vec![Link { peer: peer("b"), slot: 3, draining: false }];
+    roster.handle_links(links, |_| false, (false, true), Duration::ZERO);
+    check_postcard("owners-members", &[roster.hash()]);
+}
+
+#[test]
+fn the_names_of_a_service() {
+    check_postcard("owners-handler", &[control_name("s"), calls_name("s"), FAREWELL.into()]);
+    let cache = ServiceConfig::new("s").cache_config();
+    check_postcard("owners-cache", &[(cache.name.clone(), cache.terms())]);
+}
