@@ -62,9 +62,9 @@ impl ServiceConfig {
 
     /// Sets how long a node must have been out of the view before others take its partitions over.
     ///
-    /// In that time a node that is cut off must notice it and release. Choose a third more than the links'
-    /// [`ping_timeout`](crate::transport::link::LinkConfig::ping_timeout); its hooks are cancelled after a quarter of
-    /// it in all, and a running call after an eighth.
+    /// It also sets the length of the [lease](crate::guide::owners#leases) that makes a node release first, with any
+    /// link timeouts. Choose a third more than the longest network outage that must not interrupt an owner. The hooks
+    /// of a node that is cut off are cancelled after a quarter of it in all, and a running call after an eighth.
     ///
     /// Range: 100 ms to `minority_grace`. Default: 4 s.
     pub fn takeover_delay(self, takeover_delay: Duration) -> Self {
@@ -99,11 +99,6 @@ impl ServiceConfig {
         let why = "a minority must not take over before the majority would";
         at_most(("takeover_delay", self.takeover_delay), ("minority_grace", self.minority_grace), why)?;
         self.cache_config().validate()
-    }
-
-    /// Returns the time for which an answer through a relay counts for the majority.
-    pub(super) fn lease(&self) -> Duration {
-        self.takeover_delay / 2
     }
 
     /// Returns the options of the empty cache whose participants are the serving nodes.

@@ -12,10 +12,11 @@ use tokio::time::sleep;
 
 use super::ServiceConfig;
 use super::config::control_name;
+use super::lease::Terms;
 use super::partition::Queue;
 use super::roster::{Members, Roster, Route};
 use super::table::{Facts, Table};
-use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE};
+use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Status};
 use crate::cache::PartitionId;
 use crate::cache::driver::HostedCache;
 use crate::driver::Driver;
@@ -142,11 +143,13 @@ impl Host {
                 return encode(&Answer::Located { partitions, owner, relay: relay.flatten() }, b"");
             }
             Control::Status(status) => {
-                let (mut roster, from) = (self.roster.lock(), status.from.clone());
-                let answer = roster.handle_status(*status, None, now).then(|| roster.status(&from));
-                drop(roster);
-                self.roster_changed.notify_one();
-                return answer.map_or_else(refused, |it| encode(&Answer::Status(it.into()), b""));
+                let from = status.from.clone();
+                if !self.handle_status(*status, None) {
+                    return refused();
+                }
+                let mine = self.roster.lock().status(&from);
+                self.table.lock().handle_renewal(from, now);
+                return encode(&Answer::Status(mine.into()), b"");
             }
             Control::Forward { to } => return self.send(&to, &payload).await.unwrap_or_else(refused),
         };
@@ -156,6 +159,19 @@ impl Host {
             self.driver.pulse.notify_waiters();
         }
         encode(&answer, b"")
+    }
+
+    /// See [`Roster::handle_status`].
+    fn handle_status(&self, status: Status, asked: Option<Duration>) -> bool {
+        let mut roster = self.roster.lock();
+        let is_news = roster.is_news(&status);
+        let is_member = roster.handle_status(status, asked, self.driver.now());
+        drop(roster);
+        // Most statuses only extend a running lease, which changes no fact.
+        if is_news || self.table.lock().facts().lease_expired {
+            self.roster_changed.notify_one();
+        }
+        is_member
     }
 
     /// Feeds the roster from the cache, and returns the facts. `on_ring` remembers the takers and this node's share.
@@ -190,7 +206,8 @@ impl Host {
             complete: roster.is_complete(),
             has_joined: cache.has_joined || has_agreed,
             misses_nodes,
-            minority: roster.is_minority(now),
+            minority: roster.is_minority(),
+            lease_expired: !roster.has_lease(now),
             outranked: roster.is_outranked(),
             leaving: members.keys().filter(|it| lacks_links && !takers.contains(*it)).cloned().collect(),
             excluded: is_outvoted || self.cache.is_closed() || self.driver.superseded_by().is_some(),
@@ -265,28 +282,31 @@ impl Host {
                 tracing::warn!(service, "no majority after minority_grace; taking over all partitions");
                 self.roster.lock().give_up_absent(now);
             }
+            // The margin of a short lease is less than a tick.
+            let lease_end = self.roster.lock().next_lease_end(now);
+            let pause = lease_end.map_or(TICK, |end| TICK.min(end - now));
             tokio::select! {
                 biased;
                 () = changed => {}
                 () = moved => {}
                 () = self.roster_changed.notified() => {}
-                () = sleep(TICK) => {}
+                () = sleep(pause) => {}
             }
         }
     }
 
-    /// Exchanges statuses with a member for as long as its route lasts: on each change, and regularly through a relay.
+    /// Exchanges statuses with a member for as long as its route lasts: on each change, and to renew the lease.
     async fn share_status(self: Arc<Self>, peer: Peer, route: Route, mut versions: watch::Receiver<u64>) {
+        let interval = Terms::of(&self.config).renewal_interval();
         while self.table.lock().facts().members.get(&peer) == Some(&route) {
             versions.mark_unchanged();
             let (status, asked) = (self.roster.lock().status(&peer), self.driver.now());
             let pause = match self.ask(&peer, &Control::Status(status.into())).await.0 {
                 Answer::Status(theirs) => {
-                    self.roster.lock().handle_status(*theirs, Some(asked), self.driver.now());
-                    self.roster_changed.notify_one();
-                    if route.via.is_some() { self.config.lease() / 8 } else { crate::muster::FOREVER }
+                    self.handle_status(*theirs, Some(asked));
+                    asked.saturating_add(interval).saturating_sub(self.driver.now())
                 }
-                _ => TICK,
+                _ => TICK.min(interval),
             };
             drop(tokio::time::timeout(pause, versions.changed()).await);
         }

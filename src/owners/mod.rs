@@ -4,13 +4,15 @@
 //! [call](crate::Muster::call_owner) from any node runs on the owner of its key's partition. The
 //! [guide](crate::guide::owners) has an example and the guarantees.
 
-// An empty cache finds the serving nodes. `roster` derives the members and `table` makes every decision, without I/O.
-// `host` feeds them and answers peers, `partition` runs the claims and the application's code, and `call` finds owners.
+// An empty cache finds the serving nodes. `roster` derives the members, `lease` times a takeover and `table` makes every
+// decision, without I/O. `host` feeds them and answers peers, `partition` runs the claims and the application's
+// code, and `call` finds owners.
 mod call;
 mod config;
 mod error;
 mod extension;
 mod host;
+mod lease;
 mod partition;
 mod roster;
 pub(crate) mod rules;

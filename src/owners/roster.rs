@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //! * Members that all have the same members have no link to any other serving node.
-//! * A member behind a relay keeps this node in the majority only while it answers. The relay may have been cut off.
+//! * A member counts for this node's [lease](super::lease) only while it answers, whatever its route.
 //! * If the loss of a relay parts the members, they all rank the parts alike, and only the first continues.
 
 use std::cmp::Reverse;
@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::ServiceConfig;
+use super::lease::Terms;
 use super::rules::{Mutation, Rules};
 use super::wire::{Link, Status};
 use crate::majority::{Departures, Fate, StableView};
@@ -39,8 +40,8 @@ struct Member {
     route: Route,
     draining: bool,
     status: Option<Status>,
-    /// When the last status that it answered through a relay was sent, or else when it became a member.
-    heard: Duration,
+    /// When the lease from this member ends.
+    lease_end: Duration,
     /// True if it has answered through a relay since this node last had a link to it.
     is_relayed: bool,
 }
@@ -69,7 +70,7 @@ impl Roster {
         Self {
             me,
             rules: config.rules,
-            lease: config.lease(),
+            lease: Terms::of(config).lease(),
             stable: StableView::new(config.minority_grace),
             links: Vec::new(),
             draining: false,
@@ -114,6 +115,12 @@ impl Roster {
         departures
     }
 
+    /// Returns `true` unless this status or a later one of its sender is known.
+    pub(super) fn is_news(&self, status: &Status) -> bool {
+        let known = self.members.get(&status.from).and_then(|member| member.status.as_ref());
+        known.is_none_or(|known| known.version < status.version)
+    }
+
     /// Returns `true` if every member that this node has a link to has named its own links.
     pub(super) fn is_complete(&self) -> bool {
         self.complete && self.members.values().all(|it| it.route.via.is_some() || it.status.is_some())
@@ -139,11 +146,26 @@ impl Roster {
         self.stable.absent().map(|(peer, _)| peer.clone()).chain(self.given_up()).collect()
     }
 
-    pub(super) fn is_minority(&self, now: Duration) -> bool {
-        let answers = |it: &Member| it.route.via.is_none() || now < it.heard.saturating_add(self.lease);
-        let answering = self.members.iter().filter(|(_, it)| answers(it)).map(|(peer, _)| &peer.node);
-        let names: BTreeSet<&NodeId> = answering.chain([&self.me.node]).collect();
-        self.stable.voters().shortfall(|name| names.contains(name)).is_some()
+    pub(super) fn is_minority(&self) -> bool {
+        !self.is_majority_with(|_| true)
+    }
+
+    /// Returns `true` while the leases from a majority run.
+    pub(super) fn has_lease(&self, now: Duration) -> bool {
+        let trusts_links = self.rules.breaks(Mutation::TrustLinks);
+        self.is_majority_with(|member| now < member.lease_end || (trusts_links && member.route.via.is_none()))
+    }
+
+    /// Returns the next time at which the lease from a member ends.
+    pub(super) fn next_lease_end(&self, now: Duration) -> Option<Duration> {
+        self.members.values().map(|member| member.lease_end).filter(|end| now < *end).min()
+    }
+
+    /// Returns `true` if this node and the members that `counts` selects are a majority.
+    fn is_majority_with(&self, counts: impl Fn(&Member) -> bool) -> bool {
+        let counted = self.members.iter().filter(|(_, member)| counts(member)).map(|(peer, _)| &peer.node);
+        let names: BTreeSet<&NodeId> = counted.chain([&self.me.node]).collect();
+        self.stable.voters().shortfall(|name| names.contains(name)).is_none()
     }
 
     pub(super) fn is_outranked(&self) -> bool {
@@ -229,12 +251,14 @@ impl Roster {
         asked: Option<Duration>,
         now: Duration,
     ) -> bool {
+        let is_news = self.is_news(&status);
         let (from, mut departures) = (status.from.clone(), std::mem::take(&mut status.departures));
         let Some(member) = self.members.get_mut(&from) else { return false };
-        if let Some(asked) = asked.filter(|_| member.route.via.is_some()) {
-            (member.heard, member.is_relayed) = (asked, true);
+        if let Some(asked) = asked {
+            member.lease_end = member.lease_end.max(asked.saturating_add(self.lease));
+            member.is_relayed |= member.route.via.is_some();
         }
-        if member.status.as_ref().is_some_and(|known| known.version >= status.version) {
+        if !is_news {
             return true;
         }
         member.status = Some(status);
@@ -287,6 +311,15 @@ impl Roster {
         found.into_values().map(|(link, route)| (link.peer.clone(), (route, link.draining))).collect()
     }
 
+    /// Returns the end of the lease from a peer that becomes a member.
+    ///
+    /// A new voter counts before its first answer, or its arrival would interrupt every owner. It cannot stand in for
+    /// another until it has confirmed the view. An absent voter could, and may not know that this node is back.
+    fn first_lease_end(&self, peer: &Peer, now: Duration) -> Duration {
+        let was_absent = self.stable.absent().any(|(absent, _)| absent == peer);
+        if was_absent { now } else { now.saturating_add(self.lease) }
+    }
+
     fn refresh(&mut self, now: Duration) {
         let reachable = self.reachable();
         let has_lost_relay = |(peer, it): &(&Peer, &Member)| {
@@ -301,10 +334,17 @@ impl Roster {
         }
         let mut before = std::mem::take(&mut self.members);
         for (peer, (route, draining)) in reachable {
-            let known =
-                before.remove(&peer).map(|it| (it.status, it.heard, it.is_relayed && route.via.is_some()));
-            let (status, heard, is_relayed) = known.unwrap_or((None, now, false));
-            self.members.insert(peer, Member { route, draining, status, heard, is_relayed });
+            let member = match before.remove(&peer) {
+                Some(known) => {
+                    let is_relayed = known.is_relayed && route.via.is_some();
+                    Member { route, draining, is_relayed, ..known }
+                }
+                None => {
+                    let lease_end = self.first_lease_end(&peer, now);
+                    Member { route, draining, status: None, lease_end, is_relayed: false }
+                }
+            };
+            self.members.insert(peer, member);
         }
         let all: BTreeSet<Peer> = self.members.keys().chain([&self.me]).cloned().collect();
         let hash = key_hash(&postcard::to_allocvec(&all).unwrap_or_default());
@@ -331,11 +371,12 @@ mod tests {
         names.iter().map(|name| Link { peer: peer(name), slot: 0, draining: false }).collect()
     }
 
-    // Catches: a majority that rests on a relay's outdated list of links.
+    // Catches: a majority that rests on a broken link, or on a relay's outdated list of links.
     #[test]
-    fn a_member_behind_a_relay_counts_only_while_it_answers() {
+    fn a_member_counts_only_while_it_answers() {
         let config = ServiceConfig::new("s");
-        let (mut roster, lease) = (Roster::new(peer("a"), &config), config.lease());
+        let mut roster = Roster::new(peer("a"), &config);
+        let lease = Terms::of(&config).lease();
         let status = |from, to| Status {
             from: peer(from),
             version: 1,
@@ -346,8 +387,10 @@ mod tests {
         roster.handle_links(links(&["b"]), |_| false, (false, true), Duration::ZERO);
         roster.handle_status(status("b", &["a", "c", "d", "e"]), None, Duration::ZERO);
         assert_eq!(roster.relay(&peer("c")), Some(peer("b")));
-        assert!(!roster.is_minority(lease / 2) && roster.is_minority(lease));
+        assert!(roster.has_lease(lease / 2) && !roster.has_lease(lease));
         roster.handle_status(status("c", &["b", "d", "e"]), Some(lease), lease * 3 / 2);
-        assert!(!roster.is_minority(lease * 3 / 2) && roster.is_minority(lease * 2));
+        assert!(!roster.has_lease(lease * 3 / 2), "the relay has not answered");
+        roster.handle_status(status("b", &["a", "c", "d", "e"]), Some(lease), lease * 3 / 2);
+        assert!(roster.has_lease(lease * 3 / 2) && !roster.has_lease(lease * 2));
     }
 }

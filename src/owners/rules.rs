@@ -29,6 +29,10 @@ pub enum Mutation {
     StrandPartitions,
     /// Both ends of a broken link take over after the loss of their relay.
     BothEndsTakeOver,
+    /// A member counts for the majority as long as the link to it is up, without renewing the lease.
+    TrustLinks,
+    /// A takeover does not wait for the end of the missing node's lease.
+    IgnoreLeases,
 }
 
 rules!(pub(crate) struct Rules for Mutation);

@@ -14,7 +14,7 @@
 //! # Invariants
 //! * A member that is claiming or owning does not answer "free". Two nodes that ask each other never both succeed.
 //! * A node that is not asked owns nothing. The claimant and all its members are a majority, have the same members,
-//!   and have missed every other node for the takeover delay. That node is then in a minority, and has released.
+//!   and have outwaited the [lease](super::lease) of every other node. That node has then released.
 //! * A node that has not met the service claims nothing while its scope misses nodes, because those may be its majority.
 //! * A released state is dropped only for a later grant, whose owner has it or has ruled it out.
 //! * Tokens come from a hybrid logical clock, which every report and grant advances.
@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::lease::{Granted, Terms};
 use super::roster::Members;
 use super::rules::Mutation;
 use super::wire::{Answer, CHUNK_LEN, Grant, Kind, Report};
@@ -49,6 +50,8 @@ pub(super) struct Facts {
     /// True if the scope misses a node that may be running. Needed only until this node has met the service.
     pub(super) misses_nodes: bool,
     pub(super) minority: bool,
+    /// True unless a majority has renewed this node's lease in time.
+    pub(super) lease_expired: bool,
     /// True if nodes that this one has lost together with their relay take over instead of it.
     pub(super) outranked: bool,
     /// The members that must hand their partitions over, and may need this node as a relay for that.
@@ -115,8 +118,7 @@ pub(super) struct Table {
     config: ServiceConfig,
     facts: Facts,
     cut_off_since: Option<Duration>,
-    /// The time since which each missing node has been missing.
-    vanished: BTreeMap<Peer, Duration>,
+    granted: Granted,
     /// True while this node may make and support claims.
     settled: bool,
     /// True once this node has met an owner, or has ruled out that there is one.
@@ -142,11 +144,11 @@ impl Table {
             // An incarnation is its start time, so tokens also rise when all nodes restart.
             clock_base: me.incarnation.get(),
             slots: (0..config.partitions).map(|partition| (partition, Slot::default())).collect(),
+            granted: Granted::new(&config),
             me,
             config,
             facts: Facts::default(),
             cut_off_since: None,
-            vanished: BTreeMap::new(),
             settled: false,
             has_met: false,
             alone_since: None,
@@ -212,7 +214,7 @@ impl Table {
 
     /// Returns the time at which every ownership must have ended, because other nodes may take over soon after.
     pub(super) fn ownership_deadline(&self) -> Option<Duration> {
-        Some(self.cut_off_since?.saturating_add(self.config.takeover_delay / 4))
+        Some(self.cut_off_since?.saturating_add(Terms::of(&self.config).release_time()))
     }
 
     /// Returns `true` if this side has been a minority for so long that it presumes the missing nodes dead.
@@ -238,7 +240,8 @@ impl Table {
     }
 
     fn is_cut_off(&self) -> bool {
-        self.facts.excluded || (self.facts.minority && !self.breaks(Mutation::KeepInMinority))
+        let lacks_majority = self.facts.minority || self.facts.lease_expired;
+        self.facts.excluded || (lacks_majority && !self.breaks(Mutation::KeepInMinority))
     }
 
     fn may_claim(&self, partition: u32) -> bool {
@@ -254,17 +257,15 @@ impl Table {
             self.forked_at = self.clock(now);
         }
         self.minority_since = facts.minority.then(|| self.minority_since.unwrap_or(now));
-        let since = |peer: &Peer| (peer.clone(), self.vanished.get(peer).copied().unwrap_or(now));
-        self.vanished = facts.missing.iter().map(since).collect();
-        let have_released = self.breaks(Mutation::NoTakeoverDelay)
-            || self.vanished.values().all(|since| since.saturating_add(self.config.takeover_delay) <= now);
+        self.granted.handle_peers(facts.members.keys(), &facts.missing, now);
         let knows_view = facts.complete && facts.has_joined;
         self.alone_since = knows_view.then(|| self.alone_since.unwrap_or(now));
         self.has_met = self.has_met
             || self.slots.values().any(|slot| slot.latest.is_some())
             || (knows_view && !facts.misses_nodes)
             || self.has_waited(self.alone_since, now);
-        let settled = self.has_met && facts.complete && !facts.minority && !facts.excluded && have_released;
+        let may_own = !facts.minority && !facts.lease_expired && !facts.excluded;
+        let settled = self.has_met && facts.complete && may_own && self.granted.have_ended(now);
         if (settled, &facts) == (self.settled, &self.facts) {
             return false;
         }
@@ -279,6 +280,11 @@ impl Table {
             }
         }
         true
+    }
+
+    /// Records that this node is about to answer a status of `peer`, which renews that node's lease.
+    pub(super) fn handle_renewal(&mut self, peer: Peer, now: Duration) {
+        self.granted.handle_renewal(peer, now);
     }
 
     /// Advances the clock to that of a peer.

@@ -1,5 +1,6 @@
 //! Partitioned services in virtual time: planned changes under traffic, crashes, splits, failing hooks and limits.
 
+mod leases;
 mod links;
 #[cfg(feature = "tcp")]
 mod seed;
@@ -104,8 +105,11 @@ async fn call(from: &Muster, partition: u32, payload: impl Into<Bytes>) -> Resul
 
 impl World {
     async fn new(config: ServiceConfig, names: &[&'static str]) -> Self {
-        let mut world =
-            Self { network: Network::new(), config, record: Arc::default(), nodes: BTreeMap::new() };
+        Self::on(Network::new(), config, names).await
+    }
+
+    async fn on(network: Network, config: ServiceConfig, names: &[&'static str]) -> Self {
+        let mut world = Self { network, config, record: Arc::default(), nodes: BTreeMap::new() };
         world.network.rule("*", "*", Fault::Delay(Duration::from_millis(1)..Duration::from_millis(5)));
         for name in names {
             world.join(name, Duration::ZERO).await;

@@ -1,0 +1,150 @@
+//! The lease under which a node owns partitions, and the wait for a missing node's lease. This core does no I/O.
+//!
+//! The two ends of a link can learn of a break at any distance in time, so a link that is up proves nothing. Instead, a
+//! node regularly sends each member its status, and the answer *renews* its lease. It owns partitions only while the
+//! leases from a majority run. With the default options:
+//!
+//! ```text
+//!           0                                       4.9 s              5.9 s
+//!   owner   sends a status ──────── owns ─────────▶ releases ────────▶ cancels its hooks
+//!   member   answers ───────────────────────────────────────────────────▶ may support a takeover
+//!            0                                                            6 s
+//! ```
+//!
+//! The owner counts from before the answer and the member from the answer, so no network delay reverses the order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::ServiceConfig;
+use super::rules::{Mutation, Rules};
+use crate::types::Peer;
+
+/// The time that default links take to detect a crash. A lease can use it without delaying the takeover.
+const CRASH_DETECTION: Duration = Duration::from_secs(2);
+const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The durations of a lease. They depend on `takeover_delay` alone, so all nodes have the same whatever their links.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terms {
+    takeover_delay: Duration,
+}
+
+impl Terms {
+    pub(super) fn of(config: &ServiceConfig) -> Self {
+        Self { takeover_delay: config.takeover_delay }
+    }
+
+    pub(super) fn renewal_interval(self) -> Duration {
+        MAX_RENEWAL_INTERVAL.min(self.takeover_delay / 8)
+    }
+
+    /// Returns the time from sending a status until its answer no longer counts.
+    pub(super) fn lease(self) -> Duration {
+        let margin = self.takeover_delay / 40;
+        self.promise() - self.release_time() - margin
+    }
+
+    /// Returns the time that the hooks of a node have once it is cut off.
+    pub(super) fn release_time(self) -> Duration {
+        self.takeover_delay / 4
+    }
+
+    /// Returns the time from answering a status until its sender has released, unless it has renewed the lease.
+    fn promise(self) -> Duration {
+        self.takeover_delay + CRASH_DETECTION.min(self.takeover_delay / 2)
+    }
+}
+
+/// The leases that this node has granted, and the wait for the missing nodes. Methods are getters and inputs.
+#[derive(Debug)]
+pub(super) struct Granted {
+    terms: Terms,
+    rules: Rules,
+    /// The members and the missing nodes.
+    peers: BTreeSet<Peer>,
+    /// When this node last renewed each peer's lease.
+    renewed: BTreeMap<Peer, Duration>,
+    /// The time since which each missing node has been missing.
+    vanished: BTreeMap<Peer, Duration>,
+}
+
+impl Granted {
+    pub(super) fn new(config: &ServiceConfig) -> Self {
+        Self {
+            terms: Terms::of(config),
+            rules: config.rules,
+            peers: BTreeSet::new(),
+            renewed: BTreeMap::new(),
+            vanished: BTreeMap::new(),
+        }
+    }
+
+    /// Returns `true` once every missing node has been missing for the takeover delay, and has released.
+    pub(super) fn have_ended(&self, now: Duration) -> bool {
+        self.rules.breaks(Mutation::NoTakeoverDelay)
+            || self.vanished.iter().all(|(peer, since)| self.takeover_time(peer, *since) <= now)
+    }
+
+    fn takeover_time(&self, peer: &Peer, vanished: Duration) -> Duration {
+        let delayed = vanished.saturating_add(self.terms.takeover_delay);
+        if self.rules.breaks(Mutation::IgnoreLeases) {
+            return delayed;
+        }
+        // Without a record, an ended node may have renewed the lease for as long as the peer was a member.
+        let renewed = self.renewed.get(peer).copied().unwrap_or(vanished);
+        delayed.max(renewed.saturating_add(self.terms.promise()))
+    }
+
+    /// Records that this node is about to answer a status of `peer`.
+    pub(super) fn handle_renewal(&mut self, peer: Peer, now: Duration) {
+        self.renewed.insert(peer, now);
+    }
+
+    /// Handles the current members, and the former ones that may still be running.
+    pub(super) fn handle_peers<'a>(
+        &mut self,
+        members: impl Iterator<Item = &'a Peer>,
+        missing: &BTreeSet<Peer>,
+        now: Duration,
+    ) {
+        let mut peers: BTreeSet<Peer> = members.cloned().collect();
+        peers.extend(missing.iter().cloned());
+        // A node that has ended no longer holds a takeover back, but the leases that it has renewed still run.
+        if !self.peers.is_subset(&peers) {
+            self.renewed.clear();
+        }
+        self.peers = peers;
+        self.vanished.retain(|peer, _| missing.contains(peer));
+        for peer in missing {
+            self.vanished.entry(peer.clone()).or_insert(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Incarnation, NodeId};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn peer(name: &str) -> Peer {
+        Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
+    }
+
+    // Catches: a takeover that overlooks a lease from a member that has since ended.
+    #[test]
+    fn a_member_that_ends_may_have_renewed_any_lease() {
+        let mut granted = Granted::new(&ServiceConfig::new("s"));
+        let missing = BTreeSet::from([peer("c")]);
+        granted.handle_renewal(peer("c"), Duration::ZERO);
+        granted.handle_peers([peer("b")].iter(), &missing, 3 * SECOND);
+        assert!(!granted.have_ended(6 * SECOND));
+        assert!(granted.have_ended(7 * SECOND));
+
+        granted.handle_peers([].iter(), &missing, 4 * SECOND);
+        assert!(!granted.have_ended(8 * SECOND));
+        assert!(granted.have_ended(9 * SECOND));
+    }
+}
