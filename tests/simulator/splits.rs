@@ -1,15 +1,22 @@
 //! Network splits of an `Async` or `Sync` cache, with traffic on both sides and through the heal.
 //!
 //! The cache simulation requires a lost write to be reported. This checker requires that it is the minority's, that
-//! the majority reads nothing stale, and that nothing is lost with `require_majority`. `SIM_SEED` and `SIM_RUNS` choose
-//! the seeds.
+//! the majority reads nothing stale, and that nothing is lost with `require_majority`.
+//!
+//! There is one exception. Without `require_majority`, a minority of several nodes can take a quorum of a partition's
+//! owners with it, and the majority then continues the partition and reports a loss. From that report on, its reads may
+//! lack earlier writes. They return at the heal if it has continued empty, and may lose if it had a lagging replica.
+//!
+//! `SIM_SEED` and `SIM_RUNS` choose the seeds.
+
+pub(crate) mod scripts;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_router::cache::operation::Outcome;
 use muster_router::cache::replica::Rules;
-use muster_router::cache::{Applied, CacheConfig, LossPolicy, Term};
+use muster_router::cache::{Applied, CacheConfig, LossPolicy, PartitionId, Term};
 use muster_router::testing::cache::{Harness, KeyOp};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
@@ -39,14 +46,81 @@ struct Count {
     begun: i64,
 }
 
+/// The cluster and the sides of a seed's split.
+struct Plan {
+    config: CacheConfig,
+    majority: Vec<usize>,
+    minority: Vec<usize>,
+    splits_again: bool,
+    may_start_empty: bool,
+    random: Random,
+}
+
+impl Plan {
+    fn of_seed(seed: u64) -> Self {
+        let mut random = Random::new(seed);
+        let nodes = [2, 3, 3, 3, 4, 5][random.below(6)];
+        let strict = seed.is_multiple_of(3);
+        let splits_again = random.one_in(3);
+        let may_start_empty = nodes == 3 && !strict && !splits_again && random.one_in(3);
+        let any_side = may_start_empty || (nodes == 2 && seed % 3 == 1);
+        let policy = if any_side { LossPolicy::AnySide } else { LossPolicy::Auto };
+        let config = CacheConfig::new("splits")
+            .partitions(4)
+            .replicas(if nodes > 2 && random.one_in(4) { 3 } else { 2 })
+            // Replicas without a common write are merged completely only if no tombstone was ever purged.
+            .tombstone_ttl(ms(if may_start_empty { 600_000 } else { 1000 }))
+            .loss_grace(ms(3000))
+            .loss_policy(policy)
+            .require_majority(strict);
+        let mut places: Vec<usize> = (0..nodes).collect();
+        let mut minority = Vec::new();
+        for _ in 0..random.between(1, nodes / 2) {
+            minority.push(places.remove(random.below(places.len())));
+        }
+        // The lowest name breaks a tie.
+        let wins_tie = places.len() == minority.len() && minority.contains(&0);
+        let (majority, minority) = if wins_tie { (minority, places) } else { (places, minority) };
+        Self { config, majority, minority, splits_again, may_start_empty, random }
+    }
+
+    /// True if the majority can lack a quorum of a partition's owners, and then continues without them.
+    fn may_lose_owners(&self) -> bool {
+        self.minority.len() > 1 && !self.config.require_majority
+    }
+}
+
+/// An operation that has not ended.
+struct Pending {
+    key: i64,
+    op: KeyOp,
+    /// The number of losses that its partition had reported at its start.
+    losses: usize,
+    /// For a read, the least value that it may return unless another loss is reported.
+    least: i64,
+}
+
+/// The losses that one partition has reported.
+#[derive(Default)]
+struct Losses {
+    count: usize,
+    /// True if it has continued with a lagging replica, instead of empty.
+    kept_records: bool,
+    /// By key: the majority's acknowledged increments that began after the last report.
+    increments_since: BTreeMap<i64, i64>,
+}
+
 struct Run {
     cluster: Harness,
     config: CacheConfig,
     random: Random,
     majority: Vec<usize>,
     minority: Vec<usize>,
-    /// By ticket: the key, the operation and, for a read, the least value that it may return.
-    pending: BTreeMap<u64, (i64, KeyOp, i64)>,
+    may_lose_owners: bool,
+    /// The reported losses that excuse a stale read. Empty unless `may_lose_owners`.
+    losses: BTreeMap<PartitionId, Losses>,
+    /// By ticket.
+    pending: BTreeMap<u64, Pending>,
     /// By key and increment.
     counts: BTreeMap<(i64, i64), Count>,
     /// The keys of `ONCE` that the majority has yet to write.
@@ -60,23 +134,58 @@ struct Run {
 }
 
 impl Run {
+    fn losses_of(&self, key: i64) -> Option<&Losses> {
+        self.losses.get(&self.config.partition_of(&key.into()))
+    }
+
+    fn loss_count(&self, key: i64) -> usize {
+        self.losses_of(key).map_or(0, |losses| losses.count)
+    }
+
+    /// Returns the number of the majority's increments that a read must find if it begins now.
+    fn least(&self, key: i64) -> i64 {
+        match self.losses_of(key) {
+            Some(losses) => losses.increments_since.get(&key).copied().unwrap_or(0),
+            None => self.counts.get(&(key, 1)).map_or(0, |count| count.acknowledged),
+        }
+    }
+
+    fn record_losses(&mut self) {
+        if !self.may_lose_owners {
+            return;
+        }
+        for (partition, records) in self.cluster.take_reported_losses() {
+            let losses = self.losses.entry(partition).or_default();
+            losses.count += 1;
+            losses.kept_records |= records > 0;
+            losses.increments_since.clear();
+        }
+    }
+
     fn begin(&mut self, place: usize, key: i64, op: KeyOp, timeout: Duration) -> Result<(), Violation> {
-        let least = self.counts.get(&(key, 1)).map_or(0, |count| count.acknowledged);
+        let pending = Pending { key, op, losses: self.loss_count(key), least: self.least(key) };
         if let KeyOp::Increment(delta) = op {
             self.counts.entry((key, delta)).or_default().begun += 1;
         }
         let ticket = self.cluster.begin(place, key, op, timeout)?;
-        self.pending.extend(ticket.map(|ticket| (ticket, (key, op, least))));
+        self.pending.extend(ticket.map(|ticket| (ticket, pending)));
         Ok(())
     }
 
     fn wait(&mut self, time: Duration) -> Result<(), Violation> {
         let end = self.cluster.now() + time;
         while self.cluster.now() < end {
-            for (ticket, result) in self.cluster.run_until(end)? {
-                let Some((key, op, least)) = self.pending.remove(&ticket) else { continue };
+            let ended = self.cluster.run_until(end)?;
+            self.record_losses();
+            for (ticket, result) in ended {
+                let Some(Pending { key, op, losses, least }) = self.pending.remove(&ticket) else { continue };
+                let spans_loss = losses != self.loss_count(key);
                 match (op, result) {
                     (KeyOp::Increment(delta), result) => {
+                        let losses = self.losses.get_mut(&self.config.partition_of(&key.into()));
+                        if let Some(losses) = losses.filter(|_| delta == 1 && !spans_loss) {
+                            *losses.increments_since.entry(key).or_default() += i64::from(result.is_ok());
+                        }
                         let count = self.counts.entry((key, delta)).or_default();
                         count.acknowledged += i64::from(result.is_ok());
                         count.begun -= i64::from(result.is_err_and(|error| error.applied() == Applied::No));
@@ -85,7 +194,7 @@ impl Run {
                     (KeyOp::Delete, Ok(_)) => _ = self.written.insert(key, None),
                     (KeyOp::Get, Ok(Outcome::Records(records))) => {
                         let value = records.first().and_then(|record| record.get(1)).and_then(Term::as_int);
-                        if SHARED.contains(&key) && value.unwrap_or(0) % HIGH < least {
+                        if SHARED.contains(&key) && !spans_loss && value.unwrap_or(0) % HIGH < least {
                             self.wrong.push((
                                 key,
                                 "stale",
@@ -146,6 +255,8 @@ impl Run {
                 self.wait(ms(100))?;
             }
         }
+        // The heal has returned the records of the partitions that continued empty.
+        self.losses.retain(|_, losses| losses.kept_records);
         self.read.clear();
         for key in SHARED.chain(ONCE).chain(OWN).chain(DELETED) {
             self.begin(0, key, KeyOp::Get, ms(4000))?;
@@ -159,8 +270,12 @@ impl Run {
         self.cluster.compare_replicas()?;
         for ((key, delta), count) in &self.counts {
             let found = self.read[key].unwrap_or(0) / delta % HIGH;
-            let may_lose = *delta == HIGH && !self.config.require_majority;
-            if found > count.begun || (found < count.acknowledged && !may_lose) {
+            let least = match *delta {
+                HIGH if self.config.require_majority => count.acknowledged,
+                HIGH => 0,
+                _ => self.least(*key),
+            };
+            if found > count.begun || found < least {
                 self.wrong.push((*key, "counter", format!("{found} increments by {delta}, of {count:?}")));
             }
         }
@@ -180,35 +295,20 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         3 => crate::majorities::run_rollout(seed, rules)?,
         _ => crate::majorities::run_late_writes(seed, rules)?,
     }
-    let mut random = Random::new(seed);
-    let nodes = [2, 3, 3, 3, 4, 5][random.below(6)];
-    let strict = seed.is_multiple_of(3);
-    let splits_again = random.one_in(3);
-    let may_start_empty = nodes == 3 && !strict && !splits_again && random.one_in(3);
-    let any_side = may_start_empty || (nodes == 2 && seed % 3 == 1);
-    let policy = if any_side { LossPolicy::AnySide } else { LossPolicy::Auto };
-    let config = CacheConfig::new("splits")
-        .partitions(4)
-        .replicas(if nodes > 2 && random.one_in(4) { 3 } else { 2 })
-        // Replicas without a common write are merged completely only if no tombstone was ever purged.
-        .tombstone_ttl(ms(if may_start_empty { 600_000 } else { 1000 }))
-        .loss_grace(ms(3000))
-        .loss_policy(policy)
-        .require_majority(strict);
-    let mut places: Vec<usize> = (0..nodes).collect();
-    let mut minority = Vec::new();
-    for _ in 0..random.between(1, nodes / 2) {
-        minority.push(places.remove(random.below(places.len())));
-    }
-    // The lowest name breaks a tie.
-    let wins_tie = places.len() == minority.len() && minority.contains(&0);
-    let (majority, minority) = if wins_tie { (minority, places) } else { (places, minority) };
+    let plan = Plan::of_seed(seed);
+    let may_lose_owners = plan.may_lose_owners();
+    let Plan { config, majority, minority, splits_again, may_start_empty, random } = plan;
+    let nodes = majority.len() + minority.len();
+    let strict = config.require_majority;
+    let any_side = config.loss_policy == LossPolicy::AnySide;
     let mut run = Run {
         cluster: Harness::new(nodes, config.clone(), rules, seed)?,
         config,
         random,
         majority,
         minority,
+        may_lose_owners,
+        losses: BTreeMap::new(),
         pending: BTreeMap::new(),
         counts: BTreeMap::new(),
         unwritten: ONCE.collect(),
@@ -266,7 +366,7 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.cluster.set_cut(|_, _| false);
         run.check_the_end()?;
     }
-    if !strict && nodes > 2 && policy == LossPolicy::Auto && seed % 3 == 2 {
+    if !strict && nodes > 2 && !any_side && seed % 3 == 2 {
         // The split begins while the partitions move back to a node that has just returned.
         let returning = run.majority[run.random.below(run.majority.len())];
         run.cluster.set_cut(|a, b| (a == returning) != (b == returning));
@@ -302,15 +402,7 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     // After a second split, `AnySide` would restart the minority's counters from nothing.
     run.traffic(ms(2500), false, !(any_side && splits_again))?;
     run.check_the_end()?;
-    // With more nodes, the majority can lack a quorum of a partition's owners. The loss policy then reports a loss, and
-    // reads are stale until the heal. If it continues with a lagging replica, the increments that only the minority's
-    // owners had confirmed lose in the merge.
-    let reported = run.cluster.take_reported_losses();
-    let is_reported = |key: i64, promise: &str| {
-        let records = reported.get(&run.config.partition_of(&key.into())).filter(|_| nodes > 3 && !strict);
-        records.is_some_and(|records| promise == "stale" || (promise == "counter" && *records > 0))
-    };
-    match run.wrong.iter().find(|(key, promise, _)| !is_reported(*key, promise)) {
+    match run.wrong.first() {
         Some((key, promise, what)) => {
             let partition = run.config.partition_of(&(*key).into());
             let sides = (&run.majority, &run.minority);
@@ -337,11 +429,14 @@ impl Run {
     }
 }
 
-#[test]
-fn the_majority_loses_nothing_and_reads_nothing_stale() {
-    let (first, runs) = (number("SIM_SEED").unwrap_or(1), number("SIM_RUNS").unwrap_or(sized(3, 600)));
-    let (mut increments, mut failed) = (0, Vec::new());
-    for seed in first..first + runs {
+/// Runs the seeds whose plan `is_selected`. `runs` is the default for `SIM_RUNS`.
+fn sweep(runs: u64, is_selected: impl Fn(&Plan) -> bool) {
+    let first = number("SIM_SEED").unwrap_or(1);
+    let runs = number("SIM_RUNS").unwrap_or(runs);
+    let seeds = (first..).filter(|seed| is_selected(&Plan::of_seed(*seed)));
+    let mut increments = 0;
+    let mut failed = Vec::new();
+    for seed in seeds.take(runs as usize) {
         match run(seed, Rules::all()) {
             Ok(acknowledged) => increments += acknowledged,
             Err(violation) => failed.push(format!("seed {seed}: {violation}")),
@@ -352,44 +447,12 @@ fn the_majority_loses_nothing_and_reads_nothing_stale() {
     assert!(increments > 100 * runs as i64);
 }
 
-// Catches: a node that drops an absent voter on its own, just as it is cut off from the others.
 #[test]
-fn a_split_while_a_voter_is_given_up_leaves_one_majority() {
-    assert!(run(1_798_330_743, Rules::all()).is_ok());
+fn the_majority_loses_nothing_and_reads_nothing_stale_with_one_node_cut_off_or_require_majority() {
+    sweep(sized(3, 530), |plan| !plan.may_lose_owners());
 }
 
-// Catches: the same with default settings, where both sides then continue as the majority.
 #[test]
-fn a_voter_is_not_given_up_by_a_node_that_is_cut_off_unnoticed() {
-    assert!(run(1_798_433_753, Rules::all()).is_ok());
-}
-
-// Catches: a primary that is cut off just as it strides, and reaches the same epochs as its successor.
-#[test]
-fn a_stride_that_the_majority_has_missed_does_not_outrank_it() {
-    assert!(crate::majorities::run(1_798_330_743, Rules::all()).is_ok());
-}
-
-// Catches: a node that was given up, and votes as soon as it returns.
-#[test]
-fn a_returning_node_does_not_vote_while_others_are_absent() {
-    assert!(run(2286, Rules::all()).is_ok());
-}
-
-// Catches: a primary whose witnesses are a voter and a node that this voter has nominated.
-#[test]
-fn a_witness_that_has_nominated_another_one_makes_no_majority_with_it() {
-    assert!(run(1302, Rules::all()).is_ok());
-}
-
-// Catches: a takeover with the same counter as the primary's next epoch, which then wins the tie although it came later.
-#[test]
-fn a_takeover_that_races_the_primary_across_a_broken_link_keeps_its_writes() {
-    assert!(run(748, Rules::all()).is_ok());
-}
-
-// Catches: a merge that never ends, because a former primary's late config has cancelled the offer to its successor.
-#[test]
-fn a_late_config_does_not_interrupt_a_merge() {
-    assert!(run(251, Rules::all()).is_ok());
+fn the_majority_misses_only_writes_from_before_a_reported_loss_with_two_nodes_cut_off() {
+    sweep(sized(1, 70), Plan::may_lose_owners);
 }

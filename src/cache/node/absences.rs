@@ -91,8 +91,8 @@ impl CacheNode {
         let absent = self.stable.absent().map(|(peer, _)| peer);
         let missed: BTreeSet<Peer> = absent.filter(|peer| self.do_all_miss(peer)).cloned().collect();
         let may = |peer: &Peer| has_majority && missed.contains(peer);
-        let nominates = self.members.all_rank_sides && !self.rules.breaks(Mutation::VoterDroppedAlone);
-        if self.config.require_majority || (has_majority && nominates) {
+        let nominates = self.config.require_majority || (has_majority && self.members.all_rank_sides);
+        if nominates && !self.rules.breaks(Mutation::VoterDroppedAlone) {
             let has_nominated = self.stable.nominate_overdue(&self.me, may, now);
             self.follow_nominations(has_nominated);
         } else {
@@ -126,6 +126,10 @@ impl CacheNode {
         if !self.closed && self.peers.opening_of(from).is_some() {
             if let Some(answer) = self.stable.answer(from, &departures) {
                 self.send_departures(from.clone(), answer);
+            }
+            if self.rules.breaks(Mutation::DroppedVoterCounted) {
+                // A confirmed view ignores the sender's voters. `members_changed` restores the true value.
+                self.stable.handle_confirmation(true);
             }
             let has_nominated = self.stable.handle_departures(&self.me, from, departures, now);
             self.follow_nominations(has_nominated);

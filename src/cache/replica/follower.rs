@@ -98,7 +98,8 @@ impl Replica {
         let promised = self.promised.as_ref();
         // A later config has not raised the promise if this node still followed an old stream of its primary.
         let is_replaced =
-            self.config().is_some_and(|known| known.epoch > epoch && known.epoch.primary != *from);
+            self.config().is_some_and(|known| known.epoch > epoch && known.epoch.primary != *from)
+                && !ctx.rules.breaks(Mutation::LateConfigFollowed);
         let allowed = (promised == Some(&epoch) || promised <= Some(&args.since)) && !is_replaced;
         if !allowed && !ctx.rules.breaks(Mutation::NoEpochCheck) {
             return self.reject(from, epoch);

@@ -80,7 +80,7 @@ mutations! {
         MinorityPurges in SPLITS,
         /// The voters grow before every participant has confirmed them.
         UnbriefedVoters in SPLITS,
-        /// Without `require_majority`, a node gives an absent voter up without a nomination.
+        /// A node gives an absent voter up without a nomination.
         VoterDroppedAlone in SPLITS,
         /// The voters shrink before the remaining ones know the configs that the former majority has adopted.
         VoterDroppedUntold in SPLITS,
@@ -110,6 +110,14 @@ mutations! {
         LostOwnerAbandoned in STRONG,
         /// The majority acknowledges writes although a peer has returned before its stride.
         AcknowledgesBeforeStride in SPLITS,
+        /// Every stride has the same length, so a successor does not outrank a stride that it has missed.
+        EqualStrides in SPLITS,
+        /// A node counts the vote of a peer that another voter has dropped.
+        DroppedVoterCounted in SPLITS,
+        /// A takeover has the same counter as the next epoch of the primary that it replaces.
+        TakeoverTies in SPLITS,
+        /// A node follows the late config of a primary whose successor it knows.
+        LateConfigFollowed in SPLITS,
     }
 
     /// The mutations of `Async` and `Sync` that the cluster simulator detects.

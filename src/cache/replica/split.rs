@@ -209,8 +209,12 @@ impl Replica {
             return false;
         }
         let (counter, live) = (leading.config.epoch.counter, &ctx.members.live);
-        let counter = if leading.is_established(ctx) {
-            if ctx.rules.breaks(Mutation::MinorityOutranks) { counter } else { after_stride(counter) }
+        let counter = if ctx.rules.breaks(Mutation::MinorityOutranks) {
+            counter
+        } else if leading.is_established(ctx) && ctx.rules.breaks(Mutation::EqualStrides) {
+            counter.saturating_add(STRIDE)
+        } else if leading.is_established(ctx) {
+            after_stride(counter)
         } else if ctx.members.outside.is_none()
             && live.len() > 1
             && live.iter().all(|peer| leading.is_adopted_by(peer, ctx))

@@ -281,7 +281,8 @@ impl Replica {
         let promised = self.promised.as_ref().map_or(0, |promised| promised.counter);
         // The primary may be behind a broken link, and begin its next epoch without an inquiry. That one must rank lower.
         let lead = if ctx.config.require_majority { STRIDE } else { 1 };
-        let skipped = if self.known.is_some() { lead } else { 0 };
+        let skips = self.known.is_some() && !ctx.rules.breaks(Mutation::TakeoverTies);
+        let skipped = if skips { lead } else { 0 };
         let least = self.config().map_or(0, |config| ownerless_counter(config, ctx));
         let highest = self.highest_counter.max(promised).saturating_add(skipped).max(least);
         let Some(counter) = next_counter(highest) else {

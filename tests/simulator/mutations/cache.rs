@@ -65,7 +65,6 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::BothEndsContinue, 136),
     (Mutation::MinorityPurges, 7),
     (Mutation::UnbriefedVoters, 894),
-    (Mutation::VoterDroppedAlone, 18),
     (Mutation::VoterDroppedUntold, 21),
     (Mutation::StrideInherited, 14),
     (Mutation::OnlyOwnersRival, 10),
@@ -80,7 +79,9 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
 #[test]
 #[cfg_attr(debug_assertions, ignore = "takes 30 s without optimisation; `.ci/soak mutations` runs it")]
 fn every_split_mutation_is_caught() {
-    catch_all("splits", Mutation::SPLITS, |mutation| {
+    let is_scripted = |mutation| crate::splits::scripts::MUTATIONS.contains(mutation);
+    let mutations = Mutation::SPLITS.iter().filter(|mutation| !is_scripted(*mutation));
+    catch_all("splits", mutations, |mutation| {
         seeds(SPLIT_SEEDS, mutation, 1, RUNS).into_iter().find_map(|seed| {
             let violation = crate::splits::run(seed, Rules::broken(mutation)).err()?;
             crate::splits::run(seed, Rules::all()).expect("the seed passes without a mutation");

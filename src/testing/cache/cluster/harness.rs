@@ -166,6 +166,11 @@ impl Harness {
         owners.into_iter().filter_map(place_of).collect()
     }
 
+    /// Returns the newest epoch of a partition that the node at `place` knows.
+    pub fn epoch(&self, place: usize, partition: PartitionId) -> Option<Epoch> {
+        self.cluster.status(place, partition)?.epoch
+    }
+
     /// Describes the first case in which two nodes served a partition in one epoch.
     pub fn dual_primaries(&self) -> Option<&str> {
         self.dual_primaries.as_deref()
