@@ -10,10 +10,12 @@
 
 mod cluster;
 mod oracle;
+mod scripts;
 
 use std::fmt;
 
 use self::cluster::Cluster;
+pub use self::scripts::{recall_ahead_of_feed, recall_behind_feed};
 use super::kit;
 use super::oracle::Violation;
 use super::sim::Random;
@@ -107,6 +109,8 @@ enum Step {
     Read(usize),
     /// Ends a watcher's round, as its timeout does.
     Expire(usize),
+    /// Ends the recall of a watcher's view, as its timeout does. Only scripts take this step.
+    ExpireRecall(usize),
     /// Sends the link's batch, or sends it again.
     Send(usize, usize),
     /// Delivers the oldest or the newest batch on the link.

@@ -2,7 +2,9 @@
 
 #![allow(clippy::expect_used, clippy::panic, reason = "test helpers")]
 
-use muster_router::testing::presence::{MUTATIONS, Mutation, Options, Report, run};
+use muster_router::testing::presence::{
+    MUTATIONS, Mutation, Options, Report, recall_ahead_of_feed, recall_behind_feed, run,
+};
 
 use crate::runner::{self, Failed, Passed, Seeded, sized};
 
@@ -59,6 +61,27 @@ fn a_cut_while_streams_close_loses_no_vacancy() {
     assert!(run(&Options::new(1_798_558_538)).is_ok());
 }
 
+/// The mutations that the two tests below catch.
+const SCRIPTED: [Mutation; 2] = [Mutation::RecalledMetaNotPinned, Mutation::RoundEndsWhilePinned];
+
+// Catches: an `Update` from recalled metadata to the older one that the owner's feed delivers afterwards.
+#[test]
+fn an_update_never_goes_back_behind_a_recalled_entry() {
+    for has_departed in [false, true] {
+        recall_ahead_of_feed(has_departed, None).expect("it passes without a mutation");
+        let mutated = recall_ahead_of_feed(has_departed, Some(Mutation::RecalledMetaNotPinned));
+        assert_eq!(mutated.expect_err("the mutation is caught").promise, "newer update");
+    }
+}
+
+// Catches: a first snapshot with outdated recalled metadata, which does not name the owner as missing.
+#[test]
+fn a_recalled_entry_does_not_hide_an_update_from_a_first_snapshot() {
+    recall_behind_feed(None).expect("it passes without a mutation");
+    let mutated = recall_behind_feed(Some(Mutation::RoundEndsWhilePinned));
+    assert_eq!(mutated.expect_err("the mutation is caught").promise, "complete list");
+}
+
 /// Returns the seed at which the search starts: one that is known to catch a rare mutation, to save time.
 fn first_seed(mutation: Mutation) -> u64 {
     match mutation {
@@ -80,6 +103,9 @@ fn every_mutation_is_caught() {
     let first_of_rooms =
         MUTATIONS.iter().position(|it| *it == Mutation::LeaveNotDelayed).expect("it is listed");
     for (index, mutation) in MUTATIONS.iter().enumerate() {
+        if SCRIPTED.contains(mutation) {
+            continue;
+        }
         let options = |seed| {
             let mut options = Options::new(seed);
             options.room_queries = index >= first_of_rooms;

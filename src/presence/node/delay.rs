@@ -8,6 +8,10 @@
 //! A node that has just failed sends nothing to a new replica, and its entries have not departed elsewhere yet. So a
 //! new view also recalls the entries of the owners that it has not heard from. They are *unconfirmed* until the owner
 //! sends them, and depart if it goes down or answers without them.
+//!
+//! Metadata has no version, and a recalled entry may be newer or older than the changes that are in flight from its
+//! owner. So the view *pins* the recalled metadata until the owner confirms a round that began after the recall. The
+//! replica is then at least as new, and an update never goes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -18,7 +22,7 @@ use super::Mutation;
 use super::links::{LinkId, Links, link_id};
 use super::log::Log;
 use super::message::{Found, Question, Reply};
-use crate::presence::types::{Entry, PresenceEvent};
+use crate::presence::types::{Entry, PresenceEvent, Record};
 
 /// The memory of a departed entry beyond its key and metadata.
 const DEPARTED_BYTES: usize = 256;
@@ -37,6 +41,8 @@ pub(super) struct DelayedView {
     bytes: usize,
     /// By key. Such a key has no departed entry, and may have other entries in the replica.
     unconfirmed: BTreeMap<Arc<str>, Entry>,
+    /// The recalled records whose metadata the view shows in place of the replica's, by owner and entry number.
+    pinned: BTreeMap<LinkId, BTreeMap<u64, Record>>,
 }
 
 impl DelayedView {
@@ -49,8 +55,30 @@ impl DelayedView {
         if self.watchers == 0 { Some(self.idle_until) } else { self.deadlines.first().map(|(due, _)| *due) }
     }
 
+    /// Returns an entry of the replica as the view shows it.
+    pub(super) fn shown(&self, entry: Entry) -> Entry {
+        let Some(pinned) = self.pinned_record(&entry) else { return entry };
+        // The key stays, because the node that recalled the entry may have sent another.
+        let record = Record::new(entry.record.key.clone(), pinned.meta.clone());
+        Entry::new(&entry.id().owner, entry.id().number, record)
+    }
+
+    fn pinned_record(&self, entry: &Entry) -> Option<&Record> {
+        if self.pinned.is_empty() {
+            // Saves hashing the owner for every diff.
+            return None;
+        }
+        self.pinned.get(&link_id(&entry.id().owner))?.get(&entry.id().number)
+    }
+
     /// Handles a diff of the replica. A zero `delay` reports a leave at once.
     pub(super) fn handle_diff(&mut self, links: &Links, delay: Duration, diff: PresenceEvent) {
+        let diff = match diff {
+            PresenceEvent::Update { entry } if self.pinned_record(&entry).is_some() => return,
+            PresenceEvent::Join { entry, first } => PresenceEvent::Join { entry: self.shown(entry), first },
+            PresenceEvent::Leave { entry, last } => PresenceEvent::Leave { entry: self.shown(entry), last },
+            PresenceEvent::Update { .. } | PresenceEvent::Snapshot(_) => diff,
+        };
         match diff {
             PresenceEvent::Leave { entry, .. } if self.unconfirmed.contains_key(entry.key()) => {
                 self.push(links, PresenceEvent::Leave { entry, last: false });
@@ -80,6 +108,29 @@ impl DelayedView {
     pub(super) fn add_unconfirmed(&mut self, entry: Entry) {
         self.release(entry.key());
         self.unconfirmed.insert(entry.record.key.clone(), entry);
+    }
+
+    /// Pins the entries that the replica lacks, if their owner `has_feed`. Returns those owners. Must be called before
+    /// the watchers take their first snapshot.
+    pub(super) fn pin(&mut self, has_feed: impl Fn(LinkId) -> bool) -> Vec<LinkId> {
+        let mut pinned: BTreeMap<LinkId, BTreeMap<u64, Record>> = BTreeMap::new();
+        for entry in self.entries() {
+            let owner = link_id(&entry.id().owner);
+            if has_feed(owner) {
+                pinned.entry(owner).or_default().insert(entry.id().number, entry.record.clone());
+            }
+        }
+        self.pinned = pinned;
+        self.pinned.keys().copied().collect()
+    }
+
+    /// Shows the replica's metadata for the entries of `owner` again. `current` looks one up by its number.
+    pub(super) fn unpin(&mut self, links: &Links, owner: LinkId, current: impl Fn(u64) -> Option<Entry>) {
+        for (number, pinned) in self.pinned.remove(&owner).unwrap_or_default() {
+            if let Some(entry) = current(number).filter(|entry| entry.record.meta != pinned.meta) {
+                self.push(links, entry.into_update(pinned));
+            }
+        }
     }
 
     /// Lets the unconfirmed entries of `owner` leave. `keys` are those of the replica.

@@ -32,11 +32,19 @@ struct Source {
     wanted: u64,
     /// The last round that does not wait for this owner.
     synced: u64,
+    /// The round that followed the last recall of this owner's entries. Earlier confirmations do not count, because
+    /// they may be older than those entries.
+    recall_round: u64,
     /// True once the owner has sent all the entries that it had at the start.
     loaded: bool,
 }
 
 impl Source {
+    fn entry(&self, number: u64) -> Option<Entry> {
+        let record = self.entries.get(&number)?;
+        Some(Entry::new(&self.peer, number, record.clone()))
+    }
+
     fn is_awaited(&self) -> bool {
         self.synced < self.wanted
     }
@@ -206,9 +214,11 @@ impl Replica {
         for Source { peer, entries: records, .. } in sources {
             entries.extend(records.iter().map(|(number, record)| Entry::new(peer, *number, record.clone())));
         }
-        if let Some(view) = self.views.get(&delay).filter(|_| !links.breaks(Mutation::SnapshotOmitsDeparted))
-        {
-            entries.extend(view.entries().cloned());
+        if let Some(view) = self.views.get(&delay) {
+            entries = entries.into_iter().map(|entry| view.shown(entry)).collect();
+            if !links.breaks(Mutation::SnapshotOmitsDeparted) {
+                entries.extend(view.entries().cloned());
+            }
             entries.sort_by(|a, b| a.id().cmp(b.id()));
         }
         Some(PresenceEvent::Snapshot(Snapshot { entries, missing: missing.into_iter().collect() }))
@@ -304,17 +314,20 @@ impl Replica {
         let is_current = |source: &&mut Source| source.id == id || links.breaks(Mutation::OldFeedApplied);
         let Some(source) = self.sources.get_mut(from).filter(is_current) else { return };
         self.load_progress += u64::from(!source.loaded && synced.is_none());
-        if let Some(round) = synced {
-            (source.synced, source.loaded) = (source.synced.max(round), true);
+        source.loaded |= synced.is_some();
+        let is_confirmed = synced.is_some_and(|round| round >= source.recall_round);
+        if let Some(round) = synced
+            && (is_confirmed || links.breaks(Mutation::RoundEndsWhilePinned))
+        {
+            source.synced = source.synced.max(round);
         }
-        let is_confirmed = synced.is_some() && !source.is_awaited();
         // Before the other removals, so that a dropped entry of the same key is its last and keeps the delay.
         let (before, after) = changes.split_at(changes.iter().take_while(|it| it.1.is_some()).count());
         before.iter().for_each(|(number, it)| self.apply(links, from, *number, it.clone(), Removal::Delayed));
         left.iter().for_each(|number| self.apply(links, from, *number, None, Removal::Immediate));
         after.iter().for_each(|(number, it)| self.apply(links, from, *number, it.clone(), Removal::Delayed));
         if is_confirmed {
-            self.drop_unconfirmed(links, from);
+            self.end_recall(links, from);
         }
         self.reconcile(links, from);
         self.advance(links);
@@ -335,7 +348,7 @@ impl Replica {
             self.apply(links, gone, number, None, Removal::Delayed);
         }
         self.sources.remove(gone);
-        self.drop_unconfirmed(links, gone);
+        self.end_recall(links, gone);
     }
 
     /// Moves the watch if the directory has changed. The subscriptions stay, so that no entry flickers.
@@ -369,7 +382,15 @@ impl Replica {
     fn subscribe(&mut self, links: &mut Links, to: LinkId) {
         let Some(link) = links.all.get(&to).filter(|_| self.sources.get(to).is_none()) else { return };
         let (peer, id) = (link.peer.clone(), links.next_number());
-        let source = Source { peer, id, entries: BTreeMap::new(), wanted: 0, synced: 0, loaded: false };
+        let source = Source {
+            peer,
+            id,
+            entries: BTreeMap::new(),
+            wanted: 0,
+            synced: 0,
+            recall_round: 0,
+            loaded: false,
+        };
         self.sources.get_or_insert(to, source);
         links.mark(to, Topic::Subscription, &self.group);
     }

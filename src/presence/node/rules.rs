@@ -69,6 +69,10 @@ mutations! {
         SilentOwnerNotRecalled,
         /// A view delays the leave of an entry that was removed with `leave_now`.
         ImmediateLeaveDelayed,
+        /// A view replaces recalled metadata with a change that the owner sent before the recall.
+        RecalledMetaNotPinned,
+        /// A watcher's round ends on a confirmation from before the recall, while its view shows recalled metadata.
+        RoundEndsWhilePinned,
     }
 
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]

@@ -432,6 +432,13 @@ impl Cluster {
             }
             Step::Read(nth) => self.read(nth % self.observers.len().max(1))?,
             Step::Expire(nth) => _ = self.with_watcher(nth, Node::finish_round),
+            Step::ExpireRecall(nth) => {
+                self.with_watcher(nth, |node, group, _| {
+                    if let Some(query) = node.recall(group, DELAY) {
+                        node.finish_query(query);
+                    }
+                });
+            }
             Step::Send(from, to) => _ = self.send(from, to),
             Step::Deliver { from, to, newest } => _ = self.deliver(from, to, newest),
             Step::Call(from, to) => _ = self.call(from, to)?,

@@ -77,10 +77,8 @@ impl Observer {
                     "previous meta",
                     describe,
                 )?;
-                // A departed entry that was recalled from another node can be ahead of this node's feed.
-                let is_newer =
-                    |it: Entry| version(&it) < version(entry) || (!self.delay.is_zero() && it != *entry);
-                require(before.is_some_and(is_newer), "newer update", describe)
+                let is_newer = before.is_some_and(|before| version(&before) < version(entry));
+                require(is_newer, "newer update", describe)
             }
             PresenceEvent::Leave { entry, last } => {
                 require(

@@ -51,35 +51,44 @@ impl Replica {
         });
         // The latest departure of a key counts.
         entries.sort_by_key(|(_, remaining)| std::cmp::Reverse(remaining.unwrap_or(delay)));
-        let mut silent = BTreeSet::new();
+        let mut to_confirm = BTreeSet::new();
         for (entry, remaining) in entries {
             let (owner, number) = (link_id(&entry.id().owner), entry.id().number);
             if remaining.is_none() && links.all.contains_key(&owner) {
                 if self.sources.get(owner).is_none_or(|source| !source.entries.contains_key(&number)) {
-                    silent.insert(owner);
+                    to_confirm.insert(owner);
                     view.add_unconfirmed(entry);
                 }
             } else if !self.keys.contains_key(entry.key()) {
                 view.hold(links, entry, remaining.unwrap_or(delay).min(delay));
             }
         }
-        for owner in silent {
+        if !links.breaks(Mutation::RecalledMetaNotPinned) {
+            // A feed that starts from now on is at least as new as the recalled entries.
+            to_confirm.extend(view.pin(|owner| self.sources.get(owner).is_some()));
+        }
+        for owner in to_confirm {
             self.subscribe(links, owner);
-            // A new round, because a confirmation that is in flight may be older than the entries.
-            self.sources.get_mut(owner).into_iter().for_each(|source| source.wanted = links.next_number());
+            if let Some(source) = self.sources.get_mut(owner) {
+                source.recall_round = links.next_number();
+                source.wanted = source.recall_round;
+            }
             links.mark(owner, Topic::Subscription, &self.group);
         }
         links.effects.extend(self.readers.keys().map(|watcher| Effect::Wake(*watcher)));
         self.arm(links);
     }
 
-    /// Handles an owner that has sent all its entries or has gone down.
-    pub(super) fn drop_unconfirmed(&mut self, links: &mut Links, owner: LinkId) {
-        if !self.views.is_empty() {
-            self.views
-                .iter_mut()
-                .for_each(|(delay, it)| it.drop_unconfirmed(links, *delay, owner, &self.keys));
-            self.wake(links);
+    /// Replaces what the views have recalled of an owner that has confirmed its entries or has gone down.
+    pub(super) fn end_recall(&mut self, links: &mut Links, owner: LinkId) {
+        if self.views.is_empty() {
+            return;
         }
+        let source = self.sources.get(owner);
+        for (delay, view) in &mut self.views {
+            view.unpin(links, owner, |number| source?.entry(number));
+            view.drop_unconfirmed(links, *delay, owner, &self.keys);
+        }
+        self.wake(links);
     }
 }
