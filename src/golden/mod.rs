@@ -22,7 +22,9 @@ use serde::de::DeserializeOwned;
 use crate::types::{Incarnation, NodeId, Peer};
 
 pub(crate) use checker::assert_covers;
-pub(crate) use wire::{check_frames, check_heads};
+pub(crate) use wire::check_frames;
+#[cfg(feature = "cache")]
+pub(crate) use wire::check_heads;
 
 /// The golden files, oldest first.
 const RELEASES: [&str; 2] =

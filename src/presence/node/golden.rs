@@ -79,8 +79,11 @@ fn link_ids_and_directories() {
 /// The listeners of the highest rank share the groups.
 #[test]
 fn reporters() {
-    let ranks = [("a", Rank::Full), ("b", Rank::Full), ("c", Rank::CutOff), ("d", Rank::Full)];
-    let listeners = ranks.map(|(name, rank)| (link_id(&peer(name)), rank));
-    let reporter = |group: &str| best_listener(&group.into(), listeners.into_iter()).unwrap();
+    let mut listeners = ["a", "b", "d"].map(|name| (link_id(&peer(name)), Rank::Full)).to_vec();
+    // Among so many, some have the highest score.
+    for name in 'e'..='z' {
+        listeners.push((link_id(&peer(&name.to_string())), Rank::CutOff));
+    }
+    let reporter = |group: &str| best_listener(&group.into(), listeners.iter().copied()).unwrap();
     check_postcard("presence-reporters", &[["g", "h", "i", "j", "k", "l"].map(reporter)]);
 }
