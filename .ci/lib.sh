@@ -1,38 +1,38 @@
 # Shared by `run` and `soak`. A script defines a function part_NAME for each name in PARTS, then calls `run_parts`.
-# Those in EXTRA_PARTS run only by name.
+# Those in EXTRA_PARTS run only by name, and those in BACKGROUND_PARTS beside the others, on idle cores.
 set -u
 cd "$(dirname "$0")/.."
 # A test that lacks a tool fails instead of skipping.
 export MUSTER_REQUIRE_ALL=1
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 RUST_BACKTRACE=1
 EXTRA_PARTS=()
-passed=0
-failed=0
+BACKGROUND_PARTS=()
 logs=$(mktemp -d)
-trap 'rm -rf "$logs"' EXIT
+last=$logs/last
+background=
+trap '[ -z "$background" ] || kill -- "-$background" 2>/dev/null; rm -rf "$logs"' EXIT
 
-# check NAME COMMAND...: runs the command and counts its result. Its output is left in $logs/last.
+# check NAME COMMAND...: runs the command and records its result and times. Its output is left in the file $last.
 check() {
-    local name=$1 start=$SECONDS
+    local name=$1 start=$SECONDS result=passed TIMEFORMAT='%0U %0S' user system
     shift
     printf '\n== %s: %s\n' "$name" "$*"
     # No pipe: it would wait for any process that the command leaves running.
-    : >"$logs/last"
-    "$@" >>"$logs/last" 2>&1 &
+    : >"$last"
+    { time "$@" >>"$last" 2>&1; } 2>"$last.cpu" &
     local pid=$!
-    tail -n +1 -s 0.1 --pid "$pid" -f "$logs/last" 2>/dev/null
-    if wait "$pid"; then
-        passed=$((passed + 1))
-        printf -- '-- %s: passed in %d s\n' "$name" $((SECONDS - start))
-    else
-        failed=$((failed + 1))
-        printf -- '-- %s: FAILED in %d s\n' "$name" $((SECONDS - start))
+    tail -n +1 -s 0.1 --pid "$pid" -f "$last" 2>/dev/null
+    if ! wait "$pid"; then
+        result=FAILED
         {
             printf '\n== FAILED: %s: %s\n' "$name" "$*"
-            grep -av '^ *\(Compiling\|Downloaded\|Checking\|Running\) ' "$logs/last" |
+            grep -av '^ *\(Compiling\|Downloaded\|Checking\|Running\) ' "$last" |
                 grep -a -A 12 -m 5 'panicked\|replay\|^error\|FAILED' | cut -c 1-500 | head -n 60
         } >>"$logs/failures"
     fi
+    read -r user system <"$last.cpu"
+    printf -- '-- %s: %s in %d s\n' "$name" "$result" $((SECONDS - start))
+    printf '%-6s %7d %7d  %s\n' "$result" $((SECONDS - start)) $((user + system)) "$name" >>"$logs/results"
 }
 
 # install COMMAND:PACKAGE...: installs the Debian package of each command that is missing.
@@ -49,7 +49,7 @@ install() {
 # check_upgrade VERSION: upgrades a cluster from that release to the working tree.
 check_upgrade() {
     MUSTER_UPGRADE_FROM=$1 check "rolling upgrade from $1" upgrade
-    grep -ao 'upgrade passed: .*' "$logs/last" >"$logs/upgrade"
+    grep -ao 'upgrade passed: .*' "$last" >"$logs/upgrade"
 }
 
 upgrade() {
@@ -59,9 +59,26 @@ upgrade() {
         --exact upgrade::a_cluster_is_upgraded_node_by_node
 }
 
-# Runs the named parts, or all of them, and repeats the failures at the end.
+# Starts the parts at the lowest priority. Cargo locks its target folder, so they get their own.
+start_background() {
+    # A process group of its own lets the trap above end it.
+    set -m
+    (
+        set +m
+        renice -n 19 -p "$BASHPID"
+        last=$logs/last-background
+        export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/checks
+        for part; do
+            "part_$part"
+        done
+    ) </dev/null >"$logs/background" 2>&1 &
+    background=$!
+    set +m
+}
+
+# Runs the named parts, or all of them. Ends with the failures, each step's times and the counts.
 run_parts() {
-    local part
+    local part passed failed early=() late=()
     for part; do
         if [[ " ${PARTS[*]} ${EXTRA_PARTS[*]} " != *" $part "* ]]; then
             echo "unknown part '$part'; the parts are: ${PARTS[*]} ${EXTRA_PARTS[*]}" >&2
@@ -70,9 +87,23 @@ run_parts() {
     done
     [ $# -eq 0 ] && set -- "${PARTS[@]}"
     for part; do
+        if [[ " ${BACKGROUND_PARTS[*]} " == *" $part "* ]]; then late+=("$part"); else early+=("$part"); fi
+    done
+    [ ${#late[@]} -eq 0 ] || start_background "${late[@]}"
+    for part in "${early[@]}"; do
         "part_$part"
     done
+    if [ -n "$background" ]; then
+        tail -n +2 -s 0.1 --pid "$background" -f "$logs/background" 2>/dev/null
+        wait "$background" || echo "FAILED       0       0  the parts ${late[*]}" >>"$logs/results"
+        background=
+    fi
     [ -e "$logs/failures" ] && cat "$logs/failures"
+    printf '\nresult  wall s   CPU s  step\n'
+    cat "$logs/results"
+    awk -v wall=$SECONDS '{ cpu += $3 } END { printf "%-6s %7d %7d  in all\n", "", wall, cpu }' "$logs/results"
+    passed=$(grep -c '^passed' "$logs/results")
+    failed=$(grep -c '^FAILED' "$logs/results")
     printf '\n%d passed, %d failed\n' "$passed" "$failed"
     [ "$failed" -eq 0 ] || return 1
     # On its own, the upgrade test ends with its result.

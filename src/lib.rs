@@ -105,6 +105,8 @@ mod driver;
 mod error;
 #[cfg(test)]
 mod golden;
+#[cfg(test)]
+mod test_size;
 pub mod guide;
 #[cfg(feature = "history")]
 pub mod history;

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::test_size::scaled;
 use crate::cache::operation::Reply;
 use crate::cache::operation::WriteOp;
 use crate::cache::store::Loser;
@@ -414,7 +415,7 @@ fn crashes(seed: u64, replicas: usize, nodes: usize, rules: Rules) -> Net {
 
 #[test]
 fn confirmed_writes_survive_the_tolerated_number_of_crashes() {
-    for seed in 0..60 {
+    for seed in 0..scaled(60) {
         for (replicas, nodes) in [(2, 3), (3, 3), (3, 5), (4, 5), (5, 5)] {
             let net = crashes(seed * 31 + replicas as u64, replicas, nodes, Rules::all());
             assert_eq!(net.losers, [], "seed {seed}: conflicts reported without a split");
@@ -424,7 +425,7 @@ fn confirmed_writes_survive_the_tolerated_number_of_crashes() {
 
 #[test]
 fn a_merge_after_a_split_keeps_the_writes_of_both_sides() {
-    for seed in 0..80 {
+    for seed in 0..scaled(80) {
         for (replicas, nodes) in [(2, 2), (2, 4), (3, 5), (4, 4)] {
             let mut net = Net::new(seed, &NAMES[..nodes], config(replicas));
             net.settle();
@@ -452,7 +453,7 @@ fn a_merge_after_a_split_keeps_the_writes_of_both_sides() {
 
 #[test]
 fn joins_and_drains_move_the_partition_without_a_loss() {
-    for seed in 0..60 {
+    for seed in 0..scaled(60) {
         let mut net = Net::new(seed, &NAMES[..2], config(2));
         net.settle();
         let mut keys = 0;

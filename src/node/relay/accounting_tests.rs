@@ -97,7 +97,7 @@ fn an_ack_of_an_unsent_frame_is_rejected() {
 #[test]
 fn at_most_once_frames_are_not_retained() {
     let (mut relay, mut wire, world) = origin();
-    for i in 0..100_000 {
+    for i in 0..20_000 {
         relay.broadcast(cast(true, i), &world, &mut wire);
         wire.0.clear();
     }

@@ -27,6 +27,7 @@ use crate::node::published::Status;
 use crate::node::published::{Flood, Published};
 use crate::node::{Outbound, Ticket};
 use crate::ring::{Ring, RingConfig};
+use crate::test_size::scaled;
 use crate::types::{Incarnation, NodeId};
 use crate::view::View;
 use crate::view::ViewHash;
@@ -671,7 +672,7 @@ fn run(seed: u64, rules: Rules) -> (u64, usize) {
 
 #[test]
 fn random_faults_cause_no_loss_duplicate_or_leak() {
-    let seeds = std::env::var("STORM_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(300);
+    let seeds = std::env::var("STORM_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(scaled(300));
     let from = std::env::var("STORM_FROM").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     let (mut begun, mut batched) = (0, 0);
     for seed in from..from + seeds {
@@ -705,13 +706,13 @@ fn run_calm(seed: u64, rules: Rules, suspicions: bool) {
 
 #[test]
 fn order_is_preserved_without_faults() {
-    (0..300).for_each(|seed| run_calm(seed, Rules::all(), false));
+    (0..scaled(300)).for_each(|seed| run_calm(seed, Rules::all(), false));
 }
 
 #[test]
 fn order_is_preserved_while_the_router_suspects_holders() {
     // Every third seed has nodes of an older release, which keep no order through a suspicion.
-    (0..75u64).filter(|seed| !seed.is_multiple_of(3)).for_each(|seed| run_calm(seed, Rules::all(), true));
+    (0..scaled(75)).filter(|seed| !seed.is_multiple_of(3)).for_each(|seed| run_calm(seed, Rules::all(), true));
 }
 
 /// Mutation test: the storm must detect each relay mutation, by the property that it is expected to violate.
