@@ -90,13 +90,19 @@ impl Io for MemoryIo {
 
     fn discover(&mut self, now: Time) {
         self.redial.retain(|node, at| {
-            // The network itself reconnects a partitioned pair when the partition heals.
-            if *at <= now && !self.network.connect(&self.end, node) {
-                self.backoffs.remove(node);
-                let is_cut = self.network.state.lock().is_cut(&self.end.peer.node, node);
-                self.end.driver.dial_failed(node, !is_cut);
+            if *at > now {
+                return true;
             }
-            *at > now
+            // The network itself reconnects a partitioned pair when the partition heals.
+            let is_running = self.network.connect(&self.end, node);
+            if !is_running {
+                self.backoffs.remove(node);
+            }
+            let is_refused = self.network.state.lock().refuses(&self.end.peer.node, node);
+            if is_refused || !is_running {
+                self.end.driver.dial_failed(node, is_refused);
+            }
+            false
         });
     }
 

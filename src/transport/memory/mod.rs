@@ -74,6 +74,8 @@ struct State {
     connections: BTreeMap<(NodeId, NodeId), Arc<Connection>>,
     /// The directions that are cut, as (sender, receiver).
     cuts: BTreeSet<(NodeId, NodeId)>,
+    /// Those of the cuts that refuse a dial instead of dropping it.
+    refusing: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl NetworkBuilder {
@@ -184,6 +186,27 @@ impl Network {
     /// timeout.
     pub fn cut_seen_by(&self, a: &str, b: &str) {
         self.0.cut(a, b, false);
+    }
+
+    /// Cuts two nodes apart like [`Network::cut`], and refuses their dials to each other until [`Network::heal`], as
+    /// a stopped proxy would. Each node sees what it would see if the other had crashed.
+    pub fn refuse(&self, a: &str, b: &str) {
+        let (Ok(a), Ok(b)) = (NodeId::new(a), NodeId::new(b)) else { return };
+        let mut state = self.0.state.lock();
+        state.disconnect(&a, &b, true);
+        for direction in [(a.clone(), b.clone()), (b, a)] {
+            state.cuts.insert(direction.clone());
+            state.refusing.insert(direction);
+        }
+    }
+
+    /// Splits the network: applies [`Network::refuse`] to each pair of a node of `side` and a node of `others`.
+    pub fn refuse_between(&self, side: &[&str], others: &[&str]) {
+        for a in side {
+            for b in others {
+                self.refuse(a, b);
+            }
+        }
     }
 
     /// Silently drops everything that `from` sends to `to`, and prevents a new connection between them, until
@@ -304,6 +327,12 @@ impl State {
         self.cuts.contains(&(a.clone(), b.clone())) || self.cuts.contains(&(b.clone(), a.clone()))
     }
 
+    /// Returns `true` if a dial is refused: by a fault, or because it reaches an address at which no node runs.
+    fn refuses(&self, from: &NodeId, to: &NodeId) -> bool {
+        self.refusing.contains(&(from.clone(), to.clone()))
+            || (!self.nodes.contains_key(to) && !self.is_cut(from, to))
+    }
+
     /// Connects two nodes, unless they are already connected or either direction is cut.
     fn connect(&mut self, a: &Arc<NodeState>, b: &Arc<NodeState>) {
         let key = pair(&a.peer.node, &b.peer.node);
@@ -387,6 +416,7 @@ impl Shared {
             state.cuts.iter().filter(|(from, to)| which(from, to)).cloned().collect();
         for cut in healed {
             state.cuts.remove(&cut);
+            state.refusing.remove(&cut);
             let (from, to) = &cut;
             if let Some(connection) = state.connections.get(&pair(from, to)) {
                 connection.blackholed[connection.side(from)].store(false, Ordering::SeqCst);
