@@ -13,6 +13,7 @@ mod nats;
 #[path = "../support/nats.rs"]
 mod nats_server;
 mod options;
+mod outages;
 mod own_transport;
 mod problems;
 #[cfg(feature = "tcp")]

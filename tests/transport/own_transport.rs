@@ -76,3 +76,33 @@ async fn a_process_pause_during_start_does_not_make_the_node_start_alone() {
     let b = starting.await.unwrap();
     assert_eq!(b.members().len(), 2);
 }
+
+// Catches: a backoff that passes the end of the grace.
+#[tokio::test(start_paused = true)]
+async fn an_outage_up_to_the_grace_loses_no_broadcast() {
+    let harness = ChannelHarness::default();
+    let start = async |node: &str| {
+        let endpoint = Endpoint::new(NodeId::new(node).unwrap(), LinkConfig::default());
+        let transport = Arc::new(ChannelTransport { endpoint, registry: harness.0.clone() });
+        harness.1.lock().insert(node.to_owned(), transport.clone());
+        Muster::builder("rooms").transport(transport).start().await.unwrap()
+    };
+    let nodes = [start("a").await, start("b").await];
+    // The name stays in the registry, so that it is dialled. Its listener refuses, or accepts and closes.
+    let b = NodeId::new("b").unwrap();
+    let listener = harness.0.lock()[&b].clone();
+    let (refusing, _) = mpsc::channel(1);
+    let (closing, mut accepted) = mpsc::channel::<Connection>(1);
+    tokio::spawn(async move { while accepted.recv().await.is_some() {} });
+    for proxy in [refusing, closing] {
+        let set_down = async |down| {
+            harness.0.lock().insert(b.clone(), if down { proxy.clone() } else { listener.clone() });
+            if down {
+                harness.blip("a", "b").await.unwrap();
+            }
+        };
+        for outage in crate::outages::up_to_the_grace() {
+            crate::outages::assert_loses_nothing(&nodes, outage, &set_down).await;
+        }
+    }
+}

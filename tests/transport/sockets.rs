@@ -1,5 +1,6 @@
 //! Transports from `TcpBuilder::build_with`, on an in-process network and a paused clock.
 
+mod proxied;
 #[cfg(unix)]
 mod relayed;
 #[cfg(unix)]

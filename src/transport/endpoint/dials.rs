@@ -44,12 +44,12 @@ impl Dials {
     }
 
     /// Ends an attempt and schedules the next. `seed` differs between nodes, so their retries do not
-    /// coincide.
-    pub(super) fn end(&mut self, node: &NodeId, now: Time, seed: u64) {
+    /// coincide. The backoff is cut to `max_wait`.
+    pub(super) fn end(&mut self, node: &NodeId, now: Time, seed: u64, max_wait: Duration) {
         let Some(dial) = self.names.get_mut(node) else { return };
         dial.in_progress = false;
         let random = xxh3_64_with_seed(node.as_bytes(), seed.wrapping_add(dial.backoff.failures().into()));
-        let wait = dial.backoff.fail_with_jitter(random);
+        let wait = dial.backoff.fail_with_jitter(random).min(max_wait);
         dial.not_before = dial.not_before.max(now + wait);
     }
 
@@ -81,7 +81,7 @@ mod tests {
         for _ in 0..12 {
             assert!(dials.begin(&node, now));
             assert!(!dials.begin(&node, now), "one attempt at a time");
-            dials.end(&node, now, 7);
+            dials.end(&node, now, 7, Duration::MAX);
             let began = now;
             while !dials.begin(&node, now) {
                 now += Duration::from_millis(1);
@@ -97,7 +97,7 @@ mod tests {
         }
         dials.linked(&node);
         assert!(dials.begin(&node, now));
-        dials.end(&node, now, 7);
+        dials.end(&node, now, 7, Duration::MAX);
         assert!(dials.begin(&node, now), "the first retry after a link is immediate");
     }
 
@@ -109,12 +109,12 @@ mod tests {
         assert!(dials.names.is_empty(), "a name that was never dialled is not tracked");
         assert!(dials.begin(&name(0), Time::ZERO));
         dials.refused(&name(0), Time::ZERO);
-        dials.end(&name(0), Time::ZERO, 7);
+        dials.end(&name(0), Time::ZERO, 7, Duration::MAX);
         assert!(!dials.begin(&name(0), REFUSAL_BACKOFF / 2));
         assert!(dials.begin(&name(0), REFUSAL_BACKOFF));
         for number in 1..MAX_NAMES * 2 {
             assert!(dials.begin(&name(number), REFUSAL_BACKOFF));
-            dials.end(&name(number), REFUSAL_BACKOFF, 7);
+            dials.end(&name(number), REFUSAL_BACKOFF, 7, Duration::MAX);
         }
         assert!(dials.names.len() <= MAX_NAMES);
         assert!(!dials.begin(&name(0), REFUSAL_BACKOFF), "an attempt in progress survives eviction");

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -20,6 +21,8 @@ pub(super) struct Shared {
     /// The number of connections dropped because of `max_connections`.
     pub(super) turned_away: AtomicU64,
     pub(super) dials: Mutex<Dials>,
+    /// The longest backoff for a node whose session can still resume.
+    pub(super) resume_interval: Duration,
     /// The nodes whose dial attempt has ended since the last pass of the driver's task.
     pub(super) attempted: Mutex<Vec<NodeId>>,
     pub(super) runtime: Handle,
@@ -35,12 +38,13 @@ impl AsRef<LinkDriver> for Shared {
 
 impl Shared {
     /// Must be called within a Tokio runtime.
-    pub(super) fn new(driver: LinkDriver, max_connections: usize) -> Self {
+    pub(super) fn new(driver: LinkDriver, max_connections: usize, resume_interval: Duration) -> Self {
         Self {
             driver,
             max_connections,
             turned_away: AtomicU64::new(0),
             dials: Mutex::default(),
+            resume_interval,
             attempted: Mutex::default(),
             runtime: Handle::current(),
             tasks: Mutex::new(Some(JoinSet::new())),

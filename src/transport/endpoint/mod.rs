@@ -26,6 +26,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -120,7 +121,9 @@ impl Endpoint {
             // Both ends may dial, and two connections from one unsettled incarnation would look like two
             // processes with the same name.
             driver.links(Links::settle);
-            Ok((Arc::new(Shared::new(driver, self.max_connections)), alive))
+            let resume_interval = self.config.resume_interval();
+            driver.links(|links| links.allow_last_dial(resume_interval));
+            Ok((Arc::new(Shared::new(driver, self.max_connections, resume_interval)), alive))
         })?;
         let guard = StartGuard::new(|| shared.driver.stop(Stop::Abort));
         let tasks = Tasks(shared.clone());
@@ -248,6 +251,9 @@ impl Running {
     /// Returns `None` for the local node, while `node` has a connection or an attempt in progress, and during
     /// a backoff. The first retry is immediate. Later ones wait from 10 ms, doubling up to 1 s, with jitter.
     /// After a refusal the wait is 2 s.
+    ///
+    /// While a session with `node` can still resume, the backoff is at most 100 ms. Call this at least every
+    /// 50 ms, so that an outage as long as [`LinkConfig::reconnect_grace`] loses no frame.
     pub fn attempt(&self, node: &NodeId) -> Option<Attempt> {
         let driver = &self.0.driver;
         let due = node != driver.node()
@@ -316,9 +322,11 @@ impl Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        let Shared { driver, dials, attempted, .. } = &*self.shared;
+        let Shared { driver, dials, resume_interval, attempted, .. } = &*self.shared;
         let (now, seed) = (driver.now(), driver.me().incarnation.get());
-        dials.lock().end(&self.node, now, seed);
+        let is_resuming = driver.links(|links| links.is_resuming(&self.node));
+        let max_wait = if is_resuming { *resume_interval } else { Duration::MAX };
+        dials.lock().end(&self.node, now, seed, max_wait);
         if driver.is_starting() {
             attempted.lock().push(self.node.clone());
             driver.waker().notify_one();

@@ -32,6 +32,11 @@ pub struct LinkConfig {
     #[serde(with = "input::duration")]
     pub ping_timeout: Duration,
     /// How long a session survives without a connection. A shorter outage loses no frames. Default: 2 s.
+    ///
+    /// Meanwhile the peer is redialled every 100 ms, or every twentieth of this time if that is shorter. The
+    /// session is kept for two such intervals more, so that the first dial after the outage can complete. A
+    /// crashed peer is therefore down after 2.2 s. The NATS transport adds 350 ms instead, and the memory
+    /// network nothing.
     #[serde(with = "input::duration")]
     pub reconnect_grace: Duration,
     /// How long outstanding frames may go without acknowledgement progress before the peer is reported down,
@@ -84,6 +89,11 @@ impl Default for LinkConfig {
 }
 
 impl LinkConfig {
+    /// Returns the longest wait between the dials of a peer whose session has no connection.
+    pub(crate) fn resume_interval(&self) -> Duration {
+        (self.reconnect_grace / 20).clamp(Duration::from_millis(1), Duration::from_millis(100))
+    }
+
     /// Clamps all durations. A zero timer would fire in an endless loop, and a huge one would overflow.
     pub(super) fn bounded(mut self) -> Self {
         let waits = [

@@ -175,6 +175,8 @@ pub struct Links {
     terms: Terms,
     config: LinkConfig,
     ack_delay: AckDelay,
+    /// How long a session without a connection outlasts `reconnect_grace`.
+    redial_margin: Duration,
     rules: LinkRules,
     now: Time,
     raws: BTreeMap<RawId, RawConnection>,
@@ -214,6 +216,7 @@ impl Links {
             terms,
             config: config.bounded(),
             ack_delay: AckDelay::default(),
+            redial_margin: Duration::ZERO,
             rules: LinkRules::all(),
             now: Time::ZERO,
             raws: BTreeMap::new(),
@@ -239,6 +242,13 @@ impl Links {
     #[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]
     pub(crate) fn delay_acks(&mut self) {
         self.ack_delay = AckDelay::within(&self.config);
+    }
+
+    /// Keeps sessions past `reconnect_grace` for one more dial and its handshake, on a network that notices the end
+    /// of an outage only by dialling every `interval`. Otherwise an outage just below the grace would end them.
+    pub(crate) fn allow_last_dial(&mut self, interval: Duration) {
+        let handshake = self.config.resume_interval();
+        self.redial_margin = interval.min(self.config.reconnect_grace) + handshake;
     }
 
     /// Installs a mutation, for mutation testing.
@@ -281,6 +291,11 @@ impl Links {
     /// Returns the connection that currently carries the session with `node`, if any.
     pub fn connection(&self, node: &NodeId) -> Option<RawId> {
         self.sessions.get(node)?.raw
+    }
+
+    /// Returns `true` if the session with `node` has lost its connection and can still resume.
+    pub(crate) fn is_resuming(&self, node: &NodeId) -> bool {
+        self.sessions.get(node).is_some_and(|session| session.raw.is_none())
     }
 
     /// Returns all connections on which `node` has identified itself.

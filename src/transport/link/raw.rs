@@ -149,7 +149,7 @@ impl Links {
 
     /// Detaches the connection from its name and from its session, which becomes suspect.
     pub(super) fn release(&mut self, raw: RawId) {
-        let now = self.now;
+        let resume_by = self.now + self.config.reconnect_grace + self.redial_margin;
         let Some(peer) = self.peer_of(raw) else { return };
         if self.current.get(&peer.node) == Some(&raw) {
             self.current.remove(&peer.node);
@@ -164,7 +164,7 @@ impl Links {
         else {
             return;
         };
-        session.detach(now);
+        session.detach(resume_by);
         if !std::mem::replace(&mut session.suspect, true) {
             self.effects.push_back(Effect::Suspect(session.peer.clone()));
         }

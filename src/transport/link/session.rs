@@ -75,8 +75,8 @@ pub(crate) struct Session {
     ping_at: Option<Time>,
     /// When the latest ping was sent, answered or not.
     last_ping_at: Time,
-    /// When the connection was lost, while the session has none.
-    detached_at: Option<Time>,
+    /// While the session has no connection, the time by which it must resume.
+    resume_by: Option<Time>,
 }
 
 /// The state of a report of the session's frames, during which its connection can be written.
@@ -134,7 +134,7 @@ impl Session {
             unacked_since: now,
             ping_at: None,
             last_ping_at: now,
-            detached_at: None,
+            resume_by: None,
         }
     }
 
@@ -304,10 +304,10 @@ impl Session {
         Ok(progress)
     }
 
-    /// Records the loss of the connection, which starts `reconnect_grace`.
-    pub(crate) fn detach(&mut self, now: Time) {
+    /// Records the loss of the connection, after which the session ends at `resume_by`.
+    pub(crate) fn detach(&mut self, resume_by: Time) {
         self.raw = None;
-        self.detached_at = Some(now);
+        self.resume_by = Some(resume_by);
         self.ping_at = None;
     }
 
@@ -330,7 +330,7 @@ impl Session {
         }
         self.raw = Some(raw);
         self.confirmed = true;
-        self.detached_at = None;
+        self.resume_by = None;
         self.ping_at = None;
         self.last_received_at = now;
         self.progress_at = now;
@@ -392,8 +392,8 @@ impl Session {
 
     /// Returns when [`Session::due`] must be called next, if at all.
     pub(crate) fn deadline(&self, config: &LinkConfig) -> Option<Time> {
-        if let Some(at) = self.detached_at {
-            return earliest(Some(at + config.reconnect_grace), self.total_stall_deadline(config));
+        if let Some(at) = self.resume_by {
+            return earliest(Some(at), self.total_stall_deadline(config));
         }
         let silence = self.silent_since(config).map(|at| at + config.ping_timeout);
         let liveness =
@@ -404,8 +404,8 @@ impl Session {
     /// Returns the most severe action that is due at `now`.
     pub(crate) fn due(&self, config: &LinkConfig, now: Time) -> Due {
         let reached = |at: Option<Time>| at.is_some_and(|at| now >= at);
-        if let Some(at) = self.detached_at {
-            return if now >= at + config.reconnect_grace {
+        if let Some(at) = self.resume_by {
+            return if now >= at {
                 Due::Down(DownReason::NoConnection)
             } else if reached(self.total_stall_deadline(config)) {
                 Due::Down(DownReason::Stalled)

@@ -85,6 +85,9 @@ use builder::Settings;
 use greeting::ServerChoice;
 use stats::Signals;
 
+/// The client's longest wait between its attempts to reconnect.
+const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(250);
+
 /// The transport of one node over NATS. Clones refer to the same transport. See the [module
 /// documentation](self) for an example.
 ///
@@ -151,7 +154,7 @@ impl NatsTransport {
             .reconnect_to_server_callback(move |pool, _| choice.clone().choose(pool))
             .reconnect_delay_callback(|attempts| {
                 let failures = u32::try_from(attempts.saturating_sub(1)).unwrap_or(u32::MAX);
-                exponential(Duration::from_millis(8), Duration::from_millis(250), failures)
+                exponential(Duration::from_millis(8), MAX_RECONNECT_DELAY, failures)
             })
     }
 
@@ -210,6 +213,7 @@ impl Transport for NatsTransport {
             let me = Peer::new(settings.node.clone(), next_incarnation(None, last));
             let (driver, alive) = LinkDriver::new(me, inbound, settings.link.clone());
             driver.links(crate::transport::link::Links::delay_acks);
+            driver.links(|links| links.allow_last_dial(MAX_RECONNECT_DELAY));
             let (wake, on_event) = (driver.waker().clone(), settings.on_event.clone());
             let signals = Arc::new(Signals { wake, on_event, ..Signals::default() });
             Ok((Arc::new(Shared { driver, signals }), alive))

@@ -134,9 +134,11 @@ impl TcpIo {
         }
     }
 
-    /// Tells discovery whether `node` is linked now.
+    /// Tells discovery whether `node` is linked now, and whether its session waits for a connection.
     fn check(&mut self, node: &NodeId) {
         let now = self.mesh.driver.now();
+        let is_resuming = self.mesh.driver.links(|links| links.is_resuming(node));
+        self.book.handle_resuming(node, is_resuming, now);
         if let Some(live) = self.mesh.connection(node) {
             self.relink_by = None;
             self.book.handle_linked(node, live.advertise.clone(), now);

@@ -152,6 +152,7 @@ impl TcpTransport {
             let me = Peer::new(settings.node.clone(), next_incarnation(settings.incarnation, last));
             let (driver, alive) = LinkDriver::new(me, inbound, settings.link.clone());
             driver.links(crate::transport::link::Links::delay_acks);
+            driver.links(|links| links.allow_last_dial(settings.link.resume_interval()));
             Ok((Arc::new(Mesh::new(driver, settings.clone(), self.counters.clone())), alive))
         })
     }
@@ -294,6 +295,7 @@ fn launch(mesh: &Arc<Mesh>, alive: TaskGuard, listener: Listener, advertise: Add
         seeds: settings.seeds.clone(),
         dns: settings.dns.clone(),
         options: settings.discovery.clone(),
+        resume_interval: settings.link.resume_interval(),
         gossip: settings.gossip.clone(),
     };
     let mut book = AddressBook::new(config, random()?);

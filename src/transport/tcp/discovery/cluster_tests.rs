@@ -287,3 +287,47 @@ fn a_seed_by_name_is_resolved_until_it_is_linked_and_again_when_it_is_lost() {
         world.until(secs(15), "a mesh", mesh);
     }
 }
+
+fn dials(world: &World) -> u64 {
+    world.machines.iter().flat_map(|machine| machine.dialled.values()).sum()
+}
+
+// Catches: a backoff that passes the end of the grace, or that a young link inherits from its start.
+#[test]
+fn an_outage_up_to_the_grace_ends_no_session() {
+    for seed in SEEDS {
+        let mut world = World::new(seed, 3, one_seed);
+        world.start(1);
+        world.start(2);
+        world.run(secs(60));
+        world.start(0);
+        world.until(secs(6), "a mesh", mesh);
+        for millis in (0..=2000).rev().step_by(50) {
+            let outage = Duration::from_millis(millis);
+            world.restart_proxy(outage);
+            world.run(outage + Duration::from_millis(110));
+            assert!(mesh(&world), "after an outage of {outage:?}");
+            // links that are younger and older than `redial_cap`
+            world.run(secs(if millis % 100 == 0 { 6 } else { 0 }));
+        }
+        assert!(world.machines.iter().all(|machine| machine.ended_sessions == 0));
+    }
+}
+
+#[test]
+fn the_backoff_begins_when_the_session_has_ended() {
+    for seed in SEEDS {
+        let mut world = World::new(seed, 2, one_seed);
+        world.start_all();
+        world.run(secs(10));
+        world.restart_proxy(Duration::from_millis(2500));
+        world.run(secs(1));
+        world.until(secs(2), "a mesh soon after a longer outage", mesh);
+        world.run(secs(10));
+        let before = dials(&world);
+        world.kill(1, false);
+        world.run(secs(60));
+        let count = dials(&world) - before;
+        assert!((30..70).contains(&count), "{count} dials in the minute after a crash");
+    }
+}

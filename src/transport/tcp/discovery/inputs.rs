@@ -58,8 +58,12 @@ impl AddressBook {
         let address = address.into().canonical();
         let max_delay = self.max_delay();
         let mut back_off = |entry: &mut Entry| {
-            entry.failures = entry.failures.saturating_add(1);
+            // counting the many dials of a resuming session would begin the backoff at its cap
+            if !entry.node.as_ref().is_some_and(|node| self.resuming.contains(node)) {
+                entry.failures = entry.failures.saturating_add(1);
+            }
             entry.due = self.now + self.options.delay(entry.failures, &mut self.random).min(max_delay);
+            entry.resume_due = self.now + self.random.jitter(self.resume_interval);
         };
         let Some(entry) = self.entries.get_mut(&address).filter(|entry| entry.dialling) else { return };
         entry.dialling = false;
@@ -130,6 +134,16 @@ impl AddressBook {
         }
     }
 
+    /// Records whether the session with `node` has lost its connection and can still resume.
+    pub(crate) fn handle_resuming(&mut self, node: &NodeId, is_resuming: bool, now: Time) {
+        self.tick(now);
+        let changed =
+            if is_resuming { self.resuming.insert(node.clone()) } else { self.resuming.remove(node) };
+        if changed {
+            self.plan();
+        }
+    }
+
     /// Handles the loss of the last connection to `node`.
     pub(crate) fn handle_unlinked(&mut self, node: &NodeId, now: Time) {
         self.tick(now);
@@ -148,10 +162,12 @@ impl AddressBook {
             if lasted {
                 entry.failures = 0;
                 entry.due = self.now + self.random.up_to(self.options.redial_base);
+                entry.resume_due = entry.due.min(self.now + self.resume_interval);
             } else {
                 // back off after a short-lived link, to avoid a tight reconnect loop
                 entry.failures = entry.failures.max(1);
                 entry.due = entry.due.max(self.now + self.options.delay(entry.failures, &mut self.random));
+                entry.resume_due = self.now + self.random.jitter(self.resume_interval);
             }
         }
         if lasted && self.is_alone() {

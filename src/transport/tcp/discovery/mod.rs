@@ -23,6 +23,9 @@
 //!      │ └──── failed: back off, up to redial_cap ────────┘   └──────────▶ own                    │
 //!      └──────────────── link lost: redial soon if it was long-lived, else back off ──────────────┘
 //! ```
+//! The backoff applies only to a node without a session. While a session can still resume, its node is dialled at
+//! a fixed short interval, because a growing wait would pass the end of `reconnect_grace`.
+//!
 //! An *own* address is retried only while no peer is linked, once a minute, because it may be a load balancer
 //! that happened to pick this node. The advertised address is never dialled.
 //!
@@ -94,6 +97,8 @@ pub(crate) struct Config {
     /// Names that resolve to all nodes, each with its lookup interval.
     pub(crate) dns: Vec<(Endpoint, Duration)>,
     pub(crate) options: DiscoveryOptions,
+    /// The longest wait between the dials of a node whose session can still resume.
+    pub(crate) resume_interval: Duration,
     /// `None` disables gossip, which needs IP addresses.
     pub(crate) gossip: Option<GossipOptions>,
 }
@@ -103,7 +108,8 @@ impl Config {
     /// Creates a configuration without seeds, DNS names or gossip.
     pub(crate) fn new(me: Peer, advertise: impl Into<Address>) -> Self {
         let (advertise, options) = (advertise.into(), DiscoveryOptions::default());
-        Self { me, advertise, seeds: Vec::new(), dns: Vec::new(), options, gossip: None }
+        let resume_interval = crate::transport::link::LinkConfig::default().resume_interval();
+        Self { me, advertise, seeds: Vec::new(), dns: Vec::new(), options, resume_interval, gossip: None }
     }
 }
 
@@ -192,6 +198,8 @@ struct Entry {
     own: bool,
     dialling: bool,
     due: Time,
+    /// Takes the place of `due` while the node's session can still resume.
+    resume_due: Time,
     failures: u32,
     tried: bool,
     /// The time at which the address lost its last source.
@@ -219,6 +227,7 @@ pub(crate) struct AddressBook {
     me: Peer,
     advertise: Address,
     options: DiscoveryOptions,
+    resume_interval: Duration,
     random: Random,
     now: Time,
     /// The timeout of initial discovery; `None` until the first `handle_timeout`.
@@ -231,6 +240,8 @@ pub(crate) struct AddressBook {
     sources: Vec<Source>,
     entries: BTreeMap<Address, Entry>,
     nodes: BTreeMap<NodeId, Node>,
+    /// The nodes whose session has lost its connection and can still resume.
+    resuming: BTreeSet<NodeId>,
     /// Link changes since the last notice: the new address of a linked node, or `None` to withdraw the node.
     changes: BTreeMap<NodeId, Option<Address>>,
     notice_due: Option<Time>,
@@ -248,7 +259,7 @@ impl AddressBook {
     /// Creates the state machine; `seed` seeds its jitter. The first [`AddressBook::handle_timeout`]
     /// starts it.
     pub(crate) fn new(config: Config, seed: u64) -> Self {
-        let Config { me, advertise, seeds, dns, options, gossip } = config;
+        let Config { me, advertise, seeds, dns, options, resume_interval, gossip } = config;
         let advertise = advertise.canonical();
         let mut random = Random::new(seed);
         let gossip = gossip
@@ -258,6 +269,7 @@ impl AddressBook {
             me,
             advertise,
             options,
+            resume_interval,
             random,
             now: Time::ZERO,
             settle_timer: None,
@@ -267,6 +279,7 @@ impl AddressBook {
             sources: Vec::new(),
             entries: BTreeMap::new(),
             nodes: BTreeMap::new(),
+            resuming: BTreeSet::new(),
             changes: BTreeMap::new(),
             notice_due: None,
             gossip,

@@ -19,7 +19,8 @@ pub struct DiscoveryOptions {
     /// The delay before the first redial of a failed address. Must not be zero. Default: 50 ms.
     ///
     /// The delay doubles with each failure, up to `redial_cap`. Each delay is shortened by a random amount of
-    /// up to half, so that nodes do not dial in step.
+    /// up to half, so that nodes do not dial in step. The backoff begins when a peer's session has ended; see
+    /// [`LinkConfig::reconnect_grace`](crate::transport::link::LinkConfig::reconnect_grace) for the dials before that.
     #[serde(with = "input::duration")]
     pub redial_base: Duration,
     /// The maximum delay between dials of one address. At least `redial_base`. Default: 5 s.
@@ -89,8 +90,7 @@ impl DiscoveryOptions {
 
     /// Returns the backoff after `failures` consecutive failures: exponential and capped, with equal jitter.
     pub(super) fn delay(&self, failures: u32, random: &mut Random) -> Duration {
-        let delay = exponential(self.redial_base, self.redial_cap, failures.max(1));
-        delay / 2 + random.up_to(delay / 2)
+        random.jitter(exponential(self.redial_base, self.redial_cap, failures.max(1)))
     }
 }
 

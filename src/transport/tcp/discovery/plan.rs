@@ -21,7 +21,8 @@ impl AddressBook {
             self.stats.overflow += 1;
             return false;
         }
-        self.entries.insert(address.clone(), Entry { due: due.unwrap_or(self.now), ..Entry::default() });
+        let due = due.unwrap_or(self.now);
+        self.entries.insert(address.clone(), Entry { due, resume_due: due, ..Entry::default() });
         true
     }
 
@@ -136,10 +137,12 @@ impl AddressBook {
             if entry.dialling || held || (entry.own && !alone) {
                 continue;
             }
-            if entry.due <= self.now {
-                due.push((entry.due, address.clone()));
+            let is_resuming = entry.node.as_ref().is_some_and(|node| self.resuming.contains(node));
+            let at = if is_resuming { entry.resume_due } else { entry.due };
+            if at <= self.now {
+                due.push((at, address.clone()));
             } else {
-                next = earliest(next, Some(entry.due));
+                next = earliest(next, Some(at));
             }
         }
         due.sort_unstable();

@@ -18,6 +18,11 @@ impl Random {
         self.0.next_u64()
     }
 
+    /// Returns `wait`, less a random amount of up to half.
+    pub(super) fn jitter(&mut self, wait: Duration) -> Duration {
+        wait / 2 + self.up_to(wait / 2)
+    }
+
     /// Returns a uniformly distributed duration below `bound`, or zero if `bound` is zero.
     pub(super) fn up_to(&mut self, bound: Duration) -> Duration {
         let nanos = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX);

@@ -15,6 +15,8 @@ use crate::types::{Incarnation, NodeId, Peer};
 
 /// Time until a link to a silent node goes down.
 pub(super) const LINK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time until a session without a connection ends: the default `reconnect_grace`, and one dial interval.
+const SESSION_TIMEOUT: Duration = Duration::from_millis(2110);
 /// Time until a dial across a cut fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -39,6 +41,8 @@ enum SimEvent {
     Resolved(String),
     /// The link with this number, to this machine, went down.
     Unlinked(u64, usize),
+    /// The session with this machine ends, unless it has resumed since the link with this number went down.
+    SessionTimeout(u64, usize),
     Message(u64, usize, Bytes),
 }
 
@@ -53,6 +57,9 @@ pub(super) struct Machine {
     incarnation: u64,
     config: Config,
     wake: Option<Time>,
+    /// The machines whose session can still resume, each with the number of its last link.
+    resuming: BTreeMap<usize, u64>,
+    pub(super) ended_sessions: u64,
     pub(super) settled: Option<Time>,
     pub(super) dialled: BTreeMap<SocketAddr, u64>,
     pub(super) sent: u64,
@@ -72,6 +79,8 @@ pub(super) struct World {
     cuts: BTreeSet<(usize, usize)>,
     pub(super) dns: BTreeMap<String, Vec<SocketAddr>>,
     pub(super) loss_of_links: bool,
+    /// Every dial fails until this time.
+    outage_until: Time,
 }
 
 impl Drop for World {
@@ -103,6 +112,8 @@ impl World {
                 incarnation: 0,
                 config,
                 wake: None,
+                resuming: BTreeMap::new(),
+                ended_sessions: 0,
                 settled: None,
                 dialled: BTreeMap::new(),
                 sent: 0,
@@ -120,6 +131,7 @@ impl World {
             cuts: BTreeSet::new(),
             dns: BTreeMap::new(),
             loss_of_links: true,
+            outage_until: Time::ZERO,
         }
     }
 
@@ -129,6 +141,7 @@ impl World {
         machine.incarnation += 1;
         machine.settled = None;
         machine.wake = None;
+        machine.resuming.clear();
         let mut config = machine.config.clone();
         config.me.incarnation = Incarnation::new(machine.incarnation).unwrap();
         machine.book = Some(AddressBook::new(config, seed));
@@ -173,6 +186,14 @@ impl World {
     pub(super) fn cut_both(&mut self, a: usize, b: usize) {
         self.cut(a, b);
         self.cut(b, a);
+    }
+
+    /// Restarts a proxy that carries all links: they break now, and dials fail for `outage`.
+    pub(super) fn restart_proxy(&mut self, outage: Duration) {
+        self.outage_until = self.now + outage;
+        for (a, b) in self.links.keys().copied().collect::<Vec<_>>() {
+            self.break_link(a, b, Duration::ZERO);
+        }
     }
 
     pub(super) fn heal(&mut self) {
@@ -271,7 +292,19 @@ impl World {
                     }
                     None => {}
                 }
+                // a link that a cut has silenced ends together with its session
+                if !self.cuts.contains(&(i, other)) && !self.cuts.contains(&(other, i)) {
+                    self.machines[i].resuming.insert(other, number);
+                    self.push(SESSION_TIMEOUT, i, SimEvent::SessionTimeout(number, other));
+                    self.input(i, |book, now| book.handle_resuming(&name(other), true, now));
+                }
                 self.input(i, |book, now| book.handle_unlinked(&name(other), now));
+            }
+            SimEvent::SessionTimeout(number, other) => {
+                if self.machines[i].resuming.get(&other) == Some(&number) {
+                    self.machines[i].ended_sessions += 1;
+                    self.stop_resuming(i, other);
+                }
             }
             SimEvent::Message(number, from, message) => {
                 if self.links.get(&pair(i, from)) == Some(&number) && !self.cuts.contains(&(from, i)) {
@@ -281,9 +314,15 @@ impl World {
         }
     }
 
+    fn stop_resuming(&mut self, i: usize, other: usize) {
+        if self.machines[i].resuming.remove(&other).is_some() {
+            self.input(i, |book, now| book.handle_resuming(&name(other), false, now));
+        }
+    }
+
     fn dialled(&mut self, i: usize, at: SocketAddr) {
         let there = self.machines.iter().position(|m| m.at == at && m.book.is_some());
-        let Some(j) = there else {
+        let Some(j) = there.filter(|_| self.now >= self.outage_until) else {
             return self.input(i, |book, now| book.handle_dialled(at, Outcome::Failed, now));
         };
         if i != j && (self.cuts.contains(&(i, j)) || self.cuts.contains(&(j, i))) {
@@ -300,6 +339,8 @@ impl World {
         for (end, peer, advertised) in ends {
             self.input(end, |book, now| book.handle_linked(&peer, advertised, now));
         }
+        self.stop_resuming(i, j);
+        self.stop_resuming(j, i);
     }
 
     pub(super) fn input(&mut self, i: usize, apply: impl FnOnce(&mut AddressBook, Time)) {
