@@ -28,7 +28,10 @@
 //! * A member whose join completed without the peer is the exception: a peer that has noticed nothing neither sends
 //!   it a broadcast nor records one. Such a member is told when the peer returns.
 //! * All members are told of a peer that stays away, and again when it is presumed dead, because it may have gone on
-//!   broadcasting. They are told only once if its death is certain.
+//!   broadcasting.
+//! * A refused dial proves nothing, because a stopped proxy refuses for a peer that runs. It counts only once the
+//!   majority has agreed on a view without the peer, within [`GRACE`]. The peer is then presumed dead at once, and the
+//!   members are told only then. A node that is being cut off reaches no such agreement, so it treats the peer as silent.
 //! * All records together stay within [`Limits::total_bytes`], plus the unconfirmed groups of one peer and
 //!   one shared record.
 //!
@@ -83,6 +86,14 @@ pub(crate) struct Now {
     pub(crate) generation: u64,
 }
 
+/// The support for this node's view.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Support {
+    /// True if all nodes in the view agree on it.
+    pub(crate) is_agreed: bool,
+    pub(crate) is_majority: bool,
+}
+
 /// A gap that the driver must pass to local members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Notice {
@@ -108,8 +119,8 @@ pub(crate) struct Outgoing {
 enum Farewell {
     #[default]
     None,
-    /// Its transport has found that the process has ended.
-    Died,
+    /// Its connection has closed, and its address refuses new ones.
+    Refused,
     /// Only its transport has said goodbye.
     Goodbye,
     LastReport,
@@ -144,6 +155,8 @@ struct Absent {
     /// The start of the grace period, which an earlier absence may have begun.
     grace_from: Time,
     stage: Stage,
+    /// True if its address refused a dial when the session ended.
+    refused: bool,
     /// When this node was first `Ready` without the peer.
     agreed_at: Option<Time>,
     /// True if there are signs that the peer has outlived its session here.
@@ -157,7 +170,7 @@ enum Stage {
     Expected,
     Lost,
     PresumedDead,
-    /// It has certainly ended, so it has not broadcast since they were told.
+    /// The majority takes its refusal for its death. They were told then, and are not told again.
     Dead,
 }
 
@@ -170,7 +183,7 @@ pub(crate) struct Gaps {
     connected: BTreeMap<Peer, Connected>,
     absent: BTreeMap<Peer, Absent>,
     /// While this node is outside the majority, the peers that may form it. Otherwise those that its peers still reach.
-    majority: Vec<Peer>,
+    may_run: Vec<Peer>,
     has_broadcast: bool,
     /// The broadcasts since the set of absent peers last changed, so that one update serves all their records.
     shared: Record,
@@ -192,7 +205,7 @@ impl Gaps {
     /// Returns false while [`Gaps::handle_broadcast`] would have no effect.
     pub(crate) fn needs_broadcasts(&self) -> bool {
         !self.has_broadcast
-            || !self.majority.is_empty()
+            || !self.may_run.is_empty()
             || self.absent.values().any(|absent| absent.recording || absent.stage < Stage::PresumedDead)
     }
 
@@ -204,7 +217,12 @@ impl Gaps {
 
     /// Returns the peers that this node must not presume dead, however long they stay away.
     fn beyond_split(&self) -> impl Iterator<Item = &Peer> {
-        self.majority.iter().filter(|peer| !self.is_dead(peer) && !self.connected.contains_key(*peer))
+        self.may_run.iter().filter(|peer| !self.has_returned(peer))
+    }
+
+    /// Returns true if `peer` or a later incarnation of it is connected.
+    fn has_returned(&self, peer: &Peer) -> bool {
+        self.connected.keys().any(|other| other.node == peer.node && other.incarnation >= peer.incarnation)
     }
 
     /// Returns those of them that a member must be told of when it joins, because the others have been.
@@ -214,17 +232,21 @@ impl Gaps {
         self.beyond_split().filter(is_told).collect()
     }
 
-    /// Returns true if the session with `peer` has ended without a last report or a goodbye.
+    /// Returns true if the session with `peer` has ended without a last report or a goodbye, and the majority has not
+    /// taken it for dead.
     pub(crate) fn has_vanished(&self, peer: &Peer) -> bool {
-        self.absent.contains_key(peer)
+        self.absent.get(peer).is_some_and(|absent| absent.stage != Stage::Dead)
     }
 
     pub(crate) fn dead_peers(&self) -> Vec<Peer> {
         self.absent.keys().filter(|peer| self.is_dead(peer)).cloned().collect()
     }
 
+    /// Returns true if the majority has taken the refusal of `peer` for its death, unless this node has left the
+    /// majority since and waits for the peer again.
     pub(crate) fn is_dead(&self, peer: &Peer) -> bool {
         self.absent.get(peer).is_some_and(|absent| absent.stage == Stage::Dead)
+            && !self.may_run.contains(peer)
     }
 
     /// Returns false for a connected peer of an older release.
@@ -315,7 +337,7 @@ impl Gaps {
 
     /// Handles the peers that are absent while this node is outside the majority, or that its peers still reach.
     pub(crate) fn handle_minority(&mut self, absent: Vec<Peer>) {
-        self.majority = absent;
+        self.may_run = absent;
     }
 
     /// Notes a control or bulk frame from `peer`. Call it before the node handles the frame: a member that
@@ -342,10 +364,10 @@ impl Gaps {
         }
     }
 
-    /// Handles the transport's report that the process of `peer` has ended, which precedes the end of its session.
-    pub(crate) fn handle_died(&mut self, peer: &Peer) {
+    /// Handles the transport's report that the address of `peer` refuses dials, which precedes the end of its session.
+    pub(crate) fn handle_refused(&mut self, peer: &Peer) {
         if let Some(connected) = self.connected.get_mut(peer) {
-            connected.farewell = connected.farewell.max(Farewell::Died);
+            connected.farewell = connected.farewell.max(Farewell::Refused);
         }
     }
 
@@ -369,12 +391,9 @@ impl Gaps {
         // An older release sends no last report, so its goodbye has to do.
         let orderly =
             farewell == Farewell::LastReport || (farewell, reports) == (Farewell::Goodbye, Some(false));
-        let may_return = farewell <= Farewell::Died && (heard_at.is_some() || returned.is_some());
+        let may_return = farewell <= Farewell::Refused && (heard_at.is_some() || returned.is_some());
         // An older release returns without a record.
-        let expected = may_return
-            && farewell == Farewell::None
-            && reports != Some(false)
-            && !self.rules.breaks(Mutation::NoGracePeriod);
+        let expected = may_return && reports != Some(false) && !self.rules.breaks(Mutation::NoGracePeriod);
         if !orderly && !expected {
             self.tell_lost(peer, now);
         }
@@ -394,12 +413,8 @@ impl Gaps {
             grace_from: returned
                 .filter(|(_, at)| now.time < *at + REPORT_TIME)
                 .map_or(now.time, |(from, _)| from),
-            // The record is kept for a dead peer too, in case a firewall has refused the connection.
-            stage: match farewell == Farewell::Died && !self.rules.breaks(Mutation::DeathToldTwice) {
-                true => Stage::Dead,
-                false if expected => Stage::Expected,
-                false => Stage::Lost,
-            },
+            stage: if expected { Stage::Expected } else { Stage::Lost },
+            refused: farewell == Farewell::Refused,
             agreed_at: None,
             outlived: false,
         };

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::Driver;
-use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report};
+use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report, Support};
 use crate::delivery::{Gap, GapCause};
 use crate::majority::Fate;
 use crate::node::message::Cast;
@@ -18,7 +18,7 @@ use crate::node::{Settings, Status};
 use crate::sync::Mutex;
 use crate::transport::Lane;
 use crate::types::{Group, Peer};
-use crate::view::Standing;
+use crate::view::{Standing, View};
 use crate::wire::calls::Service;
 
 /// How long a shutdown waits for its open broadcasts, and then for the confirmations of its last reports.
@@ -60,7 +60,7 @@ impl GapTracker {
         if self.needs_broadcasts() { self.core.lock().absent_peers() } else { Vec::new() }
     }
 
-    /// Returns true if the process of an absent peer has certainly ended.
+    /// See [`Gaps::is_dead`].
     #[cfg(feature = "cache")]
     pub(super) fn is_dead(&self, peer: &Peer) -> bool {
         self.core.lock().is_dead(peer)
@@ -95,7 +95,25 @@ impl Driver {
             self.gaps.needs_frames.store(core.needs_frames(), Ordering::Release);
             (std::iter::from_fn(|| core.poll_notice()).collect::<Vec<_>>(), core.poll_reports())
         };
-        reports.into_iter().for_each(|outgoing| self.send_report(outgoing));
+        for outgoing in reports {
+            self.send_report(outgoing);
+        }
+        self.raise_notices(notices);
+    }
+
+    /// See [`Gaps::handle_view`]. If it returns true, call [`Driver::tell_of_deaths`] once no lock is held.
+    pub(super) fn confirm_refusals(&self, view: &View, support: Support) -> bool {
+        self.gaps.core.lock().handle_view(view, support, self.gaps_now())
+    }
+
+    pub(super) fn tell_of_deaths(&self) {
+        let mut core = self.gaps.core.lock();
+        let notices = std::iter::from_fn(|| core.poll_notice()).collect();
+        drop(core);
+        self.raise_notices(notices);
+    }
+
+    fn raise_notices(&self, notices: Vec<Notice>) {
         for Notice { cause, peer, known, generations } in notices {
             match known {
                 Some((group, missed)) => {

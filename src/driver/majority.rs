@@ -13,6 +13,7 @@ use super::Driver;
 use super::events::Event;
 use super::readiness::Reason;
 use super::session::Session;
+use crate::delivery::gaps::Support;
 use crate::majority::{Departures, Fate, StableView};
 use crate::node::{Published, Settings, Status};
 use crate::sync::Mutex;
@@ -130,13 +131,16 @@ impl Driver {
     /// Gives the stable view an input and then the current view, and reports a change of sides.
     pub(super) fn update_majority(&self, input: impl FnOnce(&mut StableView)) {
         let mut change = None;
+        let mut has_deaths = false;
         self.events.publish_all(|| {
             let mut stable = self.majority.stable.lock();
             input(&mut stable);
-            self.follow_view(&mut stable);
+            let published = self.follow_view(&mut stable);
             // A node that stops loses all its peers.
             let reason = self.majority.reason(&stable).filter(|_| !self.is_stopped());
             let lost = reason.is_some();
+            let support = Support { is_agreed: stable.is_agreed(), is_majority: !lost };
+            has_deaths = self.confirm_refusals(&published.view, support);
             // The nodes disagree for as long as one of them reaches an absent peer.
             let may_run = |peer: &&Peer| lost || (!stable.is_agreed() && self.gaps.has_vanished(peer));
             let absent: Vec<Peer> = stable.absent().map(|(peer, _)| peer).filter(may_run).cloned().collect();
@@ -153,7 +157,10 @@ impl Driver {
             Some(Some(reason)) => tracing::warn!(scope, %node, %reason, "possible network split"),
             Some(None) => tracing::info!(scope, %node, "this node is in the majority again"),
         }
-        if change.is_some() {
+        if has_deaths {
+            self.tell_of_deaths();
+        }
+        if change.is_some() || has_deaths {
             self.extensions().for_each(|extension| extension.view_changed(self));
         }
     }

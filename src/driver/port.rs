@@ -125,7 +125,7 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
         Input::Suspect(peer) => driver.peer_suspect(&peer),
         Input::Resumed(peer) => driver.peer_resumed(&peer),
         Input::Left(peer) => driver.peer_left(&peer),
-        Input::Died(peer) => driver.update_gaps(|gaps, _| gaps.handle_died(&peer)),
+        Input::Died(peer) => driver.update_gaps(|gaps, _| gaps.handle_refused(&peer)),
         Input::Problem(problem) => driver.transport_problem(problem),
         Input::Down(peer) => driver.peer_down(&peer),
         Input::Refused => driver.stats.links_refused.add(1),

@@ -129,7 +129,7 @@ mutations! {
         NoGracePeriod,
         /// A silent peer is reported once, and not again when it is presumed dead.
         NoLastGap,
-        /// A peer that is known to be dead is reported again later.
+        /// A peer that the majority takes for dead is reported again later.
         DeathToldTwice,
         /// A receipt does not name the absent peers.
         AbsentNotNamed,
@@ -141,6 +141,10 @@ mutations! {
         ListOvertaken,
         /// A broadcast to several groups is not recorded under those groups for an absent peer.
         ListNotRecorded,
+        /// A node outside the majority takes a refused dial for the peer's death.
+        RefusalTrustedInMinority,
+        /// A node takes a refused dial for the peer's death before its other peers have agreed on a view without it.
+        RefusalTrustedUnagreed,
     }
 
     /// Every mutation, in declaration order.

@@ -11,7 +11,9 @@ use muster_router::{
 };
 use tokio::time::sleep;
 
-use crate::support::{GatedTransport, WATCHDOG, cluster, eventually, group_routed_by, settle, start};
+use crate::support::{
+    GatedTransport, WATCHDOG, cluster, eventually, group_routed_by, node_id, settle, start,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than the reconnect grace and the ping timeout, so that both ends of a cut link see it down.
@@ -167,6 +169,68 @@ async fn a_silent_origin_that_never_returns_is_a_gap_after_its_last_broadcast() 
     let _replacement = start_ready(&network, "a2").await;
     sleep(MINUTE).await;
     assert_eq!(log.take(), ["PeerLost a 0"]);
+}
+
+/// Cuts c off, and returns all that it learns in a minute: its receipts' `skipped` and its members' gaps, by time.
+async fn seen_by_the_minority(cut: fn(&Network, &str, &str)) -> Vec<(Vec<NodeId>, Vec<String>)> {
+    let network = Network::new();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let _members = (watch(&a, "room").await, watch(&b, "room").await);
+    let (log, _member) = watch(&c, "room").await;
+    // Between the ends of the two sessions, c has lost only one of its peers.
+    cut(&network, "c", "a");
+    sleep(SECOND).await;
+    cut(&network, "c", "b");
+    let mut seen = Vec::new();
+    for _ in 0..120 {
+        sleep(SECOND / 2).await;
+        seen.push((c.broadcast("room", "x").await.unwrap().skipped, log.take()));
+    }
+    seen
+}
+
+// Catches: a node behind a stopped proxy that takes its peers for dead, so that its receipts look complete
+#[tokio::test(start_paused = true)]
+async fn refused_dials_change_no_receipt_or_gap_outside_the_majority() {
+    let refused = seen_by_the_minority(Network::refuse).await;
+    for (skipped, _) in &refused {
+        assert_eq!(*skipped, [node_id("a"), node_id("b")]);
+    }
+    assert_eq!(refused, seen_by_the_minority(Network::cut).await);
+}
+
+// Catches: taking a node for dead that the rest of the cluster still reaches
+#[tokio::test(start_paused = true)]
+async fn a_node_behind_one_refusing_link_is_named_and_reports_what_was_missed() {
+    let network = Network::new();
+    let [a, _b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let inbox = c.subscribe("room").await.unwrap();
+    network.refuse("a", "c");
+    sleep(MINUTE).await;
+    assert_eq!(a.broadcast("room", "lost").await.unwrap().skipped, [node_id("c")]);
+    network.heal_all();
+    sleep(SECOND).await;
+    assert_eq!(inbox.missed(), 1);
+}
+
+// Catches: a majority that waits for the grace period despite a refusal, or drops the record of a node that returns
+#[tokio::test(start_paused = true)]
+async fn the_majority_tells_of_a_refused_node_early_and_once() {
+    let network = Network::new();
+    let [a, _b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let (log, _member) = watch(&a, "room").await;
+    let inbox = c.subscribe("room").await.unwrap();
+    network.refuse_between(&["a", "b"], &["c"]);
+    sleep(3 * SECOND).await;
+    assert_eq!(log.take(), ["PeerLost c 0"]);
+    a.broadcast("room", "lost").await.unwrap();
+    c.broadcast("room", "lost").await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!(log.take(), [""; 0]);
+    network.heal_all();
+    sleep(SECOND).await;
+    assert_eq!(log.take(), ["Disconnected c 1"]);
+    assert_eq!(inbox.missed(), 1);
 }
 
 // Catches: an empty `skipped` once the view has dropped the absent node; one that names a dead node for ever

@@ -2,6 +2,7 @@
 
 mod leases;
 mod links;
+mod refusals;
 #[cfg(feature = "tcp")]
 mod seed;
 

@@ -252,7 +252,9 @@ fn by_script(mutation: Mutation) -> Option<String> {
         Mutation::LossNotTold | Mutation::NoGracePeriod | Mutation::NoLastGap | Mutation::AbsentNotNamed => {
             (faults::origin_dies_during_a_cut, 2, 2)
         }
-        Mutation::DeathToldTwice => (faults::certain_death, 2, 2),
+        Mutation::DeathToldTwice => (faults::crash_seen_by_the_majority, 3, 3),
+        Mutation::RefusalTrustedInMinority => (faults::origin_is_refused_by_all, 3, 3),
+        Mutation::RefusalTrustedUnagreed => (faults::origin_is_refused_one_by_one, 3, 3),
         Mutation::ForwardOvertakesResend => (faults::short_break_behind_the_router, 3, 3),
         Mutation::LaggingGroupForwarded => (faults::flood_waits_for_a_suspect_holder, 3, 3),
         Mutation::SkipNotRecorded => (faults::stalled_holder, 2, 0),

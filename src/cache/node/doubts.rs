@@ -78,7 +78,8 @@ impl CacheNode {
         gone || replica.config().is_some_and(|known| other(&known.epoch))
     }
 
-    /// Returns `true` if the doubted peer can still execute the write.
+    /// Returns `true` if the doubted peer can still execute the write. One that the majority takes for dead could do so
+    /// only in a minority, whose writes lose the merge.
     fn may_still_arrive(&self, doubt: &InDoubtWrite, now: Duration) -> bool {
         now < doubt.expires
             && !self.members.has_ended(&doubt.peer)

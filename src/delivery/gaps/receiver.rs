@@ -3,9 +3,10 @@
 use std::ops::Range;
 
 use super::record::{Record, Report, Unlisted};
-use super::{Farewell, GRACE, GapCause, Gaps, Notice, Now, RECORD_TTL, Stage};
+use super::{Farewell, GRACE, GapCause, Gaps, Notice, Now, RECORD_TTL, Stage, Support};
 use crate::node::{Mutation, Time};
 use crate::types::Peer;
+use crate::view::View;
 
 /// The shortest interval between two gaps for undecodable frames, each of which visits every member.
 const UNDECODABLE_INTERVAL: Time = Time::from_secs(1);
@@ -31,6 +32,29 @@ impl Gaps {
     pub(crate) fn handle_undecodable(&mut self, peer: &Peer, now: Now) {
         self.undecodable = Some(peer.clone());
         self.tell_undecodable(now);
+    }
+
+    /// Handles the current view. Returns true if a peer whose address has refused a dial now counts as dead.
+    pub(crate) fn handle_view(&mut self, view: &View, support: Support, now: Now) -> bool {
+        if !support.is_majority && !self.rules.breaks(Mutation::RefusalTrustedInMinority) {
+            return false;
+        }
+        let mut dead = Vec::new();
+        for (peer, absent) in &mut self.absent {
+            // A node that is cut off loses its peers one by one, and counts as the majority after the first.
+            let is_dropped = support.is_agreed && !view.contains(peer);
+            let is_confirmed = is_dropped || self.rules.breaks(Mutation::RefusalTrustedUnagreed);
+            if absent.refused && is_confirmed && now.time < absent.since + GRACE {
+                absent.refused = false;
+                absent.stage =
+                    if self.rules.breaks(Mutation::DeathToldTwice) { Stage::Lost } else { Stage::Dead };
+                dead.push(peer.clone());
+            }
+        }
+        for peer in &dead {
+            self.tell_lost(peer, now);
+        }
+        !dead.is_empty()
     }
 
     /// Runs the timers. `ready` is true if the node is `Ready`, so that no connected peer has an absent one.

@@ -3,6 +3,7 @@
 use super::*;
 use crate::config::Config;
 use crate::types::{Incarnation, NodeId};
+use crate::view::View;
 
 fn peer(name: &str) -> Peer {
     Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
@@ -134,15 +135,17 @@ fn records_are_bounded_in_bytes_time_and_number() {
 }
 
 /// Peer b, met at second 0, is lost at second 1 with three members here.
-fn lost(died: bool) -> Gaps {
+fn lost(refused: bool) -> Gaps {
     let mut gaps = gaps();
     meet(&mut gaps, "b", true, at(0, 1));
-    if died {
-        gaps.handle_died(&peer("b"));
+    if refused {
+        gaps.handle_refused(&peer("b"));
     }
     gaps.handle_peer_down(&peer("b"), 3, at(1, 3));
     gaps
 }
+
+const MAJORITY: Support = Support { is_agreed: true, is_majority: true };
 
 // Catches: members that resynchronize once, while the lost peer still broadcasts; gaps that never end after a crash
 #[test]
@@ -166,14 +169,45 @@ fn a_peer_that_outlives_its_presumed_death_is_reported_again_when_the_cluster_dr
 }
 
 #[test]
-fn a_certain_death_is_reported_once() {
+fn a_refusal_that_the_majority_confirms_is_reported_once() {
     for (died, cause) in [(true, GapCause::PeerLost), (false, GapCause::PeerRestarted)] {
         let mut gaps = lost(died);
+        assert_eq!(gaps.handle_view(&View::alone(peer("a")), MAJORITY, at(1, 3)), died);
         assert_eq!(gaps.absent_peers().is_empty(), died);
         gaps.handle_peer_up(&Peer::new(peer("b").node, Incarnation::new(2).unwrap()), at(3, 3));
         gaps.handle_timeout(true, at(100, 3));
         assert_eq!(notices(&mut gaps), [(cause, 0..3)]);
     }
+}
+
+#[test]
+fn any_other_refusal_is_treated_as_silence() {
+    let without_peer = View::alone(peer("a"));
+    let cases = [
+        (&without_peer, Support { is_agreed: false, ..MAJORITY }, 1),
+        (&without_peer, Support { is_majority: false, ..MAJORITY }, 1),
+        (&View::alone(peer("b")), MAJORITY, 1),
+        (&without_peer, MAJORITY, 6),
+    ];
+    for (view, support, from) in cases {
+        let mut gaps = lost(true);
+        for second in from..100 {
+            assert!(!gaps.handle_view(view, support, at(second, 3 + second)));
+            gaps.handle_timeout(true, at(second, 3 + second));
+            assert_eq!(gaps.absent_peers().len(), usize::from(second < 26));
+        }
+        assert_eq!(notices(&mut gaps), [(GapCause::PeerLost, 0..9), (GapCause::PeerLost, 0..29)]);
+    }
+}
+
+#[test]
+fn a_node_that_leaves_the_majority_waits_for_a_refused_peer_again() {
+    let mut gaps = lost(true);
+    gaps.handle_view(&View::alone(peer("a")), MAJORITY, at(1, 3));
+    assert_eq!(gaps.dead_peers(), [peer("b")]);
+    gaps.handle_minority(vec![peer("b")]);
+    assert_eq!(gaps.dead_peers(), []);
+    assert_eq!(gaps.absent_peers(), [peer("b")]);
 }
 
 // Catches: a link that flaps too fast for a report, and restarts the grace period each time

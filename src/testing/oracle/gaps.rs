@@ -6,8 +6,9 @@
 //! * The receipt of a missed broadcast must name the member's node, unless the origin presumes that node dead.
 //! * The gap must be *known* if the origin had met the member's node and returns with its record intact. The
 //!   exception is a member that joined after its node lost the origin, before the origin noticed that.
-//! * A run without faults must have no gap. A peer is not reported lost within its grace period, and a certain death
-//!   is reported once.
+//! * A run without faults must have no gap. A peer is not reported lost within its grace period.
+//! * A refused dial excuses nothing by itself. Only a majority that agrees on a view without the peer, within the grace
+//!   period, presumes it dead from then on, and must report that once.
 //!
 //! The guarantee covers the origins that a member's node meets. A node cannot know of one that lives and dies
 //! without reaching it, or that it had presumed dead before the member joined and never meets again.
@@ -87,8 +88,17 @@ struct Sessions {
     /// The time at which the last session began, and whether one was too short for a report.
     began: Duration,
     flapped: bool,
-    /// If the peer is known to be dead, the number of times that all members were told since.
-    dead: Option<u32>,
+    /// True if the peer's address refused a dial when the last session ended.
+    refused: bool,
+    dead: Option<Death>,
+}
+
+/// A majority's conclusion from a refused dial.
+#[derive(Clone, Copy, Debug)]
+struct Death {
+    event: u64,
+    /// The number of times that all members were told since.
+    told: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -112,7 +122,7 @@ struct Owed {
     group: usize,
     began: u64,
     began_at: Duration,
-    /// The time at which the origin had lost the member's node, if it had met that and does not know it to be dead.
+    /// The time at which the origin had lost the member's node, if it had met that and does not take it for dead.
     lost_at: Option<Duration>,
     /// True if the origin is able to record the broadcast for the member's node.
     recordable: bool,
@@ -161,11 +171,22 @@ impl GapOracle {
 
     pub(in crate::testing) fn session_began(&mut self, at: Life, of: Life, now: Duration) {
         let sessions = self.sessions.entry((at, of)).or_default();
-        (sessions.up, sessions.began) = (true, now);
+        *sessions = Sessions { up: true, began: now, refused: false, dead: None, ..*sessions };
     }
 
-    pub(in crate::testing) fn death_seen(&mut self, at: Life, of: Life) {
-        self.sessions.entry((at, of)).or_default().dead = Some(0);
+    pub(in crate::testing) fn dial_refused(&mut self, at: Life, of: Life) {
+        self.sessions.entry((at, of)).or_default().refused = true;
+    }
+
+    /// Records that `at` is in a majority that has agreed on `view`.
+    pub(in crate::testing) fn majority_agreed(&mut self, at: Life, view: &[Life], now: Duration) {
+        let event = self.next_event();
+        for ((observer, of), sessions) in &mut self.sessions {
+            let is_dropped = *observer == at && !sessions.up && !view.contains(of);
+            if is_dropped && sessions.refused && now < sessions.ended.1 + GRACE {
+                sessions.dead.get_or_insert(Death { event, told: 0 });
+            }
+        }
     }
 
     pub(in crate::testing) fn receipt_issued(&mut self, origin: Life, seq: u64) {
@@ -187,11 +208,14 @@ impl GapOracle {
     ) -> Result<(), Violation> {
         let sessions = self.sessions.entry((at, origin)).or_default();
         let lost = matches!(cause, GapCause::PeerLost | GapCause::PeerRestarted);
-        sessions.dead = sessions.dead.map(|times| times + u32::from(lost));
+        if let Some(death) = &mut sessions.dead {
+            death.told += u32::from(lost);
+        }
+        let may_return = running || sessions.refused;
         let expected =
-            running && sessions.met && !sessions.up && !sessions.flapped && sessions.dead.is_none();
+            may_return && sessions.met && !sessions.up && !sessions.flapped && sessions.dead.is_none();
         let early = cause == GapCause::PeerLost && expected && now < sessions.ended.1 + GRACE;
-        match (early, sessions.dead > Some(1)) {
+        match (early, sessions.dead.is_some_and(|death| death.told > 1)) {
             (true, _) => {
                 Err(Violation::new("false gap", format!("{at} reports {origin} in its grace period")))
             }
@@ -230,7 +254,8 @@ impl GapOracle {
             (self.sessions(cast.origin, member.at), self.sessions(member.at, cast.origin));
         let joined = self.members.get(&member).map_or(0, |member| member.joined);
         let unnoticed = at_origin.up && !at_member.up && joined > at_member.ended.0;
-        let lost_at = (at_origin.met && !at_origin.up && cast.only.is_none()).then_some(at_origin.ended.1);
+        let is_absent = at_origin.met && !at_origin.up && at_origin.dead.is_none();
+        let lost_at = (is_absent && cast.only.is_none()).then_some(at_origin.ended.1);
         let recordable = at_origin.met && !unnoticed;
         let owed = Owed { group: cast.group, began, began_at: self.now, lost_at, recordable };
         self.owed.insert((cast.origin, cast.seq, member), owed);
@@ -331,7 +356,11 @@ impl GapOracle {
         owed: Owed,
         healed: &Healed<'_>,
     ) -> (u64, bool) {
-        let Sessions { met, ended: (ended, ended_at), .. } = self.sessions(member.at, origin);
+        let Sessions { met, ended: (ended, ended_at), dead, .. } = self.sessions(member.at, origin);
+        if let Some(death) = dead.filter(|death| met && death.event < owed.began) {
+            let joined = self.members.get(&member).map_or(0, |member| member.joined);
+            return (death.event, joined < death.event);
+        }
         let key = |life| (member.at, Life { life, ..origin });
         let restarted = self.sessions.range(key(origin.life + 1)..=key(u64::MAX)).next().is_some();
         if !met || restarted || owed.began_at < ended_at + healed.presume_dead_after {

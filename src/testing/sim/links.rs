@@ -480,6 +480,10 @@ impl Cluster {
             Effect::Down(peer, DownReason::Broken) => {
                 Err(contract(format!("n{place} reports a protocol violation by {peer}")))
             }
+            Effect::Down(peer, DownReason::NoConnection) if self.refuses_live_peers() => {
+                self.dial_refused(place, &peer)?;
+                self.link_down(place, &peer)
+            }
             Effect::Down(peer, _) => self.link_down(place, &peer),
             Effect::Suspect(peer) => self.link_suspect(place, &peer, true),
             Effect::Resumed(peer) => self.link_suspect(place, &peer, false),

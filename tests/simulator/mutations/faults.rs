@@ -21,14 +21,47 @@ pub(super) fn origin_dies_during_a_cut(c: &mut Cluster) -> Result<(), Violation>
     c.judge_gaps()
 }
 
-/// Node 0 crashes, and its connection closes.
-pub(super) fn certain_death(c: &mut Cluster) -> Result<(), Violation> {
+/// Node 0 crashes, and its connections close.
+pub(super) fn crash_seen_by_the_majority(c: &mut Cluster) -> Result<(), Violation> {
     let g = c.group("g");
     c.join(1, g)?;
     c.run()?;
     c.crash(0)?;
     c.tell_down(1, 0, false)?;
+    c.tell_down(2, 0, false)?;
     c.pass_time(10 * SECOND)
+}
+
+/// Node 0 is cut off by refusals, broadcasts, and never returns.
+pub(super) fn origin_is_refused_by_all(c: &mut Cluster) -> Result<(), Violation> {
+    let g = c.group("g");
+    c.join(1, g)?;
+    c.run()?;
+    c.refuse(0, 1)?;
+    c.refuse(0, 2)?;
+    c.pass_time(3 * SECOND)?;
+    c.cast(0, g, CastKind::All)?;
+    c.run()?;
+    c.crash(0)?;
+    c.pass_time(10 * SECOND)?;
+    c.judge_gaps()
+}
+
+/// Node 0 broadcasts between two refusals, while it still counts as the majority.
+pub(super) fn origin_is_refused_one_by_one(c: &mut Cluster) -> Result<(), Violation> {
+    let g = c.group("g");
+    c.join(1, g)?;
+    c.run()?;
+    c.tell_suspect(0, 2, true)?;
+    c.refuse(0, 1)?;
+    c.run()?;
+    c.cast(0, g, CastKind::All)?;
+    c.run()?;
+    c.refuse(0, 2)?;
+    c.run()?;
+    c.crash(0)?;
+    c.pass_time(10 * SECOND)?;
+    c.judge_gaps()
 }
 
 /// Returns a group that node 1 routes and node 2 holds.

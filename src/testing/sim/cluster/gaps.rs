@@ -4,7 +4,7 @@
 //! seed. Each one arrives with one of the next few control frames of its session, or is lost with the session.
 
 use super::*;
-use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report};
+use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report, Support};
 use crate::testing::oracle::{GapTally, Healed};
 use crate::types::BroadcastId;
 
@@ -70,6 +70,25 @@ impl Cluster {
         self.crash(place)
     }
 
+    /// Cuts a link like [`Cluster::cut`], and refuses each end's dial although the other end is running.
+    ///
+    /// # Errors
+    /// As [`Cluster::apply`].
+    pub fn refuse(&mut self, a: usize, b: usize) -> Checked {
+        for (at, of) in [(a, b), (b, a)] {
+            if at != of && self.linked.is_none() && self.node(at).is_some() && self.up(at, of) {
+                self.dial_refused(at, &self.peer(of))?;
+                self.tell_down(at, of, true)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// True in half of the seeded runs, in which a broken link may refuse dials to a running node.
+    pub(in crate::testing::sim) fn refuses_live_peers(&self) -> bool {
+        (self.settings.hash_seed >> 48) % 2 == 1
+    }
+
     /// Checks that every member has received each acknowledged broadcast or was told of a gap. Call it only
     /// when the cluster has been healed for `tombstone_ttl`.
     ///
@@ -119,10 +138,30 @@ impl Cluster {
         self.gap_input(place, |core, now| core.handle_timeout(ready, now))
     }
 
-    /// Reports that the process of `peer` has certainly ended, before the end of its session.
-    pub(super) fn peer_died(&mut self, place: usize, peer: &Peer) -> Checked {
-        self.oracle.gaps.death_seen(self.life(place), self.life_of(peer));
-        self.gap_input(place, |core, _| core.handle_died(peer))
+    /// Reports that the address of `peer` refuses dials, before the end of its session.
+    pub(in crate::testing::sim) fn dial_refused(&mut self, place: usize, peer: &Peer) -> Checked {
+        self.oracle.gaps.dial_refused(self.life(place), self.life_of(peer));
+        self.gap_input(place, |core, _| core.handle_refused(peer))
+    }
+
+    /// Gives the gap state the node's view. Every place votes, and place 0 breaks a tie.
+    pub(super) fn report_view(&mut self, place: usize) -> Checked {
+        let Some(published) = self.node(place).map(Node::published) else { return Ok(()) };
+        let members: Vec<Life> = published.view.peers().map(|peer| self.life_of(peer)).collect();
+        let wins_ties = members.iter().any(|member| member.place == 0);
+        let support = Support {
+            is_agreed: published.status == Status::Ready,
+            is_majority: 2 * members.len() + usize::from(wins_ties) > self.len(),
+        };
+        if support.is_agreed && support.is_majority {
+            self.oracle.gaps.majority_agreed(self.life(place), &members, self.now);
+        }
+        let layer = &mut self.gaps[place];
+        let now = Now { time: self.now, generation: layer.generation };
+        if layer.core.handle_view(&published.view, support, now) {
+            self.gap_input(place, |_, _| {})?;
+        }
+        Ok(())
     }
 
     pub(super) fn named_in_receipt(&mut self, id: &BroadcastId, peer: &Peer) {

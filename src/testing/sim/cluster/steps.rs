@@ -221,8 +221,9 @@ impl Cluster {
         self.calm_is_stale = true;
         let peer = Peer::new(self.slots[of].id.clone(), Incarnation::new(life).unwrap_or(Incarnation::MIN));
         // The connection to a crashed node closes, unless the network has lost its last frames too.
-        if !lose && (self.node(of).is_none() || self.peer(of) != peer) {
-            self.peer_died(at, &peer)?;
+        let has_crashed = self.node(of).is_none() || self.peer(of) != peer;
+        if !lose && (has_crashed || self.refuses_live_peers()) {
+            self.dial_refused(at, &peer)?;
         }
         self.peer_down(at, &peer)
     }
@@ -462,6 +463,7 @@ impl Cluster {
             }
         }
         if changed {
+            outcome = outcome.and(self.report_view(place));
             self.retry_broadcasts(place);
             let now = self.node(place).map(|node| node.with_published(|p| (p.status, p.hash)));
             let slot = &mut self.slots[place];
