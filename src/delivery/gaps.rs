@@ -209,7 +209,8 @@ impl Gaps {
             || self.absent.values().any(|absent| absent.recording || absent.stage < Stage::PresumedDead)
     }
 
-    /// Returns the peers that have vanished and may be running. None while [`Gaps::needs_broadcasts`] is false.
+    /// Returns the peers that have vanished and may be running, which every receipt, request, count and list names as
+    /// missing. None while [`Gaps::needs_broadcasts`] is false.
     pub(crate) fn absent_peers(&self) -> Vec<Peer> {
         let alive = self.absent.iter().filter(|(_, absent)| absent.stage < Stage::PresumedDead);
         alive.map(|(peer, _)| peer).chain(self.beyond_split()).cloned().collect()

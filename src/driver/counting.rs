@@ -4,7 +4,6 @@
 //! counts. If the router cannot answer, the caller queries every connected peer. Nodes that do not respond
 //! are reported with the result and do not fail it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -39,8 +38,9 @@ enum Reply {
 pub struct MemberCount {
     /// The total number of members on this node and on the nodes that responded.
     pub count: u64,
-    /// The nodes that may hold members but are not counted, sorted: they were unreachable, went down, or
-    /// stayed silent for `rpc_timeout`. If this is empty, `count` covers every node that this node knows of.
+    /// The nodes that may hold members but are not counted, sorted: they were unreachable, went down, stayed silent
+    /// for `rpc_timeout`, or have [vanished](crate::guide::gaps#missing-nodes). If this is empty, `count` covers every
+    /// node that this node knows of.
     pub missing: Vec<NodeId>,
 }
 
@@ -81,39 +81,22 @@ impl Driver {
     /// Queries all holders in parallel. Takes at most twice `rpc_timeout`.
     pub(crate) async fn member_count(self: &Arc<Self>, group: Group) -> MemberCount {
         let mut count = self.node.local_members(group.as_bytes()).len() as u64;
-        let (asked, mut missing) = self.candidates(&group).await;
+        let mut missing = self.nodes_to_ask(async { self.holders(&group).await.1.ok() }).await;
         let mut answers = JoinSet::new();
-        for peer in asked {
-            let (driver, group) = (self.clone(), group.clone());
-            answers.spawn_on(
-                async move {
-                    let answer = driver.ask(&peer, &Request::Count { group }).await;
-                    (peer, answer)
-                },
-                &self.runtime,
-            );
+        for session in missing.iter().filter_map(|node| self.session_with(node)) {
+            let driver = self.clone();
+            let request = Request::Count { group: group.clone() };
+            let answer =
+                async move { (session.peer.node.clone(), driver.ask(&session.peer, &request).await) };
+            answers.spawn_on(answer, &self.runtime);
         }
         while let Some(answer) = answers.join_next().await {
-            match answer {
-                Ok((_, Some(Reply::Count(more)))) => count = count.saturating_add(more),
-                Ok((peer, _)) => drop(missing.insert(peer.node)),
-                // The runtime is shutting down.
-                Err(_) => {}
+            if let Ok((node, Some(Reply::Count(more)))) = answer {
+                count = count.saturating_add(more);
+                missing.remove(&node);
             }
         }
         MemberCount { count, missing: missing.into_iter().collect() }
-    }
-
-    /// Returns the connected peers that may hold members, and the holders that are not connected.
-    async fn candidates(self: &Arc<Self>, group: &Group) -> (Vec<Peer>, BTreeSet<NodeId>) {
-        let (_, holders) = self.holders(group).await;
-        let connected: Vec<Peer> =
-            self.node.with_published(|p| p.connected.iter().map(|c| c.peer.clone()).collect());
-        let Ok(holders) = holders else { return (connected, BTreeSet::new()) };
-        let mut missing: BTreeSet<NodeId> = holders.into_iter().collect();
-        missing.remove(&self.node.me().node);
-        let asked: Vec<Peer> = connected.into_iter().filter(|peer| missing.remove(&peer.node)).collect();
-        (asked, missing)
     }
 
     /// Returns the group's router, and the holders in its table if it can vouch for them.

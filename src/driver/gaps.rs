@@ -156,11 +156,6 @@ impl Driver {
         });
     }
 
-    /// Returns the peers that have vanished and may still have members.
-    pub(crate) fn absent_peers(&self) -> Vec<Peer> {
-        self.gaps.absent_peers()
-    }
-
     /// Tells a member that has just joined if the broadcasts of running nodes cannot reach it.
     pub(crate) fn tell_if_cut_off(&self, group: &Group, generation: u64) {
         if !self.majority.is_cut_off() {

@@ -32,8 +32,8 @@ pub struct GroupPage {
     pub groups: Vec<Group>,
     /// The cursor for the next page, or `None` on the last.
     pub next: Option<Group>,
-    /// The nodes whose groups may be absent, sorted: they stayed silent for `rpc_timeout`, or have vanished and may
-    /// still be running.
+    /// The nodes whose groups may be absent, sorted: they stayed silent for `rpc_timeout`, or have
+    /// [vanished](crate::guide::gaps#missing-nodes).
     pub missing: Vec<NodeId>,
 }
 
@@ -132,10 +132,8 @@ impl Driver {
     /// Queries all peers in parallel. Takes at most `rpc_timeout`.
     pub(crate) async fn groups(self: &Arc<Self>, after: &[u8]) -> Result<GroupPage, GroupsError> {
         let (mut answers, request) = (JoinSet::new(), Bytes::copy_from_slice(after));
-        let mut missing: BTreeSet<NodeId> =
-            self.majority.absent().into_iter().map(|peer| peer.node).collect();
-        for session in self.sessions() {
-            missing.insert(session.peer.node.clone());
+        let mut missing = self.nodes_to_ask(std::future::ready(None)).await;
+        for session in missing.iter().filter_map(|node| self.session_with(node)) {
             let (driver, request) = (self.clone(), request.clone());
             let answer = async move {
                 // A peer that has not told its capabilities yet declines an unknown service in the same way.

@@ -50,7 +50,8 @@ impl Majority {
     }
 
     /// Returns the former view members that may still be running.
-    pub(super) fn absent(&self) -> Vec<Peer> {
+    #[cfg(feature = "cache")]
+    fn absent(&self) -> Vec<Peer> {
         self.stable.lock().absent().map(|(peer, _)| peer.clone()).collect()
     }
 

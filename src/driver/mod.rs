@@ -28,6 +28,7 @@ mod inbound;
 mod interleavings;
 mod majority;
 pub(crate) mod member;
+mod missing;
 mod out;
 pub(crate) mod pipeline;
 mod port;

@@ -118,8 +118,8 @@ pub struct Receipt {
     /// acknowledged for a flooded one. `None` with [`Delivery::AtMostOnce`].
     pub nodes: Option<usize>,
     /// The nodes that may hold the group but had not acknowledged, because they were suspect, disconnected or
-    /// unreachable. A node that has vanished is named until it returns or is
-    /// [presumed dead](crate::Config::tombstone_ttl). Sorted, and empty with [`Delivery::AtMostOnce`].
+    /// unreachable. This includes the nodes that have
+    /// [vanished](crate::guide::gaps#missing-nodes). Sorted, and empty with [`Delivery::AtMostOnce`].
     pub skipped: Vec<NodeId>,
 }
 

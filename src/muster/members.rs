@@ -237,7 +237,7 @@ impl Muster {
     /// The nodes answer at slightly different times, so the count is approximate while members join and
     /// leave. A node whose link goes down, or that stays silent for
     /// [`Config::rpc_timeout`](crate::Config#structfield.rpc_timeout), is listed in [`MemberCount::missing`];
-    /// the other nodes are still counted.
+    /// so is one that has [vanished](crate::guide::gaps#missing-nodes). The other nodes are still counted.
     ///
     /// # Errors
     /// Returns a [`CountError`] if the scope has stopped or the group name is invalid.

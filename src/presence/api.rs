@@ -187,7 +187,8 @@ impl Presence {
     pub async fn list(&self) -> Result<Snapshot, PresenceError> {
         let watcher = self.watch().await?;
         let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
-        match command(&driver, |node| node.poll_event(&self.group, watcher.number))? {
+        let event = command(&driver, |node| node.poll_event(&self.group, watcher.number))?;
+        match event.map(|event| with_absent_nodes(&driver, event)) {
             Some(PresenceEvent::Snapshot(snapshot)) => Ok(snapshot),
             _ => Err(PresenceError::Stopped),
         }
@@ -206,7 +207,10 @@ impl Presence {
     pub async fn count(&self) -> Result<Count, PresenceError> {
         let watcher = self.watch().await?;
         let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
-        command(&driver, |node| node.count(&self.group, watcher.number))?.ok_or(PresenceError::Stopped)
+        let count = command(&driver, |node| node.count(&self.group, watcher.number))?;
+        let mut count = count.ok_or(PresenceError::Stopped)?;
+        driver.add_absent_nodes(&mut count.missing);
+        Ok(count)
     }
 
     /// Starts watching the group. The watcher yields a snapshot, and then the changes to it.
@@ -280,7 +284,8 @@ impl Watcher {
     /// Returns the next event if there is one, without waiting.
     pub fn try_recv(&mut self) -> Option<PresenceEvent> {
         let driver = self.driver.upgrade()?;
-        command(&driver, |node| node.poll_event(&self.group, self.number)).ok()?
+        let event = command(&driver, |node| node.poll_event(&self.group, self.number)).ok()??;
+        Some(with_absent_nodes(&driver, event))
     }
 }
 
@@ -289,8 +294,17 @@ impl Stream for Watcher {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PresenceEvent>> {
         let Some(driver) = self.driver.upgrade() else { return Poll::Ready(None) };
-        poll(&driver, self.number, context, |node| node.poll_event(&self.group, self.number)).map(Result::ok)
+        let event = poll(&driver, self.number, context, |node| node.poll_event(&self.group, self.number));
+        event.map(|event| Some(with_absent_nodes(&driver, event.ok()?)))
     }
+}
+
+/// Names the absent nodes in a snapshot. The presence protocol knows only the nodes that it or a peer is connected to.
+fn with_absent_nodes(driver: &Driver, mut event: PresenceEvent) -> PresenceEvent {
+    if let PresenceEvent::Snapshot(snapshot) = &mut event {
+        driver.add_absent_nodes(&mut snapshot.missing);
+    }
+    event
 }
 
 impl Drop for Watcher {

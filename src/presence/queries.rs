@@ -82,7 +82,10 @@ impl Presence {
 
     async fn ask(&self, question: Question) -> Result<Outcome, PresenceError> {
         let driver = self.settled_driver().await?;
-        OpenQuery(&driver, command(&driver, |node| node.query(&self.group, question))?).outcome().await
+        let query = command(&driver, |node| node.query(&self.group, question))?;
+        let mut outcome = OpenQuery(&driver, query).outcome().await?;
+        outcome.missing.extend(driver.absent_peers().into_iter().map(|peer| peer.node));
+        Ok(outcome)
     }
 }
 

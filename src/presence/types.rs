@@ -132,7 +132,8 @@ pub struct Snapshot {
     /// The entries, sorted by id: by node, and oldest first within a node.
     pub entries: Vec<Entry>,
     /// The nodes that may have entries and did not answer, sorted. Their entries may be absent or out of
-    /// date. It includes the nodes that a peer is connected to and this node is not.
+    /// date. It includes the nodes that a peer is connected to and this node is not, and those that have
+    /// [vanished](crate::guide::gaps#missing-nodes).
     pub missing: Vec<NodeId>,
 }
 

@@ -27,8 +27,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Replies {
     /// The reply of each node that holds the group and has answered.
     pub replies: BTreeMap<NodeId, Bytes>,
-    /// The nodes that may hold the group and gave no reply, each with the reason. As in a
-    /// [receipt](crate::Receipt::skipped), a node that has vanished is named until it returns or is presumed dead.
+    /// The nodes that may hold the group and gave no reply, each with the reason. This includes the nodes that have
+    /// [vanished](crate::guide::gaps#missing-nodes).
     pub failed: BTreeMap<NodeId, RequestError>,
 }
 
@@ -96,11 +96,8 @@ impl Outgoing {
     }
 
     async fn ask_peer(&self, node: &NodeId) -> Result<(Status, Bytes), RequestError> {
-        let peer = self.driver.node.with_published(|published| {
-            published.connected.iter().find(|it| it.peer.node == *node).map(|it| it.peer.clone())
-        });
         let node = node.clone();
-        let Some(session) = peer.and_then(|peer| self.driver.session(&peer)) else {
+        let Some(session) = self.driver.session_with(&node) else {
             return Err(RequestError::NoSuchNode { node });
         };
         match self.driver.call(&session.peer, Service::Requests, self.body.clone(), FOREVER).await {
@@ -122,11 +119,8 @@ impl Outgoing {
     async fn holders(&self, group: &Group) -> BTreeSet<NodeId> {
         let (driver, now) = (&self.driver, Instant::now());
         let lookup_deadline = now + LOOKUP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);
-        let mut nodes = match timeout_at(lookup_deadline, driver.holders(group)).await {
-            Ok((_, Ok(holders))) => BTreeSet::from_iter(holders),
-            Ok((_, Err(_))) | Err(_) => driver.sessions().iter().map(|it| it.peer.node.clone()).collect(),
-        };
-        nodes.extend(driver.absent_peers().into_iter().map(|peer| peer.node));
+        let lookup = async { timeout_at(lookup_deadline, driver.holders(group)).await.ok()?.1.ok() };
+        let mut nodes = driver.nodes_to_ask(lookup).await;
         nodes.insert(driver.node.me().node.clone());
         nodes
     }

@@ -132,11 +132,12 @@ async fn bc_25_lost_nodes_are_only_omitted_from_the_result() {
     assert_eq!(counted.count, 2);
     assert_eq!(counted.missing, ["c", "d", "e"].map(|name| NodeId::new(name).unwrap()));
     assert!(start.elapsed() <= Config::default().rpc_timeout, "took {:?}", start.elapsed());
-    // Once the nodes are down, the count no longer waits for them.
+    // Once the nodes are down, the count no longer waits for them. They may be running, so it still names them.
     settle(&nodes[..2]).await;
     let start = tokio::time::Instant::now();
     let counted = nodes[0].member_count(&group).await.unwrap();
-    assert_eq!((counted.count, counted.missing), (2, vec![]));
+    assert_eq!(counted.count, 2);
+    assert_eq!(counted.missing, ["c", "d", "e"].map(|name| NodeId::new(name).unwrap()));
     assert!(start.elapsed() < Duration::from_millis(100), "took {:?}", start.elapsed());
 }
 

@@ -21,6 +21,7 @@ mod latency;
 mod lifecycle;
 mod majority;
 mod metrics;
+mod missing;
 mod options;
 mod order;
 #[cfg(feature = "presence")]

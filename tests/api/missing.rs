@@ -1,0 +1,77 @@
+//! Receipts, requests, counts and lists name the same nodes as missing.
+
+use std::time::Duration;
+
+use muster_router::transport::memory::Network;
+use muster_router::{Muster, NodeId, Subscription};
+use tokio::time::sleep;
+
+use crate::support::{cluster, node_id};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Starts a, b and c, each with a member of "room".
+async fn three(network: &Network) -> ([Muster; 3], Vec<Subscription>) {
+    let nodes = cluster(network, ["a", "b", "c"]).await;
+    let mut members = Vec::new();
+    for node in &nodes {
+        members.push(node.subscribe("room").await.unwrap());
+    }
+    (nodes, members)
+}
+
+async fn assert_missing(muster: &Muster, names: &[&str]) {
+    let expected: Vec<NodeId> = names.iter().map(|name| node_id(name)).collect();
+    assert_eq!(muster.broadcast("room", "x").await.unwrap().skipped, expected, "receipt");
+    assert_eq!(muster.member_count("room").await.unwrap().missing, expected, "member count");
+    assert_eq!(muster.groups(None).await.unwrap().missing, expected, "groups");
+
+    // No node has the handler, so each one that is reached fails with that reason.
+    let mut failed = muster.request_group("room", "none", "", SECOND).await.unwrap().failed;
+    failed.retain(|_, error| !matches!(error, muster_router::requests::RequestError::NoSuchHandler { .. }));
+    assert_eq!(Vec::from_iter(failed.into_keys()), expected, "request");
+
+    #[cfg(feature = "presence")]
+    {
+        let room = muster.presence("room");
+        assert_eq!(room.list().await.unwrap().missing, expected, "presence list");
+        assert_eq!(room.count().await.unwrap().missing, expected, "presence count");
+        assert_eq!(room.get("ada").await.unwrap().missing, expected, "presence look-up");
+        assert_eq!(room.count_entries().await.unwrap().missing, expected, "presence entry count");
+        let first = room.watch().await.unwrap().recv().await;
+        let Some(muster_router::presence::PresenceEvent::Snapshot(snapshot)) = first else {
+            panic!("the first event is {first:?}")
+        };
+        assert_eq!(snapshot.missing, expected, "presence watcher");
+    }
+}
+
+// Catches: a count or a list that looks complete once the view has dropped a silent node
+#[tokio::test(start_paused = true)]
+async fn a_silent_node_is_missing_until_the_majority_presumes_it_dead() {
+    let network = Network::new();
+    let ([a, _b, c], _members) = three(&network).await;
+    network.cut("a", "c");
+    network.cut("b", "c");
+    sleep(6 * SECOND).await;
+    assert_missing(&a, &["c"]).await;
+    assert_missing(&c, &["a", "b"]).await;
+    sleep(MINUTE).await;
+    assert_missing(&a, &[]).await;
+    assert_missing(&c, &["a", "b"]).await;
+    network.heal_all();
+    sleep(SECOND).await;
+    assert_missing(&c, &[]).await;
+}
+
+// Catches: a list that names a crashed node; a minority that takes refusals for deaths
+#[tokio::test(start_paused = true)]
+async fn a_node_that_refuses_dials_is_missing_only_outside_the_majority() {
+    let network = Network::new();
+    let ([a, _b, c], _members) = three(&network).await;
+    network.refuse_between(&["a", "b"], &["c"]);
+    sleep(6 * SECOND).await;
+    assert_missing(&a, &[]).await;
+    assert_missing(&c, &["a", "b"]).await;
+}
