@@ -24,8 +24,8 @@ pub struct Gap {
 pub enum GapCause {
     /// The member's mailbox or this node's delivery queue was full. Always a known gap.
     Overflow,
-    /// A peer reports broadcasts to this group that this node had not confirmed when their session ended, or that
-    /// left this node out while it was stalled. Always a known gap; all causes below are possible gaps.
+    /// A peer reports broadcasts to this group that this node has not received, because their session ended or
+    /// this node was stalled. Always a known gap; all causes below are possible gaps.
     Disconnected,
     /// A peer has crashed, or has been absent for some seconds, or the member has joined on a node that is cut off from
     /// the majority. The absent nodes' broadcasts may be missing until they return.
@@ -99,7 +99,7 @@ impl Gap {
     }
 
     /// Returns the number of missing messages, or 0 for a possible gap. For [`GapCause::Disconnected`], it
-    /// includes broadcasts that arrived but whose confirmation was lost.
+    /// is an [upper bound](crate::guide::gaps#handling-a-gap).
     pub fn missed(&self) -> u64 {
         self.missed
     }

@@ -6,7 +6,8 @@
 //! * As an **origin** it keeps a [`Record`] of the broadcasts that the peer may lack: those that the relay
 //!   abandoned when the session ended, and those that began afterwards. It reports the record in the next
 //!   session, and sends a last report when it shuts down.
-//! * As a **receiver** it turns reports into known gaps, and the lack of a report into possible gaps.
+//! * As a **receiver** it turns reports into known gaps, and the lack of a report into possible gaps. A report
+//!   gives the sequence numbers of the abandoned broadcasts, and the receiver discounts those that it has delivered.
 //!
 //! ```text
 //!               up                    down, without a last report
@@ -32,7 +33,7 @@
 //! * A refused dial proves nothing, because a stopped proxy refuses for a peer that runs. It counts only once the
 //!   majority has agreed on a view without the peer, within [`GRACE`]. The peer is then presumed dead at once, and the
 //!   members are told only then. A node that is being cut off reaches no such agreement, so it treats the peer as silent.
-//! * All records together stay within [`Limits::total_bytes`], plus the unconfirmed groups of one peer and
+//! * All records together stay within [`Limits::total_bytes`], plus the unconfirmed broadcasts of one peer and
 //!   one shared record.
 //!
 //! Members are selected by *generation*, a number that the node assigns to joins in ascending order.
@@ -42,11 +43,11 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use super::GapCause;
+use crate::node::relay::DeliveredSet;
 use crate::node::{Mutation, Rules, Settings, Time};
 use crate::types::{Group, Peer};
 
@@ -65,7 +66,7 @@ const RECORD_TTL: Time = Time::from_secs(3600);
 /// The bounds on a node's records.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Limits {
-    /// The size of the record for one peer. A report must fit into one frame.
+    /// The size of the record for one peer. Sequence numbers add up to half as much, and a report must fit into one frame.
     pub(crate) record_bytes: usize,
     /// The size of all records together.
     pub(crate) total_bytes: usize,
@@ -130,6 +131,10 @@ enum Farewell {
 struct Connected {
     /// Whether the peer sends and accepts reports. `None` until its capabilities are known.
     reports: Option<bool>,
+    /// True if the peer is known to accept reports with sequence numbers.
+    reads_numbers: bool,
+    /// The peer's broadcasts that had been delivered when the session began. Kept until its first report.
+    delivered: Option<DeliveredSet>,
     /// If the peer was absent before this session, the start of its grace period and the time of its return.
     returned: Option<(Time, Time)>,
     /// The generation at the peer's first control frame. The peer had seen the session begin by then, so its
@@ -146,6 +151,7 @@ struct Connected {
 struct Absent {
     /// True if the peer is known to accept reports, so that it gets one as soon as it returns.
     reports: bool,
+    reads_numbers: bool,
     since: Time,
     record: Record,
     recording: bool,
@@ -280,8 +286,8 @@ impl Gaps {
         }
     }
 
-    /// Records broadcasts, one per item, that the relay will not deliver to `peer`.
-    pub(crate) fn handle_abandoned(&mut self, peer: &Peer, groups: impl Iterator<Item: Borrow<Group>>) {
+    /// Records broadcasts, each with its sequence number, that the relay will not deliver to `peer`.
+    pub(crate) fn handle_abandoned(&mut self, peer: &Peer, broadcasts: impl Iterator<Item = (u64, Group)>) {
         // The record may be forgotten, and a broadcast to one node has not passed `handle_broadcast`.
         self.has_broadcast = true;
         let record = match (self.connected.get_mut(peer), self.absent.get_mut(peer)) {
@@ -289,7 +295,9 @@ impl Gaps {
             (None, Some(absent)) => &mut absent.record,
             (None, None) => return,
         };
-        groups.for_each(|group| record.add(group.borrow(), 1, self.limits.record_bytes));
+        for (seq, group) in broadcasts {
+            record.add_numbered(&group, seq, self.limits.record_bytes);
+        }
     }
 
     /// Discards the record of report `number`, which the peer has handled.
@@ -309,13 +317,17 @@ impl Gaps {
 // Inputs about sessions.
 impl Gaps {
     /// Handles a new session. Call it after the node has handled it, so that no broadcast goes unrecorded.
-    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, now: Now) {
+    ///
+    /// `delivered` must predate the session's frames. Their low watermark makes the relay forget the abandoned broadcasts,
+    /// and they can overtake the report.
+    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, delivered: Option<DeliveredSet>, now: Now) {
         let earlier = |other: &&Peer| other.node == peer.node && other.incarnation <= peer.incarnation;
         for other in self.connected.keys().filter(earlier).cloned().collect::<Vec<_>>() {
             self.handle_peer_down(&other, 0, now);
         }
         self.update_records();
-        let mut connected = Connected::default();
+        let delivered = delivered.filter(|_| !self.rules.breaks(Mutation::DeliveredForgotten));
+        let mut connected = Connected { delivered, ..Connected::default() };
         if let Some(absent) = self.absent.remove(peer) {
             self.possible(GapCause::PeerLost, peer, absent.unknown_to_peer..now.generation);
             // The network was partitioned, so peers that were lost in the meantime may not have died then.
@@ -324,6 +336,7 @@ impl Gaps {
             }
             (connected.returned, connected.unsent) = (Some((absent.grace_from, now.time)), absent.record);
             connected.reports = absent.reports.then_some(true);
+            connected.reads_numbers = absent.reads_numbers;
         } else if self.has_broadcast {
             connected.unsent.unlisted = Unlisted::BeforeSession;
         }
@@ -358,6 +371,13 @@ impl Gaps {
         }
     }
 
+    /// Starts sending reports with sequence numbers to `peer`, which has the capability.
+    pub(crate) fn enable_numbers(&mut self, peer: &Peer) {
+        if let Some(connected) = self.connected.get_mut(peer) {
+            connected.reads_numbers = true;
+        }
+    }
+
     /// Handles the transport's report that `peer` has shut down in order.
     pub(crate) fn handle_goodbye(&mut self, peer: &Peer) {
         if let Some(connected) = self.connected.get_mut(peer) {
@@ -386,8 +406,16 @@ impl Gaps {
     /// All joins below generation `oldest_pending` have ended.
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer, oldest_pending: u64, now: Now) {
         let Some(connected) = self.connected.remove(peer) else { return };
-        let Connected { reports, returned, heard_at, farewell, unsent: mut record, in_flight, .. } =
-            connected;
+        let Connected {
+            reports,
+            reads_numbers,
+            returned,
+            heard_at,
+            farewell,
+            unsent: mut record,
+            in_flight,
+            ..
+        } = connected;
         let farewell = if self.rules.breaks(Mutation::FarewellIgnored) { Farewell::None } else { farewell };
         // An older release sends no last report, so its goodbye has to do.
         let orderly =
@@ -407,6 +435,7 @@ impl Gaps {
         }
         let mut absent = Absent {
             reports: reports == Some(true),
+            reads_numbers,
             since: now.time,
             record,
             recording: true,
@@ -447,6 +476,9 @@ impl Gaps {
             }
             let mut record = std::mem::take(&mut connected.unsent);
             record.unlisted = record.unlisted.max(last.unwrap_or_default());
+            if !connected.reads_numbers {
+                record.forget_numbers();
+            }
             self.last_report += 1;
             let report = record.to_report(last.is_some());
             due.push(Outgoing { to: peer.clone(), number: self.last_report, report });
@@ -475,6 +507,13 @@ impl Gaps {
             match spare.checked_sub(absent.record.bytes()) {
                 Some(rest) => spare = rest,
                 None => absent.stop_recording(),
+            }
+        }
+        // Sequence numbers only avoid false gaps, so they get what the groups leave.
+        for absent in self.absent.values_mut() {
+            match spare.checked_sub(absent.record.run_bytes()) {
+                Some(rest) => spare = rest,
+                None => absent.record.forget_numbers(),
             }
         }
     }

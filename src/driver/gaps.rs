@@ -81,7 +81,7 @@ impl GapTracker {
     }
 
     pub(super) fn broadcast_abandoned(&self, peer: &Peer, cast: &Cast) {
-        self.core.lock().handle_abandoned(peer, cast.groups());
+        self.core.lock().handle_abandoned(peer, cast.numbered_groups());
     }
 }
 
@@ -176,7 +176,8 @@ impl Driver {
 
     pub(super) fn serve_gap_report(self: &Arc<Self>, from: &Peer, request: &Bytes) {
         let report = Report::decode(request);
-        self.update_gaps(|gaps, now| gaps.handle_report(from, report, now));
+        let delivered = self.node.delivered_from(from);
+        self.update_gaps(|gaps, now| gaps.handle_report(from, report, delivered, now));
     }
 
     /// If the session ends first, the state machine keeps the record for the next one.

@@ -19,7 +19,8 @@ impl Driver {
         // The session comes first, because the node may have a message for the peer at once.
         let session = self.open_session(&peer);
         self.update(|node, wire| node.handle_peer_up(peer.clone(), wire, self.now()));
-        self.update_gaps(|gaps, now| gaps.handle_peer_up(&peer, now));
+        let delivered = self.node.delivered_from(&peer);
+        self.update_gaps(|gaps, now| gaps.handle_peer_up(&peer, delivered, now));
         self.extensions().for_each(|extension| extension.peer_up(self, &session));
         // Last, so that the node and the extensions know the session before they learn its capabilities.
         session.spawn(self, "session calls", session::make_calls);

@@ -251,7 +251,10 @@ pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
         };
         driver.update(|node, wire| node.handle_features(peer, features, wire));
         driver.update_gaps(|gaps, now| {
-            gaps.handle_capabilities(peer, learned.has(Capability::GapReports), now)
+            gaps.handle_capabilities(peer, learned.has(Capability::GapReports), now);
+            if learned.has(Capability::NumberedGaps) {
+                gaps.enable_numbers(peer);
+            }
         });
         driver.share_departures(&session, &[]);
         driver.extensions().for_each(|extension| extension.capabilities_learned(&driver, &session, learned));

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use super::message::{Cast, DataMessage, SelectiveProgress};
 use super::outputs::Actions;
 use super::relay::{
-    Arrival, Attempt, Destination, Drops, Features, FrameId, NewCast, Places, Received, Relay, Wire,
+    Arrival, Attempt, DeliveredSet, Destination, Drops, Features, FrameId, NewCast, Places, Received, Relay,
+    Wire,
 };
 use super::{Node, Time};
 use crate::types::{Group, NodeId, Peer};
@@ -173,6 +174,12 @@ impl<M: Clone> Node<M> {
     /// complete in any order. No-op if the frame's session has ended.
     pub fn complete(&self, frame: &FrameId, places: Places) {
         self.relay.with(|relay| relay.complete(frame, places));
+    }
+
+    /// Returns the broadcasts of `origin` that this node has delivered or queued for its members, from the origin's low
+    /// watermark on. Returns `None` if it knows of none.
+    pub(crate) fn delivered_from(&self, origin: &Peer) -> Option<DeliveredSet> {
+        self.relay.with(|relay| relay.delivered_from(origin))
     }
 
     /// Acknowledges and drops a data-lane frame that could not be decoded, such as one of a newer kind.

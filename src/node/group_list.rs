@@ -89,10 +89,10 @@ impl Cast {
         list.is_empty()
     }
 
-    /// Returns the group of each broadcast, or each group of a list.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = Group> {
-        let listed = self.has_list().then(|| split(&self.headers).0);
-        let own = self.items().filter(|_| !self.has_list()).map(|(_, group)| group.clone());
+    /// Returns the number and the group of each broadcast, or the one number with each group of a list.
+    pub(crate) fn numbered_groups(&self) -> impl Iterator<Item = (u64, Group)> {
+        let listed = self.has_list().then(|| split(&self.headers).0.map(|group| (self.id.seq, group)));
+        let own = self.items().filter(|_| !self.has_list()).map(|(seq, group)| (seq, group.clone()));
         listed.into_iter().flatten().chain(own)
     }
 }
@@ -114,7 +114,7 @@ mod tests {
     fn golden_bytes_of_a_list() {
         let (groups, bytes) = ([Group::from("ab"), Group::from("c")], [2, b'a', b'b', 1, b'c']);
         assert_eq!(encode(&groups), bytes[..]);
-        assert!(cast(&bytes).fits(0) && cast(&bytes).groups().eq(groups));
+        assert!(cast(&bytes).fits(0) && cast(&bytes).numbered_groups().eq(groups.map(|group| (1, group))));
     }
 
     #[test]

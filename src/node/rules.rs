@@ -145,6 +145,12 @@ mutations! {
         RefusalTrustedInMinority,
         /// A node takes a refused dial for the peer's death before its other peers have agreed on a view without it.
         RefusalTrustedUnagreed,
+        /// A receiver discounts every numbered broadcast of a report, whether it has arrived or not.
+        LostDiscounted,
+        /// A receiver discounts a broadcast that it has dropped for being late.
+        DroppedDiscounted,
+        /// A receiver forgets what it has delivered when the next session raises the origin's low watermark.
+        DeliveredForgotten,
     }
 
     /// Every mutation, in declaration order.

@@ -37,7 +37,7 @@ pub use cache::cache_strong;
 pub use cache::{
     cache_frame, cache_message, cache_node, cache_pattern, cache_store, cache_term, session_token,
 };
-pub use gaps::gap_report;
+pub use gaps::{gap_report, numbered_gap_report};
 pub use groups::group_page;
 #[cfg(feature = "cache")]
 pub use msgpack::cache_msgpack;
@@ -66,7 +66,7 @@ pub fn wire(input: &[u8]) -> bool {
     if let Incoming::Data(DataMessage::Deliver { cast, .. } | DataMessage::Route { cast, .. }) = &decoded
         && cast.has_list()
     {
-        let groups: Vec<_> = cast.groups().collect();
+        let groups: Vec<_> = cast.numbered_groups().map(|(_, group)| group).collect();
         let headers = [(String::new(), group_list::encode(&groups))];
         assert!(group_list::split(&headers).0.eq(groups), "a list of groups must survive a round trip");
     }

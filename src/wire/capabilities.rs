@@ -57,10 +57,12 @@ pub(crate) enum Capability {
     GroupLists = 18,
     /// The node accepts a heartbeat that repeats the previous digest in one bucket.
     RepeatedDigests = 19,
+    /// The node accepts a gap report with sequence numbers, and discounts the broadcasts that it has delivered.
+    NumberedGaps = 20,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 17] = [
+const ALL: [(Capability, &str); 18] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -78,6 +80,7 @@ const ALL: [(Capability, &str); 17] = [
     (Capability::RoomQueries, "room-queries"),
     (Capability::GroupLists, "group-lists"),
     (Capability::RepeatedDigests, "repeated-digests"),
+    (Capability::NumberedGaps, "numbered-gaps"),
 ];
 
 impl Capability {
@@ -150,10 +153,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 15, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 31, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps"]"#
         );
     }
 

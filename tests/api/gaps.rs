@@ -104,6 +104,33 @@ async fn broadcasts_during_a_cut_are_a_known_gap_on_their_group_only() {
     }
 }
 
+// Catches: known gaps for broadcasts that waited in the frozen node's buffers; a discount of one that did not
+#[tokio::test(start_paused = true)]
+async fn a_frozen_node_is_told_only_of_the_broadcasts_that_did_not_arrive() {
+    let network = Network::builder().link(LinkConfig::default()).build();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let mut inboxes = Vec::new();
+    for room in 0..100 {
+        inboxes.push(c.subscribe(format!("room{room}")).await.unwrap());
+    }
+    network.freeze("c");
+    for room in 0..100 {
+        for origin in [&a, &b] {
+            origin.try_broadcast(format!("room{room}"), "x").unwrap();
+        }
+        sleep(SECOND / 25).await;
+    }
+    network.thaw("c");
+    sleep(MINUTE).await;
+    let mut complete = 0;
+    for (room, inbox) in inboxes.iter_mut().enumerate() {
+        let (messages, gaps) = read(inbox);
+        assert_eq!(messages + inbox.missed(), 2, "room {room}: {messages} messages, {gaps:?}");
+        complete += usize::from(messages == 2);
+    }
+    assert!((1..100).contains(&complete), "the sessions must end during the traffic: {complete}");
+}
+
 // Catches: a crash that members never learn of, a reader that is not woken, and gaps long after the crash
 #[tokio::test(start_paused = true)]
 async fn a_crash_is_one_possible_gap_also_with_a_restart() {

@@ -5,6 +5,7 @@ targets! {
     link, 20_000, fuzz::link;
     node, 10_000, fuzz::node;
     gap_report, 20_000, fuzz::gap_report;
+    numbered_gap_report, 20_000, fuzz::numbered_gap_report;
     size_limits, 2_000, fuzz::size_limits;
     request, 5_000, fuzz::request;
     group_page, 10_000, fuzz::group_page;

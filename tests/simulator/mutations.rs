@@ -255,6 +255,8 @@ fn by_script(mutation: Mutation) -> Option<String> {
         Mutation::DeathToldTwice => (faults::crash_seen_by_the_majority, 3, 3),
         Mutation::RefusalTrustedInMinority => (faults::origin_is_refused_by_all, 3, 3),
         Mutation::RefusalTrustedUnagreed => (faults::origin_is_refused_one_by_one, 3, 3),
+        Mutation::LostDiscounted | Mutation::DroppedDiscounted => (faults::late_copy_before_the_report, 3, 3),
+        Mutation::DeliveredForgotten => (faults::confirmation_is_lost, 2, 2),
         Mutation::ForwardOvertakesResend => (faults::short_break_behind_the_router, 3, 3),
         Mutation::LaggingGroupForwarded => (faults::flood_waits_for_a_suspect_holder, 3, 3),
         Mutation::SkipNotRecorded => (faults::stalled_holder, 2, 0),

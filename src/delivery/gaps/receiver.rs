@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use super::record::{Record, Report, Unlisted};
 use super::{Farewell, GRACE, GapCause, Gaps, Notice, Now, RECORD_TTL, Stage, Support};
+use crate::node::relay::DeliveredSet;
 use crate::node::{Mutation, Time};
 use crate::types::Peer;
 use crate::view::View;
@@ -12,8 +13,20 @@ use crate::view::View;
 const UNDECODABLE_INTERVAL: Time = Time::from_secs(1);
 
 impl Gaps {
-    /// Handles a peer's report. Confirm it only after the resulting notices have been passed on.
-    pub(crate) fn handle_report(&mut self, peer: &Peer, report: Report, now: Now) {
+    /// Handles a peer's report, given the relay's current record of that peer's broadcasts. Confirm the report only after
+    /// the resulting notices have been passed on.
+    pub(crate) fn handle_report(
+        &mut self,
+        peer: &Peer,
+        mut report: Report,
+        delivered: Option<DeliveredSet>,
+        now: Now,
+    ) {
+        let before_session = self.connected.get_mut(peer).and_then(|connected| connected.delivered.take());
+        let discounts_all = self.rules.breaks(Mutation::LostDiscounted);
+        report.discount(|seq| {
+            discounts_all || before_session.iter().chain(&delivered).any(|set| set.contains(seq))
+        });
         if let Some(connected) = self.connected.get_mut(peer).filter(|_| report.last) {
             connected.farewell = Farewell::LastReport;
         }

@@ -1,5 +1,6 @@
 //! Tests of the cases that the simulator does not reach: older releases, limits, timers and the encoding.
 
+use super::record::Run;
 use super::*;
 use crate::config::Config;
 use crate::types::{Incarnation, NodeId};
@@ -22,7 +23,7 @@ fn gaps() -> Gaps {
 }
 
 fn meet(gaps: &mut Gaps, name: &str, reports: bool, now: Now) {
-    gaps.handle_peer_up(&peer(name), now);
+    gaps.handle_peer_up(&peer(name), None, now);
     gaps.handle_heard(&peer(name), now);
     gaps.handle_capabilities(&peer(name), reports, now);
 }
@@ -40,6 +41,7 @@ fn report(last: bool, unlisted: Unlisted, groups: &[(&str, u64)]) -> Report {
         last,
         unlisted,
         groups: groups.iter().map(|(name, count)| (Group::from(name), *count)).collect(),
+        runs: Vec::new(),
     }
 }
 
@@ -50,6 +52,46 @@ fn golden_bytes_of_a_report() {
     assert_eq!(Report::decode(b"\x01\x01\x01\x04room\xac\x02 a later field"), golden);
     assert_eq!(report(false, Unlisted::Any, &[]).encode(), [0, 2, 0][..]);
     assert_eq!(Report::decode(b"\x01\x00\x01\x04ro"), report(false, Unlisted::Any, &[]), "truncated");
+}
+
+#[test]
+fn golden_bytes_of_a_numbered_report() {
+    let mut golden = report(true, Unlisted::BeforeSession, &[("g", 300), ("h", 4)]);
+    golden.runs = vec![vec![Run { first: 301, len: 200 }], vec![]];
+    let bytes = b"\x02\x01\x01\x02\x01g\xac\x02\x01h\x04\x02\x01\xad\x02\xc8\x00";
+    assert_eq!(golden.encode(), bytes[..]);
+    assert_eq!(Report::decode(bytes), golden);
+
+    golden.runs[1] = vec![Run { first: 1, len: 1 }; 32_768];
+    assert_eq!(Report::decode(&golden.encode()), report(false, Unlisted::Any, &[]), "too many runs");
+}
+
+/// Returns the report to a peer that returns after it had not confirmed the broadcasts `numbers` to "room".
+fn report_of_abandoned(reads_numbers: bool, numbers: impl Iterator<Item = u64>) -> Report {
+    let mut gaps = gaps();
+    meet(&mut gaps, "b", true, at(0, 0));
+    if reads_numbers {
+        gaps.enable_numbers(&peer("b"));
+    }
+    gaps.handle_peer_down(&peer("b"), 0, at(1, 0));
+    gaps.handle_abandoned(&peer("b"), numbers.map(|seq| (seq, Group::from("room"))));
+    gaps.handle_peer_up(&peer("b"), None, at(2, 0));
+    Report::decode(&reports(&mut gaps)[0].encode())
+}
+
+// Catches: a numbered report to release 0.1.2, which would take it for malformed and tell all its members
+#[test]
+fn only_a_peer_with_the_capability_gets_numbers() {
+    assert_eq!(report_of_abandoned(false, 1..301), report(false, Unlisted::None, &[("room", 300)]));
+    let runs = [Run { first: 1, len: 255 }, Run { first: 256, len: 45 }];
+    assert_eq!(report_of_abandoned(true, 1..301).runs, [runs]);
+}
+
+#[test]
+fn broadcasts_beyond_the_limit_on_numbers_are_counted_and_never_discounted() {
+    let mut sent = report_of_abandoned(true, (0..40_000).map(|index| 2 * index));
+    sent.discount(|_| true);
+    assert_eq!(sent, report(false, Unlisted::None, &[("room", 40_000 - 32_768)]));
 }
 
 // Catches: a rolling upgrade that raises gaps on new members, or at each goodbye of an old node
@@ -76,9 +118,9 @@ fn an_older_release_raises_gaps_only_where_a_broadcast_may_be_missing() {
 #[test]
 fn a_forgotten_broadcast_to_one_node_is_reported_at_the_first_meeting() {
     let mut gaps = gaps();
-    gaps.handle_peer_up(&peer("b"), at(0, 0));
+    gaps.handle_peer_up(&peer("b"), None, at(0, 0));
     gaps.handle_peer_down(&peer("b"), 0, at(1, 0));
-    gaps.handle_abandoned(&peer("b"), [Group::from("room")].into_iter());
+    gaps.handle_abandoned(&peer("b"), [(1, Group::from("room"))].into_iter());
     meet(&mut gaps, "b", true, at(2, 0));
     assert_eq!(reports(&mut gaps), [report(false, Unlisted::BeforeSession, &[])]);
 }
@@ -103,7 +145,7 @@ fn a_record_survives_until_its_own_report_is_confirmed() {
     for count in 1..4 {
         gaps.handle_peer_down(&b, 0, at(1, 0));
         gaps.handle_broadcast(&room);
-        gaps.handle_peer_up(&b, at(2, 0));
+        gaps.handle_peer_up(&b, None, at(2, 0));
         let sent = gaps.poll_reports().remove(0);
         assert_eq!(sent.report, report(false, Unlisted::None, &[("room", count)]));
         numbers.iter().for_each(|stale| gaps.handle_confirmed(&b, *stale));
@@ -112,7 +154,7 @@ fn a_record_survives_until_its_own_report_is_confirmed() {
     gaps.handle_confirmed(&b, numbers[2]);
     assert!(!gaps.needs_broadcasts());
     gaps.handle_peer_down(&b, 0, at(3, 0));
-    gaps.handle_peer_up(&b, at(4, 0));
+    gaps.handle_peer_up(&b, None, at(4, 0));
     assert_eq!(reports(&mut gaps), []);
 }
 
@@ -124,10 +166,13 @@ fn records_are_bounded_in_bytes_time_and_number() {
         meet(&mut gaps, &name, true, at(0, 0));
         gaps.handle_peer_down(&peer(&name), 0, at(0, 0));
         gaps.handle_broadcast(&Group::from(&name));
+        gaps.handle_abandoned(&peer(&name), (0..5).map(|index| (2 * index, Group::from(&name))));
     }
     assert_eq!(gaps.absent.len(), MAX_ABSENT);
+    gaps.update_records();
     let sizes = || gaps.absent.values().map(|absent| absent.record.bytes());
-    assert!(sizes().all(|bytes| bytes <= 1_000) && sizes().sum::<usize>() <= 2_500);
+    let run_bytes: usize = gaps.absent.values().map(|absent| absent.record.run_bytes()).sum();
+    assert!(sizes().all(|bytes| bytes <= 1_000) && sizes().sum::<usize>() + run_bytes <= 2_500);
     gaps.handle_timeout(true, at(RECORD_TTL.as_secs(), 0));
     assert!(!gaps.needs_broadcasts());
     meet(&mut gaps, "n500", true, at(RECORD_TTL.as_secs(), 0));
@@ -174,7 +219,7 @@ fn a_refusal_that_the_majority_confirms_is_reported_once() {
         let mut gaps = lost(died);
         assert_eq!(gaps.handle_view(&View::alone(peer("a")), MAJORITY, at(1, 3)), died);
         assert_eq!(gaps.absent_peers().is_empty(), died);
-        gaps.handle_peer_up(&Peer::new(peer("b").node, Incarnation::new(2).unwrap()), at(3, 3));
+        gaps.handle_peer_up(&Peer::new(peer("b").node, Incarnation::new(2).unwrap()), None, at(3, 3));
         gaps.handle_timeout(true, at(100, 3));
         assert_eq!(notices(&mut gaps), [(cause, 0..3)]);
     }

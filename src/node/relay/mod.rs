@@ -117,7 +117,7 @@ pub(crate) use budget::Blocker;
 pub(crate) use budget::DISTANCE_FACTOR;
 pub(crate) use congestion::MIN_WINDOW;
 pub(super) use origin::Destination;
-pub(crate) use receiver::Arrival;
+pub(crate) use receiver::{Arrival, DeliveredSet};
 pub(crate) use types::{Attempt, Confirmed, Drops, Features, Skipped};
 pub use types::{
     Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,

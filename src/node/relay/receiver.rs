@@ -69,6 +69,28 @@ impl Arrival {
 pub(super) struct Origin {
     pub(super) window: Window,
     latest: Latest,
+    /// The highest number that was dropped for being late. The window has it, although no member does.
+    last_dropped: u64,
+}
+
+/// Broadcasts of one origin that this node has passed on to its members, as of some moment. It may omit others.
+#[derive(Clone, Debug)]
+pub(crate) struct DeliveredSet {
+    window: Window,
+    last_dropped: u64,
+}
+
+impl DeliveredSet {
+    pub(crate) fn contains(&self, seq: u64) -> bool {
+        seq > self.last_dropped && self.window.contains(seq)
+    }
+}
+
+/// Returns the highest number among the `late` broadcasts of a frame that have not arrived before, or 0.
+#[cold]
+fn last_unseen(cast: &Cast, late: Places, window: &Window) -> u64 {
+    let late = cast.items().enumerate().filter(|(place, _)| late.contains(*place));
+    late.map(|(_, (seq, _))| seq).filter(|seq| !window.contains(*seq)).max().unwrap_or(0)
 }
 
 impl Origin {
@@ -248,6 +270,14 @@ impl Relay {
         }
     }
 
+    /// See [`Node::delivered_from`](crate::node::Node::delivered_from).
+    pub(in crate::node) fn delivered_from(&self, origin: &Peer) -> Option<DeliveredSet> {
+        let state = self.origins.get(origin)?;
+        let last_dropped =
+            if self.rules.breaks(Mutation::DroppedDiscounted) { 0 } else { state.last_dropped };
+        Some(DeliveredSet { window: state.window.clone(), last_dropped })
+    }
+
     /// Records the broadcasts of a frame in their origin's state, and returns those that are duplicates or late.
     fn find_duplicates(&mut self, from: &Peer, keeps_order: bool, cast: &Cast, now: Time) -> Places {
         // The origin has already delivered to its own members.
@@ -265,12 +295,15 @@ impl Relay {
             false => self.links.get(origin).and_then(|link| link.features).is_some_and(|it| it.keeps_order),
         };
         let checks_order = !self.rules.breaks(Mutation::LateBroadcastDelivered);
-        let Origin { window, latest } = match self.origins.get_mut(origin) {
+        let Origin { window, latest, last_dropped } = match self.origins.get_mut(origin) {
             Some(state) => state,
             None => self.new_origin(origin, now),
         };
         latest.enforced |= enforced && checks_order;
         let (mut duplicates, mut out_of_range) = (latest.check(cast, in_order), 0);
+        if !duplicates.is_empty() {
+            *last_dropped = last_unseen(cast, duplicates, window).max(*last_dropped);
+        }
         for (place, (seq, _)) in cast.items().enumerate() {
             let status = window.note(seq, cast.floor, MAX_DEDUPE_WINDOW, now);
             out_of_range += u64::from(status == SeqStatus::OutOfRange);
@@ -288,7 +321,8 @@ impl Relay {
                 self.origins.iter().min_by_key(|(_, it)| it.window.last_used).map(|(o, _)| o.clone());
             oldest.and_then(|origin| self.origins.remove(&origin));
         }
-        let new = || Origin { window: Window::new(now), latest: Latest::new(self.hash_seed) };
+        let new =
+            || Origin { window: Window::new(now), latest: Latest::new(self.hash_seed), last_dropped: 0 };
         self.origins.entry(origin.clone()).or_insert_with(new)
     }
 }

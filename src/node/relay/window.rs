@@ -47,6 +47,15 @@ impl Window {
         self.low_watermark
     }
 
+    /// Returns `true` if `seq` has been seen and is not below the low watermark.
+    pub(super) fn contains(&self, seq: u64) -> bool {
+        if seq < self.low_watermark {
+            return false;
+        }
+        let at = usize::try_from(seq / WORD_BITS - self.low_watermark / WORD_BITS).unwrap_or(usize::MAX);
+        self.seen.get(at).is_some_and(|word| word & (1 << (seq % WORD_BITS)) != 0)
+    }
+
     pub(super) fn shrink(&mut self) {
         shrink_queue(&mut self.seen);
     }
@@ -132,6 +141,7 @@ mod tests {
                 };
                 proptest::prop_assert_eq!(window.note(seq, low_watermark, 100, Time::ZERO), expected);
                 proptest::prop_assert_eq!(window.len(), seen.len());
+                proptest::prop_assert!((0..400).all(|seq| window.contains(seq) == seen.contains(&seq)));
                 proptest::prop_assert!(window.seen.back() != Some(&0));
             }
         }

@@ -1,4 +1,4 @@
-//! The fuzz target for gap reports.
+//! The fuzz targets for gap reports.
 
 use std::time::Duration;
 
@@ -9,21 +9,27 @@ use crate::delivery::gaps::{GRACE, Gaps, Limits, Now, Report};
 use crate::node::Settings;
 use crate::types::Group;
 
+/// The first byte of a report with sequence numbers.
+const NUMBERED: u8 = 2;
+
 /// Fuzzes the decoder of gap reports, and a node that gets one from a peer and then loses the peer.
 ///
 /// A report must survive a round trip. Each listed group must get its known gap. All members must get a
 /// possible gap if the report is incomplete or malformed, and another unless it was the peer's last.
 pub fn gap_report(input: &[u8]) -> bool {
+    if let [NUMBERED, rest @ ..] = input {
+        return numbered_gap_report(rest);
+    }
     let Some(peer) = peer("b", 1) else { return false };
     let report = Report::decode(input);
     assert_eq!(Report::decode(&report.encode()), report, "a report must survive a round trip");
 
     let mut gaps = Gaps::new(&Settings::from(&Config::default()), Limits::for_frames(usize::MAX));
     let now = Now { time: Duration::ZERO, generation: 1 };
-    gaps.handle_peer_up(&peer, now);
+    gaps.handle_peer_up(&peer, None, now);
     gaps.handle_heard(&peer, now);
     gaps.handle_capabilities(&peer, true, now);
-    gaps.handle_report(&peer, report, now);
+    gaps.handle_report(&peer, report, None, now);
     gaps.handle_peer_down(&peer, 0, now);
     gaps.handle_timeout(false, Now { time: GRACE, ..now });
     let raised: Vec<_> = std::iter::from_fn(|| gaps.poll_notice()).map(|it| (it.cause, it.known)).collect();
@@ -36,4 +42,37 @@ pub fn gap_report(input: &[u8]) -> bool {
     let possible = incomplete.into_iter().chain((!last).then_some(GapCause::PeerLost));
     assert_eq!(raised, known.chain(possible.map(|cause| (cause, None))).collect::<Vec<_>>());
     accepted
+}
+
+/// Fuzzes the decoder of gap reports with sequence numbers. The input follows the message's tag.
+///
+/// A report must survive a round trip, and a malformed one must stand for a possible gap. A receiver that has delivered
+/// the even numbers must discount exactly those.
+pub fn numbered_gap_report(input: &[u8]) -> bool {
+    type Fields = (bool, u32, Vec<(Group, u64)>, Vec<Vec<(u64, u8)>>);
+
+    let mut report = Report::decode(&[&[NUMBERED], input].concat());
+    assert_eq!(Report::decode(&report.encode()), report, "a report must survive a round trip");
+    let is_valid = |(_, unlisted, groups, lists): &Fields| {
+        *unlisted <= 2 && lists.len() == groups.len() && lists.iter().map(Vec::len).sum::<usize>() <= 32_768
+    };
+    let Some((last, unlisted, groups, lists)) = postcard::from_bytes(input).ok().filter(is_valid) else {
+        assert_eq!(report, Report::decode(&[]));
+        return false;
+    };
+
+    let mut missed = Vec::new();
+    for ((group, mut count), runs) in groups.into_iter().zip(lists) {
+        for (first, len) in runs {
+            let end = first.saturating_add(u64::from(len));
+            count = count.saturating_sub(end.div_ceil(2) - first.div_ceil(2));
+        }
+        if count > 0 {
+            missed.push((group, count));
+        }
+    }
+    report.discount(|seq| seq.is_multiple_of(2));
+    let plain = postcard::to_allocvec(&(last, unlisted, missed)).unwrap_or_default();
+    assert_eq!(report, Report::decode(&plain));
+    true
 }

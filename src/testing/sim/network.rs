@@ -200,7 +200,7 @@ impl Wire for NodeWire<'_> {
     }
 
     fn broadcast_abandoned(&mut self, peer: &Peer, cast: &Cast) {
-        self.gaps.handle_abandoned(peer, cast.groups());
+        self.gaps.handle_abandoned(peer, cast.numbered_groups());
         self.abandoned.extend(cast.items().map(|(seq, _)| (peer.clone(), seq)));
     }
 

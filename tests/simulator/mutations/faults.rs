@@ -72,6 +72,44 @@ fn routed_group(c: &mut Cluster) -> Result<usize, Violation> {
     Ok(g)
 }
 
+/// A broadcast arrives, its confirmation is lost with the session, and a later broadcast overtakes the report.
+pub(super) fn confirmation_is_lost(c: &mut Cluster) -> Result<(), Violation> {
+    let g = group_with_routers(c, (&[0, 1], 0), (&[0, 1], 0));
+    c.join(1, g)?;
+    c.run()?;
+    c.forbid_gaps();
+    c.cast(0, g, CastKind::All)?;
+    c.deliver(0, 1, Lane::Data)?;
+    c.cut(0, 1)?;
+    c.connect(0, 1)?;
+    c.cast(0, g, CastKind::All)?;
+    c.deliver(0, 1, Lane::Data)?;
+    c.pass_time(10 * SECOND)?;
+    c.judge_gaps()
+}
+
+/// The origin abandons a broadcast that is on its way through the router. The holder drops it, because a later one has
+/// overtaken it, and gets the report only then.
+pub(super) fn late_copy_before_the_report(c: &mut Cluster) -> Result<(), Violation> {
+    let g = routed_group(c)?;
+    c.hold(1, 0, Lane::Control, true);
+    c.hold(1, 2, Lane::Data, true);
+    c.cast(0, g, CastKind::All)?;
+    c.run()?;
+    c.cut(0, 2)?;
+    c.tell_suspect(0, 1, false)?;
+    c.connect(0, 2)?;
+    c.hold(0, 2, Lane::Control, true);
+    c.hold(0, 2, Lane::Bulk, true);
+    c.cast(0, g, CastKind::All)?;
+    c.run()?;
+    c.hold(1, 2, Lane::Data, false);
+    c.run()?;
+    c.heal()?;
+    c.pass_time(10 * SECOND)?;
+    c.judge_gaps()
+}
+
 /// The router's link to the holder is suspect for the first of two broadcasts.
 pub(super) fn short_break_behind_the_router(c: &mut Cluster) -> Result<(), Violation> {
     let g = routed_group(c)?;

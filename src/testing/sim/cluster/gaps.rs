@@ -112,7 +112,8 @@ impl Cluster {
         self.input(place, |node, wire| node.handle_peer_up(peer.clone(), wire, now))?;
         self.oracle.gaps.session_began(self.life(place), self.life_of(&peer), now);
         self.gaps[place].unheard.push(peer.clone());
-        self.gap_input(place, |core, now| core.handle_peer_up(&peer, now))
+        let delivered = self.node(place).and_then(|node| node.delivered_from(&peer));
+        self.gap_input(place, |core, now| core.handle_peer_up(&peer, delivered, now))
     }
 
     /// Reports the end of a session to the gap state and then to the node.
@@ -173,9 +174,13 @@ impl Cluster {
         if let Some(index) = self.gaps[to].unheard.iter().position(|other| other == peer) {
             self.gaps[to].unheard.swap_remove(index);
             self.oracle.gaps.heard(self.life(to), self.life_of(peer));
+            let reads_numbers = !self.is_mixed() || from != 0;
             self.gap_input(to, |core, now| {
                 core.handle_heard(peer, now);
                 core.handle_capabilities(peer, true, now);
+                if reads_numbers {
+                    core.enable_numbers(peer);
+                }
             })?;
         }
         let session = self.net.link(from, to).0.session;
@@ -189,7 +194,10 @@ impl Cluster {
                 self.gap_input(to, |core, _| core.handle_confirmed(peer, number))?;
                 continue;
             };
-            self.gap_input(to, |core, now| core.handle_report(peer, Report::decode(&report), now))?;
+            let delivered = self.node(to).and_then(|node| node.delivered_from(peer));
+            self.gap_input(to, |core, now| {
+                core.handle_report(peer, Report::decode(&report), delivered, now)
+            })?;
             self.post(to, peer, number, None);
         }
         Ok(())
@@ -201,7 +209,7 @@ impl Cluster {
         let core = &mut self.gaps[place].core;
         for peer in core.awaited().cloned().collect::<Vec<_>>() {
             node.for_each_unconfirmed(&peer, |cast| {
-                core.handle_abandoned(&peer, cast.groups());
+                core.handle_abandoned(&peer, cast.numbered_groups());
             });
         }
         self.gap_input(place, |core, _| core.handle_shutdown(false))?;
