@@ -148,7 +148,7 @@ async fn the_own_address_among_the_seeds_is_not_dialled() {
 }
 
 #[tokio::test]
-async fn a_balancer_that_leads_to_ourselves_is_dialled_once() {
+async fn a_balancer_that_leads_to_ourselves_is_probed_and_counted_once() {
     let balancer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let front = balancer.local_addr().unwrap();
     let dns = Dns::default();
@@ -163,8 +163,8 @@ async fn a_balancer_that_leads_to_ourselves_is_dialled_once() {
         }
     });
     dns.set(&[front]);
-    eventually("dialled", || a.0.stats().discovery.dials == 1).await;
-    throughout(Duration::from_secs(1), || a.0.stats().discovery.dials == 1).await;
+    eventually("probed", || a.0.stats().discovery.dials >= 5).await;
+    assert_eq!(a.0.stats().all_refused(), 1);
     assert!(states(&a).is_empty());
 }
 

@@ -46,7 +46,8 @@ pub enum RefusalCause {
     Scope,
     /// The peer uses another version of the TCP transport's protocol.
     Version,
-    /// The node dialled itself. This is harmless, and expected if one of the seeds leads to this node.
+    /// The node dialled itself. This is harmless, and expected if one of the seeds leads to this node. The
+    /// repeated dials of such a seed are not counted.
     Itself,
     /// The peer has the same name as this node.
     SameName,

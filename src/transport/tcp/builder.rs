@@ -313,6 +313,9 @@ impl TcpBuilder {
     /// A host name is resolved again, with backoff, while no node behind it is linked. The seeds may include
     /// this node's own address, so all nodes can use the same list.
     ///
+    /// A seed may also be a [load balancer](crate::guide::discovery#a-load-balancer-as-the-seed) in front of the
+    /// nodes, or a name that resolves to one of them at a time.
+    ///
     /// `address` may also be a list, as from an environment variable or a file: addresses separated by
     /// commas, semicolons or whitespace, with `#` comments. Each may be quoted or begin with `tcp://`.
     pub fn seed(mut self, address: impl Into<String>) -> Self {

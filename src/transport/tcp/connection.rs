@@ -35,6 +35,8 @@ const MAX_MESSAGES: usize = 256;
 pub(super) struct Connection {
     pub(super) handle: Arc<RawHandle>,
     pub(super) node: NodeId,
+    /// The random number of the peer's start, which tells two processes with one name apart.
+    pub(super) instance: u64,
     /// The address that the peer advertises.
     pub(super) advertise: Address,
     messages: Mutex<VecDeque<Bytes>>,
@@ -43,8 +45,15 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(handle: Arc<RawHandle>, node: NodeId, advertise: Address) -> Self {
-        Self { handle, node, advertise, messages: Mutex::default(), read_since_write: AtomicUsize::new(0) }
+    pub(super) fn new(handle: Arc<RawHandle>, node: NodeId, instance: u64, advertise: Address) -> Self {
+        Self {
+            handle,
+            node,
+            instance,
+            advertise,
+            messages: Mutex::default(),
+            read_since_write: AtomicUsize::new(0),
+        }
     }
 
     /// Queues a discovery message. Returns `false`, dropping it, if the queue is full.
@@ -92,7 +101,7 @@ pub(super) fn open(mesh: &Arc<Mesh>, alive: &TaskGuard, role: Role, authenticate
         Some(_) => Address::Text(peer.advertise.into()),
         None => peer.advertise.parse().unwrap_or(nowhere).into(),
     };
-    let Some(connection) = mesh.open(peer.node, advertise, role == Role::Dialer) else {
+    let Some(connection) = mesh.open(peer.node, peer.instance, advertise, role == Role::Dialer) else {
         return mesh.counters.refused(RefusalCause::TooMany);
     };
     let writer = writer::run(mesh.clone(), connection.clone(), writing, alive.clone());
@@ -197,7 +206,7 @@ mod tests {
         let transport = TcpTransport::builder("a").listen("127.0.0.1:0").build().unwrap();
         let (mesh, _alive) = transport.begin(no_inbound()).unwrap();
         let connection = mesh
-            .open(NodeId::new("b").unwrap(), std::net::SocketAddr::from(([127, 0, 0, 1], 2)).into(), false)
+            .open(NodeId::new("b").unwrap(), 1, std::net::SocketAddr::from(([127, 0, 0, 1], 2)).into(), false)
             .unwrap();
         let taken = (0..1000).filter(|_| connection.queue_message("m".into())).count();
         assert_eq!(taken, 256);

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::auth::{RefusalCause, Reject, Role};
-use super::connection;
+use super::connection::{self, Authenticated};
 use super::discovery::{Address, Outcome, Target};
 use super::listener::{self, authenticate, refused};
 use super::mesh::{Input, Mesh};
@@ -82,7 +82,9 @@ impl Dialer {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
-                mesh.log_custom(&address.to_string(), &error, "dial failed");
+                if !target.is_probe {
+                    mesh.log_custom(&address.to_string(), &error, "dial failed");
+                }
                 mesh.counters.lock().failed_dials += 1;
                 if let Some(node) = &target.node {
                     mesh.driver.dial_failed(node, error.kind() == io::ErrorKind::ConnectionRefused);
@@ -93,14 +95,17 @@ impl Dialer {
         let reject = match authenticate(mesh, Role::Dialer, &self.ours, stream).await {
             Ok(authenticated) => {
                 let node = authenticated.peer.node.clone();
-                connection::open(mesh, &self.alive, Role::Dialer, authenticated);
+                self.open(authenticated);
                 return Outcome::Answered(node);
             }
             Err(reject) => reject,
         };
         let peer =
             target.node.as_ref().map_or_else(|| address.to_string(), |node| format!("{node} at {address}"));
-        refused(mesh, &peer, &reject);
+        // a probe is expected to meet this node, or a backend that is stopping
+        if !target.is_probe || listener::is_refusal(&reject) {
+            refused(mesh, &peer, &reject);
+        }
         if reject == Reject::Itself {
             return Outcome::Answered(mesh.settings.node.clone());
         }
@@ -112,6 +117,22 @@ impl Dialer {
             mesh.driver.push(Event::DialRefused { peer, reason });
         }
         Outcome::Failed
+    }
+
+    /// Passes the connection to the link layer, unless that process is linked already. A second connection would
+    /// replace the first if a ping were late.
+    fn open(&self, authenticated: Authenticated) {
+        let peer = &authenticated.peer;
+        let is_linked = self.mesh.connection(&peer.node).is_some_and(|live| live.instance == peer.instance);
+        if !is_linked {
+            return connection::open(&self.mesh, &self.alive, Role::Dialer, authenticated);
+        }
+        let alive = self.alive.clone();
+        tokio::spawn(async move {
+            // an orderly close before the link's greeting, which a peer of any release neither counts nor logs
+            listener::close_after(&[], (authenticated.reading, authenticated.writing)).await;
+            drop(alive);
+        });
     }
 
     async fn connect(&self, address: &Address) -> io::Result<Opened> {

@@ -133,6 +133,8 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
             drop(permit);
             match accepted {
                 Ok(authenticated) => connection::open(&mesh, &alive, Role::Acceptor, authenticated),
+                // this node's own dial, which decides whether to count it
+                Err(Reject::Itself) => {}
                 Err(reject) => {
                     let from = from.map_or_else(|| "unknown".to_owned(), |ip| ip.to_canonical().to_string());
                     refused(&mesh, &from, &reject);
@@ -225,7 +227,7 @@ async fn exchange(
             }
             Err(reject) => {
                 if reject.should_notify_peer() {
-                    send_refusal(&reject.encode(), (reading, writing)).await;
+                    close_after(&reject.encode(), (reading, writing)).await;
                 }
                 return Err(reject);
             }
@@ -233,12 +235,12 @@ async fn exchange(
     }
 }
 
-/// Writes `refusal`, half-closes the connection and drains it, so that the peer can read the last bytes
+/// Writes `last`, half-closes the connection and drains it, so that the peer can read the last bytes
 /// written. Closing with unread input would send a reset, which can discard them.
-pub(super) async fn send_refusal(refusal: &[u8], io: (impl AsyncRead + Unpin, impl AsyncWrite + Unpin)) {
+pub(super) async fn close_after(last: &[u8], io: (impl AsyncRead + Unpin, impl AsyncWrite + Unpin)) {
     let (mut reading, mut writing) = io;
     let drained = async {
-        writing.write_all(refusal).await?;
+        writing.write_all(last).await?;
         writing.shutdown().await?;
         let mut ignored = [0; 512];
         while reading.read(&mut ignored).await? > 0 {}

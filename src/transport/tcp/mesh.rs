@@ -81,9 +81,15 @@ impl Mesh {
     }
 
     /// Registers a connection that has authenticated as `node`. Returns `None` at the connection limit.
-    pub(super) fn open(&self, node: NodeId, advertise: Address, dialled: bool) -> Option<Arc<Connection>> {
+    pub(super) fn open(
+        &self,
+        node: NodeId,
+        instance: u64,
+        advertise: Address,
+        dialled: bool,
+    ) -> Option<Arc<Connection>> {
         let handle = self.driver.open(Some(node.clone()), dialled, self.settings.limits.connections)?;
-        let connection = Arc::new(Connection::new(handle, node, advertise));
+        let connection = Arc::new(Connection::new(handle, node, instance, advertise));
         self.connections.lock().insert(connection.handle.raw, connection.clone());
         Some(connection)
     }

@@ -1,10 +1,20 @@
-//! Nodes with the default timeouts, whose connections all pass through a proxy.
+//! Nodes with the default timeouts, whose connections all pass through a proxy, which is also a load balancer.
 
+use std::collections::VecDeque;
+use std::pin::pin;
+
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::*;
 use crate::outages::{assert_loses_nothing, up_to_the_grace};
+
+/// The address at which the proxy balances over all nodes.
+const BALANCER: &str = "balancer";
+
+/// Long enough to make a peer suspect, and too short to end its session.
+const STALL: Duration = Duration::from_millis(1500);
 
 /// How the proxy treats a dial while it restarts.
 #[derive(Clone, Copy)]
@@ -18,6 +28,10 @@ struct State {
     listeners: BTreeMap<String, Listener>,
     connections: JoinSet<()>,
     outage: Option<Outage>,
+    /// The addresses to which the balancer sends its next connections.
+    turns: VecDeque<String>,
+    /// Stalls the open connections for [`STALL`].
+    stall: Arc<Notify>,
 }
 
 #[derive(Clone, Default)]
@@ -33,10 +47,18 @@ impl Proxy {
             None => {}
         }
         let (server, mut back) = tokio::io::duplex(4096);
-        let listener = state.listeners.get(address).ok_or(io::ErrorKind::ConnectionRefused)?;
+        let backend = if address == BALANCER { state.turns.pop_front() } else { Some(address.to_owned()) };
+        let Some(backend) = backend else { return Ok(Socket::new(client)) };
+        let listener = state.listeners.get(&backend).ok_or(io::ErrorKind::ConnectionRefused)?;
         listener.try_send(Ok(Socket::new(server))).map_err(|_| io::ErrorKind::ConnectionRefused)?;
+        let stall = state.stall.clone();
         state.connections.spawn(async move {
-            let _ = tokio::io::copy_bidirectional(&mut front, &mut back).await;
+            let mut copy = pin!(tokio::io::copy_bidirectional(&mut front, &mut back));
+            tokio::select! {
+                _ = &mut copy => return,
+                () = stall.notified() => sleep(STALL).await,
+            }
+            let _ = copy.await;
         });
         Ok(Socket::new(client))
     }
@@ -91,4 +113,47 @@ async fn a_peer_that_stays_away_is_down_200_ms_after_the_grace() {
     proxy.set_outage(Some(Outage::Refuses));
     eventually("down", || nodes[0].members().len() == 1).await;
     assert!((2200..2250).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+}
+
+// Catches: separate clusters for good, and probes that break a session, log a warning or count as refusals.
+#[tokio::test(start_paused = true)]
+async fn clusters_that_a_balancer_has_formed_merge_quietly() {
+    let logs = logs();
+    let proxy = Proxy::default();
+    let names = ["a", "b", "c", "d", "e", "f"];
+    let transports = names.map(|node| proxy.transport(node, BALANCER));
+    // The first dials make three pairs. After the last turn, the balancer accepts and closes.
+    let turns = ["b", "a", "d", "c", "f", "e"].iter().chain(names.iter().cycle().take(100));
+    proxy.0.lock().turns = turns.map(|node| address(node)).collect();
+    let began = Instant::now();
+    let nodes = futures_util::future::join_all(transports.clone().map(start)).await;
+    eventually("one cluster", || nodes.iter().all(|node| node.members().len() == names.len())).await;
+    assert!(began.elapsed() < Duration::from_secs(30));
+    sleep(Duration::from_secs(1)).await;
+    let formed = transports.each_ref().map(|transport| transport.stats());
+    sleep(Duration::from_secs(180)).await;
+    assert_works(&nodes).await;
+    for (transport, formed) in transports.iter().zip(formed) {
+        let stats = transport.stats();
+        assert!(stats.dialled > formed.dialled + 10 && stats.failed_dials > 0, "{stats:?}");
+        assert_eq!(stats.all_refused(), formed.all_refused(), "{stats:?}");
+        assert_eq!(stats.link, formed.link);
+    }
+    assert_eq!(logs.lines(&["transport"]), [""; 0]);
+}
+
+// Catches: a probe that reaches the link layer, which replaces a slow connection with it.
+#[tokio::test(start_paused = true)]
+async fn a_probe_leaves_a_slow_connection_in_place() {
+    let proxy = Proxy::default();
+    proxy.0.lock().turns = vec![address("a"); 100].into();
+    let a = proxy.transport("a", &address("a"));
+    let nodes = [start(a.clone()).await, start(proxy.transport("b", BALANCER)).await];
+    settle(&nodes).await;
+    proxy.0.lock().stall.notify_waiters();
+    sleep(2 * STALL).await;
+    assert_works(&nodes).await;
+    let stats = a.stats();
+    assert!(stats.accepted > 5, "{stats:?}");
+    assert_eq!((stats.link.resumed, stats.connections), (0, 1), "{stats:?}");
 }

@@ -5,14 +5,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::exchange::{Ignored, Message};
-use super::{Address, AddressBook, Entry, MAX_REPORTED, Node, Outcome, Time, exchange};
+use super::{Address, AddressBook, MAX_REPORTED, Node, Outcome, ProbeSchedule, Time, exchange};
 use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 
 /// Link changes are batched for this long before they are sent to peers.
 const NOTICE_DELAY: Duration = Duration::from_millis(100);
-/// Interval at which an own address is retried while no peer is linked.
-const OWN_RECHECK: Duration = Duration::from_secs(60);
 /// A node that answered a dial must link within this time, or its address is dialled again.
 pub(super) const LINK_WITHIN: Duration = Duration::from_secs(10);
 
@@ -28,14 +26,16 @@ impl AddressBook {
         if failed {
             self.stats.failed_lookups += 1;
         }
+        let was_found = self.sources.iter().any(|s| s.name == name && self.is_found(s));
         for source in self.sources.iter_mut().filter(|s| s.name == name && s.due.is_none()) {
             (source.tried, source.own) = (true, own);
             // a failed lookup keeps the previous addresses
             if !failed {
+                source.shared |= was_found && source.addresses != answer;
                 source.addresses.clone_from(&answer);
             }
-            // a seed's name backs off even after success, because it is looked up only while no node behind
-            // it is linked; see `plan_lookups`
+            // a seed's name backs off even after success, because `plan_lookups` looks it up only while no
+            // node behind it is linked
             source.failures =
                 if failed || source.every.is_none() { source.failures.saturating_add(1) } else { 0 };
             let delay = self.options.delay(source.failures, &mut self.random);
@@ -56,41 +56,53 @@ impl AddressBook {
     pub(crate) fn handle_dialled(&mut self, address: impl Into<Address>, outcome: Outcome, now: Time) {
         self.tick(now);
         let address = address.into().canonical();
-        let max_delay = self.max_delay();
-        let mut back_off = |entry: &mut Entry| {
-            // counting the many dials of a resuming session would begin the backoff at its cap
-            if !entry.node.as_ref().is_some_and(|node| self.resuming.contains(node)) {
-                entry.failures = entry.failures.saturating_add(1);
-            }
-            entry.due = self.now + self.options.delay(entry.failures, &mut self.random).min(max_delay);
-            entry.resume_due = self.now + self.random.jitter(self.resume_interval);
-        };
+        let was_live = self.entries.get(&address).is_some_and(|entry| self.leads_to_live_node(entry));
+        let is_alone = self.is_alone();
         let Some(entry) = self.entries.get_mut(&address).filter(|entry| entry.dialling) else { return };
+        let was_probe = std::mem::take(&mut entry.probing);
         entry.dialling = false;
         entry.tried = true;
-        entry.own = false;
         match outcome {
+            // the address still counts as leading to its last node, and the next round asks again
+            Outcome::Failed if was_probe && was_live && !is_alone => self.stats.failed_dials += 1,
             Outcome::Failed => {
                 self.stats.failed_dials += 1;
+                entry.own = false;
                 entry.answered = false;
-                back_off(entry);
+                self.back_off(&address);
             }
             Outcome::Answered(node) if node == self.me.node => {
+                entry.shared |= was_live && !entry.own;
                 entry.own = true;
                 entry.node = None;
-                entry.due = self.now + OWN_RECHECK;
             }
             Outcome::Answered(node) => {
+                entry.shared |= was_live && entry.node.as_ref() != Some(&node);
+                entry.own = false;
                 entry.node = Some(node.clone());
                 entry.answered = true;
                 // takes effect only if no link follows, so a node that accepts and then refuses is not
                 // dialled in a tight loop
-                back_off(entry);
+                if !was_probe || !self.is_linked(&node) {
+                    self.back_off(&address);
+                }
                 let link_deadline = now.saturating_add(LINK_WITHIN);
                 self.nodes.entry(node).or_insert_with(|| Node { link_deadline, ..Node::default() });
             }
         }
         self.plan();
+    }
+
+    /// Schedules the next dial of an address.
+    fn back_off(&mut self, address: &Address) {
+        let max_delay = self.max_delay();
+        let Some(entry) = self.entries.get_mut(address) else { return };
+        // counting the many dials of a resuming session would begin the backoff at its cap
+        if !entry.node.as_ref().is_some_and(|node| self.resuming.contains(node)) {
+            entry.failures = entry.failures.saturating_add(1);
+        }
+        entry.due = self.now + self.options.delay(entry.failures, &mut self.random).min(max_delay);
+        entry.resume_due = self.now + self.random.jitter(self.resume_interval);
     }
 
     /// Handles a link to `node`, which advertises `advertised`. May be called again for the same link.
@@ -171,6 +183,7 @@ impl AddressBook {
             }
         }
         if lasted && self.is_alone() {
+            self.probes = ProbeSchedule::default();
             for entry in self.entries.values_mut().filter(|e| e.seed && !e.own) {
                 entry.failures = 0;
                 entry.due = self.now + self.random.up_to(self.options.redial_base);

@@ -26,8 +26,8 @@
 //! The backoff applies only to a node without a session. While a session can still resume, its node is dialled at
 //! a fixed short interval, because a growing wait would pass the end of `reconnect_grace`.
 //!
-//! An *own* address is retried only while no peer is linked, once a minute, because it may be a load balancer
-//! that happened to pick this node. The advertised address is never dialled.
+//! A *held* or *own* seed may be a load balancer that happened to pick that node, so it is still dialled at a falling
+//! rate; see [`probes`]. The advertised address is never dialled.
 //!
 //! # Driving the state machine
 //! Call a `handle_*` method, carry out every action from [`AddressBook::poll_action`], and sleep until
@@ -45,10 +45,13 @@ mod inputs;
 mod members;
 mod options;
 mod plan;
+mod probes;
 mod random;
 mod reports;
 mod startup;
 
+#[cfg(test)]
+mod balancer_tests;
 #[cfg(test)]
 mod cluster_tests;
 #[cfg(test)]
@@ -76,6 +79,7 @@ pub(crate) use gossip::GossipOptions;
 pub use members::{MemberInfo, MemberState};
 pub use options::DiscoveryOptions;
 pub(crate) use options::Endpoint;
+use probes::ProbeSchedule;
 use random::Random;
 
 /// Monotonic time since an arbitrary fixed origin.
@@ -119,6 +123,8 @@ pub(crate) struct Target {
     pub(crate) address: Address,
     /// The node expected at the address. A different one may answer.
     pub(crate) node: Option<NodeId>,
+    /// Whether the address has already led to this node or a linked one, so that no link depends on the dial.
+    pub(crate) is_probe: bool,
 }
 
 /// An effect for the driver to carry out.
@@ -150,7 +156,7 @@ pub(crate) enum Outcome {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiscoveryStats {
-    /// Dials started.
+    /// Dials started, including the repeated dials of a seed that may be a load balancer.
     pub dials: u64,
     /// Dials that failed to connect or to authenticate.
     pub failed_dials: u64,
@@ -181,6 +187,8 @@ struct Source {
     tried: bool,
     /// Whether the latest lookup returned the advertised address.
     own: bool,
+    /// Whether the answer has changed while the previous one still led to a linked node.
+    shared: bool,
     addresses: BTreeSet<Address>,
 }
 
@@ -196,7 +204,11 @@ struct Entry {
     /// Whether the node answered at this address, and has been linked or about to link ever since.
     answered: bool,
     own: bool,
+    /// Whether two live nodes have answered at this address, as behind a load balancer.
+    shared: bool,
     dialling: bool,
+    /// Whether the dial in progress is a probe.
+    probing: bool,
     due: Time,
     /// Takes the place of `due` while the node's session can still resume.
     resume_due: Time,
@@ -239,6 +251,7 @@ pub(crate) struct AddressBook {
     reached_at: Option<Time>,
     sources: Vec<Source>,
     entries: BTreeMap<Address, Entry>,
+    probes: ProbeSchedule,
     nodes: BTreeMap<NodeId, Node>,
     /// The nodes whose session has lost its connection and can still resume.
     resuming: BTreeSet<NodeId>,
@@ -278,6 +291,7 @@ impl AddressBook {
             reached_at: None,
             sources: Vec::new(),
             entries: BTreeMap::new(),
+            probes: ProbeSchedule::default(),
             nodes: BTreeMap::new(),
             resuming: BTreeSet::new(),
             changes: BTreeMap::new(),

@@ -87,6 +87,7 @@ impl AddressBook {
         wake = earliest(wake, self.plan_gossip());
         wake = earliest(wake, self.plan_lookups());
         wake = earliest(wake, self.plan_dials());
+        wake = earliest(wake, self.plan_probes());
         wake = earliest(wake, self.plan_forgetting());
         if self.notice_due.is_some_and(|due| due <= self.now) {
             self.send_changes();
@@ -104,12 +105,7 @@ impl AddressBook {
 
     fn plan_lookups(&mut self) -> Option<Time> {
         let mut next = None;
-        let linked = |address: &Address| {
-            let node = self.entries.get(address).and_then(|entry| entry.node.as_ref());
-            node.is_some_and(|node| self.is_linked_or_pending(node))
-        };
-        let asleep: Vec<bool> =
-            self.sources.iter().map(|s| s.every.is_none() && s.addresses.iter().any(linked)).collect();
+        let asleep: Vec<bool> = self.sources.iter().map(|s| s.every.is_none() && self.is_found(s)).collect();
         for (source, asleep) in self.sources.iter_mut().zip(asleep) {
             let Some(due) = source.due else { continue };
             if asleep {
@@ -127,14 +123,18 @@ impl AddressBook {
 
     fn plan_dials(&mut self) -> Option<Time> {
         let mut free_slots = MAX_DIALS.saturating_sub(self.entries.values().filter(|e| e.dialling).count());
-        let mut busy: BTreeSet<NodeId> =
-            self.entries.values().filter(|e| e.dialling).filter_map(|e| e.node.clone()).collect();
-        let alone = self.is_alone();
+        // a probe that hangs must not delay the redial of the node that last answered it
+        let mut busy: BTreeSet<NodeId> = self
+            .entries
+            .values()
+            .filter(|e| e.dialling && !e.probing)
+            .filter_map(|e| e.node.clone())
+            .collect();
         let mut next = None;
         let mut due: Vec<(Time, Address)> = Vec::new();
         for (address, entry) in &self.entries {
             let held = entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node));
-            if entry.dialling || held || (entry.own && !alone) {
+            if entry.dialling || held || entry.own {
                 continue;
             }
             let is_resuming = entry.node.as_ref().is_some_and(|node| self.resuming.contains(node));
@@ -155,7 +155,11 @@ impl AddressBook {
             entry.dialling = true;
             free_slots -= 1;
             self.stats.dials += 1;
-            self.actions.push_back(Action::Dial(Target { address, node: entry.node.clone() }));
+            self.actions.push_back(Action::Dial(Target {
+                address,
+                node: entry.node.clone(),
+                is_probe: false,
+            }));
         }
         next
     }

@@ -33,6 +33,23 @@ pub(super) fn address_of(n: usize) -> SocketAddr {
     SocketAddr::new([10, 0, u8::try_from(n / 250).unwrap(), u8::try_from(n % 250 + 1).unwrap()].into(), 7000)
 }
 
+/// The seed name that resolves to one machine at a time, which [`World::balancing`] chooses.
+pub(super) const ROTATING_NAME: &str = "any.internal:7000";
+
+/// Returns the address of a load balancer in front of all machines.
+pub(super) fn balancer() -> SocketAddr {
+    address_of(999)
+}
+
+/// How the balancer and the rotating name choose among the running machines.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Balancing {
+    RoundRobin,
+    Random,
+    /// Always the first, as a NAT address does.
+    Fixed,
+}
+
 #[derive(Debug)]
 enum SimEvent {
     Wake,
@@ -62,6 +79,7 @@ pub(super) struct Machine {
     pub(super) ended_sessions: u64,
     pub(super) settled: Option<Time>,
     pub(super) dialled: BTreeMap<SocketAddr, u64>,
+    pub(super) lookups: u64,
     pub(super) sent: u64,
     pub(super) sent_bytes: u64,
 }
@@ -81,6 +99,8 @@ pub(super) struct World {
     pub(super) loss_of_links: bool,
     /// Every dial fails until this time.
     outage_until: Time,
+    pub(super) balancing: Balancing,
+    turn: usize,
 }
 
 impl Drop for World {
@@ -116,6 +136,7 @@ impl World {
                 ended_sessions: 0,
                 settled: None,
                 dialled: BTreeMap::new(),
+                lookups: 0,
                 sent: 0,
                 sent_bytes: 0,
             }
@@ -132,6 +153,8 @@ impl World {
             dns: BTreeMap::new(),
             loss_of_links: true,
             outage_until: Time::ZERO,
+            balancing: Balancing::RoundRobin,
+            turn: 0,
         }
     }
 
@@ -280,7 +303,12 @@ impl World {
             }
             SimEvent::Dialled(at) => self.dialled(i, at),
             SimEvent::Resolved(of) => {
-                let answer = self.dns.get(&of).cloned().unwrap_or_default();
+                self.machines[i].lookups += 1;
+                let answer = if of == ROTATING_NAME {
+                    vec![self.choose_backend()]
+                } else {
+                    self.dns.get(&of).cloned().unwrap_or_default()
+                };
                 self.input(i, |book, now| book.handle_resolved(&of, &answer, now));
             }
             SimEvent::Unlinked(number, other) => {
@@ -320,8 +348,20 @@ impl World {
         }
     }
 
+    fn choose_backend(&mut self) -> SocketAddr {
+        let running: Vec<SocketAddr> =
+            self.machines.iter().filter(|m| m.book.is_some()).map(|m| m.at).collect();
+        self.turn = match self.balancing {
+            Balancing::RoundRobin => self.turn + 1,
+            Balancing::Random => (self.random.next() % running.len() as u64) as usize,
+            Balancing::Fixed => 0,
+        };
+        running[self.turn % running.len()]
+    }
+
     fn dialled(&mut self, i: usize, at: SocketAddr) {
-        let there = self.machines.iter().position(|m| m.at == at && m.book.is_some());
+        let backend = if at == balancer() { self.choose_backend() } else { at };
+        let there = self.machines.iter().position(|m| m.at == backend && m.book.is_some());
         let Some(j) = there.filter(|_| self.now >= self.outage_until) else {
             return self.input(i, |book, now| book.handle_dialled(at, Outcome::Failed, now));
         };

@@ -65,8 +65,11 @@ impl AddressBook {
     fn all_tried(&self) -> bool {
         // an address that drops packets must not hold up a node that has found the cluster without it
         let reached = self.reached_at.is_some_and(|at| self.now >= at + REACHED_GRACE);
+        // a load balancer may have picked this node by chance, while a cluster runs behind it
+        let is_alone = self.is_alone();
+        let is_doubtful = |entry: &Entry| is_alone && entry.own && (self.probes.is_early() || entry.probing);
         let tried = |entry: &Entry| {
-            entry.tried
+            (entry.tried && !is_doubtful(entry))
                 || (reached && entry.reports == 0)
                 || entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node))
         };

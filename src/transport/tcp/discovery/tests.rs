@@ -56,7 +56,7 @@ fn dials(book: &mut AddressBook) -> Vec<SocketAddr> {
 }
 
 fn dial(n: u8, node: Option<&str>) -> Action {
-    Action::Dial(Target { address: host(n).into(), node: node.map(id) })
+    Action::Dial(Target { address: host(n).into(), node: node.map(id), is_probe: false })
 }
 
 /// Runs the timers up to `until`, failing every dial. Returns the time and address of each dial.
@@ -102,30 +102,62 @@ fn the_advertised_address_among_the_seeds_is_never_dialled() {
     assert_eq!(book.poll_timeout(), None);
 }
 
+/// Runs the timers up to `until`. Dials to host 9 reach `node`, and others fail. Returns the times of the former.
+fn run_answering(book: &mut AddressBook, node: &str, until: Time) -> Vec<Time> {
+    let mut times = Vec::new();
+    while let Some(now) = book.poll_timeout().filter(|at| *at <= until) {
+        book.handle_timeout(now);
+        for address in dials(book) {
+            if address == host(9) {
+                times.push(now);
+                book.handle_dialled(address, Outcome::Answered(id(node)), now);
+            } else {
+                book.handle_dialled(address, Outcome::Failed, now);
+            }
+        }
+    }
+    times
+}
+
 #[test]
-fn an_address_that_answers_with_our_name_is_left_alone() {
+fn an_address_that_always_answers_with_our_name_is_probed_for_good_only_without_peers() {
     let mut book = book(config("a", 1, &[9, 2]));
     assert_eq!(actions(&mut book), [dial(2, None), dial(9, None)]);
     book.handle_dialled(host(9), Outcome::Answered(id("a")), ms(1));
     answer(&mut book, 2, "b", ms(1));
     introduce(&mut book, "b", &[], ms(2));
     assert!(actions(&mut book).contains(&Action::Settled));
-    assert_eq!(run_failing(&mut book, Duration::from_secs(3600)), [], "no redial while a peer is linked");
-    // without peers it is retried occasionally, because a load balancer may pick another node
-    book.handle_unlinked(&id("b"), Duration::from_secs(3600));
-    let mut tries = Vec::new();
-    let mut now = Duration::from_secs(3600);
-    while let Some(at) = book.poll_timeout().filter(|at| *at < Duration::from_secs(4200)) {
-        now = now.max(at);
-        book.handle_timeout(now);
-        for address in dials(&mut book) {
-            let ours = address == host(9);
-            let outcome = if ours { Outcome::Answered(id("a")) } else { Outcome::Failed };
-            book.handle_dialled(address, outcome, now);
-            tries.extend(ours.then_some(now));
-        }
-    }
-    assert!((9..=11).contains(&tries.len()), "{tries:?}");
+    let hour = Duration::from_secs(3600);
+    let times = run_answering(&mut book, "a", hour);
+    assert!(times.len() == 20 && times[15] < ms(26_000) && times[19] < ms(103_000), "{times:?}");
+    book.handle_unlinked(&id("b"), hour);
+    let times = run_answering(&mut book, "a", hour + ms(600_000));
+    assert!(times[0] <= hour + ms(50) && (28..=39).contains(&times.len()), "{times:?}");
+}
+
+// Catches: starting alone beside a running cluster, because a balancer sent the first dial back.
+#[test]
+fn one_answer_with_our_name_does_not_settle() {
+    let mut book = book(config("a", 1, &[9]));
+    actions(&mut book);
+    book.handle_dialled(host(9), Outcome::Answered(id("a")), ms(1));
+    assert!(!book.has_tried_all());
+    assert_eq!(run_answering(&mut book, "a", ms(201)).len(), 3);
+    assert!(book.has_tried_all() && book.other_addresses().is_empty());
+}
+
+#[test]
+fn a_probe_that_hangs_does_not_delay_a_redial() {
+    let mut book = book(config("a", 1, &[9]));
+    book.handle_dialled(host(9), Outcome::Answered(id("b")), ms(1));
+    book.handle_linked(&id("b"), host(2), ms(1));
+    actions(&mut book);
+    book.handle_timeout(ms(100));
+    assert_eq!(dials(&mut book), [host(9)]);
+    book.handle_resuming(&id("b"), true, ms(100));
+    book.handle_unlinked(&id("b"), ms(100));
+    book.handle_timeout(ms(200));
+    assert_eq!(dials(&mut book), [host(2)]);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::certificate::CertificateInfo;
 use super::credentials::Credentials;
 use super::verifier::Verifier;
 use crate::transport::tcp::auth::{Reject, TlsPeer};
-use crate::transport::tcp::listener::send_refusal;
+use crate::transport::tcp::listener::close_after;
 use crate::transport::tcp::preamble::{Foreign, Sniffed, sniff};
 
 /// The exporter label of the channel binding for the secret's proofs.
@@ -53,7 +53,7 @@ impl TlsOptions {
     ) -> Result<(TlsStream<TcpStream>, TlsPeer), Reject> {
         if let Err(reject) = is_tls(&stream).await {
             if reject.should_notify_peer() {
-                send_refusal(&reject.encode(), stream.split()).await;
+                close_after(&reject.encode(), stream.split()).await;
             }
             return Err(reject);
         }
@@ -71,7 +71,7 @@ impl TlsOptions {
     /// Returns the reason for a failed TLS handshake, after giving the peer time to read the alert.
     async fn failed(&self, verifier: &Verifier, error: io::Error, mut stream: TcpStream) -> Reject {
         // rustls has written the alert already
-        send_refusal(&[], stream.split()).await;
+        close_after(&[], stream.split()).await;
         verifier.take_refusal().unwrap_or_else(|| self.reject_of(&error))
     }
 
