@@ -105,8 +105,6 @@ mod driver;
 mod error;
 #[cfg(test)]
 mod golden;
-#[cfg(test)]
-mod test_size;
 pub mod guide;
 #[cfg(feature = "history")]
 pub mod history;
@@ -124,6 +122,8 @@ pub mod requests;
 mod ring;
 mod sync;
 mod telemetry;
+#[cfg(test)]
+mod test_size;
 #[cfg(feature = "conformance")]
 pub mod testing;
 mod timing;

@@ -1,93 +1,57 @@
-//! Decides whether this node is on the majority side of a network split, and which former members have ended.
+//! Decides whether this node is on the majority side of a network split, and which former members are still awaited.
 //!
-//! The scope applies it to its nodes, and each cache shard to the nodes that have the cache open.
+//! The scope applies it to its nodes, each cache shard to the nodes that have the cache open, and each service to the
+//! nodes that serve it. The method is *dynamic voting* (Jajodia and Mutchler, 1990) with the two-step change of Yeger
+//! Lotem, Keidar and Dolev (1997). [`Voters`] says who votes. [`Absences`] says for how long a node's data is awaited,
+//! which can outlast its vote.
 //!
-//! ```text
-//!             leaves the view            grace period over, on the majority side
-//!  member ──────────────────▶ absent ──────────────────────────────────────────▶ given up
-//!     └── says goodbye, or a later incarnation is in the view (from any state) ───▶ ended
-//! ```
+//! # Rules
+//! 1. **The next voters are always the members of a majority.** Each member first *promises* them, and from then on
+//!    needs a majority of both sets. They are *installed* once all have promised. So a node that still counts the former
+//!    voters finds no majority of them without a node that knows the new ones.
+//! 2. **While no voter is missing, the voters grow** with each view that the members agree on. This needs no message.
+//! 3. **A missing voter is dropped** when its grace period ends, or as soon as a node joins or drains. The member with
+//!    the lowest name proposes that, and all vote for it in a [`Ballot`]. If that member has been cut off unnoticed, the
+//!    others have promised nothing, and can be the majority with a voter that returns.
+//! 4. **Each drop begins a later *term***, and a node adopts the voters of the latest term that it hears of.
+//! 5. **A node that has ended has no vote.** A restart proves that only on the majority side, or once all missing voters
+//!    have restarted: the restarted node has forgotten its promises, and may have formed a majority with another.
+//! 6. **A minority that has been replaced continues**, if that is allowed; see [`Replacement`].
 //!
-//! # Invariants
-//! * A member is never absent or ended. A peer that was given up starts afresh once it is in the stable view, and is
-//!   told so when it returns: its own stable view is outdated.
-//! * The *stable view* follows the members only while none is absent and they agree on the view. Nodes that join one
-//!   side of a split therefore cannot turn it into a majority.
-//! * The *voters* are the nodes of the stable view that are present or absent. One that has ended counts for neither
-//!   side. Two disjoint sets of voters are never both a majority.
-//! * A minority counts no restart while another absent peer may be running. The two may have been the majority, and the
-//!   restarted one has forgotten that.
-//! * While a new view awaits agreement, a majority is needed of that view too, because other nodes may have made it
-//!   their stable one. This is the joint consensus of Raft.
-//! * Giving a peer up takes two steps. A member first *nominates* it, and from then on also needs a majority of the view
-//!   without it. It gives the peer up once all members have nominated it. Otherwise the lowest name could win a tie in
-//!   the smaller view, while the others and the returning peer form the old majority.
-//! * A shard that still reaches a peer which another voter drops needs a majority of that voter's view too. It could
-//!   otherwise form the old majority with both of them.
-//! * The member with the lowest name nominates first, and the others follow its message. If it has been cut off
-//!   unnoticed, they have promised nothing, and can be the majority with the returning peer.
+//! Rule 6, `accept_loss` and the restart of all missing voters assume that no majority runs elsewhere. Apart from them, two
+//! sides that have each received their own members' messages are never both the majority.
 //!
-//! A node that joins has not seen the departures, so its peers send it their [`Departures`].
+//! # Older releases
+//! They send only [`Departures`], and know no terms. Beside them, a voter is dropped only after its grace period, a
+//! nomination counts as a vote, and their voters replace this node's if they name an absent peer that is new here.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod absences;
+mod message;
+mod replacement;
+mod statements;
+#[cfg(test)]
+mod tests;
+mod voters;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
+use crate::ring::key_hash;
+use crate::timing::earliest;
 use crate::types::{NodeId, Peer};
 
-/// The most peers that are remembered as absent, and as gone.
-const MAX_REMEMBERED: usize = 1024;
-/// The longest time by which a disagreement about the view postpones giving a peer up, before it is checked again.
+pub(crate) use absences::Fate;
+use absences::{Absences, MAX_REMEMBERED};
+pub(crate) use message::{Ballot, Departures, Voting};
+use message::{Proposal, Vote};
+use replacement::Replacement;
+use statements::Statements;
+pub(crate) use voters::Voters;
+
+/// The longest interval between two timeouts while a peer is overdue and the nodes disagree about the view.
 const DISPUTE_DELAY: Duration = Duration::from_secs(1);
-/// How long a minority waits for the absent nodes that may still be running.
-const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
-
-/// The reason for which nothing waits for a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// The peer has restarted, shut down or closed the cache.
-    Ended,
-    /// The peer stayed away for the grace period, and may still be running.
-    GivenUp,
-}
-
-/// One node's knowledge of former members, as sent to a peer.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Departures {
-    /// The stable view. Empty unless a peer is absent or given up.
-    pub(crate) stable: Vec<NodeId>,
-    pub(crate) absent: Vec<Peer>,
-    pub(crate) ended: Vec<Peer>,
-    /// A peer that is also listed as absent has only been nominated.
-    pub(crate) given_up: Vec<Peer>,
-}
-
-/// The nodes among which a majority is counted: those of the stable view, and those of the views that may follow it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Voters {
-    views: Vec<BTreeSet<NodeId>>,
-    /// The names of the absent peers. A later incarnation does not vote in their place.
-    absent: BTreeSet<NodeId>,
-}
-
-impl Voters {
-    pub(crate) fn len(&self) -> usize {
-        self.views.first().map_or(0, BTreeSet::len)
-    }
-
-    /// Unless the nodes that `chosen` selects are a majority, returns their number and the number that would be one.
-    /// Half suffice if they include the lowest name.
-    pub(crate) fn shortfall(&self, chosen: impl Fn(&NodeId) -> bool) -> Option<(usize, usize)> {
-        let chosen = |name: &NodeId| chosen(name) && !self.absent.contains(name);
-        let count = |voters: &BTreeSet<NodeId>| {
-            let wins_ties = voters.first().is_none_or(chosen);
-            let needed = if wins_ties { voters.len().div_ceil(2) } else { voters.len() / 2 + 1 };
-            (voters.iter().filter(|name| chosen(name)).count(), needed)
-        };
-        self.views.iter().map(count).find(|(got, needed)| got < needed)
-    }
-}
+/// How long a drain waits for the members to agree on new voters. They cannot while a link between them is broken.
+const DRAIN_DELAY: Duration = Duration::from_secs(2);
 
 /// What the scope knows of its side, for a layer that counts only some of its nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -105,557 +69,662 @@ pub(crate) struct Side {
     pub(crate) dead: Vec<Peer>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Absence {
-    since: Duration,
-    /// When to consider giving the peer up.
-    due: Duration,
-    /// True once the member with the lowest name has had its turn to nominate the peer.
-    deferred: bool,
+/// The cluster as a driver sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Observation {
+    /// The nodes in the view. A voter counts as present while it is here, member or not.
+    pub(crate) view: BTreeSet<Peer>,
+    /// The nodes of the view that take part, including this one.
+    pub(crate) members: BTreeMap<Peer, Voting>,
+    /// The members that are about to leave.
+    pub(crate) draining: BTreeSet<Peer>,
+    /// True if every member has confirmed that it has these members.
+    pub(crate) is_agreed: bool,
+    /// True if this node has joined although the others disagree, because a link between them is broken.
+    pub(crate) joined_in_dispute: bool,
 }
 
-/// See the [module documentation](self). Methods are getters, inputs (`handle_*`) and commands.
-#[derive(Debug, Default)]
+/// The peers that must be told of this node's departures and ballot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Audience {
+    All,
+    Only(BTreeSet<Peer>),
+}
+
+impl Audience {
+    #[cfg(feature = "cache")]
+    pub(crate) fn only(peer: &Peer) -> Self {
+        Self::Only(BTreeSet::from([peer.clone()]))
+    }
+
+    pub(crate) fn includes(&self, peer: &Peer) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(peers) => peers.contains(peer),
+        }
+    }
+}
+
+/// The state whose changes all peers are told of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Summary {
+    term: u64,
+    vote: Vote,
+    absent: BTreeSet<Peer>,
+    /// The voters, while one of them is missing.
+    voters: Option<Voters>,
+}
+
+/// See the [module documentation](self). Methods are getters, inputs (`handle_*`), commands and outputs.
+#[derive(Clone, Debug)]
 pub(crate) struct StableView {
-    grace: Duration,
-    members: BTreeSet<Peer>,
-    /// All nodes in the view by name, members or not.
-    view: BTreeMap<NodeId, Peer>,
-    stable: BTreeSet<NodeId>,
-    /// The members before the first absence, agreed or not.
-    proposed: BTreeSet<NodeId>,
-    /// The earlier proposed or shrunk views that a peer may have made its stable one.
-    promised: BTreeSet<BTreeSet<NodeId>>,
-    absent: BTreeMap<Peer, Absence>,
-    /// The peers that this node has nominated, each with the others that have.
-    nominated: BTreeMap<Peer, BTreeSet<Peer>>,
-    /// The view without the nominated peers, which another node may have made its stable one. Empty if there is none.
-    shrunk: BTreeSet<NodeId>,
-    /// The number of members before the first absence. A peer's stable view can be smaller.
-    former_len: usize,
-    /// The peers whose process has certainly ended. `None` if a majority must never be presumed dead.
-    dead: Option<Vec<Peer>>,
-    /// Oldest first.
-    gone: VecDeque<(Peer, Fate)>,
-    /// True while the nodes in the view do not agree on it.
-    disputed: bool,
-    /// True while a member has not confirmed the members.
-    unconfirmed: bool,
-    joined_in_dispute: bool,
+    me: Peer,
+    seen: Observation,
+    voters: Voters,
+    /// The voters that an older release has named, and that this node has yet to meet.
+    unmet_voters: Vec<NodeId>,
+    absences: Absences,
+    statements: Statements,
+    replacement: Replacement,
+    /// The proposal that this node has promised, while its members are the current ones.
+    proposal: Option<Proposal>,
+    /// The term of the last proposal that this node has withdrawn. A peer's vote for it must not count again.
+    withdrawn_term: u64,
     was_agreed: bool,
-    absence_count: u64,
+    /// True once this node has agreed on a view with another.
+    has_company: bool,
+    /// When the members, or those that drain, last changed.
+    changed_at: Duration,
+    /// The time of the last input.
+    now: Duration,
+    /// The next timeout for the overdue peers.
+    recheck_at: Option<Duration>,
+    told: Summary,
+    /// The peers that have stopped being absent with the last change of `told`.
+    recently_gone: BTreeSet<Peer>,
+    /// The peers that wait for a node which is gone.
+    uninformed: BTreeSet<Peer>,
 }
 
 // Getters.
 impl StableView {
-    pub(crate) fn new(grace: Duration) -> Self {
-        Self { grace, ..Self::default() }
+    /// Creates the state of the node `me`. With `may_continue`, a minority that has been replaced continues.
+    pub(crate) fn new(me: Peer, grace: Duration, may_continue: bool) -> Self {
+        Self {
+            me,
+            seen: Observation::default(),
+            voters: Voters::default(),
+            unmet_voters: Vec::new(),
+            absences: Absences::new(grace),
+            statements: Statements::default(),
+            replacement: Replacement::new(may_continue),
+            proposal: None,
+            withdrawn_term: 0,
+            was_agreed: false,
+            has_company: false,
+            changed_at: Duration::ZERO,
+            now: Duration::ZERO,
+            recheck_at: None,
+            told: Summary { term: 0, vote: Vote::Withheld, absent: BTreeSet::new(), voters: None },
+            recently_gone: BTreeSet::new(),
+            uninformed: BTreeSet::new(),
+        }
     }
 
     /// Returns the gone peers with this fate, except those that were given up and have returned.
     pub(crate) fn with_fate(&self, fate: Fate) -> impl Iterator<Item = &Peer> {
-        let gone = self.gone.iter().filter(move |(_, of)| *of == fate).map(|(peer, _)| peer);
-        gone.filter(move |peer| fate == Fate::Ended || !self.members.contains(*peer))
+        self.absences.with_fate(fate).filter(|peer| !self.is_member(peer))
     }
 
-    /// Returns the former members that may still be running, each with the time at which it left.
+    /// Returns the former members that may still be running and are awaited, each with the time at which it left.
     pub(crate) fn absent(&self) -> impl Iterator<Item = (&Peer, Duration)> {
-        self.absent.iter().map(|(peer, absence)| (peer, absence.since))
+        self.absences.absent()
     }
 
-    /// Returns the names of the members before the first absence.
-    #[cfg(feature = "cache")]
-    pub(crate) fn names_before_absences(&self) -> &BTreeSet<NodeId> {
-        &self.proposed
-    }
-
-    /// Returns `true` if any incarnation of the node is in the view.
-    #[cfg(feature = "cache")]
-    pub(crate) fn has_in_view(&self, name: &NodeId) -> bool {
-        self.view.contains_key(name)
+    /// Returns the absent peers whose grace period has ended.
+    pub(crate) fn overdue(&self) -> impl Iterator<Item = &Peer> {
+        self.absences.overdue(self.now)
     }
 
     /// Returns how often a peer has become absent.
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches count absences"))]
     pub(crate) fn absence_count(&self) -> u64 {
-        self.absence_count
+        self.absences.count()
     }
 
-    /// Returns the time at which to call [`StableView::handle_timeout`].
-    pub(crate) fn next_wake(&self) -> Option<Duration> {
-        self.absent.values().map(|absence| absence.due).min()
+    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches count some of the voters"))]
+    pub(crate) fn voters(&self) -> &Voters {
+        &self.voters
     }
 
-    pub(crate) fn voters(&self) -> Voters {
-        self.voters_without(|_| false)
+    /// Returns the names of the voters.
+    #[cfg(feature = "cache")]
+    pub(crate) fn voter_names(&self) -> BTreeSet<NodeId> {
+        self.voters.all().into_iter().map(|peer| peer.node.clone()).collect()
     }
 
-    fn voters_without(&self, ended: impl Fn(&NodeId) -> bool) -> Voters {
-        let absent: BTreeSet<NodeId> = self.absent.keys().map(|peer| peer.node.clone()).collect();
-        let counts =
-            |name: &&NodeId| (self.view.contains_key(*name) || absent.contains(*name)) && !ended(name);
-        let views = [&self.stable, &self.proposed, &self.shrunk].into_iter().chain(&self.promised);
-        let views = views.map(|names| names.iter().filter(counts).cloned().collect()).collect();
-        // A peer that returns is in the view before it is a member.
-        let is_back = |name: &NodeId| self.view.get(name).is_some_and(|peer| self.absent.contains_key(peer));
-        Voters { views, absent: absent.iter().filter(|name| !is_back(name)).cloned().collect() }
+    /// Returns the incarnation of the node that is in the view.
+    pub(crate) fn in_view(&self, name: &NodeId) -> Option<&Peer> {
+        self.seen.view.iter().find(|peer| peer.node == *name)
     }
 
     /// Outside the majority, returns the number of voters in the view and the number that a majority needs.
     pub(crate) fn minority(&self) -> Option<(usize, usize)> {
-        self.minority_without(|_| false)
-    }
-
-    /// Like [`StableView::minority`], as it would be if the nodes that `ended` selects had said goodbye.
-    pub(crate) fn minority_without(&self, ended: impl Fn(&NodeId) -> bool) -> Option<(usize, usize)> {
-        self.absent.first_key_value()?;
-        self.voters_without(ended).shortfall(|name| self.view.contains_key(name))
+        // A node that is still joining has heard of voters that it is about to meet.
+        if !self.was_agreed && self.absences.is_empty() {
+            return None;
+        }
+        self.voters.shortfall(|peer| self.seen.view.contains(peer))
     }
 
     pub(crate) fn has_majority(&self) -> bool {
         self.minority().is_none()
     }
 
-    /// Returns `true` if the nodes in the view agree on it. They do not if one of them still reaches an absent peer.
-    pub(crate) fn is_agreed(&self) -> bool {
-        !self.disputed
+    /// Returns `true` if this side has continued as a replaced minority, and the former majority may still return.
+    pub(crate) fn is_provisional(&self) -> bool {
+        !self.replacement.provisional_for(self.now).is_zero()
     }
 
-    /// Returns `false` while this node is still joining, and so has no stable view.
+    /// Returns `true` if the members agree on the view. They do not if one of them still reaches an absent peer.
+    pub(crate) fn is_agreed(&self) -> bool {
+        self.seen.is_agreed
+    }
+
+    /// Returns `false` while this node is still joining.
     pub(crate) fn was_agreed(&self) -> bool {
         self.was_agreed
     }
 
-    /// Returns `true` if a minority may give the absent nodes up, because other nodes have made up for them.
-    pub(crate) fn is_replaced(&self, now: Duration) -> bool {
-        self.members.len() >= self.voters().len().max(self.former_len) && self.are_absent_gone(now)
+    /// Returns `true` if the members that stay would lose the majority without this node and those that drain.
+    pub(crate) fn is_needed_for_majority(&self) -> bool {
+        let leaves = |peer: &Peer| *peer == self.me || self.seen.draining.contains(peer);
+        if !self.has_majority() || self.seen.members.keys().all(leaves) {
+            return false;
+        }
+        let mut staying = self.voters.clone();
+        staying.remove(leaves);
+        staying.shortfall(|peer| self.seen.view.contains(peer)).is_some()
     }
 
-    /// Returns `true` if the absent peers cannot be the majority of a split: each has restarted, is dead, or has been away
-    /// for very long.
-    fn are_absent_gone(&self, now: Duration) -> bool {
-        self.absent().all(|(peer, since)| {
-            let is_presumed_dead =
-                |dead: &Vec<Peer>| dead.contains(peer) || now >= since.saturating_add(PRESUMED_DEAD_AFTER);
-            self.has_restarted(peer) || self.dead.as_ref().is_some_and(is_presumed_dead)
-        })
-    }
-
-    fn has_restarted(&self, peer: &Peer) -> bool {
-        self.view.get(&peer.node).is_some_and(|now| now.incarnation > peer.incarnation)
-    }
-
-    /// Returns what to tell the peer `to`: the absent peers, the gone peers that still matter, and whether it has been
-    /// given up itself. Returns `None` if there is nothing.
-    pub(crate) fn departures(&self, to: &Peer, matters: impl Fn(&Peer) -> bool) -> Option<Departures> {
-        let matters =
-            |peer: &Peer| matters(peer) || (!self.absent.is_empty() && self.has_left_the_voters(peer));
-        let gone = |fate| self.with_fate(fate).filter(|peer| *peer != to && matters(peer)).cloned();
-        let is_outdated = self.was_given_up(to);
-        let absent: BTreeSet<&Peer> = self.absent.keys().chain(self.nominated.keys()).collect();
-        let given_up = gone(Fate::GivenUp).chain(is_outdated.then(|| to.clone()));
-        let has_changed = is_outdated || !absent.is_empty() || self.with_fate(Fate::GivenUp).next().is_some();
-        let departures = Departures {
-            stable: self.stable.iter().filter(|_| has_changed).cloned().collect(),
-            absent: absent.into_iter().cloned().collect(),
-            ended: gone(Fate::Ended).collect(),
-            given_up: given_up.chain(self.nominated.keys().cloned()).collect(),
-        };
-        (departures != Departures::default()).then_some(departures)
-    }
-
-    /// Returns `true` for a gone peer whose name is still in the stable view. An absent node has missed its goodbye.
-    fn has_left_the_voters(&self, peer: &Peer) -> bool {
-        self.stable.contains(&peer.node) && !self.view.contains_key(&peer.node)
-    }
-
-    /// Returns the fates of the peers that `theirs` nominates and that are gone already, and the goodbyes that its sender
-    /// has missed. It would otherwise wait for those peers. The answer lists none as absent, so it gets none.
-    pub(crate) fn answer(&self, from: &Peer, theirs: &Departures) -> Option<Departures> {
-        let (absent, given_up): (BTreeSet<&Peer>, BTreeSet<&Peer>) =
-            (theirs.absent.iter().collect(), theirs.given_up.iter().collect());
-        // A sender that has been given up must not become the majority of its outdated stable view.
-        let has_left = |peer: &Peer| !self.view.contains_key(&peer.node) && !self.was_given_up(from);
-        let is_news = |peer, fate| given_up.contains(peer) || (fate == Fate::Ended && has_left(peer));
-        let gone = |fate| {
-            self.with_fate(fate).filter(|it| absent.contains(it) && is_news(*it, fate)).cloned().collect()
-        };
-        let answer =
-            Departures { ended: gone(Fate::Ended), given_up: gone(Fate::GivenUp), ..Departures::default() };
-        (answer != Departures::default()).then_some(answer)
-    }
-
-    /// Returns `true` for a node that may not have seen the absences begin, because it is new or has restarted.
-    pub(crate) fn is_newcomer(&self, peer: &Peer) -> bool {
-        let mut former = self.absent.keys().chain(self.with_fate(Fate::Ended));
-        !self.stable.contains(&peer.node) || former.any(|it| it.node == peer.node && it != peer)
+    /// Returns `true` while this draining node is needed for the majority, and the voters are about to change.
+    pub(crate) fn delays_drain(&self) -> bool {
+        let may_agree = self.seen.is_agreed || self.now < self.changed_at.saturating_add(DRAIN_DELAY);
+        let is_draining = self.seen.draining.contains(&self.me);
+        is_draining && may_agree && !self.has_older_member() && self.is_needed_for_majority()
     }
 
     /// Returns the scope's minority, unless all its absent nodes are known here. The others may have become members on
     /// their side, so this view cannot count them.
-    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches count some of the nodes"))]
+    #[cfg(feature = "cache")]
     pub(crate) fn minority_of_scope(&self, scope: &Side) -> Option<(usize, usize)> {
-        let is_known =
-            |peer: &Peer| self.absent.contains_key(peer) || self.gone.iter().any(|(gone, _)| gone == peer);
-        scope.minority.filter(|_| scope.absent.is_empty() || !scope.absent.iter().all(is_known))
+        let is_known = |peer: &Peer| self.absences.is_absent(peer) || self.absences.fate(peer).is_some();
+        let knows_all = !scope.absent.is_empty() && scope.absent.iter().all(is_known);
+        if knows_all { None } else { scope.minority }
     }
 
-    /// Returns `true` if the voter `from` is dropping a voter that is still a member here, by counting only `theirs`.
-    fn is_dropped_by(&self, from: &Peer, theirs: &BTreeSet<NodeId>) -> bool {
-        let is_dropped = |peer: &Peer| self.stable.contains(&peer.node) && !theirs.contains(&peer.node);
-        self.unconfirmed && !self.is_newcomer(from) && self.members.iter().any(is_dropped)
+    /// Returns `true` if `ballot` has a later term than this node.
+    pub(crate) fn is_behind(&self, ballot: &Ballot) -> bool {
+        ballot.voters.term() > self.voters.term()
+    }
+
+    fn is_member(&self, peer: &Peer) -> bool {
+        self.seen.members.contains_key(peer)
+    }
+
+    fn members(&self) -> BTreeSet<Peer> {
+        self.seen.members.keys().cloned().collect()
+    }
+
+    fn other_members(&self) -> impl Iterator<Item = (&Peer, Voting)> {
+        let others = self.seen.members.iter().filter(|(peer, _)| **peer != self.me);
+        others.map(|(peer, voting)| (peer, *voting))
+    }
+
+    fn has_older_member(&self) -> bool {
+        self.other_members().any(|(_, voting)| voting.is_older())
+    }
+
+    /// Returns the voters that are not members.
+    fn missing_voters(&self) -> Vec<Peer> {
+        self.voters.all().into_iter().filter(|peer| !self.is_member(peer)).cloned().collect()
+    }
+
+    /// Returns the missing voters that have a grace period, and that an older release therefore nominates.
+    fn absent_voters(&self) -> Vec<Peer> {
+        self.absent().map(|(peer, _)| peer).filter(|peer| self.voters.contains(peer)).cloned().collect()
+    }
+
+    fn has_restarted(&self, peer: &Peer) -> bool {
+        self.in_view(&peer.node).is_some_and(|current| current.incarnation > peer.incarnation)
     }
 
     fn was_given_up(&self, peer: &Peer) -> bool {
-        self.gone.iter().any(|(gone, fate)| gone == peer && *fate == Fate::GivenUp)
+        self.absences.fate(peer) == Some(Fate::GivenUp)
     }
 }
 
 // Inputs and commands.
 impl StableView {
-    /// Records whether the nodes agree on the view that is passed to [`StableView::handle_members`] next.
-    pub(crate) fn handle_agreement(&mut self, agreed: bool, joined_in_dispute: bool) {
-        (self.disputed, self.joined_in_dispute) = (!agreed, joined_in_dispute);
-    }
-
-    /// Records the peers whose process has certainly ended. Without this input, only a restart shows that.
-    pub(crate) fn handle_deaths(&mut self, dead: Vec<Peer>) {
-        self.dead = Some(dead);
-    }
-
-    /// Records whether all members have confirmed those that are passed to [`StableView::handle_members`] next.
-    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches confirm"))]
-    pub(crate) fn handle_confirmation(&mut self, confirmed: bool) {
-        self.unconfirmed = !confirmed;
-    }
-
-    /// Records that this node has confirmed the members. It needs their majority until its stable view changes.
-    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches confirm"))]
-    pub(crate) fn promise_proposed(&mut self) {
-        self.promise(self.proposed.clone());
-    }
-
-    fn promise(&mut self, view: BTreeSet<NodeId>) {
-        if view != self.stable && self.promised.len() < MAX_REMEMBERED {
-            self.promised.insert(view);
+    /// Handles the current cluster, and a timeout that is due. Returns `false` if there was nothing new.
+    pub(crate) fn handle_observation(&mut self, seen: Observation, now: Duration) -> bool {
+        if seen == self.seen && self.poll_timeout().is_none_or(|due| now < due) {
+            return false;
         }
-    }
-
-    /// Handles the current view, and the `members` among its nodes.
-    pub(crate) fn handle_members(&mut self, view: &BTreeSet<Peer>, members: &BTreeSet<Peer>, now: Duration) {
-        let was_minority = !self.has_majority();
-        self.view = view.iter().map(|peer| (peer.node.clone(), peer.clone())).collect();
-        let before = std::mem::replace(&mut self.members, members.clone());
-        self.absent.retain(|peer, _| !members.contains(peer));
-        self.gone.retain(|(peer, fate)| *fate == Fate::GivenUp || !members.contains(peer));
-        for peer in before.difference(members).filter(|peer| !view.contains(*peer)) {
+        let had_majority = self.has_majority();
+        let before = std::mem::replace(&mut self.seen, seen);
+        let has_same_members = before.members.keys().eq(self.seen.members.keys());
+        if !has_same_members || before.draining != self.seen.draining {
+            self.changed_at = now;
+        }
+        if self.voters.all().into_iter().any(|peer| self.absences.is_absent(peer) && self.is_member(peer)) {
+            self.replacement.handle_return();
+        }
+        self.absences.forget_absences(|peer| self.seen.members.contains_key(peer));
+        for peer in before.members.keys().filter(|peer| !self.seen.view.contains(*peer)) {
             // Others may have agreed on a view with it since it was given up.
-            self.gone.retain(|(gone, fate)| gone != peer || *fate == Fate::Ended);
-            self.add_absent(peer, now);
+            self.absences.forget_given_up(|gone| gone == peer);
+            self.absences.add(peer, now);
         }
-        let counts_restarts = self.has_majority() || self.are_absent_gone(now);
-        let waited_for = self.absent.keys().filter(|_| counts_restarts).chain(self.with_fate(Fate::GivenUp));
-        let restarted: Vec<Peer> = waited_for.filter(|peer| self.has_restarted(peer)).cloned().collect();
-        restarted.iter().for_each(|peer| self.record(peer, Fate::Ended));
-        if was_minority && self.has_majority() {
-            // The split is healing, and the other absent peers are about to return too.
-            self.absent.values_mut().for_each(|absence| absence.due = now.saturating_add(self.grace));
+        for peer in self.seen.view.clone() {
+            if let Some((departures, ballot)) = self.statements.take_deferred(&peer) {
+                self.apply_message(&peer, departures, ballot, now);
+            }
         }
-        if self.absent.is_empty() {
-            self.former_len = members.len();
-            self.proposed = members.iter().map(|peer| peer.node.clone()).collect();
-        }
-        let disputed = self.disputed || self.unconfirmed;
-        if self.absent.is_empty() && !(disputed && self.was_agreed) {
-            self.stable.clone_from(&self.proposed);
-            (self.nominated, self.shrunk, self.promised) = Default::default();
-            self.gone.retain(|(peer, _)| !members.contains(peer));
-        }
-        self.was_agreed |= (!disputed || self.joined_in_dispute) && !members.is_empty();
+        self.advance(had_majority, now);
+        true
     }
 
-    /// Adds the knowledge of the peer `from`, except about the members. This node is `me`. Returns `true` if it has
-    /// nominated a peer, which it must then tell the others.
-    pub(crate) fn handle_departures(
+    /// Handles a peer's departures, and its ballot unless it runs an older release.
+    pub(crate) fn handle_message(
         &mut self,
-        me: &Peer,
         from: &Peer,
-        mut theirs: Departures,
+        departures: Departures,
+        ballot: Option<Ballot>,
         now: Duration,
-    ) -> bool {
-        let absent: BTreeSet<&Peer> = theirs.absent.iter().collect();
-        let nominees: Vec<Peer> = theirs.given_up.extract_if(.., |peer| absent.contains(peer)).collect();
-        let names = theirs.stable.iter().chain(absent.iter().chain([&from]).map(|peer| &peer.node));
-        let stays = |name: &&NodeId| !nominees.iter().take(MAX_REMEMBERED).any(|peer| peer.node == **name);
-        let their_voters: BTreeSet<NodeId> = names.take(MAX_REMEMBERED).filter(stays).cloned().collect();
-        if self.shrunk.is_empty() && nominees.contains(me) {
-            self.shrunk = their_voters;
-        } else if !theirs.stable.is_empty() && self.is_dropped_by(from, &their_voters) {
-            self.promise(their_voters);
+    ) {
+        // Before that, its voters would make this node a minority for no other reason than the order of two events.
+        if !self.seen.view.contains(from) {
+            return self.statements.defer(from, departures, ballot);
         }
-        let is_outdated =
-            theirs.given_up.contains(me) && !self.was_given_up(from) && !theirs.stable.is_empty();
-        let away = |peers: Vec<Peer>| -> Vec<Peer> {
-            peers.into_iter().filter(|peer| !self.members.contains(peer)).take(MAX_REMEMBERED).collect()
+        let had_majority = self.has_majority();
+        self.apply_message(from, departures, ballot, now);
+        self.advance(had_majority, now);
+    }
+
+    /// Handles the end of the link to `peer`, which sends its message again on the next one.
+    pub(crate) fn handle_link_down(&mut self, peer: &Peer) {
+        self.statements.forget(peer);
+    }
+
+    /// Handles the goodbye of `peer`.
+    pub(crate) fn handle_goodbye(&mut self, peer: &Peer, now: Duration) {
+        let had_majority = self.has_majority();
+        if let Some((departures, ballot)) = self.statements.take_deferred(peer) {
+            self.apply_message(peer, departures, ballot, now);
+        }
+        self.seen.members.remove(peer);
+        // The others have yet to confirm the remaining members.
+        self.seen.is_agreed = false;
+        self.absences.record(peer, Fate::Ended);
+        self.advance(had_majority, now);
+    }
+
+    /// Starts a grace period for a peer that this node has never seen.
+    #[cfg(feature = "cache")]
+    pub(crate) fn await_peer(&mut self, peer: &Peer, now: Duration) {
+        self.absences.add(peer, now);
+    }
+
+    /// Forgets the promises of earlier members, for a mutation test.
+    #[cfg(feature = "cache")]
+    pub(crate) fn forget_promises(&mut self) {
+        if self.proposal.is_none() {
+            let installed = self.voters.installed().into_iter().cloned().collect();
+            self.voters.install(installed, self.voters.term());
+        }
+    }
+
+    /// Gives up all absent peers and missing voters, which makes this side the majority.
+    pub(crate) fn accept_loss(&mut self, now: Duration) {
+        if !self.absences.is_empty() || !self.missing_voters().is_empty() || self.is_provisional() {
+            self.continue_alone();
+            self.replacement.set_provisional_for(Duration::ZERO, now);
+            self.advance(true, now);
+        }
+    }
+
+    fn apply_message(
+        &mut self,
+        from: &Peer,
+        mut departures: Departures,
+        ballot: Option<Ballot>,
+        now: Duration,
+    ) {
+        let newly_missed = self.statements.record(from, &departures, ballot.as_ref());
+        let is_outdated = departures.given_up.contains(&self.me) && !departures.absent.contains(&self.me);
+        for peers in [&mut departures.absent, &mut departures.ended, &mut departures.given_up] {
+            peers.retain(|peer| !self.is_member(peer));
+            peers.truncate(MAX_REMEMBERED);
+        }
+        departures.given_up.retain(|peer| !departures.absent.contains(peer));
+        for peer in &departures.ended {
+            self.absences.record(peer, Fate::Ended);
+        }
+        match ballot {
+            Some(ballot) if ballot.voters.term() >= self.voters.term() => {
+                self.apply_ballot(&departures, ballot, now);
+            }
+            None if !self.was_given_up(from) => self.apply_older_departures(&departures, is_outdated, now),
+            // The sender is behind, and learns that from this node's message.
+            Some(_) | None => {}
+        }
+        if newly_missed.iter().any(|peer| self.absences.fate(peer).is_some()) {
+            self.uninformed.insert(from.clone());
+        }
+    }
+
+    /// Applies a ballot whose term is at least this node's.
+    fn apply_ballot(&mut self, departures: &Departures, ballot: Ballot, now: Duration) {
+        if self.is_behind(&ballot) {
+            self.replacement.set_former_len(ballot.former_len);
+            self.replacement.set_provisional_for(ballot.provisional_for, now);
+            self.voters.merge(ballot.voters);
+            // The sender's side has stopped waiting for the nodes that it no longer lists.
+            let absent = self.absent().map(|(peer, _)| peer);
+            let unlisted: Vec<Peer> =
+                absent.filter(|peer| !departures.absent.contains(peer)).cloned().collect();
+            self.give_up_non_voters(&unlisted);
+        } else if ballot.voters.term() > 0 && ballot.vote != Vote::AnyAgreed {
+            self.replacement.raise_former_len(ballot.former_len);
+            self.voters.merge(ballot.voters);
+        }
+        self.give_up_non_voters(&departures.given_up);
+        for peer in &departures.absent {
+            self.absences.add(peer, now);
+        }
+    }
+
+    /// Applies the departures of an older release. `is_outdated` is true if it has given this node up.
+    fn apply_older_departures(&mut self, departures: &Departures, is_outdated: bool, now: Duration) {
+        let mut has_missed_departure = is_outdated;
+        for peer in &departures.absent {
+            has_missed_departure |= self.absences.add(peer, now);
+        }
+        if has_missed_departure && !departures.stable.is_empty() {
+            self.unmet_voters = departures.stable.iter().take(MAX_REMEMBERED).cloned().collect();
+            self.voters.install(BTreeSet::new(), self.voters.term().max(1));
+            self.admit_named_voters();
+        }
+        if departures.given_up.iter().any(|peer| self.voters.contains(peer)) {
+            let staying =
+                self.voters.installed().into_iter().filter(|peer| !departures.given_up.contains(peer));
+            let staying: BTreeSet<Peer> = staying.cloned().collect();
+            self.voters.install(staying, self.voters.forced_term());
+        }
+        self.give_up_non_voters(&departures.given_up);
+    }
+
+    /// Adds the voters that an older release has named, as far as this node knows their incarnations.
+    fn admit_named_voters(&mut self) {
+        for name in std::mem::take(&mut self.unmet_voters) {
+            let absent = self.absent().map(|(peer, _)| peer).find(|peer| peer.node == name);
+            match absent.or(self.in_view(&name)).cloned() {
+                Some(peer) => self.voters.admit(&peer),
+                // The sender lists the voters that are absent, so this one has ended.
+                None if self.seen.is_agreed => {}
+                None => self.unmet_voters.push(name),
+            }
+            self.replacement.raise_former_len(self.voters.len());
+        }
+    }
+
+    fn give_up_non_voters(&mut self, peers: &[Peer]) {
+        for peer in peers.iter().filter(|peer| !self.voters.contains(peer)) {
+            self.absences.record(peer, Fate::GivenUp);
+        }
+    }
+
+    /// Applies the rules after an input. `had_majority` is the verdict before that input.
+    fn advance(&mut self, had_majority: bool, now: Duration) {
+        self.now = now;
+        let has_joined = self.seen.is_agreed || self.seen.joined_in_dispute;
+        self.was_agreed |= has_joined && !self.seen.members.is_empty();
+        self.has_company |= has_joined && self.seen.members.len() > 1;
+        self.admit_named_voters();
+        self.remove_ended();
+        if self.voters.term() == 0 {
+            self.follow_members();
+        }
+        if self.was_agreed {
+            for voter in self.missing_voters().iter().filter(|voter| !self.seen.view.contains(*voter)) {
+                self.absences.add(voter, now);
+            }
+        }
+        if !had_majority && self.has_majority() {
+            // The split is healing, and the other absent peers are about to return too.
+            self.absences.renew_grace(now);
+        }
+        self.vote();
+        self.count_votes();
+        self.continue_if_replaced();
+        if self.seen.is_agreed && self.has_majority() {
+            let overdue: Vec<Peer> = self.overdue().cloned().collect();
+            self.give_up_non_voters(&overdue);
+        }
+        self.arm_recheck();
+    }
+
+    /// Applies rule 5.
+    fn remove_ended(&mut self) {
+        self.remove_votes_of_ended();
+        let have_all_restarted = self.missing_voters().iter().all(|voter| self.has_restarted(voter));
+        let trusts_restarts = have_all_restarted || self.has_majority();
+        let former = self.absent().map(|(peer, _)| peer).chain(self.with_fate(Fate::GivenUp));
+        let has_ended =
+            |peer: &&Peer| self.has_restarted(peer) && (trusts_restarts || !self.voters.contains(peer));
+        let restarted: Vec<Peer> = former.filter(has_ended).cloned().collect();
+        for peer in &restarted {
+            self.absences.record(peer, Fate::Ended);
+        }
+        self.remove_votes_of_ended();
+    }
+
+    fn remove_votes_of_ended(&mut self) {
+        let ended: BTreeSet<&Peer> = self.absences.with_fate(Fate::Ended).collect();
+        self.voters.remove(|peer| ended.contains(peer));
+    }
+
+    /// Before the first term, counts all nodes that this one has seen. Any peer's term replaces these voters.
+    fn follow_members(&mut self) {
+        let absent = self.absent_voters();
+        let has_lost_company = self.has_company && !absent.is_empty();
+        let mut voters: BTreeSet<Peer> = self.voters.all().into_iter().cloned().collect();
+        if !has_lost_company {
+            voters = self.members();
+            voters.extend(absent);
+        }
+        self.replacement.set_former_len(voters.len());
+        self.voters.install(voters, u64::from(has_lost_company));
+    }
+
+    /// Promises the members if rule 2 or 3 allows that, and otherwise withdraws the proposal.
+    fn vote(&mut self) {
+        let members = self.members();
+        let hash = key_hash(&postcard::to_allocvec(&members).unwrap_or_default());
+        let is_dropping = |proposal: Proposal| proposal.members == hash && proposal.term > self.voters.term();
+        let proposals = self.other_members().filter_map(|(peer, _)| self.statements.proposal(peer));
+        let seconded =
+            proposals.filter(|proposal| is_dropping(*proposal)).map(|proposal| proposal.term).max();
+        let may_begin = self.seen.is_agreed && (seconded.is_some() || self.should_propose());
+        let is_complete = self.missing_voters().is_empty();
+        let has_promised = self.proposal.is_some_and(is_dropping);
+        let term = if (has_promised || may_begin) && self.has_majority() {
+            let least = self.voters.next_term(&members).max(self.withdrawn_term.saturating_add(1));
+            Some(least.max(seconded.unwrap_or(0)))
+        } else {
+            is_complete.then_some(self.voters.term())
         };
-        let (ended, given_up, absent) = (away(theirs.ended), away(theirs.given_up), away(theirs.absent));
-        ended.iter().for_each(|peer| self.record(peer, Fate::Ended));
-        given_up.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
-        if absent.iter().filter(|peer| self.add_absent(peer, now)).count() > 0 || is_outdated {
-            // The sender has seen a departure that this node missed, or has continued without it.
-            self.stable = theirs.stable.into_iter().take(MAX_REMEMBERED).collect();
-            self.proposed.clone_from(&self.stable);
+        let proposal = term.map(|term| Proposal { term, members: hash });
+        if let Some(earlier) = std::mem::replace(&mut self.proposal, proposal)
+            && proposal.is_none_or(|proposal| proposal.members != earlier.members)
+        {
+            self.withdrawn_term = self.withdrawn_term.max(earlier.term);
         }
-        let before = self.nominated.len();
-        for peer in nominees.iter().filter(|_| !self.was_given_up(from)).collect::<Vec<_>>() {
-            self.nominate(peer);
-            self.nominated.get_mut(peer).map(|others| others.insert(from.clone()));
-        }
-        self.nominated.len() > before
-    }
-
-    /// Like [`StableView::handle_timeout`], but only nominates, and a timeout later unless `me` has the lowest name.
-    /// Returns `true` if the others must be told.
-    pub(crate) fn nominate_overdue(&mut self, me: &Peer, may: impl Fn(&Peer) -> bool, now: Duration) -> bool {
-        let is_first = self.members.iter().all(|peer| me.node <= peer.node);
-        let mut overdue = self.take_overdue(may, now);
-        overdue.retain(|peer| {
-            self.absent.get_mut(peer).is_some_and(|it| std::mem::replace(&mut it.deferred, true) || is_first)
-        });
-        overdue.iter().for_each(|peer| self.nominate(peer));
-        !overdue.is_empty()
-    }
-
-    fn nominate(&mut self, peer: &Peer) {
-        if self.absent.contains_key(peer) && !self.nominated.contains_key(peer) {
-            self.nominated.insert(peer.clone(), BTreeSet::new());
-            let staying = self.members.iter().chain(self.absent.keys());
-            let staying = staying.filter(|peer| !self.nominated.contains_key(*peer));
-            let shrunk = staying.map(|peer| peer.node.clone()).collect();
-            let earlier = std::mem::replace(&mut self.shrunk, shrunk);
-            self.promise(earlier);
+        if let Some(term) = term {
+            self.voters.promise(members, term);
         }
     }
 
-    /// Gives up the absent peers that all members have nominated, and returns them.
-    pub(crate) fn give_up_nominated(&mut self, me: &Peer) -> Vec<Peer> {
-        let is_unanimous =
-            |others: &BTreeSet<Peer>| self.members.iter().all(|it| it == me || others.contains(it));
-        let ready =
-            self.nominated.iter().filter(|(peer, by)| self.absent.contains_key(*peer) && is_unanimous(by));
-        let ready: Vec<Peer> = ready.filter(|_| self.has_majority()).map(|(peer, _)| peer.clone()).collect();
-        ready.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
-        ready
+    /// Returns `true` if it is time to drop the missing voters, and no other member must propose that first.
+    fn should_propose(&self) -> bool {
+        let missing = self.missing_voters();
+        if missing.is_empty() {
+            return false;
+        }
+        let absent = self.absent_voters();
+        let is_overdue = |voter: &Peer| !self.absences.is_awaited(voter, self.now);
+        let mut earlier_members = self.other_members().filter(|(peer, _)| **peer < self.me);
+        match earlier_members.find(|(_, voting)| *voting != Voting::Silent) {
+            Some((first, Voting::Nominations)) => self.statements.has_nominated(first, &absent),
+            Some(_) => false,
+            None if self.has_older_member() => missing.iter().all(is_overdue),
+            None => {
+                let installed = self.voters.installed();
+                let has_newcomer = self.seen.members.keys().any(|peer| !installed.contains(peer));
+                has_newcomer || !self.seen.draining.is_empty() || missing.iter().any(is_overdue)
+            }
+        }
     }
 
-    /// Gives up the peers whose grace period is over and that `may` selects, and returns them. The others get another
-    /// grace period. This is for a minority, and beside releases that cannot nominate.
-    pub(crate) fn handle_timeout(&mut self, may: impl Fn(&Peer) -> bool, now: Duration) -> Vec<Peer> {
-        let overdue = self.take_overdue(may, now);
-        overdue.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
-        overdue
+    /// Installs the proposal once all members have promised it.
+    fn count_votes(&mut self) {
+        let Some(proposal) = self.proposal else { return };
+        let is_unanimous = if proposal.term > self.voters.term() {
+            let absent = self.absent_voters();
+            self.other_members()
+                .all(|(peer, voting)| self.statements.accepts_drop(peer, voting, proposal, &absent))
+        } else {
+            // A node that has only ever been alone gets no term, so that it adopts the voters of the first cluster.
+            let has_cluster = self.has_company || proposal.term > 0;
+            let accepts = |(peer, voting)| self.statements.accepts_growth(peer, voting, proposal);
+            self.seen.is_agreed && has_cluster && self.other_members().all(accepts)
+        };
+        if is_unanimous {
+            self.install_members(proposal.term.max(1));
+        }
     }
 
-    fn take_overdue(&mut self, may: impl Fn(&Peer) -> bool, now: Duration) -> Vec<Peer> {
-        let mut overdue = Vec::new();
-        let delay = if self.disputed { self.grace.min(DISPUTE_DELAY) } else { self.grace };
-        for (peer, absence) in self.absent.iter_mut().filter(|(_, absence)| absence.due <= now) {
-            absence.due = now.saturating_add(delay);
-            overdue.extend(may(peer).then(|| peer.clone()));
-        }
-        overdue
+    fn install_members(&mut self, term: u64) {
+        self.voters.install(self.members(), term);
+        self.proposal = self.proposal.map(|proposal| Proposal { term, ..proposal });
+        self.absences.forget_given_up(|peer| self.seen.members.contains_key(peer));
+        self.replacement.set_former_len(self.seen.members.len());
     }
 
-    /// Gives up all absent peers, which makes this side the majority, and returns them.
-    pub(crate) fn give_up_absent(&mut self) -> Vec<Peer> {
-        let absent: Vec<Peer> = self.absent.keys().cloned().collect();
-        absent.iter().for_each(|peer| self.record(peer, Fate::GivenUp));
-        absent
+    /// Applies rule 6.
+    fn continue_if_replaced(&mut self) {
+        if self.has_majority() {
+            return self.replacement.handle_return();
+        }
+        let has_names = self.voters.shortfall(|voter| self.in_view(&voter.node).is_some()).is_none();
+        let vanished = self.absent().filter(|(peer, _)| !self.has_restarted(peer));
+        let last_vanished = vanished.map(|(_, since)| since).max().filter(|_| has_names);
+        let members = self.seen.members.len();
+        if self.replacement.handle_minority(members, last_vanished, self.seen.is_agreed, self.now) {
+            self.continue_alone();
+        }
     }
 
-    /// Records that `peer` is missing. Returns `true` if nothing was known about it.
-    pub(crate) fn add_absent(&mut self, peer: &Peer, now: Duration) -> bool {
-        let known = self.absent.contains_key(peer) || self.gone.iter().any(|(gone, _)| gone == peer);
-        let new = !known && self.absent.len() < MAX_REMEMBERED;
-        if new {
-            let due = now.saturating_add(self.grace);
-            self.absent.insert(peer.clone(), Absence { since: now, due, deferred: false });
-            self.absence_count += 1;
-        }
-        new
+    /// Makes the members the voters without a majority, and gives all other nodes up.
+    fn continue_alone(&mut self) {
+        let mut former = self.missing_voters();
+        former.extend(self.absent().map(|(peer, _)| peer.clone()));
+        self.install_members(self.voters.forced_term());
+        self.give_up_non_voters(&former);
     }
 
-    pub(crate) fn record(&mut self, peer: &Peer, fate: Fate) {
-        if self.absent.remove(peer).is_some() && fate == Fate::GivenUp {
-            // It must not vote again if it returns while others are absent.
-            self.stable.remove(&peer.node);
-            self.proposed.remove(&peer.node);
-        }
-        self.nominated.remove(peer);
-        match self.gone.iter_mut().find(|(gone, _)| gone == peer) {
-            Some((_, Fate::Ended)) => {}
-            Some((_, known)) => *known = fate,
-            None => self.gone.push_back((peer.clone(), fate)),
-        }
-        if self.gone.len() > MAX_REMEMBERED {
-            self.gone.pop_front();
-        }
+    fn arm_recheck(&mut self) {
+        let grace = self.absences.grace();
+        let delay = if self.seen.is_agreed { grace } else { grace.min(DISPUTE_DELAY) };
+        let armed = self.recheck_at.filter(|at| *at > self.now);
+        let next = armed.unwrap_or(self.now.saturating_add(delay));
+        let is_any_overdue = self.overdue().next().is_some();
+        self.recheck_at = is_any_overdue.then_some(next);
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::Incarnation;
-
-    /// Parses a name such as `a`, or `a2` for a later incarnation.
-    fn peer(name: &str) -> Peer {
-        let incarnation = Incarnation::new(name[1..].parse().unwrap_or(1)).unwrap();
-        Peer::new(NodeId::new(&name[..1]).unwrap(), incarnation)
+// Outputs.
+impl StableView {
+    /// Returns the time at which to call [`StableView::handle_observation`] again.
+    pub(crate) fn poll_timeout(&self) -> Option<Duration> {
+        let drain_deadline = self.changed_at.saturating_add(DRAIN_DELAY);
+        let may_delay_drain = self.seen.draining.contains(&self.me) && self.now < drain_deadline;
+        let mut next = earliest(self.absences.next_due(self.now), self.recheck_at);
+        next = earliest(next, self.replacement.poll_timeout(self.now));
+        earliest(next, may_delay_drain.then_some(drain_deadline))
     }
 
-    fn peers(names: &str) -> BTreeSet<Peer> {
-        names.split_whitespace().map(peer).collect()
-    }
-
-    /// Passes a series of views. One that ends in `?` is not agreed.
-    fn after(views: &[&str]) -> StableView {
-        let mut stable = StableView::default();
-        for view in views {
-            let members = peers(view.trim_end_matches('?'));
-            stable.handle_agreement(!view.ends_with('?'), false);
-            stable.handle_members(&members, &members, Duration::ZERO);
+    /// Returns the connected peers that need this node's message again. Each new link needs it too.
+    pub(crate) fn poll_audience(&mut self) -> Option<Audience> {
+        let uninformed = std::mem::take(&mut self.uninformed);
+        let is_complete = self.missing_voters().is_empty();
+        let summary = Summary {
+            term: self.voters.term(),
+            vote: self.own_vote(),
+            absent: self.absent().map(|(peer, _)| peer.clone()).collect(),
+            voters: (!is_complete).then(|| self.voters.clone()),
+        };
+        if summary != self.told {
+            self.recently_gone = self.told.absent.difference(&summary.absent).cloned().collect();
+            self.told = summary;
+            return Some(Audience::All);
         }
-        stable
+        (!uninformed.is_empty()).then_some(Audience::Only(uninformed))
     }
 
-    // Catches: a majority of the previous view instead of the stable one, and counting newcomers.
-    #[test]
-    fn the_majority_is_that_of_the_stable_view() {
-        assert!(after(&["a b c d e", "c d e"]).has_majority());
-        assert!(after(&["a b c d e", "d e", "c d e"]).has_majority());
-        assert!(!after(&["a b c d e", "a b c d", "a b c", "a b"]).has_majority());
-        assert!(!after(&["a b c", "a", "a x y z"]).has_majority());
-        assert!(!after(&["a b c", "a b c x y?", "c x y"]).has_majority(), "a and b never saw x and y");
-        assert!(!after(&["b c", "a b c?", "b"]).has_majority(), "a and c may have agreed on the view");
+    /// Returns the departures for the peer `to`. Of the gone peers, they name those that it may be waiting for and those
+    /// that `matters` selects.
+    pub(crate) fn departures(&self, to: &Peer, matters: impl Fn(&Peer) -> bool) -> Departures {
+        let is_named = |peer: &&Peer| {
+            let is_awaited = self.recently_gone.contains(*peer) || self.statements.misses(to, peer);
+            *peer != to && (is_awaited || matters(peer))
+        };
+        let mut departures = Departures {
+            stable: Vec::new(),
+            absent: self.absent().map(|(peer, _)| peer.clone()).collect(),
+            ended: self.with_fate(Fate::Ended).filter(is_named).cloned().collect(),
+            given_up: self.with_fate(Fate::GivenUp).filter(is_named).cloned().collect(),
+        };
+        if self.was_given_up(to) {
+            departures.given_up.push(to.clone());
+        }
+        if self.proposal.is_some_and(|proposal| proposal.term > self.voters.term()) {
+            departures.given_up.extend(self.absent_voters());
+        }
+        if !departures.absent.is_empty() || !departures.given_up.is_empty() {
+            departures.stable = self.voters.installed().into_iter().map(|peer| peer.node.clone()).collect();
+        }
+        departures
     }
 
-    // Catches: a node that forms the old majority with a peer and with a voter that has dropped that peer.
-    #[test]
-    fn a_node_that_reaches_a_dropped_voter_needs_the_smaller_majority_too() {
-        let mut dropping = after(&["a b c d e", "b c d e"]);
-        dropping.give_up_absent();
-        let mut stable = after(&["a b c d e", "a c e"]);
-        assert!(stable.has_majority());
-        stable.handle_confirmation(false);
-        let departures = dropping.departures(&peer("c"), |_| false).unwrap();
-        stable.handle_departures(&peer("c"), &peer("e"), departures, Duration::ZERO);
-        assert!(!stable.has_majority(), "b and d are the majority of b, c, d and e");
-    }
-
-    // Catches: a restarted node that never hears of a peer whose loss the others notice after the restart.
-    #[test]
-    fn a_restarted_node_is_a_newcomer() {
-        for views in [&["a b c", "a c2"][..], &["a b c", "a b c2?", "a c2"]] {
-            let stable = after(views);
-            assert!(stable.is_newcomer(&peer("c2")) && !stable.is_newcomer(&peer("a")));
+    /// Returns the ballot that accompanies the departures for a peer that reads one.
+    pub(crate) fn ballot(&self, now: Duration) -> Ballot {
+        Ballot {
+            voters: self.voters.clone(),
+            vote: self.own_vote(),
+            former_len: self.replacement.former_len(),
+            provisional_for: self.replacement.provisional_for(now),
         }
     }
 
-    // Catches: a node that has forgotten its part in the majority, and makes the minority another one.
-    #[test]
-    fn a_minority_counts_a_restart_only_if_the_other_absent_peers_are_gone() {
-        assert!(after(&["a b c d e", "a b c", "a b c d2", "b c d2"]).has_majority());
-        assert!(after(&["a b c", "a", "a c2", "a b2 c2"]).has_majority());
-        let mut stable = after(&["a b c", "a", "a c2"]);
-        let mut restarted = after(&["a c2"]);
-        let departures = stable.departures(&peer("c2"), |_| true).unwrap();
-        restarted.handle_departures(&peer("c2"), &peer("a"), departures, Duration::ZERO);
-        assert!(!stable.has_majority() && !restarted.has_majority());
-        stable.handle_deaths(vec![peer("b")]);
-        stable.handle_members(&peers("a c2"), &peers("a c2"), Duration::ZERO);
-        assert!(stable.has_majority());
-    }
-
-    #[test]
-    fn a_minority_presumes_silent_peers_dead_after_an_hour_unless_it_is_told_of_no_deaths() {
-        for is_told in [false, true] {
-            let mut stable = after(&["a b c", "a"]);
-            if is_told {
-                stable.handle_deaths(Vec::new());
+    fn own_vote(&self) -> Vote {
+        match self.proposal {
+            Some(proposal) if proposal.term == self.voters.term() && self.absences.is_empty() => {
+                Vote::AnyAgreed
             }
-            let majorities = [3599, 3600].map(|seconds| {
-                stable.handle_members(&peers("a c2"), &peers("a c2"), Duration::from_secs(seconds));
-                stable.has_majority()
-            });
-            assert_eq!(majorities, [false, is_told]);
+            Some(proposal) => Vote::For(proposal),
+            None => Vote::Withheld,
         }
-    }
-
-    #[test]
-    fn exactly_one_side_of_any_split_is_the_majority() {
-        let names = ["a", "b", "c", "d", "e", "f"];
-        for (nodes, mask) in (2..=6).flat_map(|nodes| (1..(1 << nodes) - 1).map(move |mask| (nodes, mask))) {
-            let side =
-                |bit| (0..nodes).filter(|at| mask >> at & 1 == bit).map(|at| names[at]).collect::<Vec<_>>();
-            let wins = |bit| after(&[&names[..nodes].join(" "), &side(bit).join(" ")]).has_majority();
-            assert_ne!(wins(0), wins(1), "{:?} and {:?}", side(0), side(1));
-        }
-    }
-
-    #[test]
-    fn a_confirmed_view_counts_after_the_next_one_is_proposed() {
-        let mut stable = after(&["a", "a b c?"]);
-        stable.promise_proposed();
-        for view in ["a b c d e", "a d e"].map(peers) {
-            stable.handle_members(&view, &view, Duration::ZERO);
-        }
-        assert!(!stable.has_majority(), "b and c may have made the first view their stable one");
-    }
-
-    // Catches: a tie that is won with the vote of a peer that some node has given up.
-    #[test]
-    fn a_nominated_peer_that_returns_does_not_replace_the_next_one() {
-        for is_given_up in [false, true] {
-            let mut stable = after(&["a b c d", "a c"]);
-            stable.nominate(&peer("d"));
-            if is_given_up {
-                stable.record(&peer("d"), Fate::GivenUp);
-                assert!(stable.departures(&peer("d"), |_| true).is_some_and(|told| told.stable.len() == 3));
-            }
-            stable.nominate(&peer("b"));
-            stable.handle_members(&peers("a d"), &peers("a d"), Duration::ZERO);
-            assert!(!stable.has_majority(), "b and c are a majority without d");
-        }
-    }
-
-    // Catches: a nomination that waits for ever, because only one member has heard the goodbye.
-    #[test]
-    fn a_member_that_knows_the_fate_of_a_nominee_answers_with_it() {
-        let (mut of_a, mut of_b) = (after(&["a b c", "a b"]), after(&["a b c", "a b"]));
-        of_a.record(&peer("c"), Fate::Ended);
-        let nominates =
-            |stable: &mut StableView| stable.nominate_overdue(&peer("b"), |_| true, Duration::ZERO);
-        assert_eq!((nominates(&mut of_b), nominates(&mut of_b)), (false, true), "a has the first turn");
-        let answer = of_a.answer(&peer("b"), &of_b.departures(&peer("a"), |_| false).unwrap()).unwrap();
-        assert_eq!(of_b.answer(&peer("a"), &answer), None);
-        of_b.handle_departures(&peer("b"), &peer("a"), answer, Duration::ZERO);
-        assert_eq!(of_b.absent().count(), 0);
-    }
-
-    // Catches: a newcomer that takes the minority which it joined for the whole cluster.
-    #[test]
-    fn a_newcomer_judges_by_the_stable_view_of_its_peers() {
-        for (side, expected) in [("a b", false), ("a b c", true)] {
-            let mut newcomer = after(&[&format!("{side} x y")]);
-            let departures = after(&["a b c d e", side]).departures(&peer("x"), |_| true).unwrap();
-            newcomer.handle_departures(&peer("x"), &peer("a"), departures, Duration::ZERO);
-            assert_eq!(newcomer.has_majority(), expected);
-        }
-    }
-
-    #[test]
-    fn a_restart_is_remembered_after_the_node_has_left_again() {
-        let stable = after(&["a b", "a", "a b2", "a"]);
-        assert_eq!(stable.with_fate(Fate::Ended).cloned().collect::<BTreeSet<_>>(), peers("b"));
     }
 }

@@ -100,7 +100,7 @@ pub enum LossPolicy {
     Wait,
     /// Continues once each missing owner has restarted, has closed the cache, or has been away for
     /// [`loss_grace`](CacheConfig#structfield.loss_grace). An owner that is merely away may be across a network
-    /// split, so that case also requires a majority of the nodes that had the cache open before it left.
+    /// split, so that case also requires the [majority](crate::guide::operations#network-splits).
     Majority,
     /// Like `Majority`, but without the need for a majority. All sides of a long split continue.
     AnySide,

@@ -217,7 +217,10 @@ pub enum CacheError {
     },
     /// The operation did not start, because too few owners or too few of the `expected_nodes` are reachable, or
     /// because the cache has `require_majority` set and the node is outside the majority.
-    #[error("no quorum: only {got} of {need} required nodes are reachable; nothing was changed")]
+    #[error(
+        "no quorum: only {got} of {need} required nodes are reachable; nothing was changed; if the others will not \
+         return, call Muster::accept_loss"
+    )]
     NoQuorum {
         /// The number of reachable owners or nodes.
         got: usize,

@@ -203,6 +203,7 @@ impl Driver {
                 Ok(Bytes::new())
             }
             Some(Service::Departures) => self.serve_departures(from, request),
+            Some(Service::Ballot) => self.serve_ballot(from, request),
             Some(Service::Groups) => self.serve_groups(request),
             Some(Service::Flood) => {
                 self.serve_flood_request(from);

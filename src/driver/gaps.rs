@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep};
 use super::Driver;
 use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report, Support};
 use crate::delivery::{Gap, GapCause};
-use crate::majority::Fate;
 use crate::node::message::Cast;
 use crate::node::{Settings, Status};
 use crate::sync::Mutex;
@@ -145,7 +144,7 @@ impl Driver {
         });
         let says_goodbye = self.gaps.core.lock().sends_reports(peer);
         if drained && !says_goodbye {
-            self.update_majority(|stable| stable.record(peer, Fate::Ended));
+            self.update_majority(|stable| stable.handle_goodbye(peer, self.now()));
         }
         let oldest_pending = self.registry.oldest_pending();
         self.update_gaps(|gaps, now| {

@@ -6,8 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Driver, Out, session};
-use crate::majority::Fate;
+use super::{Driver, Out, majority, session};
 use crate::node::Time;
 use crate::node::relay::Arrival;
 use crate::transport::{Frame, Lane, SendError};
@@ -24,6 +23,7 @@ impl Driver {
         self.extensions().for_each(|extension| extension.peer_up(self, &session));
         // Last, so that the node and the extensions know the session before they learn its capabilities.
         session.spawn(self, "session calls", session::make_calls);
+        session.spawn(self, "departures", majority::share_departures);
     }
 
     pub(super) fn peer_suspect(&self, peer: &Peer) {
@@ -41,7 +41,7 @@ impl Driver {
 
     pub(super) fn peer_left(self: &Arc<Self>, peer: &Peer) {
         self.update_gaps(|gaps, _| gaps.handle_goodbye(peer));
-        self.update_majority(|stable| stable.record(peer, Fate::Ended));
+        self.update_majority(|stable| stable.handle_goodbye(peer, self.now()));
         self.extensions().for_each(|extension| extension.peer_left(self, peer));
     }
 
@@ -49,6 +49,7 @@ impl Driver {
         // The session ends first, so that its senders take no message that is meant for the next one.
         self.close_session(peer);
         self.lost_session(peer);
+        self.majority.link_down(peer);
         self.update(|node, wire| node.handle_peer_down(peer, wire, self.now()));
         self.calls.peer_down(peer);
         self.extensions().for_each(|extension| extension.peer_down(self, peer));

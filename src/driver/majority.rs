@@ -2,9 +2,9 @@
 //!
 //! Lock order: the event hub, the stable view, the gap state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,13 +14,13 @@ use super::events::Event;
 use super::readiness::Reason;
 use super::session::Session;
 use crate::delivery::gaps::Support;
-use crate::majority::{Departures, Fate, StableView};
+use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Voting};
 use crate::node::{Published, Settings, Status};
 use crate::sync::Mutex;
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{NodeId, Peer};
+use crate::view::Standing;
 use crate::wire::calls::{Declined, Service};
-use crate::wire::capabilities::Capability;
 
 /// The scope's stable view, with flags that keep its lock off the path of a join.
 pub(super) struct Majority {
@@ -32,20 +32,20 @@ pub(super) struct Majority {
     lost: AtomicBool,
     /// True while some absent peer must not be presumed dead.
     cut_off: AtomicBool,
-    /// The number of absences of which the newcomers have been told.
-    shared: AtomicU64,
+    /// True if the stable view has had an input since the last timer. A getter's input may have consumed a timeout.
+    is_unreported: AtomicBool,
 }
 
 impl Majority {
-    pub(super) fn new(settings: &Settings) -> Self {
-        let stable = Mutex::new(StableView::new(settings.tombstone_ttl));
+    pub(super) fn new(me: Peer, settings: &Settings) -> Self {
+        let stable = Mutex::new(StableView::new(me, settings.tombstone_ttl, true));
         Self {
             stable,
             started_alone: AtomicBool::new(false),
             dialled_by: Mutex::default(),
             lost: AtomicBool::new(false),
             cut_off: AtomicBool::new(false),
-            shared: AtomicU64::new(0),
+            is_unreported: AtomicBool::new(false),
         }
     }
 
@@ -53,6 +53,10 @@ impl Majority {
     #[cfg(feature = "cache")]
     fn absent(&self) -> Vec<Peer> {
         self.stable.lock().absent().map(|(peer, _)| peer.clone()).collect()
+    }
+
+    pub(super) fn link_down(&self, peer: &Peer) {
+        self.stable.lock().handle_link_down(peer);
     }
 
     pub(super) fn is_cut_off(&self) -> bool {
@@ -105,17 +109,46 @@ impl Driver {
     fn follow_view(&self, stable: &mut StableView) -> Arc<Published> {
         let published = self.node.published();
         let view: BTreeSet<Peer> = published.view.peers().cloned().collect();
+        let is_alone = view.len() <= 1;
         // A goodbye precedes the view change.
-        let mut members = view.clone();
-        stable.with_fate(Fate::Ended).for_each(|peer| _ = members.remove(peer));
-        let (agreed, is_past_waiting) = (self.status_of(&published) == Status::Ready, self.is_past_waiting());
-        stable.handle_agreement(agreed, is_past_waiting);
-        stable.handle_deaths(self.gaps.dead_peers());
-        stable.handle_members(&view, &members, self.now());
-        if view.len() > 1 {
+        let ended: BTreeSet<&Peer> = stable.with_fate(Fate::Ended).collect();
+        let members: BTreeMap<Peer, Voting> = view
+            .iter()
+            .filter(|peer| !ended.contains(peer))
+            .map(|peer| (peer.clone(), self.voting(peer)))
+            .collect();
+        let is_draining = |peer: &&Peer| {
+            published.view.standing(peer) == Some(Standing::Draining)
+                || (published.draining && *peer == self.node.me())
+        };
+        let seen = Observation {
+            draining: members.keys().filter(is_draining).cloned().collect(),
+            view,
+            members,
+            is_agreed: self.status_of(&published) == Status::Ready,
+            joined_in_dispute: self.is_past_waiting(),
+        };
+        if stable.handle_observation(seen, self.now()) {
+            self.majority.is_unreported.store(true, Ordering::Release);
+        }
+        if !is_alone {
             self.majority.started_alone.store(false, Ordering::Release);
         }
         published
+    }
+
+    fn voting(&self, peer: &Peer) -> Voting {
+        Voting::of(self.session(peer).and_then(|session| session.capabilities()))
+    }
+
+    /// Returns the nodes whose votes a drain waits for, because they would lose the majority with this node.
+    pub(crate) fn awaited_voters(&self) -> Vec<NodeId> {
+        let mut stable = self.majority.stable.lock();
+        let published = self.follow_view(&mut stable);
+        if !stable.delays_drain() {
+            return Vec::new();
+        }
+        published.view.peers().filter(|peer| *peer != self.node.me()).map(|peer| peer.node.clone()).collect()
     }
 
     /// Returns `true` if a seed or a former member of the view may still be running, and has not been given up,
@@ -133,10 +166,14 @@ impl Driver {
     pub(super) fn update_majority(&self, input: impl FnOnce(&mut StableView)) {
         let mut change = None;
         let mut has_deaths = false;
+        let mut audience = None;
+        let mut is_provisional = false;
         self.events.publish_all(|| {
             let mut stable = self.majority.stable.lock();
             input(&mut stable);
             let published = self.follow_view(&mut stable);
+            audience = stable.poll_audience();
+            is_provisional = stable.is_provisional();
             // A node that stops loses all its peers.
             let reason = self.majority.reason(&stable).filter(|_| !self.is_stopped());
             let lost = reason.is_some();
@@ -156,7 +193,19 @@ impl Driver {
             // The transport has warned, with the seeds.
             Some(Some(Reason::StartedAlone)) | None => {}
             Some(Some(reason)) => tracing::warn!(scope, %node, %reason, "possible network split"),
+            Some(None) if is_provisional => tracing::warn!(
+                scope,
+                %node,
+                "the absent nodes have been replaced; continuing without them, and without the data that only they had"
+            ),
             Some(None) => tracing::info!(scope, %node, "this node is in the majority again"),
+        }
+        if let Some(audience) = audience {
+            for session in self.sessions().iter().filter(|session| audience.includes(&session.peer)) {
+                session.departures_due.notify_one();
+            }
+            // A drain may be waiting for new voters.
+            self.pulse.notify_waiters();
         }
         if has_deaths {
             self.tell_of_deaths();
@@ -166,87 +215,59 @@ impl Driver {
         }
     }
 
-    /// Tells the newcomers of new absences. Gives up the peers that the majority has missed for long enough, and those
-    /// that a minority has replaced.
-    pub(super) fn majority_timers(self: &Arc<Self>) {
-        let (now, absences) = (self.now(), self.majority.stable.lock().absence_count());
-        if self.majority.shared.swap(absences, Ordering::Relaxed) != absences {
-            let is_newcomer =
-                |session: &&Arc<Session>| self.majority.stable.lock().is_newcomer(&session.peer);
-            self.sessions()
-                .iter()
-                .filter(is_newcomer)
-                .for_each(|session| self.share_departures(session, &[]));
-        }
-        if self.majority.stable.lock().next_wake().is_some_and(|due| due <= now) {
-            let lacks_nominations = |session: &Arc<Session>| {
-                session.capabilities().is_some_and(|theirs| !theirs.has(Capability::CacheSplits))
-            };
-            let all_nominate = !self.sessions().iter().any(lacks_nominations);
-            self.give_up(|stable| {
-                let (is_agreed, has_majority) = (stable.is_agreed(), stable.has_majority());
-                if has_majority && all_nominate {
-                    let has_nominated = stable.nominate_overdue(self.node.me(), |_| is_agreed, now);
-                    return (has_nominated, stable.give_up_nominated(self.node.me()));
-                }
-                let replaced = stable.is_replaced(now);
-                (false, stable.handle_timeout(|_| is_agreed && (has_majority || replaced), now))
-            });
+    /// Acts on a timeout of the stable view, and on what a getter has changed by giving it the current view.
+    pub(super) fn majority_timers(&self) {
+        let is_due = self.majority.stable.lock().poll_timeout().is_some_and(|due| due <= self.now());
+        if self.majority.is_unreported.swap(false, Ordering::AcqRel) || is_due {
+            self.update_majority(|_| {});
         }
     }
 
     /// Makes this side the majority, in the scope and in every cache.
-    pub(crate) fn accept_loss(self: &Arc<Self>) {
+    pub(crate) fn accept_loss(&self) {
         self.majority.started_alone.store(false, Ordering::Release);
-        self.give_up(|stable| (false, stable.give_up_absent()));
+        self.update_majority(|stable| stable.accept_loss(self.now()));
         self.extensions().for_each(|extension| extension.accept_loss(self));
     }
 
-    /// Applies an input that returns whether it has nominated a peer, and those that it has given up. Tells the others.
-    fn give_up(self: &Arc<Self>, input: impl FnOnce(&mut StableView) -> (bool, Vec<Peer>)) {
-        let (mut has_nominated, mut given_up) = (false, Vec::new());
-        self.update_majority(|stable| (has_nominated, given_up) = input(stable));
-        for session in self.sessions().iter().filter(|_| has_nominated || !given_up.is_empty()) {
-            self.share_departures(session, &given_up);
-        }
-    }
-
-    /// Tells a peer of the absent nodes, and of those that have just been `given_up`.
-    pub(super) fn share_departures(self: &Arc<Self>, session: &Arc<Session>, given_up: &[Peer]) {
-        let departures =
-            self.majority.stable.lock().departures(&session.peer, |peer| given_up.contains(peer));
-        self.send_departures(session, departures);
-    }
-
-    fn send_departures(self: &Arc<Self>, session: &Arc<Session>, departures: Option<Departures>) {
-        let understood = session.capabilities().is_some_and(|theirs| theirs.has(Capability::CacheSplits));
-        let Some(Ok(request)) = departures.filter(|_| understood).as_ref().map(postcard::to_allocvec) else {
-            return;
-        };
-        let request = Bytes::from(request);
-        session.spawn(self, "departures", move |driver, session| {
-            let request = request.clone();
-            async move {
-                let call = driver.call_until_answered(&session.peer, Service::Departures, request);
-                session.while_open(Lane::Bulk, call).await;
+    /// Returns the call that tells `peer` of this node's departures and ballot, unless it reads or needs neither.
+    fn departures_call(&self, peer: &Peer) -> Option<(Service, Bytes)> {
+        let voting = self.voting(peer);
+        let stable = self.majority.stable.lock();
+        let departures = stable.departures(peer, |_| false);
+        let (service, request) = match voting {
+            Voting::Ballots => {
+                (Service::Ballot, postcard::to_allocvec(&(departures, stable.ballot(self.now()))))
             }
-        });
+            Voting::Nominations if departures != Departures::default() => {
+                (Service::Departures, postcard::to_allocvec(&departures))
+            }
+            Voting::Nominations | Voting::Silent | Voting::Unknown => return None,
+        };
+        Some((service, request.ok()?.into()))
     }
 
-    pub(super) fn serve_departures(
-        self: &Arc<Self>,
-        from: &Peer,
-        request: &Bytes,
-    ) -> Result<Bytes, Declined> {
+    pub(super) fn serve_departures(&self, from: &Peer, request: &Bytes) -> Result<Bytes, Declined> {
         let departures: Departures = postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        let answer = self.majority.stable.lock().answer(from, &departures);
-        if let Some(session) = self.session(from) {
-            self.send_departures(&session, answer);
-        }
-        self.give_up(|stable| {
-            let has_nominated = stable.handle_departures(self.node.me(), from, departures, self.now());
-            (has_nominated, stable.give_up_nominated(self.node.me()))
-        });
+        self.update_majority(|stable| stable.handle_message(from, departures, None, self.now()));
         Ok(Bytes::new())
+    }
+
+    pub(super) fn serve_ballot(&self, from: &Peer, request: &Bytes) -> Result<Bytes, Declined> {
+        let (departures, ballot): (Departures, Ballot) =
+            postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
+        self.update_majority(|stable| stable.handle_message(from, departures, Some(ballot), self.now()));
+        Ok(Bytes::new())
+    }
+}
+
+/// Sends this node's departures and ballot whenever they are due. One call at a time keeps them in order.
+pub(super) async fn share_departures(driver: Arc<Driver>, session: Arc<Session>) {
+    loop {
+        session.departures_due.notified().await;
+        if let Some((service, request)) = driver.departures_call(&session.peer) {
+            let call = driver.call_until_answered(&session.peer, service, request);
+            session.while_open(Lane::Bulk, call).await;
+        }
     }
 }

@@ -201,7 +201,7 @@ impl Driver {
         settings.chunk_bytes = settings.chunk_bytes.min(chunk_bytes);
         let start = Instant::now();
         let gaps = gaps::GapTracker::new(&settings, max_frame);
-        let majority = majority::Majority::new(&settings);
+        let majority = majority::Majority::new(me.clone(), &settings);
         let node = Node::new(me, settings, Time::ZERO);
         node.control_congestion(MIN_WINDOW);
         let broadcasts = Broadcasts::new(node.settings());

@@ -104,16 +104,19 @@ pub enum Reason {
     /// This node may be on the smaller side of a network split.
     #[error("this node reaches {present} of the {needed} nodes that a majority needs; absent: {}", names(.absent))]
     Minority {
-        /// The nodes of the last stable membership that are in this node's view.
+        /// The voters that are in this node's view.
         present: usize,
         /// The number of them that would be a majority.
         needed: usize,
         /// The nodes that have vanished without a goodbye.
         absent: Vec<Peer>,
     },
-    /// A cache or history is outside its majority here, although the scope has one. It counts only the nodes that have
-    /// it open, and drops an absent one after its `loss_grace`.
-    #[error("cache {cache:?} reaches {present} of the {needed} nodes that its majority needs")]
+    /// A cache or history is outside its majority here, although the scope may have one. It counts only the nodes that
+    /// have it open.
+    #[error(
+        "cache {cache:?} reaches {present} of the {needed} nodes that its majority needs; if the others will not \
+         return, call Muster::accept_loss"
+    )]
     CacheMinority {
         /// The name of the cache.
         cache: String,

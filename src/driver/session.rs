@@ -40,6 +40,8 @@ pub(crate) struct Session {
     pub(super) serving: Arc<Semaphore>,
     /// Notified for each broadcast frame of the peer that cannot be decoded.
     pub(super) undecodable: Notify,
+    /// Notified when the peer needs this node's departures and ballot.
+    pub(super) departures_due: Notify,
     pub(super) data: SendQueue<DataFrame>,
     control: LaneState,
     bulk: LaneState,
@@ -158,6 +160,7 @@ impl Driver {
             limits_compared: AtomicBool::new(false),
             serving: Arc::new(Semaphore::new(MAX_OPEN)),
             undecodable: Notify::new(),
+            departures_due: Notify::new(),
             data: SendQueue::new(),
             control: LaneState::default(),
             bulk: LaneState::default(),
@@ -256,7 +259,8 @@ pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
                 gaps.enable_numbers(peer);
             }
         });
-        driver.share_departures(&session, &[]);
+        driver.update_majority(|_| {});
+        session.departures_due.notify_one();
         driver.extensions().for_each(|extension| extension.capabilities_learned(&driver, &session, learned));
     }
     if learned.has(Capability::FloodsOnRequest) {

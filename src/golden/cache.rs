@@ -54,6 +54,7 @@ fn check_messages(samples: &[Message]) {
         Message::Evict(_) => "evict",
         Message::Uses(_) => "uses",
         Message::Briefing(_) => "briefing",
+        Message::Ballot(_) => "cache-ballot",
     };
     check(section, samples, encode, decode);
 }
@@ -88,6 +89,11 @@ fn briefings() {
     let in_majority = json!({ "members": 300, "absent": [], "minority": null });
     let in_minority = json!({ "members": 300, "absent": [peer("b")], "minority": [1, 2] });
     check_messages(&[Message::Briefing(from_json(in_majority)), Message::Briefing(from_json(in_minority))]);
+}
+
+#[test]
+fn a_ballot() {
+    check_messages(&[Message::Ballot(Box::new((Default::default(), super::wire::ballots().remove(0))))]);
 }
 
 #[test]

@@ -27,8 +27,11 @@ pub(crate) use wire::check_frames;
 pub(crate) use wire::check_heads;
 
 /// The golden files, oldest first.
-const RELEASES: [&str; 2] =
-    [include_str!("../../tests/golden/0.1.1.txt"), include_str!("../../tests/golden/0.1.2.txt")];
+const RELEASES: [&str; 3] = [
+    include_str!("../../tests/golden/0.1.1.txt"),
+    include_str!("../../tests/golden/0.1.2.txt"),
+    include_str!("../../tests/golden/0.1.3.txt"),
+];
 
 /// Asserts that `samples`, in order, encode to the lines of `section` and decode from them.
 pub(crate) fn check<T: Debug + PartialEq>(

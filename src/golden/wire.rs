@@ -11,7 +11,7 @@ use super::{assert_covers, check, check_postcard, from_json, peer};
 use crate::Muster;
 use crate::delivery::gaps;
 use crate::driver::groups::Names;
-use crate::majority::Departures;
+use crate::majority::{Ballot, Departures};
 use crate::node::Outbound;
 use crate::node::message::{Cast, DataMessage, Interim, Progress, Routed, RoutedOutcome, SelectiveProgress};
 use crate::node::relay::Places;
@@ -57,7 +57,7 @@ fn calls() {
     use Service::*;
     let services = [Members, Capabilities, Flood, Gaps, Status, Presence];
     let added_in_0_1_2 = [Departures, Groups, Requests];
-    let mut sampled = [&services[..], &added_in_0_1_2].concat();
+    let mut sampled = [&services[..], &added_in_0_1_2, &[Ballot]].concat();
     sampled.sort_by_key(|service| *service as u8);
     assert_eq!((0..=u8::MAX).filter_map(Service::of).collect::<Vec<_>>(), sampled);
     let request = |service: Service| CallMessage::Request { call: 300, service: service as u8 };
@@ -65,6 +65,7 @@ fn calls() {
     let reasons = [Declined::Busy, Declined::Unknown, Declined::Malformed];
     calls.extend(reasons.map(|why| CallMessage::Declined { call: 300, why }));
     calls.extend(added_in_0_1_2.map(request));
+    calls.push(request(Ballot));
     assert_covers::<Declined>(&calls, &[]);
     check_frames("call", Lane::Control, &calls.into_iter().map(Incoming::Call).collect::<Vec<_>>());
 }
@@ -106,6 +107,25 @@ fn the_departures_of_a_scope() {
         given_up: vec![peer("d")],
     };
     check_postcard("scope-departures", &[departures]);
+}
+
+pub(super) fn ballots() -> Vec<Ballot> {
+    let set = json!({ "peers": [peer("a")], "term": 3, "is_installed": true });
+    let votes = [json!("AnyAgreed"), json!("Withheld"), json!({ "For": { "term": 4, "members": 300 } })];
+    let ballot = |vote| {
+        let voters = json!({ "term": 2, "sets": [set] });
+        let provisional_for = json!({ "secs": 6, "nanos": 7 });
+        from_json(
+            json!({ "voters": voters, "vote": vote, "former_len": 5, "provisional_for": provisional_for }),
+        )
+    };
+    votes.map(ballot).into()
+}
+
+/// A ballot follows the departures of a scope, and the status of a service.
+#[test]
+fn the_ballots_of_a_scope() {
+    check_postcard("ballot", &ballots());
 }
 
 /// The request for a page is only the name after which it starts.

@@ -69,9 +69,11 @@ impl Muster {
                 // A publish ends with a broadcast, and a request may.
                 barrier = driver.broadcast_barrier();
             }
-            let mut left = DrainTimeout::new(driver.node.drain_waiting_for())
-                .with_caches(pending)
-                .with_nobody_for(without_taker);
+            let mut waiting_for = driver.node.drain_waiting_for();
+            if waiting_for.is_empty() {
+                waiting_for = driver.awaited_voters();
+            }
+            let mut left = DrainTimeout::new(waiting_for).with_caches(pending).with_nobody_for(without_taker);
             (left.publishes, left.requests) = (publishes, requests);
             left.broadcasts = driver.unfinished_before(&mut barrier);
             // The nodes that can take the data over may only be across a split, so this may not be the last node.

@@ -26,7 +26,7 @@ use crate::requests::{self, Handler, Request, ServeError};
 use crate::sync::Mutex;
 
 /// The handler to which a node sends the name of a service that it has retired from.
-const FAREWELL: &str = "muster.owners";
+pub(super) const FAREWELL: &str = "muster.owners";
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The services of one scope.
@@ -172,7 +172,3 @@ impl Extension for Services {
         drop(state);
     }
 }
-
-#[cfg(test)]
-#[path = "golden.rs"]
-mod golden;

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use super::FAREWELL;
 use crate::golden::{assert_covers, check_heads, check_postcard, peer};
 use crate::majority::Departures;
 use crate::owners::ServiceConfig;
 use crate::owners::config::{calls_name, control_name};
+use crate::owners::extension::FAREWELL;
 use crate::owners::roster::Roster;
 use crate::owners::table::Table;
 use crate::owners::wire::{Answer, CHUNK_LEN, CallHead, Control, Grant, Kind, Link, Outcome, Report, Status};

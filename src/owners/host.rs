@@ -80,7 +80,12 @@ impl Host {
 
     /// Sends a control message to a member. A failure counts as a refusal.
     pub(super) async fn ask(&self, peer: &Peer, control: &Control) -> (Answer, Bytes) {
-        let (relay, message) = (self.roster.lock().relay(peer), encode(control, b""));
+        self.ask_with(peer, control, b"").await
+    }
+
+    async fn ask_with(&self, peer: &Peer, control: &Control, payload: &[u8]) -> (Answer, Bytes) {
+        let relay = self.roster.lock().relay(peer);
+        let message = encode(control, payload);
         let reply = match relay.filter(|relay| relay != self.driver.node.me()) {
             Some(relay) => self.send(&relay, &encode(&Control::Forward { to: peer.clone() }, &message)).await,
             None => self.send(peer, &message).await,
@@ -144,12 +149,12 @@ impl Host {
             }
             Control::Status(status) => {
                 let from = status.from.clone();
-                if !self.handle_status(*status, None) {
+                if !self.handle_status(*status, &payload, None) {
                     return refused();
                 }
-                let mine = self.roster.lock().status(&from);
+                let (mine, ballot) = self.status_for(&from);
                 self.table.lock().handle_renewal(from, now);
-                return encode(&Answer::Status(mine.into()), b"");
+                return encode(&Answer::Status(mine.into()), &ballot);
             }
             Control::Forward { to } => return self.send(&to, &payload).await.unwrap_or_else(refused),
         };
@@ -161,11 +166,18 @@ impl Host {
         encode(&answer, b"")
     }
 
+    /// Returns this node's status, and its ballot as the payload, which release 0.1.2 ignores.
+    fn status_for(&self, peer: &Peer) -> (Status, Bytes) {
+        let roster = self.roster.lock();
+        (roster.status(peer), encode(&roster.ballot(self.driver.now()), b""))
+    }
+
     /// See [`Roster::handle_status`].
-    fn handle_status(&self, status: Status, asked: Option<Duration>) -> bool {
+    fn handle_status(&self, status: Status, payload: &[u8], asked: Option<Duration>) -> bool {
+        let ballot = postcard::from_bytes(payload).ok();
         let mut roster = self.roster.lock();
         let is_news = roster.is_news(&status);
-        let is_member = roster.handle_status(status, asked, self.driver.now());
+        let is_member = roster.handle_status(status, ballot, asked, self.driver.now());
         drop(roster);
         // Most statuses only extend a running lease, which changes no fact.
         if is_news || self.table.lock().facts().lease_expired {
@@ -300,10 +312,11 @@ impl Host {
         let interval = Terms::of(&self.config).renewal_interval();
         while self.table.lock().facts().members.get(&peer) == Some(&route) {
             versions.mark_unchanged();
-            let (status, asked) = (self.roster.lock().status(&peer), self.driver.now());
-            let pause = match self.ask(&peer, &Control::Status(status.into())).await.0 {
-                Answer::Status(theirs) => {
-                    self.handle_status(*theirs, Some(asked));
+            let (status, ballot) = self.status_for(&peer);
+            let asked = self.driver.now();
+            let pause = match self.ask_with(&peer, &Control::Status(status.into()), &ballot).await {
+                (Answer::Status(theirs), ballot) => {
+                    self.handle_status(*theirs, &ballot, Some(asked));
                     asked.saturating_add(interval).saturating_sub(self.driver.now())
                 }
                 _ => TICK.min(interval),

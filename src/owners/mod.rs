@@ -11,6 +11,8 @@ mod call;
 mod config;
 mod error;
 mod extension;
+#[cfg(test)]
+mod golden;
 mod host;
 mod lease;
 mod partition;

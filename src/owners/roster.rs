@@ -17,7 +17,7 @@ use super::ServiceConfig;
 use super::lease::Terms;
 use super::rules::{Mutation, Rules};
 use super::wire::{Link, Status};
-use crate::majority::{Departures, Fate, StableView};
+use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Voting};
 use crate::ring::key_hash;
 use crate::types::{NodeId, Peer};
 
@@ -40,6 +40,7 @@ struct Member {
     route: Route,
     draining: bool,
     status: Option<Status>,
+    voting: Voting,
     /// When the lease from this member ends.
     lease_end: Duration,
     /// True if it has answered through a relay since this node last had a link to it.
@@ -68,10 +69,11 @@ pub(super) struct Roster {
 impl Roster {
     pub(super) fn new(me: Peer, config: &ServiceConfig) -> Self {
         Self {
+            // The table decides when a minority takes over.
+            stable: StableView::new(me.clone(), config.minority_grace, false),
             me,
             rules: config.rules,
             lease: Terms::of(config).lease(),
-            stable: StableView::new(config.minority_grace),
             links: Vec::new(),
             draining: false,
             complete: false,
@@ -109,8 +111,13 @@ impl Roster {
         Status { from, version: self.version, links, members, departures: self.departures(to) }
     }
 
+    /// Returns the ballot that accompanies each status.
+    pub(super) fn ballot(&self, now: Duration) -> Ballot {
+        self.stable.ballot(now)
+    }
+
     fn departures(&self, to: &Peer) -> Departures {
-        let mut departures = self.stable.departures(to, |_| true).unwrap_or_default();
+        let mut departures = self.stable.departures(to, |_| true);
         departures.ended.drain(..departures.ended.len().saturating_sub(MAX_ENDED));
         departures
     }
@@ -163,9 +170,8 @@ impl Roster {
 
     /// Returns `true` if this node and the members that `counts` selects are a majority.
     fn is_majority_with(&self, counts: impl Fn(&Member) -> bool) -> bool {
-        let counted = self.members.iter().filter(|(_, member)| counts(member)).map(|(peer, _)| &peer.node);
-        let names: BTreeSet<&NodeId> = counted.chain([&self.me.node]).collect();
-        self.stable.voters().shortfall(|name| names.contains(name)).is_none()
+        let is_counted = |voter: &Peer| *voter == self.me || self.members.get(voter).is_some_and(&counts);
+        self.stable.voters().shortfall(is_counted).is_none()
     }
 
     pub(super) fn is_outranked(&self) -> bool {
@@ -174,13 +180,7 @@ impl Roster {
 
     /// Returns `true` if the nodes that stay would lose the majority without this one.
     pub(super) fn is_needed_for_majority(&self) -> bool {
-        let stays = |name: &NodeId| self.members.iter().any(|(peer, it)| peer.node == *name && !it.draining);
-        let leaves = |name: &NodeId| {
-            *name == self.me.node || self.members.iter().any(|(peer, it)| peer.node == *name && it.draining)
-        };
-        self.stable.has_majority()
-            && self.members.keys().any(|peer| stays(&peer.node))
-            && self.stable.minority_without(leaves).is_some()
+        self.stable.is_needed_for_majority()
     }
 
     /// Returns the nodes that get partitions: those that still reach each other once the draining ones have stopped.
@@ -230,24 +230,25 @@ impl Roster {
         now: Duration,
     ) {
         let ended: Vec<Peer> = self.members.keys().filter(|peer| has_ended(peer)).cloned().collect();
-        ended.iter().for_each(|peer| self.stable.record(peer, Fate::Ended));
-        let is_due = self.stable.next_wake().is_some_and(|due| due <= now);
-        if is_due {
-            let may = self.stable.has_majority() && self.stable.is_agreed();
-            self.stable.nominate_overdue(&self.me, |_| may, now);
-            self.stable.give_up_nominated(&self.me);
+        for peer in &ended {
+            self.stable.handle_goodbye(peer, now);
         }
-        if is_due || !ended.is_empty() || (&links, complete) != (&self.links, self.complete) {
-            (self.links, self.complete) = (links, complete);
+        let is_due = self.stable.poll_timeout().is_some_and(|due| due <= now);
+        let has_changed = links != self.links || complete != self.complete || draining != self.draining;
+        self.links = links;
+        self.complete = complete;
+        self.draining = draining;
+        if is_due || has_changed || !ended.is_empty() {
             self.refresh(now);
         }
-        self.draining = draining;
     }
 
     /// Handles a status, which may answer one that was sent at `asked`. Returns `false` if its sender is no member.
+    /// Release 0.1.2 sends no `ballot`.
     pub(super) fn handle_status(
         &mut self,
         mut status: Status,
+        ballot: Option<Ballot>,
         asked: Option<Duration>,
         now: Duration,
     ) -> bool {
@@ -262,29 +263,29 @@ impl Roster {
             return true;
         }
         member.status = Some(status);
+        member.voting = if ballot.is_some() { Voting::Ballots } else { Voting::Nominations };
         // A node that has never met the others that are gone must not wait for them.
         let missing = self.missing();
         for peer in std::mem::take(&mut departures.ended) {
             if self.members.contains_key(&peer) || missing.contains(&peer) {
-                self.stable.record(&peer, Fate::Ended);
+                self.stable.handle_goodbye(&peer, now);
             }
         }
-        self.refresh(now);
+        self.update_members(now);
+        // The sender's confirmation must not count before its ballot.
+        self.observe(false, now);
         let (missing, absent) = (self.missing(), &departures.absent);
         departures
             .given_up
             .retain(|peer| *peer == self.me || missing.contains(peer) || absent.contains(peer));
-        if departures != Departures::default() {
-            self.stable.handle_departures(&self.me, &from, departures, now);
-            self.stable.give_up_nominated(&self.me);
-            self.refresh(now);
-        }
+        self.stable.handle_message(&from, departures, ballot, now);
+        self.refresh(now);
         true
     }
 
     /// Gives up the absent nodes, which makes this side the majority.
     pub(super) fn give_up_absent(&mut self, now: Duration) {
-        self.stable.give_up_absent();
+        self.stable.accept_loss(now);
         self.refresh(now);
     }
 
@@ -321,6 +322,30 @@ impl Roster {
     }
 
     fn refresh(&mut self, now: Duration) {
+        self.update_members(now);
+        self.observe(self.is_agreed(), now);
+        self.outranked_by.retain(|peer| self.stable.absent().any(|(absent, _)| absent == peer));
+        let shared = (self.links.clone(), self.hash(), self.departures(&self.me));
+        let has_news = self.stable.poll_audience().is_some();
+        self.version += u64::from(has_news || shared != self.shared);
+        self.shared = shared;
+    }
+
+    /// Gives the members to the stable view.
+    fn observe(&mut self, is_agreed: bool, now: Duration) {
+        let mut seen = Observation { is_agreed, ..Observation::default() };
+        let others = self.members.iter().map(|(peer, member)| (peer, member.voting, member.draining));
+        for (peer, voting, draining) in others.chain([(&self.me, Voting::Ballots, self.draining)]) {
+            seen.view.insert(peer.clone());
+            seen.members.insert(peer.clone(), voting);
+            if draining {
+                seen.draining.insert(peer.clone());
+            }
+        }
+        self.stable.handle_observation(seen, now);
+    }
+
+    fn update_members(&mut self, now: Duration) {
         let reachable = self.reachable();
         let has_lost_relay = |(peer, it): &(&Peer, &Member)| {
             let is_lost =
@@ -341,20 +366,24 @@ impl Roster {
                 }
                 None => {
                     let lease_end = self.first_lease_end(&peer, now);
-                    Member { route, draining, status: None, lease_end, is_relayed: false }
+                    Member {
+                        route,
+                        draining,
+                        status: None,
+                        voting: Voting::Unknown,
+                        lease_end,
+                        is_relayed: false,
+                    }
                 }
             };
             self.members.insert(peer, member);
         }
+        for peer in before.keys() {
+            self.stable.handle_link_down(peer);
+        }
         let all: BTreeSet<Peer> = self.members.keys().chain([&self.me]).cloned().collect();
         let hash = key_hash(&postcard::to_allocvec(&all).unwrap_or_default());
         self.version += u64::from(std::mem::replace(&mut self.shared.1, hash) != hash);
-        self.stable.handle_agreement(self.is_agreed(), false);
-        self.stable.handle_members(&all, &all, now);
-        self.outranked_by.retain(|peer| self.stable.absent().any(|(absent, _)| absent == peer));
-        let shared = (self.links.clone(), hash, self.departures(&self.me));
-        self.version += u64::from(shared != self.shared);
-        self.shared = shared;
     }
 }
 
@@ -385,12 +414,12 @@ mod tests {
             departures: Departures::default(),
         };
         roster.handle_links(links(&["b"]), |_| false, (false, true), Duration::ZERO);
-        roster.handle_status(status("b", &["a", "c", "d", "e"]), None, Duration::ZERO);
+        roster.handle_status(status("b", &["a", "c", "d", "e"]), None, None, Duration::ZERO);
         assert_eq!(roster.relay(&peer("c")), Some(peer("b")));
         assert!(roster.has_lease(lease / 2) && !roster.has_lease(lease));
-        roster.handle_status(status("c", &["b", "d", "e"]), Some(lease), lease * 3 / 2);
+        roster.handle_status(status("c", &["b", "d", "e"]), None, Some(lease), lease * 3 / 2);
         assert!(!roster.has_lease(lease * 3 / 2), "the relay has not answered");
-        roster.handle_status(status("b", &["a", "c", "d", "e"]), Some(lease), lease * 3 / 2);
+        roster.handle_status(status("b", &["a", "c", "d", "e"]), None, Some(lease), lease * 3 / 2);
         assert!(roster.has_lease(lease * 3 / 2) && !roster.has_lease(lease * 2));
     }
 }

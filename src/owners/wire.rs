@@ -75,7 +75,7 @@ pub(crate) enum Control {
     Reports { from: NodeId, clock: u64, reports: Vec<(u32, Report)> },
     /// Asks for the owner of the key with this stable hash.
     Locate { hash: u64 },
-    /// Asks for the receiver's status in return.
+    /// Asks for the receiver's status in return. The payload of each is its sender's ballot.
     Status(Box<Status>),
     /// The payload is a control message for a node that the sender has no link to.
     Forward { to: Peer },

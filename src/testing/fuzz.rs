@@ -20,6 +20,7 @@ use crate::types::{Group, Incarnation, NodeId, Peer};
 use crate::wire::limits::SizeLimits;
 use crate::wire::{self as frames, Incoming};
 
+mod ballots;
 #[cfg(feature = "cache")]
 mod cache;
 mod gaps;
@@ -31,6 +32,7 @@ mod owners;
 #[cfg(feature = "presence")]
 mod presence;
 mod requests;
+pub use ballots::ballot;
 #[cfg(feature = "consensus")]
 pub use cache::cache_strong;
 #[cfg(feature = "cache")]

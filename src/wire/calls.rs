@@ -44,6 +44,8 @@ pub(crate) enum Service {
     Groups = 11,
     /// A request to one of the application's handlers. Earlier releases decline it as unknown.
     Requests = 13,
+    /// The caller's departures, followed by its ballot. Needs the capability `VoterTerms`.
+    Ballot = 14,
 }
 
 /// The head of a call frame. The request or response itself is the frame's body.
@@ -89,6 +91,7 @@ impl Service {
             Self::Presence,
             Self::Groups,
             Self::Requests,
+            Self::Ballot,
         ];
         all.into_iter().find(|service| *service as u8 == number)
     }

@@ -59,10 +59,13 @@ pub(crate) enum Capability {
     RepeatedDigests = 19,
     /// The node accepts a gap report with sequence numbers, and discounts the broadcasts that it has delivered.
     NumberedGaps = 20,
+    /// The node exchanges ballots, so that the voters follow the majority while a node is absent. Its caches take long
+    /// strides.
+    VoterTerms = 21,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 18] = [
+const ALL: [(Capability, &str); 19] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -81,6 +84,7 @@ const ALL: [(Capability, &str); 18] = [
     (Capability::GroupLists, "group-lists"),
     (Capability::RepeatedDigests, "repeated-digests"),
     (Capability::NumberedGaps, "numbered-gaps"),
+    (Capability::VoterTerms, "voter-terms"),
 ];
 
 impl Capability {
@@ -153,10 +157,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 31, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 63, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms"]"#
         );
     }
 

@@ -19,6 +19,7 @@ mod majority;
 mod memory;
 mod operations;
 mod owners;
+mod replacements;
 mod splits;
 #[cfg(feature = "consensus")]
 mod strong;

@@ -4,6 +4,7 @@ targets! {
     wire, 120_000, fuzz::wire;
     link, 20_000, fuzz::link;
     node, 10_000, fuzz::node;
+    ballot, 20_000, fuzz::ballot;
     gap_report, 20_000, fuzz::gap_report;
     numbered_gap_report, 20_000, fuzz::numbered_gap_report;
     size_limits, 2_000, fuzz::size_limits;

@@ -22,7 +22,11 @@ const fn ms(millis: usize) -> Duration {
 }
 
 /// Applies `op` to every key at `place`, and returns the outcomes of the calls that succeed.
-fn apply(cluster: &mut Harness, place: usize, op: KeyOp) -> Result<BTreeMap<i64, Outcome>, Violation> {
+pub(crate) fn apply(
+    cluster: &mut Harness,
+    place: usize,
+    op: KeyOp,
+) -> Result<BTreeMap<i64, Outcome>, Violation> {
     let (mut pending, mut outcomes) = (BTreeMap::new(), BTreeMap::new());
     for key in KEYS {
         pending.extend(cluster.begin(place, key, op, ms(1500))?.map(|ticket| (ticket, key)));
@@ -226,7 +230,7 @@ pub(crate) fn run_rollout(seed: u64, rules: Rules) -> Result<(), Violation> {
 }
 
 /// Heals all links, and requires one of the `allowed` values for each of the `keys`.
-fn heal_and_read<'a>(
+pub(crate) fn heal_and_read<'a>(
     cluster: &mut Harness,
     keys: impl Iterator<Item = &'a i64>,
     allowed: &[i64],

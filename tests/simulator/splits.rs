@@ -9,6 +9,7 @@
 //!
 //! `SIM_SEED` and `SIM_RUNS` choose the seeds.
 
+mod replacements;
 pub(crate) mod scripts;
 
 use std::collections::BTreeMap;

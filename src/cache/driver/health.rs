@@ -61,6 +61,11 @@ impl HostedCache {
         if self.is_drained() {
             return None;
         }
+        if self.config.require_majority
+            && let Some(minority) = self.check_majority()
+        {
+            return Some(minority);
+        }
         let (cache, readiness, all) = (self.name.to_string(), self.readiness(driver), self.status());
         let has_records = all.iter().any(|status| status.records > 0);
         if self.has_no_taker() || (readiness.nodes <= 1 && has_records) {

@@ -1,5 +1,5 @@
-//! A shard's use of its [`StableView`](crate::majority::StableView): when it gives absent participants up, and what it
-//! tells its peers of them.
+//! A shard's use of its [`StableView`](crate::majority::StableView): which absent participants its partitions wait
+//! for, and what it tells its peers of them.
 //!
 //! A node that joins has not seen the departures, but may have to take over a partition.
 
@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::{CacheNode, Message};
 use crate::cache::config::LossPolicy;
 use crate::cache::replica::Mutation;
-use crate::majority::{Departures, Fate};
+use crate::majority::{Audience, Ballot, Departures, Fate, Observation, Voting};
 use crate::transport::Lane;
-use crate::types::{NodeId, Peer};
+use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
 impl CacheNode {
@@ -27,14 +27,9 @@ impl CacheNode {
     }
 
     /// Returns `true` if the cache requires a majority, and the nodes that stay would lose it without this one. That
-    /// ends when the absent nodes return or are given up.
+    /// ends when the absent nodes return or lose their votes.
     pub(crate) fn is_needed_for_majority(&self) -> bool {
-        let leaves =
-            |name: &NodeId| *name == self.me.node || self.members.draining.iter().any(|it| it.node == *name);
-        self.config.require_majority
-            && self.members.minority.is_none()
-            && self.members.live.iter().any(|peer| !leaves(&peer.node))
-            && self.stable.minority_without(leaves).is_some()
+        self.config.require_majority && self.stable.is_needed_for_majority()
     }
 
     /// Returns the peers that may still be running, but without which the loss policy lets a partition continue.
@@ -43,8 +38,15 @@ impl CacheNode {
         if self.config.require_majority && policy == LossPolicy::Auto {
             return BTreeSet::new();
         }
-        let overdue = (policy == LossPolicy::AnySide).then(|| self.overdue(now)).into_iter().flatten();
-        self.stable.with_fate(Fate::GivenUp).chain(self.waivers.waived()).chain(overdue).cloned().collect()
+        let mut given_up: BTreeSet<Peer> = self.stable.with_fate(Fate::GivenUp).cloned().collect();
+        given_up.extend(self.waivers.waived().cloned());
+        if policy == LossPolicy::AnySide {
+            given_up.extend(self.overdue(now).cloned());
+        } else if self.side.disputed && self.stable.has_majority() {
+            // The voters cannot change while a link is broken, but the partitions must not wait for that link.
+            given_up.extend(self.stable.overdue().filter(|peer| self.do_all_miss(peer)).cloned());
+        }
+        given_up
     }
 
     /// Returns the peers that have been away for the grace period, and that no participant reaches.
@@ -58,7 +60,7 @@ impl CacheNode {
     /// give each other up.
     fn do_all_miss(&self, absent: &Peer) -> bool {
         let others = self.peers.participants().filter(|peer| **peer != self.me);
-        self.stable.is_agreed() || self.briefings.all_miss(others, absent)
+        !self.side.disputed || self.briefings.all_miss(others, absent)
     }
 
     /// Starts the grace period for the owners of a stalled partition that this node has never seen. No majority
@@ -68,106 +70,116 @@ impl CacheNode {
         if self.config.loss_policy == LossPolicy::AnySide {
             let owners = known.owners.iter().chain(known.before.iter().flatten());
             for owner in owners.filter(|owner| !self.members.live.contains(*owner)) {
-                self.stable.add_absent(owner, now);
+                self.stable.await_peer(owner, now);
             }
         }
     }
 
-    /// Gives up the peers whose grace period is over, if this side is the majority. A minority does so once they have
-    /// been replaced and all its partitions have continued without them.
-    pub(super) fn expire_absences(&mut self, now: Duration) {
-        if self.stable.next_wake().is_none_or(|due| due > now) {
-            return;
+    /// Gives the `live` participants to the stable view and the waivers, and tells the peers of the result.
+    /// `is_confirmed` is true if all participants have reported the same ones.
+    pub(super) fn observe_participants(&mut self, live: &BTreeSet<Peer>, is_confirmed: bool, now: Duration) {
+        let seen = Observation {
+            view: self.peers.view().clone(),
+            members: live.iter().map(|peer| (peer.clone(), self.voting(peer))).collect(),
+            draining: live.iter().filter(|peer| self.peers.is_draining(peer)).cloned().collect(),
+            is_agreed: is_confirmed && !self.side.disputed,
+            joined_in_dispute: self.side.joined_in_dispute,
+        };
+        self.stable.handle_observation(seen, now);
+        if self.rules.breaks(Mutation::PromiseForgotten) {
+            self.stable.forget_promises();
         }
-        let all_live = |owners: &[Peer]| owners.iter().all(|owner| self.members.live.contains(owner));
-        let has_continued =
-            self.replicas.iter().all(|replica| replica.config().is_some_and(|known| all_live(&known.owners)));
-        let recovered = has_continued && self.stable.is_replaced(now);
-        let has_majority = self.stable.has_majority();
-        if !has_majority && !self.config.require_majority {
+        if let Some(audience) = self.stable.poll_audience() {
+            self.share_departures(&audience, now);
+        }
+        self.waivers.handle_members(&self.stable, live);
+        if !self.stable.has_majority() && !self.config.require_majority {
+            let all_live = |owners: &[Peer]| owners.iter().all(|owner| live.contains(owner));
+            let mut configs = self.replicas.iter().map(|replica| replica.config());
+            let has_continued = configs.all(|config| config.is_some_and(|known| all_live(&known.owners)));
             let overdue: Vec<Peer> = self.overdue(now).cloned().collect();
             self.waivers.handle_overdue(&self.stable, &overdue, has_continued);
         }
-        let absent = self.stable.absent().map(|(peer, _)| peer);
-        let missed: BTreeSet<Peer> = absent.filter(|peer| self.do_all_miss(peer)).cloned().collect();
-        let may = |peer: &Peer| has_majority && missed.contains(peer);
-        let nominates = self.config.require_majority || (has_majority && self.members.all_rank_sides);
-        if nominates && !self.rules.breaks(Mutation::VoterDroppedAlone) {
-            let has_nominated = self.stable.nominate_overdue(&self.me, may, now);
-            self.follow_nominations(has_nominated);
-        } else {
-            let given_up = self.stable.handle_timeout(|peer| may(peer) || (recovered && !has_majority), now);
-            if !given_up.is_empty() {
-                self.share_departures(None, &given_up);
-            }
-        }
-        self.members_changed(now);
     }
 
-    /// Gives up the peers that all participants have nominated, and tells them of that and of new nominations.
-    fn follow_nominations(&mut self, has_nominated: bool) {
-        let given_up = self.stable.give_up_nominated(&self.me);
-        if has_nominated || !given_up.is_empty() {
-            self.share_departures(None, &given_up);
+    fn voting(&self, peer: &Peer) -> Voting {
+        if !self.learns_capabilities || self.rules.breaks(Mutation::VoterDroppedAlone) {
+            return Voting::Silent;
+        }
+        if self.rules.breaks(Mutation::VotersStandStill) {
+            return Voting::Nominations;
+        }
+        Voting::of(self.peers.capabilities(peer))
+    }
+
+    /// Acts on a timeout of the stable view.
+    pub(super) fn expire_absences(&mut self, now: Duration) {
+        if self.stable.poll_timeout().is_some_and(|due| due <= now) {
+            self.members_changed(now);
+            // The drain may have waited for this timeout.
+            self.changed |= self.draining;
         }
     }
 
     /// Gives up all absent participants, which makes this side the majority.
     pub(crate) fn give_up_absent(&mut self, now: Duration) {
-        let given_up = self.stable.give_up_absent();
-        if !self.closed && !given_up.is_empty() {
-            self.share_departures(None, &given_up);
+        if !self.closed {
+            self.stable.accept_loss(now);
             self.members_changed(now);
             self.settle(now);
         }
     }
 
-    pub(super) fn handle_departures(&mut self, from: &Peer, departures: Departures, now: Duration) {
+    pub(super) fn handle_departures(
+        &mut self,
+        from: &Peer,
+        departures: Departures,
+        ballot: Option<Ballot>,
+        now: Duration,
+    ) {
+        let is_later = ballot.as_ref().is_some_and(|ballot| self.stable.is_behind(ballot));
+        if is_later && self.rules.breaks(Mutation::DroppedVoterCounted) {
+            return;
+        }
         if !self.closed && self.peers.opening_of(from).is_some() {
-            if let Some(answer) = self.stable.answer(from, &departures) {
-                self.send_departures(from.clone(), answer);
-            }
-            if self.rules.breaks(Mutation::DroppedVoterCounted) {
-                // A confirmed view ignores the sender's voters. `members_changed` restores the true value.
-                self.stable.handle_confirmation(true);
-            }
-            let has_nominated = self.stable.handle_departures(&self.me, from, departures, now);
-            self.follow_nominations(has_nominated);
+            self.stable.handle_message(from, departures, ballot, now);
             self.members_changed(now);
             self.settle(now);
         }
     }
 
-    /// Sends the departures to one peer or to all, as far as they are up and know the message. Of the peers that are
-    /// gone, it names the owners, the voters and those that have just been `given_up`.
-    pub(super) fn share_departures(&mut self, only: Option<&Peer>, given_up: &[Peer]) {
-        let configs = || self.replicas.iter().filter_map(|replica| replica.config());
-        let is_owner = |peer: &Peer| {
-            configs().any(|known| known.owners.iter().chain(known.before.iter().flatten()).any(|o| o == peer))
-        };
-        let gone = self.stable.with_fate(Fate::Ended).chain(self.stable.with_fate(Fate::GivenUp));
-        let named: BTreeSet<&Peer> = gone
-            .filter(|peer| given_up.contains(peer) || is_owner(peer) || self.voters().contains(peer))
-            .collect();
-        let matters = |peer: &Peer| named.contains(peer);
+    /// Sends the departures to the peers of `audience` that are up and know the message. Of the peers that are gone,
+    /// they name at least the owners and the voters of the consensus group.
+    pub(super) fn share_departures(&mut self, audience: &Audience, now: Duration) {
+        let configs = self.replicas.iter().filter_map(|replica| replica.config());
+        let owners = configs.flat_map(|known| known.owners.iter().chain(known.before.iter().flatten()));
+        let mut named: BTreeSet<Peer> = self.voters().into_iter().collect();
+        named.extend(owners.filter(|owner| !self.peers.takes_part(owner)).cloned());
         let receives = |peer: &&Peer| {
-            only.is_none_or(|only| only == *peer)
-                && self.peers.has(peer, Capability::CacheHeals) == Some(true)
+            audience.includes(peer) && self.peers.has(peer, Capability::CacheHeals) == Some(true)
         };
-        let tell = |peer: &Peer| Some((peer.clone(), self.stable.departures(peer, matters)?));
-        for (peer, departures) in self.peers.up().filter(receives).filter_map(tell).collect::<Vec<_>>() {
-            self.send_departures(peer, departures);
+        for peer in self.peers.up().filter(receives).cloned().collect::<Vec<_>>() {
+            let departures = self.stable.departures(&peer, |gone| named.contains(gone));
+            self.send_departures(peer, departures, now);
         }
     }
 
-    fn send_departures(&mut self, to: Peer, mut departures: Departures) {
+    fn send_departures(&mut self, to: Peer, mut departures: Departures, now: Duration) {
         if self.rules.breaks(Mutation::GoodbyesWithheld) {
             departures.ended.clear();
         }
-        if !departures.given_up.is_empty() && !self.rules.breaks(Mutation::VoterDroppedUntold) {
+        let reads_ballots = self.voting(&to) == Voting::Ballots;
+        // Either may shrink the peer's voters to a set whose majority lacks the witnesses of a config.
+        let may_drop_voters = reads_ballots || !departures.given_up.is_empty();
+        if may_drop_voters && !self.rules.breaks(Mutation::VoterDroppedUntold) {
             self.tell_configs(&to);
         }
-        self.send(to, Lane::Control, Message::Departures(Box::new(departures)));
+        if reads_ballots {
+            let ballot = self.stable.ballot(now);
+            self.send(to, Lane::Control, Message::Ballot(Box::new((departures, ballot))));
+        } else if departures != Departures::default() {
+            self.send(to, Lane::Control, Message::Departures(Box::new(departures)));
+        }
     }
 
     /// Returns the voters of a `Strong` shard's consensus group, as far as this node knows them.

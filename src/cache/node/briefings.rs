@@ -4,11 +4,11 @@
 //! * New voters replace the former ones only once every participant has sent a [`Briefing`] for them, so no participant
 //!   still counts the former ones alone.
 //! * With `require_majority`, a briefing follows the configs that its sender knows, on the same lane. So the new majority
-//!   knows what the former one has decided, even if that was a single node. So does a message that nominates or gives up a
-//!   voter: half of the remaining voters need not overlap with a majority of the former ones.
+//!   knows what the former one has decided, even if that was a single node. So does a ballot or a nomination:
+//!   half of the remaining voters need not overlap with a majority of the former ones.
 //! * A split during that exchange can leave the nodes of one side with different voters. If one of them counts itself
 //!   in a minority, all of them fail the `majority` check.
-//! * While the nodes disagree, an absent peer is given up only if every participant misses it too.
+//! * While the nodes disagree, partitions continue without an absent peer only if every participant misses it too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -136,7 +136,6 @@ impl CacheNode {
             if is_first {
                 self.tell_configs(&peer);
             }
-            self.stable.promise_proposed();
             self.briefings.sent.insert(peer.clone(), true);
             self.send(peer, Lane::Control, Message::Briefing(Box::new(self.briefings.own.clone())));
         }

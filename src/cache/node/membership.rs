@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::peers::PeerUpdate;
 use super::{CacheEffect, CacheNode};
-use crate::cache::replica::{Arrival, CacheEvent, Members};
-use crate::majority::Fate;
+use crate::cache::replica::{Arrival, CacheEvent, Members, Mutation};
+use crate::majority::{Audience, Fate};
 use crate::ring::{Ring, RingConfig};
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
@@ -25,18 +25,21 @@ impl CacheNode {
         if let Some(error) = outcome.mismatch {
             self.effects.push_back(CacheEffect::Event(CacheEvent::Disagrees { error }));
         }
+        if outcome.ended {
+            self.stable.handle_goodbye(peer, now);
+        }
         if outcome.down {
             self.on_peer_down(peer, now);
-        }
-        if outcome.ended {
-            self.stable.record(peer, Fate::Ended);
-            self.share_departures(None, &[]);
         }
         if (outcome.changed || outcome.up) && self.peers.can_answer(peer) {
             self.await_replicas(peer, now);
         }
         if outcome.changed || outcome.down || outcome.up {
             self.members_changed(now);
+        }
+        // A node that has never met the peer may have to take over one of its partitions.
+        if outcome.ended {
+            self.share_departures(&Audience::All, now);
         }
         if outcome.up {
             self.on_peer_up(peer, now);
@@ -61,7 +64,7 @@ impl CacheNode {
         self.members.up.insert(peer.clone());
         self.briefings.is_due = true;
         self.prepare_clock(peer, now);
-        self.share_departures(Some(peer), &[]);
+        self.share_departures(&Audience::only(peer), now);
         #[cfg(feature = "consensus")]
         self.strong_peer_up(peer, now);
         for index in 0..self.replicas.len() {
@@ -75,6 +78,7 @@ impl CacheNode {
     /// lost.
     pub(super) fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.members.up.remove(peer);
+        self.stable.handle_link_down(peer);
         self.briefings.forget(peer);
         self.clocks.remove(peer);
         self.uses.forget_peer(peer);
@@ -91,9 +95,7 @@ impl CacheNode {
     pub(super) fn members_changed(&mut self, now: Duration) {
         let live = self.peers.participants().cloned().collect();
         let is_confirmed = self.compare_briefings();
-        self.stable.handle_confirmation(is_confirmed);
-        self.stable.handle_members(self.peers.view(), &live, now);
-        self.waivers.handle_members(&self.stable, &live);
+        self.observe_participants(&live, is_confirmed, now);
         let absent = self.stable.absent().map(|(peer, _)| peer);
         let mut returning = self.members.returning.clone();
         returning.retain(|peer, _| self.peers.may_take_part(peer));
@@ -123,11 +125,13 @@ impl CacheNode {
             has_absent: self.stable.absent().next().is_some(),
             absence_count: self.stable.absence_count(),
             returning,
-            voters: self.stable.voters(),
+            voters: self.stable.voters().clone(),
             minority: self.stable.minority(),
             outside: self.stable.minority().or_else(|| self.stable.minority_of_scope(&self.side)),
+            is_provisional: self.stable.is_provisional() && !self.rules.breaks(Mutation::ReplacedOutranks),
             has_joined: self.stable.was_agreed(),
             all_rank_sides: self.support(Capability::CacheSplits).lacking.is_empty(),
+            all_take_long_strides: self.support(Capability::VoterTerms).lacking.is_empty(),
         };
         let outvoted = self.peers.outvoted();
         if outvoted != self.outvoted {
@@ -137,11 +141,6 @@ impl CacheNode {
         }
         // The replicas learn of links from `on_peer_up` and `on_peer_down`.
         self.members.up.clone_from(&members.up);
-        if members.absence_count != self.members.absence_count {
-            let newcomers: Vec<Peer> =
-                self.peers.up().filter(|it| self.stable.is_newcomer(it)).cloned().collect();
-            newcomers.iter().for_each(|peer| self.share_departures(Some(peer), &[]));
-        }
         let same = members == self.members;
         self.members = members;
         #[cfg(feature = "consensus")]

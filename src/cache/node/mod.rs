@@ -55,7 +55,7 @@ use super::replica::{Budget, CacheEvent, Context, Coverage, Members, Mutation, O
 use super::store::Store;
 use super::term::{EncodedTerm, Record};
 use super::version::Version;
-use crate::majority::{Side, StableView};
+use crate::majority::{Audience, Side, StableView};
 use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
@@ -201,7 +201,7 @@ impl CacheNode {
             #[cfg(feature = "consensus")]
             strong,
             peers: Peers::new(me.clone(), shard.of, opened as u32),
-            stable: StableView::new(config.loss_grace),
+            stable: StableView::new(me.clone(), config.loss_grace, !config.require_majority),
             side: Side::default(),
             briefings: briefings::Briefings::default(),
             waivers: waivers::Waivers::default(),
@@ -430,10 +430,6 @@ impl CacheNode {
         now: Duration,
     ) {
         if !self.closed && ((side != self.side) | self.peers.handle_view(members, settled)) {
-            self.stable.handle_agreement(!side.disputed, side.joined_in_dispute);
-            if !self.config.require_majority {
-                self.stable.handle_deaths(side.dead.clone());
-            }
             self.side = side;
             self.members_changed(now);
             self.settle(now);
@@ -464,7 +460,7 @@ impl CacheNode {
         }
         self.release_learned(peer, now);
         self.ask_for_clock(peer, now);
-        self.share_departures(Some(peer), &[]);
+        self.share_departures(&Audience::only(peer), now);
         self.members_changed(now);
         self.ready.extend(self.pending.waiting());
         self.changed = true;
@@ -477,6 +473,7 @@ impl CacheNode {
             return;
         }
         self.clocks.remove(peer);
+        self.stable.handle_link_down(peer);
         if self.peers.handle_down(peer, now) {
             self.on_peer_down(peer, now);
         }
@@ -807,7 +804,7 @@ impl CacheNode {
             return None;
         }
         let mut next = earliest(self.alarms.first().map(|(at, _)| *at), self.pending.next_wake());
-        next = earliest(next, earliest(self.peers.next_wake(), self.stable.next_wake()));
+        next = earliest(next, earliest(self.peers.next_wake(), self.stable.poll_timeout()));
         #[cfg(feature = "consensus")]
         let next = earliest(next, self.strong_wake());
         earliest(next, earliest(self.expiry.wake, earliest(self.memory.wake, self.uses.wake)))

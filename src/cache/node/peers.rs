@@ -217,11 +217,15 @@ impl Peers {
 
     /// Returns whether `peer`, which may be this node, has a capability, or `None` until it has answered.
     pub(super) fn has(&self, peer: &Peer, capability: Capability) -> Option<bool> {
-        let capabilities = match *peer == self.me {
-            true => Capabilities::current(),
-            false => self.known.get(peer)?.capabilities?,
-        };
-        Some(capabilities.has(capability))
+        Some(self.capabilities(peer)?.has(capability))
+    }
+
+    /// Returns the capabilities of `peer`, which may be this node, or `None` until it has answered.
+    pub(super) fn capabilities(&self, peer: &Peer) -> Option<Capabilities> {
+        match *peer == self.me {
+            true => Some(Capabilities::current()),
+            false => self.known.get(peer)?.capabilities,
+        }
     }
 
     /// Returns the participants that lack a capability or have not answered.

@@ -196,6 +196,7 @@ impl CacheNode {
             || (self.draining
                 && self.replicas.iter().all(done)
                 && !self.is_needed_for_majority()
+                && !self.stable.delays_drain()
                 && !may_merge())
     }
 

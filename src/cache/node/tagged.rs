@@ -18,12 +18,13 @@ use super::memory::Evict;
 use super::uses::Uses;
 use super::{CacheEffect, CacheMessage, CacheNode};
 use crate::cache::term::Reader;
-use crate::majority::Departures;
+use crate::majority::{Ballot, Departures};
 use crate::node::hashing::shrink_queue;
 use crate::transport::Lane;
 use crate::types::Peer;
 
 const DEPARTURES: u8 = 68;
+const BALLOT: u8 = 77;
 #[cfg(feature = "consensus")]
 const INHERITANCE: u8 = 69;
 #[cfg(feature = "consensus")]
@@ -37,6 +38,8 @@ pub(crate) enum Message {
     Base(CacheMessage),
     /// The sender's knowledge of former participants. Needs the capability `CacheHeals`.
     Departures(Box<Departures>),
+    /// The same, with the sender's voters. Needs the capability `VoterTerms`.
+    Ballot(Box<(Departures, Ballot)>),
     Briefing(Box<Briefing>),
     /// The sender's configs, for the founder of a consensus group. Needs the capability `CacheHeals`.
     #[cfg(feature = "consensus")]
@@ -64,6 +67,7 @@ impl Message {
         match self {
             Message::Base(message) => codec::encode(message, out),
             Message::Departures(departures) => codec::write_tagged(DEPARTURES, departures, out),
+            Message::Ballot(ballot) => codec::write_tagged(BALLOT, ballot, out),
             #[cfg(feature = "consensus")]
             Message::Inheritance(configs) => codec::write_tagged(INHERITANCE, configs, out),
             #[cfg(feature = "consensus")]
@@ -102,6 +106,7 @@ impl Message {
             }
             #[cfg(feature = "consensus")]
             Some((&DEFUNCT, rest)) => codec::read(rest).map(|(it, rest)| (Message::Defunct(it), rest)),
+            Some((&BALLOT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Ballot(body), rest)),
             Some((&DEPARTURES, rest)) => {
                 codec::read(rest).map(|(body, rest)| (Message::Departures(body), rest))
             }
@@ -123,7 +128,7 @@ impl Message {
     pub(crate) fn payload_len(&self) -> usize {
         match self {
             Message::Base(message) => message.payload_len(),
-            Message::Departures(_) | Message::Briefing(_) => 0,
+            Message::Departures(_) | Message::Ballot(_) | Message::Briefing(_) => 0,
             #[cfg(feature = "consensus")]
             Message::Inheritance(_) | Message::Defunct(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
@@ -197,7 +202,11 @@ impl CacheNode {
         self.expire(now);
         match message {
             Message::Base(message) => self.handle_base(from, message, now),
-            Message::Departures(departures) => self.handle_departures(from, *departures, now),
+            Message::Departures(departures) => self.handle_departures(from, *departures, None, now),
+            Message::Ballot(body) => {
+                let (departures, ballot) = *body;
+                self.handle_departures(from, departures, Some(ballot), now);
+            }
             #[cfg(feature = "consensus")]
             Message::Inheritance(configs) => self.handle_inheritance(configs),
             #[cfg(feature = "consensus")]

@@ -14,7 +14,7 @@ pub(super) struct Waivers {
     waived: BTreeSet<Peer>,
     /// The absent peers that no longer count: the waived ones, and those without which all partitions have continued.
     uncounted: BTreeSet<Peer>,
-    /// The participants when no absent peer counted. `None` stands for those before the first absence.
+    /// The participants when no absent peer counted. `None` stands for the voters.
     counted: Option<BTreeSet<NodeId>>,
 }
 
@@ -35,10 +35,11 @@ impl Waivers {
 
     /// Handles the peers whose grace period is over. `has_continued` is true if no partition has an absent owner.
     pub(super) fn handle_overdue(&mut self, stable: &StableView, overdue: &[Peer], has_continued: bool) {
-        let counted = self.counted.as_ref().unwrap_or(stable.names_before_absences());
+        let counted = self.counted.clone().unwrap_or_else(|| stable.voter_names());
         let absent: BTreeSet<&NodeId> = stable.absent().map(|(peer, _)| &peer.node).collect();
-        let here = counted.iter().filter(|name| stable.has_in_view(name)).count();
-        let away = counted.iter().filter(|name| !stable.has_in_view(name) && absent.contains(name)).count();
+        let here = counted.iter().filter(|name| stable.in_view(name).is_some()).count();
+        let away =
+            counted.iter().filter(|name| stable.in_view(name).is_none() && absent.contains(name)).count();
         if here > away {
             self.waived.extend(overdue.iter().filter(|peer| !self.uncounted.contains(*peer)).cloned());
         }

@@ -165,7 +165,7 @@ pub(crate) struct Members {
     pub(crate) rescues: bool,
     /// Former participants that have not ended, and so may be across a network split.
     pub(crate) missing: BTreeSet<Peer>,
-    /// True unless all missing participants have been dropped from the voters.
+    /// True unless all missing participants have been given up.
     pub(crate) has_absent: bool,
     /// How often a participant has gone missing.
     pub(crate) absence_count: u64,
@@ -176,10 +176,14 @@ pub(crate) struct Members {
     pub(crate) minority: Option<(usize, usize)>,
     /// Like `minority`, or else the scope's numbers if it is a minority and the other side may have opened the cache.
     pub(crate) outside: Option<(usize, usize)>,
+    /// True if this side has continued as a replaced minority, and must lose a merge with the former majority.
+    pub(crate) is_provisional: bool,
     /// True once this node has joined the cluster.
     pub(crate) has_joined: bool,
     /// True unless a participant runs a release in which versions alone decide a merge.
     pub(crate) all_rank_sides: bool,
+    /// True unless a participant runs a release whose strides are all short.
+    pub(crate) all_take_long_strides: bool,
 }
 
 impl Members {

@@ -112,12 +112,18 @@ mutations! {
         AcknowledgesBeforeStride in SPLITS,
         /// Every stride has the same length, so a successor does not outrank a stride that it has missed.
         EqualStrides in SPLITS,
-        /// A node counts the vote of a peer that another voter has dropped.
+        /// A node ignores the voters of a later term, and so counts a peer that another voter has dropped.
         DroppedVoterCounted in SPLITS,
         /// A takeover has the same counter as the next epoch of the primary that it replaces.
         TakeoverTies in SPLITS,
         /// A node follows the late config of a primary whose successor it knows.
         LateConfigFollowed in SPLITS,
+        /// A node forgets the voters that it has promised as soon as its members change.
+        PromiseForgotten in SPLITS,
+        /// An absent node keeps its vote for its whole grace period, and no node adopts the voters of a later term.
+        VotersStandStill in SPLITS,
+        /// A minority that has been replaced takes long strides, like the former majority.
+        ReplacedOutranks in SPLITS,
     }
 
     /// The mutations of `Async` and `Sync` that the cluster simulator detects.

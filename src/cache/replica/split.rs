@@ -9,6 +9,8 @@
 //!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it takes a *stride*: it skips
 //!   at least [`STRIDE`] epochs, which no minority catches up with. Until then it commits only if it knows that it is in
 //!   a minority: the two ends of a broken link each see a majority, and the witnesses choose one of them.
+//! * **A provisional majority takes short strides.** It is a minority that has been replaced. Its own splits then have a
+//!   winner, but all its strides together stay behind the [`LONG_STRIDE`] of the former majority, should that return.
 //! * **A side without an owner skips [`EMPTY_LEAD`] epochs**, far fewer than a stride. If it continues the partition empty,
 //!   its writes are then later than all records of a minority, and override them or are added to them in the merge.
 //! * **A node that learns of another side's stride does not take over without that side's owners**, because its epoch
@@ -36,6 +38,8 @@ use crate::types::Peer;
 
 /// The least number of epochs by which the majority gets ahead.
 pub(super) const STRIDE: u64 = 1 << 20;
+/// More epochs than the short strides of an hour skip. It leaves room for a hundred million strides.
+const LONG_STRIDE: u64 = 1 << 36;
 /// More epochs than a minority begins during one split.
 const EMPTY_LEAD: u64 = 1 << 12;
 /// The lead of an established partition over a node's initial counter: 570 years, if that counts microseconds.
@@ -43,8 +47,10 @@ const ESTABLISHED: u64 = 1 << 54;
 
 /// Returns the counter after a stride from `counter`: a multiple of [`STRIDE`], one further for each epoch since the last
 /// multiple. A primary that is cut off just as it strides then stays far behind the successor, which begins later.
-fn after_stride(counter: u64) -> u64 {
-    (counter / STRIDE + counter % STRIDE + 1).saturating_mul(STRIDE)
+fn after_stride(counter: u64, members: &Members) -> u64 {
+    let short = (counter / STRIDE + counter % STRIDE + 1).saturating_mul(STRIDE);
+    let is_long = members.all_take_long_strides && !members.is_provisional;
+    if is_long { short.saturating_add(LONG_STRIDE) } else { short }
 }
 
 /// Returns the counter that a takeover of `config` must exceed because no owner is on this side, or else zero.
@@ -87,12 +93,13 @@ pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
     !ctx.config.require_majority || (ctx.members.has_joined && ctx.members.outside.is_none())
 }
 
-/// Returns `true` if this side is the majority and has dropped the missing nodes from its voters. The loss policy proves
+/// Returns `true` if this side is the majority and has given the missing nodes up. The loss policy proves
 /// nothing: a minority that has continued without them counts as the majority as soon as they reconnect.
 pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
     let members = ctx.members;
     let trusts_policy = ctx.rules.breaks(Mutation::LossPolicyOutlasts);
     members.minority.is_none()
+        && !members.is_provisional
         && members.all_rank_sides
         && !members.missing.is_empty()
         && (ctx.config.require_majority
@@ -101,7 +108,7 @@ pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
 }
 
 fn sees_majority(ctx: Context<'_>) -> bool {
-    ctx.members.voters.shortfall(|name| ctx.members.live.iter().any(|peer| peer.node == *name)).is_none()
+    ctx.members.voters.shortfall(|voter| ctx.members.live.contains(voter)).is_none()
 }
 
 /// Returns the peers that have just connected.
@@ -116,8 +123,8 @@ impl Leading {
 
     /// Returns `true` if a majority of the voters has adopted the current config.
     fn is_witnessed(&self, ctx: Context<'_>) -> bool {
-        let adopted = || ctx.members.live.iter().filter(|peer| self.is_adopted_by(peer, ctx));
-        ctx.members.voters.shortfall(|name| adopted().any(|peer| peer.node == *name)).is_none()
+        let has_adopted = |voter: &Peer| ctx.members.live.contains(voter) && self.is_adopted_by(voter, ctx);
+        ctx.members.voters.shortfall(has_adopted).is_none()
     }
 
     /// Returns `true` if the config cannot become effective yet for lack of witnesses.
@@ -214,12 +221,13 @@ impl Replica {
         } else if leading.is_established(ctx) && ctx.rules.breaks(Mutation::EqualStrides) {
             counter.saturating_add(STRIDE)
         } else if leading.is_established(ctx) {
-            after_stride(counter)
+            after_stride(counter, ctx.members)
         } else if ctx.members.outside.is_none()
             && live.len() > 1
             && live.iter().all(|peer| leading.is_adopted_by(peer, ctx))
         {
-            initial_counter(ctx).saturating_add(ESTABLISHED)
+            // Strides rank the sides by their epochs since the last multiple, so no side may pass the next one early.
+            (initial_counter(ctx) / STRIDE + 1).saturating_mul(STRIDE).saturating_add(ESTABLISHED)
         } else {
             return false;
         };

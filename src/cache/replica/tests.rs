@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::test_size::scaled;
 use crate::cache::operation::Reply;
 use crate::cache::operation::WriteOp;
 use crate::cache::store::Loser;
 use crate::cache::term::{Record, Term};
 use crate::cache::test_network::{Adapter, MAX_STEPS, Network};
 use crate::record;
+use crate::test_size::scaled;
 use crate::types::{Incarnation, NodeId};
 
 mod accept_loss;

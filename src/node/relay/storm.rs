@@ -712,7 +712,9 @@ fn order_is_preserved_without_faults() {
 #[test]
 fn order_is_preserved_while_the_router_suspects_holders() {
     // Every third seed has nodes of an older release, which keep no order through a suspicion.
-    (0..scaled(75)).filter(|seed| !seed.is_multiple_of(3)).for_each(|seed| run_calm(seed, Rules::all(), true));
+    (0..scaled(75))
+        .filter(|seed| !seed.is_multiple_of(3))
+        .for_each(|seed| run_calm(seed, Rules::all(), true));
 }
 
 /// Mutation test: the storm must detect each relay mutation, by the property that it is expected to violate.

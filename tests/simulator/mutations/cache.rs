@@ -73,7 +73,6 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::CountersStayRestarted, 139),
     (Mutation::RepeatedBeforeExpiry, 10),
     (Mutation::ExpiredWriteExecuted, 380),
-    (Mutation::GoodbyesWithheld, 3),
 ];
 
 #[test]

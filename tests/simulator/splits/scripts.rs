@@ -176,22 +176,34 @@ fn missed_stride(seed: u64, rules: Rules) -> Checked {
     scene.heal_and_expect(1)
 }
 
-/// Nodes 0 and 2 give node 3 up, and node 0 alone nominates node 1. Node 3 then returns to node 0, and node 1 to node 2.
+/// Node 0 drops node 2 with the vote of node 1, which never learns the result. Node 2 then returns to node 1.
 fn return_of_a_given_up_voter(seed: u64, rules: Rules) -> Checked {
-    let mut scene = Scene::new(4, true, seed, rules)?;
-    scene.connect(&[&[0, 1, 2]]);
-    scene.wait(GRACE / 2)?;
-    scene.connect(&[&[0, 2]]);
-    scene.wait(GRACE / 2 + DETECTION + ms(1000))?;
-    scene.silence(0, 2)?;
-    scene.wait(GRACE / 2)?;
-    scene.connect(&[&[0, 3], &[1, 2]]);
+    let mut scene = Scene::new(3, true, seed, rules)?;
+    scene.connect(&[&[0, 1]]);
+    scene.wait(2 * DETECTION)?;
+    // The proposal arrives before the second split, and the result would arrive after it.
+    scene.cluster.slow(0, 1, 10_000)?;
+    scene.wait(GRACE + ms(8000))?;
+    scene.connect(&[&[1, 2]]);
     scene.wait(DETECTION)?;
-    // Nodes 1 and 2 are a majority without node 3, whether or not they know it yet.
-    if scene.cluster.is_in_majority(0) || scene.cluster.is_in_majority(3) {
-        return Err(Violation::new("one majority", "n0 and n3 claim it"));
+    scene.check_majority(&[0])
+}
+
+/// Three of five nodes close the cache and stop while a fourth is cut off. That one returns within its grace period.
+fn goodbyes_during_a_split(seed: u64, rules: Rules) -> Checked {
+    let mut scene = Scene::new(5, false, seed, rules)?;
+    scene.connect(&[&[0, 1, 2, 3]]);
+    scene.wait(DETECTION)?;
+    for place in 1..4 {
+        scene.cluster.close(place)?;
     }
-    Ok(())
+    scene.wait(ms(1000))?;
+    for place in 1..4 {
+        scene.cluster.crash(place)?;
+    }
+    scene.connect(&[&[0, 4]]);
+    scene.wait(DETECTION + ms(1000))?;
+    scene.check_majority(&[0, 4])
 }
 
 /// Node 0 is given up while node 2 is away. Node 2 then reaches both node 0 and node 4, which has given it up.
@@ -202,8 +214,6 @@ fn between_a_voter_and_the_one_it_dropped(seed: u64, rules: Rules) -> Checked {
     scene.connect(&[&[1, 3, 4], &[0, 2]]);
     scene.wait(2 * DETECTION + ms(1500))?;
     scene.connect(&[&[1, 3], &[0, 2], &[2, 4]]);
-    // Node 2 then has node 4 in its view when it hears of the dropped voter.
-    scene.cluster.slow(4, 2, 500)?;
     scene.wait(DETECTION)?;
     scene.check_majority(&[1, 3])
 }
@@ -249,7 +259,7 @@ fn late_config_during_a_merge(seed: u64, rules: Rules) -> Checked {
 }
 
 /// Requires that `script` passes with all rules, and that it violates `promise` under `mutation`.
-fn guard(script: Script, mutation: Mutation, promise: &str) {
+pub(super) fn guard(script: Script, mutation: Mutation, promise: &str) {
     let is_caught = |seed: &u64| {
         script(*seed, Rules::broken(mutation)).is_err_and(|violation| violation.promise == promise)
     };
@@ -267,10 +277,14 @@ fn assert_passes(script: Script, timings: u64) {
     }
 }
 
-/// The mutations that the tests below catch, and that the search over seeds therefore skips.
+/// The mutations that scripts catch, and that the search over seeds therefore skips.
 pub(crate) const MUTATIONS: &[Mutation] = &[
     Mutation::VoterDroppedAlone,
     Mutation::EqualStrides,
+    Mutation::PromiseForgotten,
+    Mutation::GoodbyesWithheld,
+    Mutation::VotersStandStill,
+    Mutation::ReplacedOutranks,
     Mutation::DroppedVoterCounted,
     Mutation::TakeoverTies,
     Mutation::LateConfigFollowed,
@@ -299,7 +313,13 @@ fn a_stride_that_the_majority_has_missed_does_not_outrank_it() {
 // Catches: a node that was given up, and votes as soon as it returns.
 #[test]
 fn a_returning_node_does_not_vote_while_others_are_absent() {
-    assert_passes(return_of_a_given_up_voter, TIMINGS);
+    guard(return_of_a_given_up_voter, Mutation::PromiseForgotten, "one majority");
+}
+
+// Catches: a returning node that waits for the nodes which have left meanwhile.
+#[test]
+fn a_returning_node_learns_of_the_goodbyes_that_it_has_missed() {
+    guard(goodbyes_during_a_split, Mutation::GoodbyesWithheld, "one majority");
 }
 
 // Catches: a node whose majority consists of a voter and of a node that this voter has dropped.

@@ -1,0 +1,76 @@
+//! The messages about absent nodes and voters. Never reorder variants or fields.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Voters;
+use crate::types::{NodeId, Peer};
+use crate::wire::capabilities::{Capabilities, Capability};
+
+/// One node's knowledge of former members.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Departures {
+    /// The names of the voters, for a peer that reads no [`Ballot`]. Empty unless a peer is absent or given up.
+    pub(crate) stable: Vec<NodeId>,
+    pub(crate) absent: Vec<Peer>,
+    pub(crate) ended: Vec<Peer>,
+    /// A peer that is also listed as absent is only *nominated*: the sender has accepted voters without it.
+    pub(crate) given_up: Vec<Peer>,
+}
+
+/// One node's voters, and the successors that it accepts. Needs the capability `VoterTerms`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ballot {
+    pub(super) voters: Voters,
+    pub(super) vote: Vote,
+    /// The number of members before the first voter went missing.
+    pub(super) former_len: usize,
+    /// For how much longer the majority is provisional.
+    pub(super) provisional_for: Duration,
+}
+
+/// The voters that a node accepts as the next ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) enum Vote {
+    /// The node misses no peer, and accepts the members that it agrees on.
+    AnyAgreed,
+    Withheld,
+    For(Proposal),
+}
+
+/// A proposal to make the members the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct Proposal {
+    pub(super) term: u64,
+    /// The hash of the members.
+    pub(super) members: u64,
+}
+
+/// The part that a peer's release takes in changing the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Voting {
+    /// Its capabilities have not arrived.
+    Unknown,
+    /// Releases up to 0.1.1 confirm nothing.
+    Silent,
+    /// Release 0.1.2 nominates the absent voters in its [`Departures`].
+    Nominations,
+    Ballots,
+}
+
+impl Voting {
+    pub(crate) fn of(capabilities: Option<Capabilities>) -> Self {
+        match capabilities {
+            None => Self::Unknown,
+            Some(theirs) if theirs.has(Capability::VoterTerms) => Self::Ballots,
+            Some(theirs) if theirs.has(Capability::CacheSplits) => Self::Nominations,
+            Some(_) => Self::Silent,
+        }
+    }
+
+    /// Returns `true` for a release that reads no [`Ballot`].
+    pub(super) fn is_older(self) -> bool {
+        matches!(self, Self::Silent | Self::Nominations)
+    }
+}

@@ -1,0 +1,120 @@
+//! What each connected peer has last said about absent nodes and voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::absences::MAX_REMEMBERED;
+use super::message::{Ballot, Departures, Proposal, Vote, Voting};
+use crate::types::Peer;
+
+#[derive(Clone, Debug, Default)]
+struct Statement {
+    /// The term and the vote of its last ballot.
+    ballot: Option<(u64, Vote)>,
+    absent: BTreeSet<Peer>,
+    nominated: BTreeSet<Peer>,
+}
+
+/// The peers' statements on their current links.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Statements {
+    statements: BTreeMap<Peer, Statement>,
+    /// The last message of each peer that is not in the view yet.
+    early: BTreeMap<Peer, (Departures, Option<Ballot>)>,
+}
+
+// Getters.
+impl Statements {
+    /// Returns `true` if `peer` has listed `other` as absent.
+    pub(super) fn misses(&self, peer: &Peer, other: &Peer) -> bool {
+        self.statements.get(peer).is_some_and(|statement| statement.absent.contains(other))
+    }
+
+    /// Returns `true` if `peer`, of release 0.1.2, has nominated each of `absent`.
+    pub(super) fn has_nominated(&self, peer: &Peer, absent: &[Peer]) -> bool {
+        let nominated = self.statements.get(peer).map(|statement| &statement.nominated);
+        absent.iter().all(|other| nominated.is_some_and(|nominated| nominated.contains(other)))
+    }
+
+    /// Returns the term and the vote of the last ballot of `peer`.
+    fn ballot(&self, peer: &Peer) -> Option<(u64, Vote)> {
+        self.statements.get(peer)?.ballot
+    }
+
+    /// Returns the proposal that `peer` votes for.
+    pub(super) fn proposal(&self, peer: &Peer) -> Option<Proposal> {
+        match self.ballot(peer)? {
+            (_, Vote::For(proposal)) => Some(proposal),
+            (_, Vote::AnyAgreed | Vote::Withheld) => None,
+        }
+    }
+
+    /// Returns `true` if `peer` has promised the agreed members of `proposal`, which drops no voter.
+    pub(super) fn accepts_growth(&self, peer: &Peer, voting: Voting, proposal: Proposal) -> bool {
+        match self.ballot(peer) {
+            // A node without a term must first hear whether it is joining a minority.
+            None => proposal.term > 0 || voting.is_older(),
+            Some((0, Vote::AnyAgreed)) => true,
+            Some((term, Vote::AnyAgreed)) => term == proposal.term,
+            Some((_, Vote::For(theirs))) => theirs == proposal,
+            Some((_, Vote::Withheld)) => false,
+        }
+    }
+
+    /// Returns `true` if `peer` has promised the members of `proposal`, which drops the `absent` voters.
+    pub(super) fn accepts_drop(
+        &self,
+        peer: &Peer,
+        voting: Voting,
+        proposal: Proposal,
+        absent: &[Peer],
+    ) -> bool {
+        match voting {
+            Voting::Unknown => false,
+            Voting::Silent => true,
+            Voting::Nominations => self.has_nominated(peer, absent),
+            Voting::Ballots => self.proposal(peer) == Some(proposal),
+        }
+    }
+}
+
+// Commands.
+impl Statements {
+    /// Records a message. Returns the peers that it newly lists as absent or nominates.
+    pub(super) fn record(
+        &mut self,
+        from: &Peer,
+        departures: &Departures,
+        ballot: Option<&Ballot>,
+    ) -> Vec<Peer> {
+        let absent: BTreeSet<Peer> = departures.absent.iter().take(MAX_REMEMBERED).cloned().collect();
+        let statement = self.statements.entry(from.clone()).or_default();
+        let mut new: Vec<Peer> = absent.difference(&statement.absent).cloned().collect();
+        // Release 0.1.2 lists no absent peer in an answer, and withdraws no nomination by that.
+        if !absent.is_empty() {
+            statement.nominated.retain(|peer| absent.contains(peer));
+        }
+        for nominee in departures.given_up.iter().filter(|peer| absent.contains(*peer)) {
+            if statement.nominated.insert(nominee.clone()) {
+                new.push(nominee.clone());
+            }
+        }
+        statement.absent = absent;
+        statement.ballot = ballot.map(|ballot| (ballot.voters.term(), ballot.vote));
+        new
+    }
+
+    /// Keeps a message until its sender is in the view.
+    pub(super) fn defer(&mut self, from: &Peer, departures: Departures, ballot: Option<Ballot>) {
+        self.early.insert(from.clone(), (departures, ballot));
+    }
+
+    /// Removes and returns the deferred message of `peer`.
+    pub(super) fn take_deferred(&mut self, peer: &Peer) -> Option<(Departures, Option<Ballot>)> {
+        self.early.remove(peer)
+    }
+
+    pub(super) fn forget(&mut self, peer: &Peer) {
+        self.statements.remove(peer);
+        self.early.remove(peer);
+    }
+}

@@ -1,0 +1,169 @@
+mod faults;
+mod model;
+
+use std::time::Duration;
+
+use self::model::{GRACE, Model};
+use super::*;
+use crate::types::Incarnation;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Runs `script` on a new cluster, and lets it settle after each word: `-a` crashes a node, `~a` drains it, `+a` starts
+/// it, `!a` starts it on the side that is cut off, `|ab` cuts nodes off, `|` heals, and a number waits for seconds.
+fn after(names: &str, script: &str) -> Model {
+    play(Model::new(names, Voting::Ballots, true, 1), script)
+}
+
+fn play(mut model: Model, script: &str) -> Model {
+    for word in script.split_whitespace() {
+        let name = word.chars().last().unwrap();
+        match word.split_at(1) {
+            ("-", _) => model.crash(name),
+            ("~", _) => model.drain(name),
+            ("+", _) => model.start(name, false),
+            ("!", _) => model.start(name, true),
+            ("|", names) => model.split(names),
+            _ => model.wait(SECOND * word.parse().unwrap()),
+        }
+        model.settle();
+    }
+    model
+}
+
+fn absent(model: &Model, name: char) -> String {
+    model.stable(name).absent().map(|(peer, _)| peer.node.as_str()).collect()
+}
+
+#[test]
+fn exactly_one_side_of_any_split_is_the_majority() {
+    for nodes in 2..=5 {
+        let names = &"abcde"[..nodes];
+        let whole = after(names, "");
+        for mask in 1..(1 << (nodes - 1)) {
+            let side = |bit| -> String {
+                names
+                    .chars()
+                    .enumerate()
+                    .filter(|(at, _)| mask >> at & 1 == bit)
+                    .map(|(_, name)| name)
+                    .collect()
+            };
+            let winner = [side(0), side(1)].into_iter().max_by_key(|side| (side.len(), side.contains('a')));
+            assert_eq!(Some(play(whole.clone(), &format!("|{}", side(1))).majority()), winner);
+        }
+    }
+}
+
+// Catches: a majority of the previous view instead of the voters.
+#[test]
+fn an_absent_node_keeps_its_vote_until_its_grace_period_ends() {
+    assert_eq!(after("abcde", "-e -d -c").majority(), "");
+    assert_eq!(after("abcde", "-e 25 -d 25 -c 25 -b").majority(), "a");
+}
+
+#[test]
+fn the_voters_follow_the_majority_while_an_absent_node_is_still_awaited() {
+    for script in ["-a +x -b", "-a +x ~b +y ~c", "-a ~c"] {
+        let model = after("abc", script);
+        let survivor = model.running()[0];
+        assert_eq!(model.majority().len(), model.running().len(), "{script}");
+        assert!(absent(&model, survivor).starts_with('a'), "{script}");
+        assert_eq!(absent(&play(model, "25"), survivor), "", "{script}");
+    }
+}
+
+#[test]
+fn a_node_that_returns_adopts_the_voters_and_the_departures_of_the_majority() {
+    for seconds in [0, 40] {
+        let model = after("abc", &format!("|a {seconds} ~b +x ~c +y ~x +z |"));
+        assert_eq!(model.majority(), "ayz");
+        assert_eq!([absent(&model, 'a'), absent(&model, 'y')], ["", ""]);
+    }
+}
+
+// Catches: a node that missed goodbyes within one term, and waits for their senders.
+#[test]
+fn a_node_that_returns_learns_of_the_goodbyes_that_it_has_missed() {
+    let model = after("abcde", "|a ~b |");
+    assert_eq!((model.majority(), absent(&model, 'a')), ("acde".into(), String::new()));
+}
+
+#[test]
+fn nodes_that_join_a_minority_count_only_after_a_minute_at_its_former_size() {
+    assert_eq!(after("abc", "|a !x 600").majority(), "bc");
+    assert_eq!(after("abc", "|a !x 600 !y 59").majority(), "bc");
+    assert_eq!(after("abc", "|a ~a !x").majority(), "bc");
+    let model = after("abc", "-b -c +x +y 60 ~a +z");
+    assert_eq!(model.majority(), "xyz");
+    assert!(model.stable('z').is_provisional());
+    assert!(!play(model, "3600").stable('z').is_provisional());
+}
+
+// Catches: a former size that shrinks with the minority's own goodbyes.
+#[test]
+fn a_rollout_does_not_make_a_minority_replaced() {
+    assert_eq!(after("abcd", "|cd !x ~c !y ~d 600").majority(), "ab");
+}
+
+#[test]
+fn a_minority_that_may_not_continue_waits_for_the_absent_names_or_the_operator() {
+    let mut model = play(Model::new("abc", Voting::Ballots, false, 1), "-b -c +x +y 7200");
+    assert_eq!(model.majority(), "");
+    assert_eq!(play(model.clone(), "+b +c").majority(), "abcxy");
+    model.accept_loss('x');
+    model.settle();
+    assert_eq!((model.majority(), absent(&model, 'a')), ("axy".into(), String::new()));
+    assert!(!model.stable('a').is_provisional());
+}
+
+// Catches: a node that has forgotten its part in the majority, and makes the minority another one.
+#[test]
+fn a_minority_counts_a_restart_only_once_the_other_absent_peers_have_been_away_for_an_hour() {
+    assert_eq!(after("abc", "|a 25 -c !c 3574").majority(), "b");
+    assert_eq!(after("abc", "-b -c +c 3600").majority(), "ac");
+    assert_eq!(after("abc", "-b -c +c +b").majority(), "abc");
+    assert_eq!(after("abcde", "-d -e +d -a").majority(), "bcd");
+}
+
+#[test]
+fn a_restart_is_remembered_after_the_node_has_left_again() {
+    let model = after("ab", "-b +b -b");
+    let ended: Vec<u64> =
+        model.stable('a').with_fate(Fate::Ended).map(|peer| peer.incarnation.get()).collect();
+    assert_eq!(ended, [2]);
+}
+
+#[test]
+fn beside_release_0_1_2_a_voter_is_dropped_by_nominations_after_its_grace_period() {
+    let older = |script| play(Model::new("abc", Voting::Nominations, false, 1), script).majority();
+    assert_eq!(older("-a +x -b"), "");
+    assert_eq!(older("-a +x 25 -b"), "cx");
+    assert_eq!(older("|a !x !y 60"), "bc");
+    assert_eq!(older("|c 25 |bc"), "a", "c is told that it has been given up");
+}
+
+// Catches: a node that joins a stuck cluster of release 0.1.2, and takes it for healthy or stays stuck with it.
+#[test]
+fn a_cluster_that_is_stuck_when_it_is_upgraded_recovers() {
+    let [dead, old, other, new] =
+        ["a", "b", "c", "x"].map(|name| Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN));
+    let members =
+        [(old.clone(), Voting::Nominations), (other, Voting::Nominations), (new.clone(), Voting::Ballots)];
+    let seen = Observation {
+        view: members.iter().map(|(peer, _)| peer.clone()).collect(),
+        members: members.into(),
+        is_agreed: true,
+        ..Observation::default()
+    };
+    let mut stable = StableView::new(new, GRACE, true);
+    stable.handle_observation(seen.clone(), Duration::ZERO);
+    let stuck =
+        Departures { stable: vec![dead.node.clone()], absent: vec![dead.clone()], ..Departures::default() };
+    stable.handle_message(&old, stuck, None, Duration::ZERO);
+    assert_eq!(stable.minority(), Some((0, 1)));
+    stable.handle_observation(seen, 60 * SECOND);
+    assert_eq!(stable.poll_audience(), Some(Audience::All));
+    assert!(stable.has_majority());
+    assert_eq!(stable.departures(&old, |peer| *peer == dead).given_up, [dead]);
+}

@@ -1,0 +1,156 @@
+//! The sets of nodes among which a majority is counted.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::types::Peer;
+
+/// The most sets that a node keeps. Each change of the members that is never confirmed adds one.
+const MAX_SETS: usize = 64;
+/// The least increase of the term by a vote.
+const TERM_STEP: u64 = 2;
+
+/// A set of nodes that is, or may have become, the voters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct VoterSet {
+    peers: BTreeSet<Peer>,
+    /// The term in which the set is installed, or would be.
+    term: u64,
+    /// False if the set is only promised: some other node may have installed it.
+    is_installed: bool,
+}
+
+/// The installed voters and their possible successors. A side is the majority if it is one in each set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Voters {
+    /// Rises whenever a node that may be running loses its vote. Zero until this node is part of a cluster.
+    term: u64,
+    /// Oldest first.
+    sets: Vec<VoterSet>,
+}
+
+// Getters.
+impl Voters {
+    pub(super) fn term(&self) -> u64 {
+        self.term
+    }
+
+    /// Returns the size of the largest set.
+    pub(crate) fn len(&self) -> usize {
+        self.sets.iter().map(|set| set.peers.len()).max().unwrap_or(0)
+    }
+
+    /// Returns the nodes of all sets.
+    pub(super) fn all(&self) -> BTreeSet<&Peer> {
+        self.sets.iter().flat_map(|set| &set.peers).collect()
+    }
+
+    /// Returns the nodes of the installed sets.
+    pub(super) fn installed(&self) -> BTreeSet<&Peer> {
+        self.sets.iter().filter(|set| set.is_installed).flat_map(|set| &set.peers).collect()
+    }
+
+    pub(super) fn contains(&self, peer: &Peer) -> bool {
+        self.sets.iter().any(|set| set.peers.contains(peer))
+    }
+
+    /// Unless the nodes that `is_chosen` selects are a majority, returns their number and the number that would be one.
+    /// Half suffice if they include the lowest name.
+    pub(crate) fn shortfall(&self, is_chosen: impl Fn(&Peer) -> bool) -> Option<(usize, usize)> {
+        for VoterSet { peers, .. } in &self.sets {
+            let wins_ties = peers.first().is_none_or(&is_chosen);
+            let needed = if wins_ties { peers.len().div_ceil(2) } else { peers.len() / 2 + 1 };
+            let chosen = peers.iter().filter(|peer| is_chosen(peer)).count();
+            if chosen < needed {
+                return Some((chosen, needed));
+            }
+        }
+        None
+    }
+
+    /// Returns the lowest term in which `peers` would succeed all other sets.
+    pub(super) fn next_term(&self, peers: &BTreeSet<Peer>) -> u64 {
+        let mut next = self.term.saturating_add(TERM_STEP);
+        for set in &self.sets {
+            let least = if set.peers == *peers { set.term } else { set.term.saturating_add(TERM_STEP) };
+            next = next.max(least);
+        }
+        next
+    }
+
+    /// Returns the term for voters that no vote has confirmed. A majority that has voted meanwhile has a later one.
+    pub(super) fn forced_term(&self) -> u64 {
+        let latest = self.sets.iter().map(|set| set.term).fold(self.term, u64::max);
+        latest.saturating_add(1)
+    }
+}
+
+// Commands.
+impl Voters {
+    /// Replaces all sets with `peers`.
+    pub(super) fn install(&mut self, peers: BTreeSet<Peer>, term: u64) {
+        self.term = term;
+        self.sets = vec![VoterSet { peers, term, is_installed: true }];
+    }
+
+    /// Requires a majority of `peers` too, because another node may install them in `term`.
+    pub(super) fn promise(&mut self, peers: BTreeSet<Peer>, term: u64) {
+        self.add(VoterSet { peers, term, is_installed: false });
+    }
+
+    /// Adds the sets of a peer whose term is at least this one's.
+    pub(super) fn merge(&mut self, theirs: Voters) {
+        if theirs.term > self.term {
+            self.term = theirs.term;
+            self.sets.retain(|set| set.term > theirs.term);
+        }
+        for set in theirs.sets.into_iter().take(MAX_SETS) {
+            self.add(set);
+        }
+    }
+
+    /// Adds `peer` to the installed sets.
+    pub(super) fn admit(&mut self, peer: &Peer) {
+        for set in self.sets.iter_mut().filter(|set| set.is_installed) {
+            set.peers.insert(peer.clone());
+        }
+    }
+
+    /// Removes the nodes that `is_removed` selects from every set.
+    pub(super) fn remove(&mut self, is_removed: impl Fn(&Peer) -> bool) {
+        if !self.all().into_iter().any(&is_removed) {
+            return;
+        }
+        for mut set in std::mem::take(&mut self.sets) {
+            set.peers.retain(|peer| !is_removed(peer));
+            self.add(set);
+        }
+    }
+
+    fn add(&mut self, new: VoterSet) {
+        if self.sets.iter().any(|set| set.covers(&new)) {
+            return;
+        }
+        self.sets.retain(|set| !new.covers(set));
+        if self.sets.len() == MAX_SETS {
+            let oldest_promise = self.sets.iter().position(|set| !set.is_installed);
+            self.sets.remove(oldest_promise.unwrap_or(0));
+        }
+        self.sets.push(new);
+    }
+}
+
+impl VoterSet {
+    /// Returns `true` if `other` adds no requirement to this set. Within a term the voters only grow, so an installed
+    /// set has succeeded its subsets.
+    fn covers(&self, other: &VoterSet) -> bool {
+        if other.term > self.term {
+            return false;
+        }
+        match self.is_installed {
+            true => self.peers.is_superset(&other.peers),
+            false => !other.is_installed && self.peers == other.peers,
+        }
+    }
+}

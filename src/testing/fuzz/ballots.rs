@@ -1,0 +1,37 @@
+//! The fuzz target for departures and ballots.
+
+use std::time::Duration;
+
+use super::peer;
+use crate::majority::{Ballot, Departures, Observation, StableView, Voting};
+
+/// Fuzzes the decoder of departures with a ballot, and a node that gets them from its only peer.
+///
+/// They must survive a round trip. Whatever they say, the node must be the majority once it accepts the loss.
+pub fn ballot(input: &[u8]) -> bool {
+    let Some((me, other)) = peer("a", 1).zip(peer("b", 1)) else { return false };
+    let Ok(message) = postcard::from_bytes::<(Departures, Option<Ballot>)>(input) else { return false };
+    let encoded = postcard::to_allocvec(&message).unwrap_or_default();
+    assert_eq!(postcard::from_bytes(&encoded).as_ref(), Ok(&message), "a ballot must survive a round trip");
+
+    let seen = Observation {
+        view: [me.clone(), other.clone()].into(),
+        members: [(me.clone(), Voting::Ballots), (other.clone(), Voting::Ballots)].into(),
+        is_agreed: true,
+        ..Observation::default()
+    };
+    let mut stable = StableView::new(me, Duration::from_secs(25), true);
+    let mut now = Duration::ZERO;
+    stable.handle_observation(seen.clone(), now);
+    let (departures, ballot) = message;
+    stable.handle_message(&other, departures, ballot, now);
+    for _ in 0..4 {
+        let Some(due) = stable.poll_timeout() else { break };
+        assert!(due > now, "a timeout must lie ahead");
+        now = due;
+        stable.handle_observation(seen.clone(), now);
+    }
+    stable.accept_loss(now);
+    assert!(stable.has_majority());
+    true
+}
