@@ -78,6 +78,9 @@ struct PeerState {
     capabilities: Option<Capabilities>,
     /// A `Hello` that waits for the capabilities or for a switch; see [`format`](mod@format).
     deferred: Option<Hello>,
+    /// The opening number and drain flag of the peer's last answer without the marker on the current link; see
+    /// [`format`](mod@format).
+    unmarked_answer: Option<(u32, bool)>,
     /// The handshake has been completed before, so the peer cannot reopen the cache once it closes it.
     was_up: bool,
 }
@@ -385,6 +388,7 @@ impl Peers {
         let was_up = known.is_up();
         (known.link, known.has_our_hello, known.hello_acked) = (false, false, false);
         known.deferred = None;
+        known.unmarked_answer = None;
         self.prune_departed();
         was_up
     }

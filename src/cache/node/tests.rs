@@ -44,7 +44,7 @@ pub(super) struct Nodes {
     pub(super) delay_capabilities: bool,
     pub(super) last_ticket: u64,
     done: BTreeMap<u64, Answer>,
-    events: Vec<(Peer, CacheEvent)>,
+    pub(super) events: Vec<(Peer, CacheEvent)>,
     /// Every message sent, with its sender and receiver.
     pub(super) sent: Vec<(Peer, Peer, Message)>,
 }

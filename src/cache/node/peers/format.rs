@@ -9,10 +9,12 @@
 //!   without knowing the cluster. The two then differ as in any other option, and the larger group wins.
 //! * After it, a peer that is known to be old does not participate, and a `Hello` without the marker waits
 //!   until its sender's capabilities are known.
+//! * An upgraded peer has refused the switch only if it answers twice without the marker. An answer does not name
+//!   the `Hello` that it answers, so the first may be to the one that this node sent before its own switch.
 
 use std::time::Duration;
 
-use super::{Announcement, Hello, PeerUpdate, Peers};
+use super::{Announcement, Hello, PeerState, PeerUpdate, Peers};
 use crate::cache::config::{CacheConfig, CacheTerms};
 use crate::cache::error::CacheError;
 use crate::cache::node::CacheNode;
@@ -24,6 +26,15 @@ use crate::wire::capabilities::Capability;
 const MARKER: (&str, &str) = ("data format", "2 (needs a release after 0.1.0)");
 /// The format of an upgraded node that has refused the switch, as shown in the error.
 const REFUSED: &str = "1 (shared with a node of release 0.1.0)";
+
+impl PeerState {
+    /// Records a `Hello` without the marker. Returns `true` if it repeats an earlier answer, and so answers the marker.
+    /// The announcement of a drain looks like an answer, but differs from the one before it.
+    fn confirms_refusal(&mut self, hello: &Hello) -> bool {
+        let answer = (hello.opening, hello.draining);
+        hello.heard && self.unmarked_answer.replace(answer) == Some(answer)
+    }
+}
 
 impl Peers {
     /// Adds the marker to this node's options if the shard is in the new format.
@@ -117,9 +128,10 @@ impl CacheNode {
             return;
         }
         known.deferred = None;
-        if unmarked && agrees && is_new && self.peers.has(from, Capability::CacheCommands) == Some(true) {
+        let is_upgraded = known.capabilities.is_some_and(|theirs| theirs.has(Capability::CacheCommands));
+        if unmarked && agrees && is_new && is_upgraded {
             // The peer's answer to the marker shows whether it has switched or refused.
-            if !hello.heard {
+            if !known.confirms_refusal(&hello) {
                 let greeting = self.peers.hello(self.config.terms(), false);
                 return self.send(from.clone(), Lane::Control, greeting);
             }
@@ -153,5 +165,62 @@ impl CacheNode {
         if let Some(update) = self.peers.check_release(peer, &self.config) {
             self.apply_peer_update(peer, update, now);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::node::tests::{Net, SECOND, config};
+    use crate::cache::replica::CacheEvent;
+
+    fn disagreements(net: &Net) -> Vec<String> {
+        let describe = |(node, event): &(Peer, CacheEvent)| match event {
+            CacheEvent::Disagrees { error } => Some(format!("{node}: {error}")),
+            _ => None,
+        };
+        net.events.iter().filter_map(describe).collect()
+    }
+
+    // Catches: taking the answer to a `Hello` from before the switch for a refusal of the marker.
+    #[test]
+    fn equal_nodes_agree_wherever_the_switch_falls_in_their_handshakes() {
+        let names = ["a", "b", "c"];
+        for seed in 0..48 {
+            let mut net = Net::new(seed);
+            net.delay_capabilities = seed % 2 == 1;
+            for name in names {
+                net.open(name, &config());
+            }
+            net.see(&names);
+            for _ in 0..seed / 4 {
+                net.deliver_one();
+            }
+            net.with("a", CacheNode::switch_format);
+            net.run_for(SECOND);
+            net.learn_capabilities();
+            assert_eq!(disagreements(&net), [""; 0], "seed {seed}");
+            for name in names {
+                let node = net.node(name);
+                assert!(node.peers.new_format, "seed {seed}");
+                assert_eq!(node.peers.up().count(), 2, "seed {seed}");
+            }
+        }
+    }
+
+    // Catches: taking the announcement of a drain for a second answer.
+    #[test]
+    fn a_peer_that_drains_during_the_handshake_has_not_refused() {
+        let mut net = Net::new(1);
+        net.open("a", &config());
+        net.open("b", &config());
+        net.see(&["a", "b"]);
+        let [a, b] = ["a", "b"].map(|name| net.node(name).me().clone());
+        net.deliver_queued(&a, &b);
+        net.with("a", CacheNode::switch_format);
+        net.with("b", CacheNode::drain);
+        net.run_for(SECOND);
+        assert_eq!(disagreements(&net), [""; 0]);
+        assert!(net.node("a").peers.is_draining(&b));
     }
 }
