@@ -11,6 +11,7 @@
 //! | removal, by its mark | the origin of its message | twice `max_age` |
 //! | clear, by its epoch | this lifetime, which dates the clear | `max_age` plus [`HEAD_TTL`] |
 //! | a flag that a merge has left copies of messages | | `max_age` |
+//! | chunk of the [`archive`], by its last epoch | earlier segments of the [`Extent`] | `max_age` |
 //! | head, by the partition's epoch | the [`Extent`] | `max_age` plus [`HEAD_TTL`], or until it is replaced |
 //!
 //! A [pinned] copy of a message, a head or a writer's record is one that no later write replaces.
@@ -29,6 +30,7 @@
 //! * **Keys are reused**, so a busy log leaves no trail of tombstones.
 
 mod append;
+mod archive;
 mod edit;
 mod extent;
 #[cfg(all(feature = "testing", feature = "history"))]
@@ -250,11 +252,13 @@ enum Slot<'a> {
     Removal(Mark),
     Clear(u64),
     Merged,
+    Chunk(u64),
 }
 
 impl Slot<'_> {
-    /// The numbers of three variants in the encoding.
+    /// The numbers of some variants in the encoding.
     const MESSAGE: u32 = 0;
+    const KEY: u32 = 1;
     const WRITER: u32 = 2;
     const REMOVAL: u32 = 5;
 
@@ -480,6 +484,7 @@ impl<'a> Planner<'a> {
         Head::empty(self.new_epoch(0))
     }
 
+    /// Returns the log's heads. The archive of a single head is not loaded.
     fn heads(&self) -> Heads {
         let (mut keys, mut losers) = (Vec::with_capacity(1), Vec::<Head>::with_capacity(1));
         with_encoding(&(true, &self.command.log), |prefix| {
@@ -488,6 +493,11 @@ impl<'a> Planner<'a> {
                 losers.extend(postcard::from_bytes(pair.value));
             }
         });
+        if losers.len() > 1 {
+            for head in &mut losers {
+                self.load_archive(head);
+            }
+        }
         let is_edited = losers.iter().any(|head| self.is_edited(head));
         let clear_age = |head: &Head| self.clear_age(head).filter(|_| is_edited);
         let mut winner = Head::take_winner(&mut losers, self.command.keeps_both, clear_age);
@@ -502,11 +512,16 @@ impl<'a> Planner<'a> {
     /// Prepares the winner for changes by this primary.
     fn prepare(&self, head: &mut Head) {
         head.owns_segment &= head.written_in == self.command.serving;
+        if !self.command.keeps_both {
+            // The archive is dropped with the branch, and the next trim must find its messages to delete them.
+            self.load_archive(head);
+        }
         head.branch.0 = self.command.keeps_both.then(|| head.branch.0.take().unwrap_or_default());
     }
 
     /// Writes `head` as that of the current epoch, and deletes the records of `obsolete` and the other heads.
     fn replace_head(&mut self, mut head: Head, mut obsolete: Vec<Term>, max_age: Duration) {
+        self.store_archive(&mut head, max_age);
         let serving = &self.command.serving;
         if head.written_in != *serving {
             // A former primary may have written a head that it could not commit, among all nodes.

@@ -242,3 +242,49 @@ async fn a_paused_primary_discards_nothing_that_was_published_without_it() {
     let replays = join_all(groups().map(async |group| replay(&a, &group, Start::Last(9)).await)).await;
     assert_eq!(replays, ["first second"; 16]);
 }
+
+// Catches: trimming the messages of all but the last 64 epochs.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_crash_loop_shortens_no_retention() {
+    check_crash_loop(|_| "b".into()).await;
+}
+
+// Catches: the same, if each process has a name of its own.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_crash_loop_under_new_names_shortens_no_retention() {
+    check_crash_loop(|restart| format!("b{restart}")).await;
+}
+
+/// Publishes after each start and each crash of a second node, and then reads all messages in each way.
+async fn check_crash_loop(name_of: impl Fn(usize) -> String) {
+    let network = Network::new();
+    let node = start(&network, "a").await;
+    let history = node.history("h").await.unwrap();
+    let first = history.publish("g", "0").await.unwrap();
+    let mut positions = vec![first];
+    for restart in 0..34 {
+        let name = name_of(restart);
+        let looping = start(&network, &name).await;
+        looping.history("h").await.unwrap().until_ready(WATCHDOG).await.unwrap();
+        sleep(SECOND).await;
+        positions.extend(publish(&history, "g", 2 * restart + 1..2 * restart + 2).await);
+        network.crash(&name);
+        drop(looping);
+        // A publish before the crash is detected would still be in the former epoch.
+        sleep(4 * SECOND).await;
+        positions.extend(publish(&history, "g", 2 * restart + 2..2 * restart + 3).await);
+    }
+    let epochs: std::collections::BTreeSet<u64> = positions.iter().map(Position::epoch).collect();
+    assert!(epochs.len() > 64, "{} epochs", epochs.len());
+    let mut resumed = history.subscribe("g", Start::After(first)).await.unwrap();
+    for (number, position) in positions.iter().enumerate().skip(1) {
+        assert_eq!(next(&mut resumed).await, number.to_string());
+        assert_eq!(resumed.position(), *position);
+    }
+    let all = history.read("g", Start::Last(100), 100).await.unwrap();
+    assert!(all.messages.iter().map(HistoryMessage::position).eq(positions.iter().copied()));
+    let earlier = history.read_before("g", positions[2], 100).await.unwrap();
+    assert_eq!((earlier.messages.len(), earlier.reset), (2, None));
+}

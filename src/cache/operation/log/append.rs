@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::extent::Segment;
+use super::archive::{Archive, MAX_LOG_SEGMENTS, MAX_SEGMENTS};
+use super::extent::{Extent, Segment};
 use super::head::Head;
 use super::{
     Append, Appended, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention, Slot, Stored, Trailer,
@@ -13,9 +14,6 @@ use super::{
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::term::Term;
-
-/// The most epochs in a head. The messages of older ones are trimmed.
-pub(super) const MAX_SEGMENTS: usize = 64;
 
 /// The messages that one command adds to a log. They must fit in the retention limits.
 pub(super) struct Tail {
@@ -30,6 +28,23 @@ impl Tail {
     /// Returns the mark of the next message.
     pub(super) fn next(&self) -> Mark {
         Mark { epoch: self.segment.epoch, offset: self.end.next() }
+    }
+}
+
+/// The limits and the progress of one trim.
+struct Cut {
+    min_first: u64,
+    min_trimmed_bytes: u64,
+    /// Before this offset, missing messages are dropped even if the log is within its limits.
+    search_until: u64,
+    /// A lower bound of the payload bytes before the oldest retained message.
+    trimmed_bytes: u64,
+}
+
+impl Cut {
+    /// Returns `true` if a log that begins at `first` may exceed a limit.
+    fn drops(&self, first: u64) -> bool {
+        first < self.min_first || self.trimmed_bytes < self.min_trimmed_bytes
     }
 }
 
@@ -52,6 +67,10 @@ impl Planner<'_> {
             return Err(CacheError::Timeout { applied: Applied::Unknown });
         }
         let has_moved = moved.as_ref().is_some_and(|moved| moved.number == append.number);
+        if has_moved || last.as_ref().is_some_and(|(number, _)| *number == append.number) {
+            // The first attempt may be in an archived epoch.
+            self.load_archive(&mut head);
+        }
         let is_done = |end| head.extent.may_contain(end) || (!has_moved && head.may_have_cleared(end));
         let result = match last {
             Some((number, result)) if number == append.number && is_done(result.end) => result,
@@ -167,15 +186,18 @@ impl Planner<'_> {
             return;
         }
         if head.extent.segments.last() != Some(&tail.segment) {
+            self.load_archive(head);
             head.extent.segments.push(tail.segment);
         }
         (head.extent.last, head.owns_segment) = (tail.end.offset, true);
-        self.trim(head, (tail.previous.offset, tail.bytes_before), retention, obsolete);
+        self.trim(head, tail, retention, obsolete);
     }
 
     /// Returns the mark of the message that was appended with an idempotency key.
-    fn original(&self, key: &Bytes, head: &Head) -> Option<Mark> {
-        let (extent, latest) = (&head.extent, self.get::<Mark>(&Slot::Key(key, None))?);
+    fn original(&self, key: &Bytes, head: &mut Head) -> Option<Mark> {
+        let latest = self.get::<Mark>(&Slot::Key(key, None))?;
+        self.load_archive(head);
+        let extent = &head.extent;
         // The losing side of a split may have used the key too.
         let by_epoch = extent.segments.iter().filter_map(|it| self.get(&Slot::Key(key, Some(it.epoch))));
         let kept = std::iter::once(latest).chain(by_epoch).find(|mark| extent.may_contain(*mark));
@@ -189,45 +211,62 @@ impl Planner<'_> {
         last.copied().unwrap_or_else(|| Segment { epoch: self.new_epoch(first), first, slots })
     }
 
-    /// Drops the oldest messages until the log is within its limits, and adds their keys to `deletes`. `old`
-    /// is the last offset and the total bytes before this append. Each message is dropped once, so the
-    /// amortized cost is constant.
-    fn trim(&self, head: &mut Head, old: (u64, u64), retention: Retention, deletes: &mut Vec<Term>) {
-        let Head { extent, total_bytes, trimmed_bytes, .. } = head;
-        let oldest_kept =
-            extent.segments.len().checked_sub(MAX_SEGMENTS).and_then(|at| extent.segments.get(at));
-        let min_first = (extent.last.saturating_sub(retention.max_messages).saturating_add(1))
-            .max(oldest_kept.map_or(0, |segment| segment.first.saturating_add(1)));
-        let min_trimmed = total_bytes.saturating_sub(retention.max_bytes);
-        while extent.first <= old.0 && (extent.first < min_first || *trimmed_bytes < min_trimmed) {
+    /// Drops the oldest messages until the log is within its limits, and adds their keys to `deletes`. Each
+    /// message is dropped once, so the amortized cost is constant.
+    fn trim(&self, head: &mut Head, tail: &Tail, retention: Retention, deletes: &mut Vec<Term>) {
+        let mut cut = Cut {
+            min_first: head.extent.last.saturating_sub(retention.max_messages).saturating_add(1),
+            min_trimmed_bytes: head.total_bytes.saturating_sub(retention.max_bytes),
+            search_until: 0,
+            trimmed_bytes: head.trimmed_bytes,
+        };
+        if let Some(Archive { oldest, .. }) = head.unloaded_archive() {
+            let last = oldest.last;
+            self.advance(oldest, last, &mut cut, deletes);
+            let first = oldest.first;
+            if first <= last {
+                return head.note_trim(first, cut.trimmed_bytes);
+            }
+            self.load_archive(head);
+        }
+        let max_segments = if self.command.keeps_both { MAX_LOG_SEGMENTS } else { MAX_SEGMENTS };
+        cut.min_first = cut.min_first.max(head.extent.first_within(max_segments));
+        // An epoch whose messages have expired needs no archive.
+        cut.search_until = head.extent.first_within(MAX_SEGMENTS);
+        self.advance(&mut head.extent, tail.previous.offset, &mut cut, deletes);
+        let first = head.extent.first;
+        head.note_trim(
+            first,
+            if first > tail.previous.offset { tail.bytes_before } else { cut.trimmed_bytes },
+        );
+        let covering = head.extent.segments.iter().rposition(|segment| segment.first < first);
+        let trimmed: Vec<Mark> = head.extent.ends().take(covering.unwrap_or(0)).collect();
+        head.extent.segments.drain(..trimmed.len());
+        // The other side of a split may still have these messages, and a merge must not bring them back.
+        if !self.rules.breaks(MergeMutation::ForgetTrimmed) {
+            for end in trimmed {
+                head.absorb(end);
+            }
+        }
+    }
+
+    /// Moves the start of `extent` as `cut` requires, but drops no message after the offset `last`.
+    fn advance(&self, extent: &mut Extent, last: u64, cut: &mut Cut, deletes: &mut Vec<Term>) {
+        while extent.first <= last && (cut.drops(extent.first) || extent.first < cut.search_until) {
             let offset = extent.first;
             if let Some((stored, segment)) = self.message(extent, offset).zip(extent.segment_at(offset)) {
-                *trimmed_bytes = stored.bytes_before;
+                cut.trimmed_bytes = stored.bytes_before;
                 // Expired messages have already freed enough.
-                if offset >= min_first && *trimmed_bytes >= min_trimmed {
+                if !cut.drops(offset) {
                     break;
                 }
-                *trimmed_bytes = trimmed_bytes.saturating_add(stored.payload.len() as u64);
+                cut.trimmed_bytes = cut.trimmed_bytes.saturating_add(stored.payload.len() as u64);
                 let successor = offset.saturating_add(segment.slots);
                 if successor > extent.last || extent.segment_at(successor) != Some(segment) {
                     deletes.push(self.key(&Slot::message(segment, offset)));
                 }
             }
             extent.first = offset.saturating_add(1);
-        }
-        if extent.first > old.0 {
-            *trimmed_bytes = old.1;
-        }
-        let covering = extent.segments.iter().rposition(|segment| segment.first < extent.first);
-        let trimmed: Vec<Mark> = extent.ends().take(covering.unwrap_or(0)).collect();
-        extent.segments.drain(..trimmed.len());
-        if head.edits().is_some() {
-            let first = head.extent.first;
-            head.edits_mut().removed.retain(|offset| *offset >= first);
-        }
-        // The other side of a split may still have these messages, and a merge must not bring them back.
-        if !self.rules.breaks(MergeMutation::ForgetTrimmed) {
-            trimmed.into_iter().for_each(|end| head.absorb(end));
         }
     }
 }

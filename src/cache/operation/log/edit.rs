@@ -89,6 +89,7 @@ impl<'a> Planner<'a> {
         }
         let Heads { winner, keys: obsolete, .. } = heads;
         let mut head = winner.unwrap_or_else(|| self.empty_head());
+        self.load_archive(&mut head);
         self.prepare(&mut head);
         let end = head.extent.end();
         let through = match edit {

@@ -51,7 +51,30 @@ impl Extent {
     }
 
     pub(super) fn segment_at(&self, offset: u64) -> Option<&Segment> {
-        self.segments.iter().rfind(|segment| segment.first <= offset)
+        self.segments.get(self.count_through(offset).checked_sub(1)?)
+    }
+
+    /// Returns the number of segments that begin at or before `offset`.
+    fn count_through(&self, offset: u64) -> usize {
+        self.segments.partition_point(|segment| segment.first <= offset)
+    }
+
+    /// Returns the last offset of the segment at `index`.
+    fn last_of(&self, index: usize) -> u64 {
+        self.segments.get(index + 1).map_or(self.last, |next| next.first.saturating_sub(1))
+    }
+
+    /// Returns the extent that ends with the segment of the oldest retained message.
+    pub(super) fn oldest_part(&self) -> Self {
+        let count = self.count_through(self.first);
+        let segments = self.segments.iter().take(count).copied().collect();
+        Self { segments, first: self.first, last: self.last_of(count.saturating_sub(1)) }
+    }
+
+    /// Returns the first offset that the extent could retain with `count` segments, or 0 if it has fewer.
+    pub(super) fn first_within(&self, count: usize) -> u64 {
+        let oldest = self.segments.len().checked_sub(count).and_then(|index| self.segments.get(index));
+        oldest.map_or(0, |segment| segment.first.saturating_add(1))
     }
 
     /// Returns the mark of `offset`, or the nearest one from which the log can be read.
@@ -65,14 +88,15 @@ impl Extent {
     }
 
     /// Returns the last mark of each segment, oldest first.
-    pub(super) fn ends(&self) -> impl Iterator<Item = Mark> {
-        let lasts = self.segments.iter().skip(1).map(|next| next.first.saturating_sub(1)).chain([self.last]);
-        self.segments.iter().zip(lasts).map(|(segment, offset)| Mark { epoch: segment.epoch, offset })
+    pub(super) fn ends(&self) -> impl DoubleEndedIterator<Item = Mark> {
+        let segments = self.segments.iter().enumerate();
+        segments.map(|(index, segment)| Mark { epoch: segment.epoch, offset: self.last_of(index) })
     }
 
     /// Returns `true` if the log leads through `mark`.
     pub(super) fn contains(&self, mark: Mark) -> bool {
-        self.last_shared(mark) == Some(mark)
+        mark.offset <= self.last
+            && self.segment_at(mark.offset).is_some_and(|segment| segment.epoch == mark.epoch)
     }
 
     /// Returns `true` if the log leads through `mark`, or `mark` is so old that its epoch cannot be checked.
@@ -83,7 +107,6 @@ impl Extent {
     /// Returns the last mark of this log that is in the epoch of `mark` and not after it.
     pub(crate) fn last_shared(&self, mark: Mark) -> Option<Mark> {
         let index = self.segments.iter().rposition(|it| it.epoch == mark.epoch && it.first <= mark.offset)?;
-        let last = self.segments.get(index + 1).map_or(self.last, |next| next.first.saturating_sub(1));
-        Some(Mark { offset: mark.offset.min(last), ..mark })
+        Some(Mark { offset: mark.offset.min(self.last_of(index)), ..mark })
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::archive::Archive;
 use super::{Edits, Extent, Mark, Trailer};
 use crate::cache::version::Epoch;
 
@@ -26,14 +27,23 @@ pub(super) struct Head {
     pub(super) branch: Trailer<Branch>,
 }
 
-/// The part of a head that only a merge needs.
+/// The part of a head that release 0.1.1 does not know.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Branch {
     /// True if the head was written outside the majority.
     pub(super) in_minority: bool,
-    /// The last mark of each epoch that this log has trimmed, cleared, or merged from another log. Oldest first.
+    /// The last mark of each epoch that this log has archived, trimmed, cleared, or merged from another log. Oldest
+    /// first.
     pub(super) absorbed: Vec<Mark>,
-    edits: Trailer<Edits>,
+    ending: Trailer<Ending>,
+}
+
+/// The end of the encoding of a head that has been edited or has had an archive.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Ending {
+    edits: Edits,
+    /// Release 0.1.2 ignores it.
+    archive: Trailer<Archive>,
 }
 
 impl Head {
@@ -54,11 +64,32 @@ impl Head {
     }
 
     pub(super) fn edits(&self) -> Option<&Edits> {
-        self.branch.0.as_ref()?.edits.0.as_ref()
+        Some(&self.branch.0.as_ref()?.ending.0.as_ref()?.edits)
     }
 
     pub(super) fn edits_mut(&mut self) -> &mut Edits {
-        self.branch.0.get_or_insert_default().edits.0.get_or_insert_default()
+        &mut self.ending_mut().edits
+    }
+
+    fn ending_mut(&mut self) -> &mut Ending {
+        self.branch.0.get_or_insert_default().ending.0.get_or_insert_default()
+    }
+
+    pub(super) fn archive(&self) -> Option<&Archive> {
+        self.branch.0.as_ref()?.ending.0.as_ref()?.archive.0.as_ref()
+    }
+
+    /// Returns the archive, if there is one whose segments the extent lacks.
+    pub(super) fn unloaded_archive(&mut self) -> Option<&mut Archive> {
+        let ending = self.branch.0.as_mut()?.ending.0.as_mut()?;
+        ending.archive.0.as_mut().filter(|archive| !archive.is_loaded)
+    }
+
+    /// Replaces the archive. A log that has had one counts as edited, which only adds a last step to its merges.
+    pub(super) fn set_archive(&mut self, archive: Option<Archive>) {
+        if archive.is_some() || self.archive().is_some() {
+            self.ending_mut().archive = Trailer(archive);
+        }
     }
 
     /// Returns the epoch that the latest clear has opened.
@@ -79,7 +110,7 @@ impl Head {
 
     /// Returns `true` if no message up to `mark` remains to be merged into this log.
     pub(super) fn covers(&self, mark: Mark) -> bool {
-        self.reach(mark.epoch) >= Some(mark.offset)
+        self.extent.contains(mark) || self.reach(mark.epoch) >= Some(mark.offset)
     }
 
     /// Returns `true` if the log has been cleared, and has had the message at `mark`. A retry must not bring it back.
@@ -94,6 +125,14 @@ impl Head {
         absorbed.retain(|known| known.epoch != mark.epoch);
         absorbed.push(Mark { offset, ..mark });
         absorbed.drain(..absorbed.len().saturating_sub(MAX_ABSORBED));
+    }
+
+    /// Records that the oldest retained message is at `first`, after at least `trimmed_bytes` of payloads.
+    pub(super) fn note_trim(&mut self, first: u64, trimmed_bytes: u64) {
+        self.trimmed_bytes = trimmed_bytes;
+        if self.edits().is_some() {
+            self.edits_mut().removed.retain(|offset| *offset >= first);
+        }
     }
 
     /// Gives the head the lowest rank, so that it wins only against a log that it continues or has cleared.

@@ -28,7 +28,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::head::Head;
 use super::{
     Appended, CACHE_PREFIX, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention,
-    Slot, Stored, Tail, Trailer, WRITER_TTL, decode, pinned, put,
+    Slot, Stored, Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
 };
 use crate::cache::config::CacheConfig;
 use crate::cache::store::{Loser, Write};
@@ -72,7 +72,7 @@ impl Known {
 /// Returns the first offset of `loser` that `winner` does not cover.
 fn first_unmerged(winner: &Head, loser: &Head) -> u64 {
     let oldest = || loser.extent.segments.first().map_or(1, |segment| segment.first.max(1));
-    let fork = loser.extent.ends().filter_map(|end| Some(winner.reach(end.epoch)?.min(end.offset))).max();
+    let fork = loser.extent.ends().rev().find_map(|end| Some(winner.reach(end.epoch)?.min(end.offset)));
     fork.map_or_else(oldest, |fork| fork.saturating_add(1))
 }
 
@@ -89,7 +89,10 @@ impl Planner<'_> {
         let Some(loser) = losers.last().filter(|_| self.merges()) else {
             // Like a read, this must not replace the head.
             self.discard(&head, &losers);
-            let is_winner = |other: Head| other.written_in == head.written_in && other.extent == head.extent;
+            let is_winner = |mut other: Head| {
+                self.load_archive(&mut other);
+                other.written_in == head.written_in && other.extent == head.extent
+            };
             let own =
                 obsolete.iter().position(|key| self.get_until(key).is_some_and(|(it, _)| is_winner(it)));
             if let Some(index) = own {
@@ -108,6 +111,7 @@ impl Planner<'_> {
             loser.demote();
             let key = pinned(&self.key(&Slot::Head(None)), loser.identity());
             obsolete.retain(|other| *other != key);
+            self.store_archive(loser, retention.max_age);
             self.writes.push(put(key, loser, self.now.saturating_add(HEAD_TTL)));
         }
         self.replace_head(head, obsolete, retention.max_age);
@@ -131,8 +135,7 @@ impl Planner<'_> {
         obsolete: &mut Vec<Term>,
     ) {
         let first = first_unmerged(head, loser);
-        let shared =
-            loser.extent.ends().filter_map(|end| head.extent.last_shared(end)).map(|it| it.offset).max();
+        let shared = loser.extent.ends().rev().find_map(|end| Some(head.extent.last_shared(end)?.offset));
         // Release 0.1.1 does not record the epochs that it trims, so its messages may be from before the fork.
         let may_be_shared = shared.is_none() && head.extent.segment_at(0).is_none();
         let (batch, through) = self.next_batch(loser, first, retention);
@@ -265,11 +268,12 @@ impl Planner<'_> {
             return false;
         };
         // The records of a key outlive a trimmed message.
-        let remembered = |epoch| self.get::<Mark>(&Slot::Key(key, Some(epoch)));
-        let mut epochs = winner.extent.ends().chain(winner.absorbed().iter().copied());
+        let is_remembered = || self.get::<Mark>(&Slot::Key(key, Some(mark.epoch))) == Some(mark);
+        let by_epoch =
+            self.records_with_prefix(encode(&(false, &self.command.log, Slot::KEY, key, Some(()))));
+        let mut uses = by_epoch.filter_map(|record| decode::<Mark>(record.get(1)?));
         known.has_key(key, age, retention.key_ttl)
-            || (remembered(mark.epoch) == Some(mark)
-                && epochs.any(|end| remembered(end.epoch).is_some_and(|used| winner.covers(used))))
+            || (is_remembered() && uses.any(|used| winner.covers(used)))
     }
 
     /// Appends the message that was at `mark`, and points its idempotency key to the new mark.

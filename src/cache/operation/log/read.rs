@@ -57,11 +57,12 @@ impl Planner<'_> {
             return Ok(None);
         }
         // An empty head gives the reader a mark, with which it notices if the log is lost.
-        let head = heads.winner.unwrap_or_else(|| {
+        let mut head = heads.winner.unwrap_or_else(|| {
             let head = self.empty_head();
             self.put(&Slot::Head(None), &head, HEAD_TTL);
             head
         });
+        self.load_archive(&mut head);
         let (mut edits, extent) = (head.edits().cloned(), head.extent);
         let from = from.min(extent.end().next());
         let start = self.skip_missing(&extent, from.max(extent.first));

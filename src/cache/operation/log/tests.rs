@@ -2,7 +2,7 @@
 
 mod splits;
 
-use super::append::MAX_SEGMENTS;
+use super::archive::MAX_SEGMENTS;
 use super::*;
 use crate::types::{Incarnation, NodeId, Peer};
 
@@ -93,8 +93,8 @@ fn a_takeover_from_any_prefix_appends_once() {
     }
 }
 
-// Catches: a head that grows with each epoch; messages of old epochs that are never deleted; slots that
-// collide after the limit was raised.
+// Catches: a head that grows with each epoch beside a node of release 0.1.1; messages of old epochs that are never
+// deleted; slots that collide after the limit was raised.
 #[test]
 fn epochs_and_changed_limits_keep_the_log_bounded() {
     let mut primary = Primary::new(1000);

@@ -3,8 +3,14 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// `None` encodes to no bytes. Release 0.1.1 ignores the bytes that follow the fields which it knows.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Trailer<T>(pub(crate) Option<T>);
+
+impl<T> Default for Trailer<T> {
+    fn default() -> Self {
+        Self(None)
+    }
+}
 
 impl<T: Serialize> Serialize for Trailer<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -1,6 +1,7 @@
 //! Merges of the logs that several stores have continued.
 
 mod edits;
+mod epochs;
 
 use super::*;
 use crate::cache::store::MergePlan;
