@@ -22,7 +22,7 @@ fn sweep(scenario: Scenario, test: &str) {
         let report = run(scenario, seed, &|config| config).unwrap_or_else(|failure| {
             panic!(
                 "{failure}\nreplay: SIM_SEED={seed} SIM_RUNS=1 cargo test --all-features --test simulator \
-                 history::{test} -- --include-ignored"
+                 history::{test}"
             )
         });
         published += report.published;
@@ -83,35 +83,30 @@ fn splits_lose_no_message() {
 
 // Catches: a merge that the next primary does not finish, or repeats.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn a_crash_during_the_merge_loses_no_message() {
     sweep(Scenario::CrashInMerge, "a_crash_during");
 }
 
 // Catches: a merge or a stall while an old node takes part; a loss that no node counts.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn with_an_old_node_losses_are_counted() {
     sweep(Scenario::MixedReleases, "with_an_old_node");
 }
 
 // Catches: a message that a minority acknowledges, or whose position changes at the heal.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn with_a_required_majority_splits_cause_no_reset() {
     sweep(Scenario::RequiredMajority, "with_a_required_majority");
 }
 
 // Catches: a reset or a buffered message after a removal; a page that repeats or skips a message.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn removals_through_crashes_cause_no_reset() {
     sweep(Scenario::EditsInCrashes, "removals_through");
 }
 
 // Catches: a removed or cleared message that returns through a merge; a later message that a clear takes.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn edits_on_any_side_of_a_split_last() {
     sweep(Scenario::EditsInSplits, "edits_on_any_side");
 }
@@ -131,6 +126,9 @@ fn search(
     let failure = failure.unwrap_or_else(|| panic!("{mutation:?} was not caught"));
     println!("{mutation:?}: seed {}: {}", failure.seed, failure.violation);
     assert!(by.iter().any(|name| failure.violation.starts_with(name)), "{failure}");
+    if let Err(unmutated) = run(scenario, failure.seed, &|config| config) {
+        panic!("the seed also fails without {mutation:?}: {unmutated}");
+    }
 }
 
 // Catches: an oracle or a fault model that is too weak for the rule that each mutation disables.
