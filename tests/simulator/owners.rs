@@ -1,74 +1,120 @@
 //! Partitioned services under seeded faults: real nodes on the memory network, on a paused clock.
 //!
-//! `SIM_SEED` is the first seed and `SIM_RUNS` the number of seeds per scenario. A seed fixes the faults, the
-//! delays and the workload. The nodes' hash seeds stay random, so a replay can differ in detail.
+//! `SIM_SEED` is the first seed and `SIM_RUNS` the number of seeds per scenario. A seed fixes the link timeouts,
+//! the faults and the workload. The nodes' hash seeds stay random, so a replay can differ in detail.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod oracle;
 mod world;
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
 use muster_router::testing::owners::Mutation;
+use parking_lot::Mutex;
 
 use crate::runner::{number, sized};
-use world::{Scenario, run};
+use world::{Failure, Report, Scenario, run};
 
-fn sweep(scenario: Scenario, test: &str) {
-    let first = number("SIM_SEED").unwrap_or(1);
-    let (mut calls, mut acquires, mut losses) = (0, 0, 0);
-    for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
-        let counts = run(scenario, seed, None).unwrap_or_else(|(violation, log)| {
-            panic!(
-                "seed {seed}: {violation}\n{log}\nreplay: SIM_SEED={seed} SIM_RUNS=1 cargo test --all-features \
-                 --test simulator owners::{test} -- --include-ignored"
-            )
-        });
-        (calls, acquires, losses) = (calls + counts.0, acquires + counts.1, losses + counts.2);
+/// The number of seeds that may catch a mutation.
+const SEARCH_LEN: u64 = 200;
+
+/// Returns the name of a scenario's test, and its recorded seed, which is the only one in a debug build.
+///
+/// Each seed catches all the mutations of its scenario. Together they have the links of TCP, the memory network and
+/// NATS. After a change to the random choices, record new seeds: the mutation tests print the ones that they find.
+fn test_of(scenario: Scenario) -> (&'static str, u64) {
+    match scenario {
+        Scenario::Planned => ("planned_changes", 162),
+        Scenario::Crashes => ("crashes_are", 102),
+        Scenario::Splits => ("a_split_has", 9830),
+        Scenario::Cuts => ("a_cut_link", 391),
+        Scenario::LastingCuts => ("partitions_move", 3452),
+        Scenario::Chaos => ("overlapping_faults", 1884),
     }
+}
+
+/// Runs a seed without a mutation, and panics at a violation. Tests that need the same seed share one run.
+fn pass(scenario: Scenario, seed: u64) -> Report {
+    type Shared = Arc<OnceLock<Result<Report, Failure>>>;
+    static RUNS: Mutex<BTreeMap<(Scenario, u64), Shared>> = Mutex::new(BTreeMap::new());
+    let shared = RUNS.lock().entry((scenario, seed)).or_default().clone();
+    match shared.get_or_init(|| run(scenario, seed, None)) {
+        Ok(report) => *report,
+        Err(Failure { violation, log }) => panic!(
+            "seed {seed}: {violation}\n{log}\nreplay: SIM_SEED={seed} SIM_RUNS=1 cargo test --all-features \
+             --test simulator owners::{}",
+            test_of(scenario).0
+        ),
+    }
+}
+
+fn sweep(scenario: Scenario) {
+    let first = number("SIM_SEED").unwrap_or(test_of(scenario).1);
+    let mut total = Report::default();
+    for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
+        let report = pass(scenario, seed);
+        total.calls += report.calls;
+        total.acquires += report.acquires;
+        total.losses += report.losses;
+    }
+    let Report { calls, acquires, losses } = total;
     println!("{scenario:?}: {calls} calls, {acquires} acquires, {losses} announced losses");
     assert!(calls > 0 && acquires > 0);
 }
 
+/// Finds a seed that fails with the violation `by` under `mutation`, and passes without it.
+///
+/// The scenario's recorded seed is known to do so. If other hash seeds let the mutation escape, the next seeds are tried.
+fn search(mutation: Mutation, scenario: Scenario, by: &str) {
+    let recorded = test_of(scenario).1;
+    for seed in recorded..recorded + SEARCH_LEN {
+        if let Err(Failure { violation, .. }) = run(scenario, seed, Some(mutation))
+            && violation.starts_with(by)
+        {
+            println!("{mutation:?}: seed {seed} (recorded: {recorded}): {violation}");
+            pass(scenario, seed);
+            return;
+        }
+    }
+    panic!("{mutation:?} was not caught");
+}
+
 // Catches: a failed call or a lost state in a join, a drain or the drop of a guard, also when they overlap.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn planned_changes_lose_nothing() {
-    sweep(Scenario::Planned, "planned_changes");
+    sweep(Scenario::Planned);
 }
 
 // Catches: an unannounced loss; a token that falls when those who knew the last one are gone.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn crashes_are_announced() {
-    sweep(Scenario::Crashes, "crashes_are");
+    sweep(Scenario::Crashes);
 }
 
 // Catches: a takeover before the minority has released; a rival that survives the heal.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn a_split_has_one_owner_until_the_grace_period_ends() {
-    sweep(Scenario::Splits, "a_split_has");
+    sweep(Scenario::Splits);
 }
 
 // Catches: a takeover from an owner that the others still reach.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn a_cut_link_makes_no_second_owner() {
-    sweep(Scenario::Cuts, "a_cut_link");
+    sweep(Scenario::Cuts);
 }
 
 // Catches: a drain, a takeover, a join or a call that waits for a broken link.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn partitions_move_while_links_stay_broken() {
-    sweep(Scenario::LastingCuts, "partitions_move");
+    sweep(Scenario::LastingCuts);
 }
 
 // Catches: a thawed owner that keeps its old token; faults in the middle of a hand-over.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn overlapping_faults_end_with_one_owner() {
-    sweep(Scenario::Chaos, "overlapping_faults");
+    sweep(Scenario::Chaos);
 }
 
 // Catches: an oracle or a fault model that is too weak for the rule that each mutation disables.
@@ -78,12 +124,8 @@ mod mutations {
     macro_rules! caught {
         ($($test:ident: $mutation:ident in $scenario:ident by $by:literal,)*) => {$(
             #[test]
-            #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
             fn $test() {
-                let fails = |seed| Some((seed, run(Scenario::$scenario, seed, Some(Mutation::$mutation)).err()?));
-                let caught = (1..=200).filter_map(fails).find(|(_, (violation, _))| violation.starts_with($by));
-                let (seed, (violation, _)) = caught.expect("the mutation was not caught");
-                println!("seed {seed}: {violation}");
+                search(Mutation::$mutation, Scenario::$scenario, $by);
             }
         )*};
     }
@@ -97,8 +139,10 @@ mod mutations {
         silent_loss: SilentLoss in Crashes by "silent",
         retry_in_doubt: RetryInDoubt in Splits by "twice",
         no_farewell: NoFarewell in Planned by "failed",
-        no_relay: NoRelay in LastingCuts by "unsettled",
-        strand_partitions: StrandPartitions in LastingCuts by "lost state",
+        no_relay: NoRelay in LastingCuts by "stuck",
+        strand_partitions: StrandPartitions in LastingCuts by "unsettled",
         both_ends_take_over: BothEndsTakeOver in LastingCuts by "two owners",
+        trust_links: TrustLinks in Splits by "two owners",
+        ignore_leases: IgnoreLeases in Splits by "two owners",
     }
 }

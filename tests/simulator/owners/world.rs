@@ -23,10 +23,11 @@ use super::oracle::{Oracle, PARTITIONS, Recorder};
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// A node that calls and does not serve.
 const GATEWAY: &str = "gateway";
+const KEYS: usize = 40;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MINORITY_GRACE: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scenario {
     /// Nodes drain or drop their guards, up to two at once, and restart.
     Planned,
@@ -42,6 +43,63 @@ pub(super) enum Scenario {
     Chaos,
 }
 
+/// A stream of random choices. Each task has its own, so that the nodes' timing cannot change the faults.
+struct Dice(RefCell<Xoshiro256PlusPlus>);
+
+impl Dice {
+    fn new(seed: u64) -> Self {
+        Self(RefCell::new(Xoshiro256PlusPlus::seed_from_u64(seed)))
+    }
+
+    fn fork(&self) -> Self {
+        Self::new(self.0.borrow_mut().next_u64())
+    }
+
+    fn below(&self, bound: usize) -> usize {
+        (self.0.borrow_mut().next_u64() % bound as u64) as usize
+    }
+
+    fn millis(&self, max: usize) -> Duration {
+        Duration::from_millis(1 + self.below(max) as u64)
+    }
+
+    /// Returns the defaults of TCP, the memory network or NATS, or in half of the cases other timeouts.
+    fn links(&self) -> LinkConfig {
+        let tcp = LinkConfig::default();
+        match self.below(6) {
+            0 => tcp,
+            1 => LinkConfig { ping_interval: None, ..tcp },
+            2 => LinkConfig { reconnect_grace: Duration::from_secs(5), ..tcp },
+            _ => {
+                let ping_timeout = Duration::from_millis([1500, 3000, 9000][self.below(3)]);
+                let reconnect_grace = Duration::from_millis([200, 2000, 10_000][self.below(3)]);
+                let ping_interval = (self.below(3) > 0).then_some(ping_timeout / 3);
+                LinkConfig { ping_interval, ping_timeout, reconnect_grace, ..tcp }
+            }
+        }
+    }
+}
+
+/// Returns the time after which both ends of a broken link have reported it down.
+fn detection_time(links: &LinkConfig) -> Duration {
+    links.ping_timeout.max(links.reconnect_grace)
+}
+
+/// The totals of a run that has passed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Report {
+    pub(super) calls: usize,
+    pub(super) acquires: usize,
+    pub(super) losses: usize,
+}
+
+/// The first violation of a run, and its log.
+#[derive(Clone, Debug)]
+pub(super) struct Failure {
+    pub(super) violation: String,
+    pub(super) log: String,
+}
+
 struct World {
     scenario: Scenario,
     /// Odd seeds forbid a minority's takeover, and every third shares a cache's placement.
@@ -49,53 +107,70 @@ struct World {
     mutation: Option<Mutation>,
     names: &'static [&'static str],
     network: Network,
-    random: RefCell<Xoshiro256PlusPlus>,
+    /// The time by which these links can detect a break later than the default ones.
+    detection_lag: Duration,
+    /// The choices of the task that injects the faults.
+    dice: Dice,
     nodes: RefCell<BTreeMap<&'static str, (Muster, Option<Serving>)>>,
     oracle: Arc<Mutex<Oracle>>,
     calls: Cell<u64>,
     /// True while calls may fail.
     is_faulty: Cell<bool>,
+    /// True while the gateway calls only as a node stops, so that it has not learnt of the hand-over.
+    is_gateway_idle: Cell<bool>,
 }
 
-/// Returns the numbers of calls, acquires and losses, or the first violation and the log.
-pub(super) fn run(
-    scenario: Scenario,
-    seed: u64,
-    mutation: Option<Mutation>,
-) -> Result<(usize, usize, usize), (String, String)> {
+pub(super) fn run(scenario: Scenario, seed: u64, mutation: Option<Mutation>) -> Result<Report, Failure> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     LocalSet::new().block_on(&runtime, async {
-        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let dice = Dice::new(seed);
+        let links = dice.links();
         let least = if scenario == Scenario::LastingCuts { 3 } else { 2 };
         let world = Rc::new(World {
             scenario,
             seed,
             mutation,
-            names: &NAMES[..least + random.next_u64() as usize % (6 - least)],
-            network: Network::builder().link(LinkConfig::default()).seed(seed).build(),
-            random: RefCell::new(random),
+            names: &NAMES[..least + dice.below(6 - least)],
+            network: Network::builder().link(links.clone()).seed(seed).build(),
+            detection_lag: detection_time(&links).saturating_sub(detection_time(&LinkConfig::default())),
+            dice,
             nodes: RefCell::default(),
             oracle: Arc::new(Mutex::new(Oracle::new(scenario == Scenario::Planned))),
             calls: Cell::new(0),
             is_faulty: Cell::new(false),
+            is_gateway_idle: Cell::new(false),
         });
-        world.play().await;
+        world.note(format!("{links:?}"));
+        tokio::select! {
+            biased;
+            () = world.play() => {}
+            () = world.violated() => {}
+        }
         let oracle = world.oracle.lock();
         match &oracle.violation {
-            Some(violation) => Err((violation.clone(), oracle.log.join("\n"))),
-            None => Ok((oracle.ran.len(), oracle.acquires(), oracle.losses)),
+            Some(violation) => Err(Failure { violation: violation.clone(), log: oracle.log.join("\n") }),
+            None => {
+                Ok(Report { calls: oracle.ran.len(), acquires: oracle.acquires(), losses: oracle.losses })
+            }
         }
     })
 }
 
 impl World {
     fn below(&self, bound: usize) -> usize {
-        (self.random.borrow_mut().next_u64() % bound as u64) as usize
+        self.dice.below(bound)
     }
 
     async fn pause(&self, max_millis: usize) {
-        sleep(Duration::from_millis(1 + self.below(max_millis) as u64)).await;
+        sleep(self.dice.millis(max_millis)).await;
+    }
+
+    /// Completes within a second of the first violation.
+    async fn violated(&self) {
+        while self.oracle.lock().violation.is_none() {
+            sleep(Duration::from_secs(1)).await;
+        }
     }
 
     fn note(&self, line: String) {
@@ -109,41 +184,58 @@ impl World {
         self.start(GATEWAY).await;
         self.recover().await;
         for _ in 0..8 {
-            spawn_local(self.clone().caller());
+            spawn_local(self.clone().caller(self.dice.fork()));
         }
-        for _ in 0..2 {
+        for round in 0..2 {
             self.pause(1000).await;
             self.is_faulty.set(self.scenario != Scenario::Planned);
+            self.is_gateway_idle.set(self.scenario == Scenario::Planned && round == 1);
             self.inject().await;
+            self.is_gateway_idle.set(false);
             self.recover().await;
-            if self.oracle.lock().violation.is_some() {
-                return;
-            }
         }
         self.pause(1000).await;
     }
 
-    async fn caller(self: Rc<Self>) {
+    async fn caller(self: Rc<Self>, dice: Dice) {
         loop {
-            self.pause(if self.is_faulty.get() { 400 } else { 150 }).await;
+            sleep(dice.millis(if self.is_faulty.get() { 400 } else { 150 })).await;
             let callers: Vec<_> =
                 self.nodes.borrow().iter().map(|(name, node)| (*name, node.0.clone())).collect();
-            let (name, muster) = callers[self.below(callers.len())].clone();
+            let (name, muster) = callers[dice.below(callers.len())].clone();
             drop(callers);
-            let (id, was_faulty) = (self.calls.replace(self.calls.get() + 1), self.is_faulty.get());
-            let result = muster.call_owner("sim", self.below(40) as i64, id.to_string(), TIMEOUT).await;
-            let mut oracle = self.oracle.lock();
-            match result {
-                Ok(reply) if reply == id.to_string() && oracle.ran.contains_key(&id) => {}
-                Ok(_) => oracle.fail(format!("wrong reply to call {id}")),
-                Err(error) => {
-                    oracle.refused.extend((!error.may_have_run()).then_some(id));
-                    if !was_faulty && !self.is_faulty.get() && muster.health().live.ok {
-                        oracle.fail(format!("failed: call {id} on {name}: {error}"));
-                    }
+            if name != GATEWAY || !self.is_gateway_idle.get() {
+                self.clone().call(name, muster, dice.below(KEYS)).await;
+            }
+        }
+    }
+
+    async fn call(self: Rc<Self>, name: &'static str, muster: Muster, key: usize) {
+        let id = self.calls.replace(self.calls.get() + 1);
+        let was_faulty = self.is_faulty.get();
+        let result = muster.call_owner("sim", key as i64, id.to_string(), TIMEOUT).await;
+        let mut oracle = self.oracle.lock();
+        match result {
+            Ok(reply) if reply == id.to_string() && oracle.ran.contains_key(&id) => {}
+            Ok(_) => oracle.fail(format!("wrong reply to call {id}")),
+            Err(error) => {
+                if !error.may_have_run() {
+                    oracle.refused.push(id);
+                }
+                if !was_faulty && !self.is_faulty.get() && muster.health().live.ok {
+                    oracle.fail(format!("failed: call {id} on {name}: {error}"));
                 }
             }
         }
+    }
+
+    /// Sends calls that are still on their way when a drained node stops, if the gateway takes it for their owner.
+    async fn call_from_gateway(self: &Rc<Self>) {
+        let gateway = self.nodes.borrow()[GATEWAY].0.clone();
+        for key in 0..KEYS / 2 {
+            spawn_local(self.clone().call(GATEWAY, gateway.clone(), key));
+        }
+        sleep(Duration::from_millis(1)).await;
     }
 
     async fn start(&self, name: &'static str) {
@@ -203,7 +295,7 @@ impl World {
         for (index, kind) in kinds.into_iter().enumerate() {
             let name = names[1 + index % (names.len() - 1)];
             match kind {
-                0 => drains.push(spawn_local(self.clone().drain(name))),
+                0 => drains.push(spawn_local(self.clone().drain(name, self.dice.fork()))),
                 1 => self.crash(name).await,
                 2 => self.cut(&names[..some], &[&names[some..], &[GATEWAY][..]].concat()),
                 3 => self.cut(&[name], &names[..1]),
@@ -231,24 +323,26 @@ impl World {
         if names.len() > 3 && self.below(2) == 0 {
             self.cut(&names[2..3], &[names[[0, 3][self.below(2)]]]);
         }
-        sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_secs(5) + self.detection_lag).await;
         // With `require_majority`, a crash can leave a small cluster without one.
         let crashes = (self.seed.is_multiple_of(2) || names.len() == 5) && self.below(2) == 0;
         let name = names[self.below(names.len())];
         self.oracle.lock().is_planned = !crashes;
         if self.below(4) == 0 {
             let (world, ends) = (self.clone(), (names[0], names[1]));
+            let delay = self.dice.millis(500);
             spawn_local(async move {
-                world.pause(500).await;
+                sleep(delay).await;
                 world.network.heal(ends.0, ends.1);
             });
         }
         if crashes {
             self.crash(name).await
         } else {
-            self.clone().drain(name).await
+            self.clone().drain(name, self.dice.fork()).await
         }
-        sleep(Duration::from_secs(if crashes { 15 } else { 6 })).await;
+        sleep(if crashes { Duration::from_secs(15) + self.detection_lag } else { Duration::from_secs(6) })
+            .await;
         self.oracle.lock().check();
 
         self.start(name).await;
@@ -265,14 +359,22 @@ impl World {
         }
     }
 
+    /// Cuts every link between two sides: all in the same way, or in one of four cases each in its own.
     fn cut(&self, side: &[&str], rest: &[&str]) {
-        let kind = self.below(3);
-        self.note(format!(
-            "cut {side:?} from {rest:?}, {}",
-            ["both ways", "seen by the first", "one way"][kind]
-        ));
-        let cut = [Network::cut, Network::cut_seen_by, Network::cut_one_way][kind];
-        side.iter().for_each(|name| rest.iter().for_each(|other| cut(&self.network, name, other)));
+        let common = (self.below(4) > 0).then(|| self.below(4));
+        for name in side {
+            for other in rest {
+                let kind = common.unwrap_or_else(|| self.below(4));
+                let how = ["seen by both", "seen by the first", "seen by the second", "one way"][kind];
+                self.note(format!("cut {name} from {other}, {how}"));
+                match kind {
+                    0 => self.network.cut(name, other),
+                    1 => self.network.cut_seen_by(name, other),
+                    2 => self.network.cut_seen_by(other, name),
+                    _ => self.network.cut_one_way(name, other),
+                }
+            }
+        }
     }
 
     async fn crash(&self, name: &'static str) {
@@ -283,12 +385,12 @@ impl World {
         muster.shutdown().await;
     }
 
-    async fn drain(self: Rc<Self>, name: &'static str) {
+    async fn drain(self: Rc<Self>, name: &'static str, dice: Dice) {
         let Some((muster, mut serving)) = self.nodes.borrow_mut().remove(name) else { return };
-        if self.below(3) == 0 {
+        if dice.below(3) == 0 {
             self.note(format!("drop the guard of {name}"));
             drop(serving.take());
-            self.pause(500).await;
+            sleep(dice.millis(500)).await;
         }
         self.note(format!("drain {name}"));
         let drained = muster.drain(Duration::from_secs(8)).await;
@@ -303,6 +405,9 @@ impl World {
         self.oracle.lock().has_crashed |= has_failed;
         if has_failed && (is_lasting || self.scenario == Scenario::Planned) {
             self.oracle.lock().fail(format!("stuck: the drain of {name}"));
+        }
+        if self.scenario == Scenario::Planned {
+            self.call_from_gateway().await;
         }
         // A frozen transport cannot stop in order.
         if self.oracle.lock().frozen.contains(name) {
