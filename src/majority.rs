@@ -427,7 +427,6 @@ impl StableView {
     /// Applies a ballot whose term is at least this node's.
     fn apply_ballot(&mut self, departures: &Departures, ballot: Ballot, now: Duration) {
         if self.is_behind(&ballot) {
-            self.replacement.set_former_len(ballot.former_len);
             self.replacement.set_provisional_for(ballot.provisional_for, now);
             self.voters.merge(ballot.voters);
             // The sender's side has stopped waiting for the nodes that it no longer lists.
@@ -436,7 +435,6 @@ impl StableView {
                 absent.filter(|peer| !departures.absent.contains(peer)).cloned().collect();
             self.give_up_non_voters(&unlisted);
         } else if ballot.voters.term() > 0 && ballot.vote != Vote::AnyAgreed {
-            self.replacement.raise_former_len(ballot.former_len);
             self.voters.merge(ballot.voters);
         }
         self.give_up_non_voters(&departures.given_up);
@@ -475,7 +473,6 @@ impl StableView {
                 None if self.seen.is_agreed => {}
                 None => self.unmet_voters.push(name),
             }
-            self.replacement.raise_former_len(self.voters.len());
         }
     }
 
@@ -544,7 +541,6 @@ impl StableView {
             voters = self.members();
             voters.extend(absent);
         }
-        self.replacement.set_former_len(voters.len());
         self.voters.install(voters, u64::from(has_lost_company));
     }
 
@@ -619,7 +615,6 @@ impl StableView {
         self.voters.install(self.members(), term);
         self.proposal = self.proposal.map(|proposal| Proposal { term, ..proposal });
         self.absences.forget_given_up(|peer| self.seen.members.contains_key(peer));
-        self.replacement.set_former_len(self.seen.members.len());
     }
 
     /// Applies rule 6.
@@ -630,8 +625,8 @@ impl StableView {
         let has_names = self.voters.shortfall(|voter| self.in_view(&voter.node).is_some()).is_none();
         let vanished = self.absent().filter(|(peer, _)| !self.has_restarted(peer));
         let last_vanished = vanished.map(|(_, since)| since).max().filter(|_| has_names);
-        let members = self.seen.members.len();
-        if self.replacement.handle_minority(members, last_vanished, self.seen.is_agreed, self.now) {
+        let has_former_size = self.seen.members.len() >= self.voters.installed_len();
+        if self.replacement.handle_minority(has_former_size, last_vanished, self.seen.is_agreed, self.now) {
             self.continue_alone();
         }
     }
@@ -713,7 +708,6 @@ impl StableView {
         Ballot {
             voters: self.voters.clone(),
             vote: self.own_vote(),
-            former_len: self.replacement.former_len(),
             provisional_for: self.replacement.provisional_for(now),
         }
     }

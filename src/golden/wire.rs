@@ -115,9 +115,7 @@ pub(super) fn ballots() -> Vec<Ballot> {
     let ballot = |vote| {
         let voters = json!({ "term": 2, "sets": [set] });
         let provisional_for = json!({ "secs": 6, "nanos": 7 });
-        from_json(
-            json!({ "voters": voters, "vote": vote, "former_len": 5, "provisional_for": provisional_for }),
-        )
+        from_json(json!({ "voters": voters, "vote": vote, "provisional_for": provisional_for }))
     };
     votes.map(ballot).into()
 }

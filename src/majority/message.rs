@@ -24,8 +24,6 @@ pub(crate) struct Departures {
 pub(crate) struct Ballot {
     pub(super) voters: Voters,
     pub(super) vote: Vote,
-    /// The number of members before the first voter went missing.
-    pub(super) former_len: usize,
     /// For how much longer the majority is provisional.
     pub(super) provisional_for: Duration,
 }

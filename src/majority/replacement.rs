@@ -17,8 +17,6 @@ const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug)]
 pub(super) struct Replacement {
     is_allowed: bool,
-    /// The number of members before the first voter went missing. Voters that leave afterwards do not reduce it.
-    former_len: usize,
     /// When this minority, back at its former size, continues.
     continues_at: Option<Duration>,
     provisional_until: Duration,
@@ -26,11 +24,7 @@ pub(super) struct Replacement {
 
 impl Replacement {
     pub(super) fn new(is_allowed: bool) -> Self {
-        Self { is_allowed, former_len: 0, continues_at: None, provisional_until: Duration::ZERO }
-    }
-
-    pub(super) fn former_len(&self) -> usize {
-        self.former_len
+        Self { is_allowed, continues_at: None, provisional_until: Duration::ZERO }
     }
 
     /// Returns the time for which the former majority's writes still win.
@@ -44,17 +38,17 @@ impl Replacement {
         earliest(self.continues_at.filter(is_ahead), Some(self.provisional_until).filter(is_ahead))
     }
 
-    /// Handles a minority of `members` nodes, and returns `true` if it continues now.
+    /// Handles a minority, and returns `true` if it continues now. It `has_former_size` with as many nodes as voters.
     ///
     /// If restarted nodes give it most of the voters' names, `last_vanished` is when the last of the others left.
     pub(super) fn handle_minority(
         &mut self,
-        members: usize,
+        has_former_size: bool,
         last_vanished: Option<Duration>,
         is_agreed: bool,
         now: Duration,
     ) -> bool {
-        if !self.is_allowed || members < self.former_len {
+        if !self.is_allowed || !has_former_size {
             self.continues_at = None;
         } else if is_agreed {
             self.continues_at.get_or_insert(now.saturating_add(REPLACED_AFTER));
@@ -73,14 +67,6 @@ impl Replacement {
     /// Handles the return of an absent voter or of the majority, either of which starts the wait afresh.
     pub(super) fn handle_return(&mut self) {
         self.continues_at = None;
-    }
-
-    pub(super) fn set_former_len(&mut self, len: usize) {
-        self.former_len = len;
-    }
-
-    pub(super) fn raise_former_len(&mut self, len: usize) {
-        self.former_len = self.former_len.max(len);
     }
 
     pub(super) fn set_provisional_for(&mut self, time: Duration, now: Duration) {

@@ -100,10 +100,11 @@ fn nodes_that_join_a_minority_count_only_after_a_minute_at_its_former_size() {
     assert!(!play(model, "3600").stable('z').is_provisional());
 }
 
-// Catches: a former size that shrinks with the minority's own goodbyes.
+// Catches: a minority that waits for the size which the cluster had only during a rollout.
 #[test]
-fn a_rollout_does_not_make_a_minority_replaced() {
-    assert_eq!(after("abcd", "|cd !x ~c !y ~d 600").majority(), "ab");
+fn a_node_that_has_left_needs_no_replacement() {
+    assert_eq!(after("abc", "+x -a -b +y ~c +z 60").majority(), "xyz");
+    assert_eq!(after("abcde", "|de !x ~d !y ~e 600").majority(), "abc");
 }
 
 #[test]

@@ -37,8 +37,14 @@ impl Voters {
     }
 
     /// Returns the size of the largest set.
+    #[cfg(feature = "cache")]
     pub(crate) fn len(&self) -> usize {
         self.sets.iter().map(|set| set.peers.len()).max().unwrap_or(0)
+    }
+
+    /// Returns the size of the largest installed set.
+    pub(super) fn installed_len(&self) -> usize {
+        self.sets.iter().filter(|set| set.is_installed).map(|set| set.peers.len()).max().unwrap_or(0)
     }
 
     /// Returns the nodes of all sets.

@@ -541,13 +541,10 @@ async fn a_graceful_shutdown_fails_if_its_data_may_be_needed_across_a_split() {
         for key in split.held_by_minority(0..KEYS).into_iter().filter(|_| deletes) {
             assert_eq!(split.minority.delete_key(format!("user:{key}")).await, Ok(1));
         }
-        match split.nodes[2].graceful_shutdown(Duration::from_secs(60)).await {
-            Ok(report) => assert!(has_crashed && report.discarded_caches.is_empty() == deletes, "{report:?}"),
-            Err(error) => {
-                let absent: Vec<&str> = error.waiting_for.iter().map(|node| node.as_str()).collect();
-                assert!(!has_crashed && absent == ["a", "b"] && error.caches == ["users"], "{error}");
-            }
-        }
+        // The survivor of two crashes cannot tell them from a proxy that refuses its dials.
+        let error = split.nodes[2].graceful_shutdown(Duration::from_secs(60)).await.unwrap_err();
+        let absent: Vec<&str> = error.waiting_for.iter().map(|node| node.as_str()).collect();
+        assert!(absent == ["a", "b"] && error.caches == ["users"], "{error}");
     }
 }
 
