@@ -187,6 +187,43 @@ fn hazard_16_rolling_restart_with_drain_misses_nothing() {
     cluster.finish(Times { detection: None, recovery: Some(slowest) });
 }
 
+// Catches: voters that stand still while the crashed node is absent, until it is the only one.
+#[test]
+fn a_crash_and_then_a_rollout_under_new_names_keep_the_majority() {
+    let mut running = vec!["a", "b", "c"];
+    let mut cluster = Cluster::new("a crash, and then a rollout under new names");
+    for name in ["a", "b", "c", "d", "e", "f", "g"] {
+        cluster.address(name);
+        cluster.keep_links(&[name]);
+    }
+    cluster.start_all(&running);
+    cluster.until_converged(&running);
+    cluster.join_on(&running, "room");
+    let mut fault = 0;
+    for (old, new) in [("a", "d"), ("b", "e"), ("c", "f"), ("d", "g")] {
+        running.retain(|name| *name != old);
+        cluster.load(&running, "room", 20, 64);
+        if old == "a" {
+            fault = cluster.kill(old);
+        } else {
+            cluster.stop(old);
+        }
+        cluster.setup(new).seeds = running.iter().map(|name| cluster.address(name)).collect();
+        cluster.launch(&[new]);
+        cluster.run_for(300);
+        cluster.stop_load(&running);
+        running.push(new);
+        cluster.until_converged(&running);
+        cluster.join(new, "room");
+        for name in &running {
+            let events = cluster.agent(name).with_output(|log| log.events.clone());
+            let has_lost = events.iter().any(|(_, what, _)| *what == EventKind::MajorityLost);
+            assert!(!has_lost, "{name} lost the majority while {old} was replaced");
+        }
+    }
+    cluster.finish(Times { detection: None, recovery: Some(millis_since(fault, now())) });
+}
+
 #[test]
 fn hazard_16_all_nodes_killed_and_started_at_once() {
     let all = ["a", "b", "c", "d"];

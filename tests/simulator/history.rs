@@ -111,6 +111,12 @@ fn edits_on_any_side_of_a_split_last() {
     sweep(Scenario::EditsInSplits, "edits_on_any_side");
 }
 
+// Catches: a cluster that stays a minority after a rollout; a message that a node behind a refusing proxy loses.
+#[test]
+fn rollouts_under_new_names_lose_no_message() {
+    sweep(Scenario::NewNames, "rollouts_under");
+}
+
 fn is_caught(mutation: Mutation, scenario: Scenario, by: &[&str]) {
     search(mutation, &|config| mutation.apply(config), scenario, by);
 }

@@ -20,6 +20,8 @@ mod model;
 mod mutations;
 #[cfg(feature = "cache")]
 mod owners;
+#[cfg(feature = "cache")]
+mod platform;
 #[cfg(feature = "presence")]
 mod presence;
 mod routing;

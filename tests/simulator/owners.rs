@@ -32,6 +32,7 @@ fn test_of(scenario: Scenario) -> (&'static str, u64) {
         Scenario::Cuts => ("a_cut_link", 391),
         Scenario::LastingCuts => ("partitions_move", 3452),
         Scenario::Chaos => ("overlapping_faults", 1884),
+        Scenario::NewNames => ("rollouts_under", 1),
     }
 }
 
@@ -115,6 +116,12 @@ fn partitions_move_while_links_stay_broken() {
 #[test]
 fn overlapping_faults_end_with_one_owner() {
     sweep(Scenario::Chaos);
+}
+
+// Catches: a service that stays without a majority after a rollout; an owner behind a refusing proxy.
+#[test]
+fn rollouts_under_new_names_keep_one_owner() {
+    sweep(Scenario::NewNames);
 }
 
 // Catches: an oracle or a fault model that is too weak for the rule that each mutation disables.

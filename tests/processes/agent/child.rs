@@ -292,6 +292,7 @@ async fn report_states(node: Arc<Node>, muster: Muster) {
 
 async fn report_events(node: Arc<Node>, muster: Muster) {
     let mut events = muster.events();
+    let me = muster.node().clone();
     drop(muster);
     while let Some(event) = events.recv().await {
         let (what, subject) = match event {
@@ -301,6 +302,7 @@ async fn report_events(node: Arc<Node>, muster: Muster) {
             Event::NodeResumed(peer) => (EventKind::Resumed, peer.node),
             Event::Superseded { by } => (EventKind::Superseded, by.node),
             Event::Partitioned { missing, .. } => (EventKind::Partitioned, missing),
+            Event::MajorityLost { .. } => (EventKind::MajorityLost, me.clone()),
             _ => continue,
         };
         node.emit(Output::Event { at: now(), what, node: subject.to_string() });

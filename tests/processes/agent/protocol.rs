@@ -112,6 +112,7 @@ pub enum EventKind {
     Resumed,
     Superseded,
     Partitioned,
+    MajorityLost,
 }
 
 /// A broadcast call that has returned, with a receipt or an error.

@@ -1,6 +1,7 @@
 //! A cluster with publishers and reconnecting subscribers, and the faults of each scenario.
 
 mod edits;
+mod platform;
 mod splits;
 
 use std::cell::{Cell, RefCell};
@@ -55,6 +56,8 @@ pub(super) enum Scenario {
     EditsInCrashes,
     /// Like `Splits` with full retention, while clients also clear a group.
     EditsInSplits,
+    /// All nodes are replaced under new names, beside a crashed node or one whose dials are refused.
+    NewNames,
 }
 
 impl Scenario {
@@ -114,6 +117,8 @@ struct World {
     scenario: Scenario,
     network: Network,
     config: HistoryConfig,
+    /// The name of the node at each place.
+    names: RefCell<Vec<&'static str>>,
     nodes: RefCell<Vec<Option<(Muster, History)>>>,
     ledgers: [RefCell<Ledger>; GROUPS.len()],
     /// True once clients neither publish nor reconnect by choice, so that only the library can fill holes.
@@ -126,6 +131,8 @@ struct World {
     disturbed: Cell<Duration>,
     /// True if every replica of a message may have stopped.
     may_lose: Cell<bool>,
+    /// True once a node of `NewNames` has been cut off.
+    may_move: Cell<bool>,
     /// Every history that was opened, for its counters.
     opened: RefCell<Vec<History>>,
     errors: RefCell<Vec<String>>,
@@ -168,6 +175,7 @@ pub(super) fn run(
             network: Network::builder().link(LinkConfig::default()).seed(seed).build(),
             log: RefCell::new(vec![format!("{size} nodes, {} replicas", config.replicas)]),
             config: mutate(config),
+            names: RefCell::new(NAMES[..size].to_vec()),
             nodes: RefCell::new(vec![None; size]),
             ledgers: Default::default(),
             quiet: Cell::new(false),
@@ -175,6 +183,7 @@ pub(super) fn run(
             busy_until: Cell::default(),
             disturbed: Cell::default(),
             may_lose: Cell::new(false),
+            may_move: Cell::new(false),
             opened: RefCell::default(),
             errors: RefCell::default(),
             publishes: RefCell::default(),
@@ -265,6 +274,7 @@ impl World {
         if self.may_lose.get() || (has_cause && self.count(|stats| stats.messages_lost) > 0) {
             Allowed::Losses
         } else if self.scenario == Scenario::Chaos
+            || self.may_move.get()
             || (self.scenario.is_about_splits() && !self.config.require_majority)
         {
             Allowed::Moves
@@ -275,6 +285,10 @@ impl World {
 
     fn size(&self) -> usize {
         self.nodes.borrow().len()
+    }
+
+    fn name(&self, node: usize) -> &'static str {
+        self.names.borrow()[node]
     }
 
     fn history(&self, node: usize) -> Option<History> {
@@ -325,7 +339,8 @@ impl World {
                 };
                 self.log(format!(
                     "{} {payload:?} on {} since {began:?}: {result:?}",
-                    GROUPS[group], NAMES[node]
+                    GROUPS[group],
+                    self.name(node)
                 ));
                 span(self.began.elapsed());
                 let mut ledger = self.ledgers[group].borrow_mut();
@@ -403,6 +418,7 @@ impl World {
             };
             let kind = match self.scenario {
                 Scenario::Calm => return Ok(()),
+                Scenario::NewNames => return self.replace_nodes(dice).await,
                 Scenario::Rolling => 0,
                 Scenario::Crashes | Scenario::EditsInCrashes => 1,
                 Scenario::Isolation | Scenario::IdleIsolation => 2 + dice.below(2),
@@ -438,16 +454,7 @@ impl World {
     async fn fault(&self, kind: usize, node: usize, dice: &mut Dice) -> Result<(), String> {
         let (name, other) = (NAMES[node], NAMES[(node + 1 + dice.below(self.size() - 1)) % self.size()]);
         match kind {
-            0 => {
-                self.disturb(format!("drain {name}"));
-                let Some((muster, _)) = self.nodes.borrow()[node].clone() else { return Ok(()) };
-                let drained = muster.drain(Duration::from_secs(20)).await;
-                self.nodes.borrow_mut()[node] = None;
-                muster.shutdown().await;
-                if self.scenario == Scenario::Rolling {
-                    drained.map_err(|error| format!("drain: {error}"))?;
-                }
-            }
+            0 => self.drain(node).await?,
             1 => self.crash(name),
             2 => self.separate(&[name]),
             3 => {
@@ -471,22 +478,40 @@ impl World {
     fn crash(&self, name: &str) {
         self.disturb(format!("crash {name}"));
         self.network.crash(name);
-        self.nodes.borrow_mut()[NAMES.iter().position(|it| *it == name).unwrap()] = None;
+        let node = self.names.borrow().iter().position(|other| *other == name).unwrap();
+        self.nodes.borrow_mut()[node] = None;
+    }
+
+    async fn drain(&self, node: usize) -> Result<(), String> {
+        self.disturb(format!("drain {}", self.name(node)));
+        let Some((muster, _)) = self.nodes.borrow()[node].clone() else { return Ok(()) };
+        let drained = muster.drain(Duration::from_secs(20)).await;
+        self.nodes.borrow_mut()[node] = None;
+        muster.shutdown().await;
+        if matches!(self.scenario, Scenario::Rolling | Scenario::NewNames) {
+            drained.map_err(|error| format!("drain: {error}"))?;
+        }
+        Ok(())
+    }
+
+    async fn start(&self, node: usize) -> Muster {
+        let old = (self.scenario == Scenario::MixedReleases).then_some(NAMES[0]);
+        let transport = Mixed { inner: self.network.node(self.name(node)), old };
+        let muster = Muster::builder("sim").transport(transport).start().await.unwrap();
+        let history = muster.history(self.config.clone()).await.unwrap();
+        self.opened.borrow_mut().push(history.clone());
+        self.nodes.borrow_mut()[node] = Some((muster.clone(), history));
+        muster
     }
 
     /// Ends all faults, restarts the stopped nodes, and waits until every message has its replicas.
     async fn recover(&self) -> Result<(), String> {
         self.disturb("recover".into());
         self.network.heal_all();
-        for (node, name) in NAMES.iter().enumerate().take(self.size()) {
-            self.network.thaw(name);
+        for node in 0..self.size() {
+            self.network.thaw(self.name(node));
             if self.history(node).is_none() {
-                let old = (self.scenario == Scenario::MixedReleases).then_some(NAMES[0]);
-                let transport = Mixed { inner: self.network.node(name), old };
-                let muster = Muster::builder("sim").transport(transport).start().await.unwrap();
-                let history = muster.history(self.config.clone()).await.unwrap();
-                self.opened.borrow_mut().push(history.clone());
-                self.nodes.borrow_mut()[node] = Some((muster, history));
+                self.start(node).await;
             }
         }
         let nodes: Vec<_> = self.nodes.borrow().iter().flatten().cloned().collect();

@@ -19,6 +19,7 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::sleep;
 
 use super::oracle::{Oracle, PARTITIONS, Recorder};
+use crate::platform::{NEW_NAMES, Step, check_recovery, schedule, until_started};
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// A node that calls and does not serve.
@@ -41,6 +42,8 @@ pub(super) enum Scenario {
     LastingCuts,
     /// Up to three overlapping faults of all kinds, freezes included.
     Chaos,
+    /// All nodes are replaced under new names, beside a crashed node or one whose dials are refused.
+    NewNames,
 }
 
 /// A stream of random choices. Each task has its own, so that the nodes' timing cannot change the faults.
@@ -105,7 +108,9 @@ struct World {
     /// Odd seeds forbid a minority's takeover, and every third shares a cache's placement.
     seed: u64,
     mutation: Option<Mutation>,
-    names: &'static [&'static str],
+    /// The name of the node at each place.
+    names: RefCell<Vec<&'static str>>,
+    new_names: RefCell<Vec<&'static str>>,
     network: Network,
     /// The time by which these links can detect a break later than the default ones.
     detection_lag: Duration,
@@ -126,12 +131,13 @@ pub(super) fn run(scenario: Scenario, seed: u64, mutation: Option<Mutation>) -> 
     LocalSet::new().block_on(&runtime, async {
         let dice = Dice::new(seed);
         let links = dice.links();
-        let least = if scenario == Scenario::LastingCuts { 3 } else { 2 };
+        let least = if matches!(scenario, Scenario::LastingCuts | Scenario::NewNames) { 3 } else { 2 };
         let world = Rc::new(World {
             scenario,
             seed,
             mutation,
-            names: &NAMES[..least + dice.below(6 - least)],
+            names: RefCell::new(NAMES[..least + dice.below(6 - least)].to_vec()),
+            new_names: RefCell::new(NEW_NAMES.to_vec()),
             network: Network::builder().link(links.clone()).seed(seed).build(),
             detection_lag: detection_time(&links).saturating_sub(detection_time(&LinkConfig::default())),
             dice,
@@ -260,8 +266,9 @@ impl World {
     async fn recover(&self) {
         self.note("recover".into());
         self.network.heal_all();
-        self.names.iter().for_each(|name| self.network.thaw(name));
-        for name in self.names {
+        let names = self.names.borrow().clone();
+        names.iter().for_each(|name| self.network.thaw(name));
+        for name in names {
             if !self.nodes.borrow().contains_key(name) {
                 self.start(name).await;
             }
@@ -272,15 +279,18 @@ impl World {
     }
 
     async fn inject(self: &Rc<Self>) {
-        let mut names = self.names.to_vec();
+        if self.scenario == Scenario::NewNames {
+            if let Err(violation) = self.replace_nodes().await {
+                self.oracle.lock().fail(violation);
+            }
+            return;
+        }
+        let mut names = self.names.borrow().clone();
         (1..names.len()).for_each(|at| names.swap(at, self.below(at + 1)));
         // The first name never stops, so that the cluster remembers its partitions.
         let some = 1 + self.below(names.len() - 1);
-        let (world, mut drains) = (self.clone(), Vec::new());
-        let grace = spawn_local(async move {
-            sleep(MINORITY_GRACE).await;
-            world.oracle.lock().grace_is_over = world.seed.is_multiple_of(2) && world.is_faulty.get();
-        });
+        let mut drains = Vec::new();
+        let grace = spawn_local(self.clone().end_grace());
         let kinds = match self.scenario {
             Scenario::Planned => vec![0; some.min(2)],
             Scenario::Crashes => vec![1; some],
@@ -290,7 +300,7 @@ impl World {
                 grace.abort();
                 return self.change_during_cuts(&names).await;
             }
-            Scenario::Chaos => (0..=self.below(3)).map(|_| self.below(5)).collect(),
+            Scenario::Chaos | Scenario::NewNames => (0..=self.below(3)).map(|_| self.below(5)).collect(),
         };
         for (index, kind) in kinds.into_iter().enumerate() {
             let name = names[1 + index % (names.len() - 1)];
@@ -316,6 +326,46 @@ impl World {
             drain.await.unwrap();
         }
         grace.abort();
+    }
+
+    /// Allows a second owner once a minority may have taken over.
+    async fn end_grace(self: Rc<Self>) {
+        sleep(MINORITY_GRACE).await;
+        self.oracle.lock().grace_is_over = self.seed.is_multiple_of(2) && self.is_faulty.get();
+    }
+
+    async fn replace_nodes(self: &Rc<Self>) -> Result<(), String> {
+        let size = self.names.borrow().len();
+        let name_at = |place: usize| self.names.borrow()[place];
+        let mut refused = None;
+        let mut grace = None;
+        for step in schedule(size, |bound| self.below(bound)) {
+            match step {
+                Step::Crash(place) => self.crash(name_at(place)).await,
+                Step::Drain(place) => self.clone().drain(name_at(place), self.dice.fork()).await,
+                Step::Replace(place) => {
+                    let name = self.new_names.borrow_mut().remove(0);
+                    self.names.borrow_mut()[place] = name;
+                    self.network.refuse_between(&[name], refused.as_slice());
+                    self.start(name).await;
+                    let muster = self.nodes.borrow()[name].0.clone();
+                    until_started(&muster).await?;
+                }
+                Step::Refuse(place) => {
+                    refused = Some(name_at(place));
+                    self.note(format!("refuse {}", name_at(place)));
+                    let mut others: Vec<&str> = self.nodes.borrow().keys().copied().collect();
+                    others.retain(|other| Some(*other) != refused);
+                    self.network.refuse_between(refused.as_slice(), &others);
+                    grace = Some(spawn_local(self.clone().end_grace()));
+                }
+            }
+            self.pause(3000).await;
+        }
+        grace.inspect(|grace| grace.abort());
+        self.network.heal_all();
+        let nodes: Vec<Muster> = self.nodes.borrow().values().map(|(muster, _)| muster.clone()).collect();
+        check_recovery(&nodes).await
     }
 
     async fn change_during_cuts(self: &Rc<Self>, names: &[&'static str]) {
