@@ -4,14 +4,22 @@
 //! `Strong` cache. A broadcast is due to a member if it began after the member had joined and was confirmed before
 //! the member's node shut down; the senders' counters decide that, not a clock.
 //!
-//! From 0.1.1 on, the nodes also run the [`services`] that this release added, and [`service_checks`] audits them.
+//! The nodes also run what the release has beyond 0.1.0:
 //!
-//! `.ci/released` builds the old node from the repository's history. `.ci/run upgrade` starts from 0.1.1, and
-//! `.ci/soak upgrade` from 0.1.0.
+//! | since | subjects | nodes | checks |
+//! |---|---|---|---|
+//! | 0.1.1 | presence, gaps, times to live, counters, history | [`services`] | [`service_checks`] |
+//! | 0.1.2 | owners, requests, group lists, removed messages | [`additions`], [`owners`] | [`addition_checks`] |
+//!
+//! `.ci/released` builds the old node from the repository's history. `.ci/run upgrade` starts from 0.1.2, and
+//! `.ci/soak upgrade` from 0.1.1 and 0.1.0.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
+mod addition_checks;
+mod additions;
 mod node;
+mod owners;
 mod service_checks;
 mod services;
 
@@ -19,6 +27,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use self::addition_checks::AdditionChecks;
 use self::service_checks::ServiceChecks;
 use crate::process::{Process, WATCHDOG};
 use crate::run_permit::RunPermit;
@@ -33,7 +42,7 @@ const KEYS_PER_PHASE: u64 = 20;
 #[ignore = "the entry point of a child process"]
 fn current_node() {
     if std::env::var_os(AS_NODE).is_some() {
-        services::run();
+        additions::run();
     }
 }
 
@@ -102,9 +111,9 @@ impl Cluster {
         self.node(name).joined_at = self.poll();
     }
 
-    /// Waits until every running process has broadcast and written in the cluster as it is now.
-    fn run_phase(&mut self) {
-        let before = self.poll();
+    /// Waits until every running process has broadcast and written since `before`. Checks go between the poll and
+    /// this call, so that their time counts for the phase.
+    fn finish_phase(&mut self, before: &BTreeMap<String, Progress>) {
         wait_until("the load makes progress", || {
             let now = self.poll();
             self.nodes.values().map(|node| node.process.name()).all(|label| {
@@ -139,14 +148,6 @@ impl Cluster {
         self.due += due;
         self.missed += missed;
         self.duplicated += duplicated;
-    }
-
-    fn stop(&mut self, name: &str) {
-        self.node(name).ask("rest");
-        self.node(name).ask("drain");
-        self.audit(name);
-        self.node(name).ask("shutdown");
-        self.nodes.remove(name);
     }
 
     /// Reads every acknowledged key on every node; returns how many there are, and the fewest that a node found.
@@ -184,6 +185,62 @@ impl Cluster {
     }
 }
 
+/// The checks of the features that one release added. The methods are in the order of the upgrade's steps.
+trait Checks {
+    /// Starts the features on new processes, once all three nodes are ready.
+    fn start(&mut self, cluster: &mut Cluster, names: &[&'static str]);
+
+    /// Ends an old process's own use of the features, before its drain.
+    fn retire(&mut self, cluster: &mut Cluster, name: &'static str);
+
+    /// Runs between an old process's drain and its shutdown.
+    fn drained(&mut self, _cluster: &mut Cluster, _name: &'static str) {}
+
+    /// Waits until every running process has used the features in the cluster as it is now.
+    fn run_rounds(&mut self, cluster: &mut Cluster);
+
+    /// Checks the cluster, under load, after the upgrade of `name`.
+    fn check(&mut self, cluster: &mut Cluster, name: &'static str);
+
+    /// Ends the use of the features, and makes the checks that need final counts.
+    fn finish(&mut self, cluster: &mut Cluster);
+}
+
+fn checks_from(release: &str) -> Vec<Box<dyn Checks>> {
+    match release {
+        "0.1.0" => vec![],
+        "0.1.1" => vec![Box::<ServiceChecks>::default()],
+        "0.1.2" => vec![Box::<AdditionChecks>::default(), Box::<ServiceChecks>::default()],
+        _ => panic!("unknown release {release}"),
+    }
+}
+
+/// Waits until all nodes are ready, and puts the new processes to work.
+fn start_load(cluster: &mut Cluster, checks: &mut [Box<dyn Checks>], names: &[&'static str]) {
+    cluster.tell_all("ready");
+    for part in checks {
+        part.start(cluster, names);
+    }
+    for name in names {
+        cluster.join_and_load(name);
+    }
+}
+
+/// Drains, audits and stops a process, while the others stay under load.
+fn stop(cluster: &mut Cluster, checks: &mut [Box<dyn Checks>], name: &'static str) {
+    for part in checks.iter_mut() {
+        part.retire(cluster, name);
+    }
+    cluster.node(name).ask("rest");
+    cluster.node(name).ask("drain");
+    cluster.audit(name);
+    for part in checks {
+        part.drained(cluster, name);
+    }
+    cluster.node(name).ask("shutdown");
+    cluster.nodes.remove(name);
+}
+
 fn missed_and_duplicated<'a>(due: &[String], received: impl Iterator<Item = &'a str>) -> (usize, usize) {
     let mut distinct = HashSet::new();
     let duplicated = received.filter(|payload| !distinct.insert(*payload)).count();
@@ -216,31 +273,40 @@ fn a_cluster_is_upgraded_node_by_node() {
     current.args(["--exact", "upgrade::current_node", "--ignored", "--nocapture"]).env(AS_NODE, "1");
 
     let mut cluster = Cluster::default();
-    let mut services = (setting("MUSTER_UPGRADE_FROM") != "0.1.0").then(ServiceChecks::default);
-    NAMES.iter().for_each(|name| cluster.start(name, &mut released, "old"));
-    cluster.tell_all("ready");
-    services.iter_mut().for_each(|services| services.start(&mut cluster, &NAMES));
-    NAMES.iter().for_each(|name| cluster.join_and_load(name));
-    cluster.run_phase();
+    let mut checks = checks_from(&setting("MUSTER_UPGRADE_FROM"));
     for name in NAMES {
-        services.iter_mut().for_each(|services| services.retire(&mut cluster, name));
-        cluster.stop(name);
-        services.iter_mut().for_each(|services| services.run_rounds(&mut cluster));
-        cluster.run_phase();
+        cluster.start(name, &mut released, "old");
+    }
+    start_load(&mut cluster, &mut checks, &NAMES);
+    let all_old = cluster.poll();
+    cluster.finish_phase(&all_old);
+    for name in NAMES {
+        stop(&mut cluster, &mut checks, name);
+        let stopped = cluster.poll();
+        for part in &mut checks {
+            part.run_rounds(&mut cluster);
+        }
+        cluster.finish_phase(&stopped);
+
         cluster.start(name, &mut current, "new");
-        cluster.tell_all("ready");
-        services.iter_mut().for_each(|services| services.start(&mut cluster, &[name]));
-        cluster.join_and_load(name);
-        cluster.run_phase();
+        start_load(&mut cluster, &mut checks, &[name]);
+        let replaced = cluster.poll();
         cluster.check_capabilities(name);
         cluster.check_sessions();
+        for part in &mut checks {
+            part.check(&mut cluster, name);
+        }
+        cluster.finish_phase(&replaced);
         let (keys, found) = cluster.read_keys();
         assert_eq!(found, keys, "keys readable after the upgrade of {name}");
-        services.iter_mut().for_each(|services| services.check(&mut cluster, name));
     }
-    services.iter_mut().for_each(|services| services.finish(&mut cluster));
+    for part in &mut checks {
+        part.finish(&mut cluster);
+    }
     cluster.tell_all("rest");
-    NAMES.iter().for_each(|name| cluster.audit(name));
+    for name in NAMES {
+        cluster.audit(name);
+    }
     let (keys, found) = cluster.read_keys();
 
     let Cluster { due, missed, duplicated, .. } = cluster;

@@ -8,7 +8,7 @@ use muster_router::history::Position;
 
 use super::node::PACE;
 use super::services::ROOMS;
-use super::{Cluster, NAMES, Node, eventually, missed_and_duplicated, wait_until};
+use super::{Checks, Cluster, NAMES, Node, eventually, missed_and_duplicated, wait_until};
 use crate::process::WATCHDOG;
 
 /// The broadcasts that each node makes while it is cut off.
@@ -45,10 +45,9 @@ pub(super) struct ServiceChecks {
     streams: BTreeMap<(&'static str, u64), Stream>,
 }
 
-// The steps of the upgrade.
-impl ServiceChecks {
+impl Checks for ServiceChecks {
     /// Starts the services on new processes, and resumes their history clients.
-    pub(super) fn start(&mut self, cluster: &mut Cluster, names: &[&'static str]) {
+    fn start(&mut self, cluster: &mut Cluster, names: &[&'static str]) {
         for &name in names {
             let seeds: Vec<&str> = self.lossy_addresses.values().map(String::as_str).collect();
             let address = cluster.node(name).ask(&format!("open {}", seeds.join(" ")));
@@ -65,7 +64,7 @@ impl ServiceChecks {
     }
 
     /// Ends the services of an old process, which leaves positions and deadlines behind.
-    pub(super) fn retire(&mut self, cluster: &mut Cluster, name: &'static str) {
+    fn retire(&mut self, cluster: &mut Cluster, name: &'static str) {
         for room in 0..ROOMS {
             wait_until("each client has a position", || !self.receive(cluster, name, room).is_empty());
         }
@@ -82,8 +81,7 @@ impl ServiceChecks {
         self.lossy_addresses.remove(name);
     }
 
-    /// Checks the cluster, under load, after the upgrade of `name`.
-    pub(super) fn check(&mut self, cluster: &mut Cluster, name: &str) {
+    fn check(&mut self, cluster: &mut Cluster, name: &'static str) {
         self.run_rounds(cluster);
         self.check_presence(cluster);
         self.check_values_and_counters(cluster);
@@ -91,8 +89,7 @@ impl ServiceChecks {
         check_no_gaps(cluster);
     }
 
-    /// Ends the rounds, and makes the checks that need final counts.
-    pub(super) fn finish(&mut self, cluster: &mut Cluster) {
+    fn finish(&mut self, cluster: &mut Cluster) {
         cluster.tell_all("end");
         // A key of the last old process has outlived it, and must now expire.
         let key = self.last_alive.unwrap();
@@ -120,6 +117,18 @@ impl ServiceChecks {
         check_no_gaps(cluster);
     }
 
+    /// Waits until every running process has used every room in the cluster as it is now.
+    fn run_rounds(&mut self, cluster: &mut Cluster) {
+        let before = self.poll(cluster);
+        wait_until("the rounds make progress", || {
+            let now = self.poll(cluster);
+            let mut labels = cluster.nodes.values().map(|node| node.process.name());
+            labels.all(|label| now[label].rounds > before[label].rounds + ROOMS)
+        });
+    }
+}
+
+impl ServiceChecks {
     fn poll(&mut self, cluster: &mut Cluster) -> BTreeMap<String, Progress> {
         for node in cluster.nodes.values_mut() {
             let numbers: Vec<u64> = node.ask("rounds").split(' ').map(|n| n.parse().unwrap()).collect();
@@ -127,16 +136,6 @@ impl ServiceChecks {
             self.progress.insert(node.process.name().to_owned(), progress);
         }
         self.progress.clone()
-    }
-
-    /// Waits until every running process has used every room in the cluster as it is now.
-    pub(super) fn run_rounds(&mut self, cluster: &mut Cluster) {
-        let before = self.poll(cluster);
-        wait_until("the rounds make progress", || {
-            let now = self.poll(cluster);
-            let mut labels = cluster.nodes.values().map(|node| node.process.name());
-            labels.all(|label| now[label].rounds > before[label].rounds + ROOMS)
-        });
     }
 }
 

@@ -81,7 +81,8 @@ impl Subscriber for GapLog {
     }
 }
 
-pub(crate) fn run() {
+/// Runs the node. `later` answers the commands of later releases.
+pub(crate) fn run(mut later: impl AsyncFnMut(&Node, &[&str]) -> Option<String>) {
     let names = |capabilities: Capabilities| capabilities.names().collect::<Vec<_>>().join(" ");
     let mut services = None;
     node::run(async |node, command| match *command {
@@ -96,8 +97,15 @@ pub(crate) fn run() {
             services = Some(opened);
             address.to_string()
         }
-        _ => services.as_mut().unwrap().obey(command).await,
+        _ => match later(node, command).await {
+            Some(answer) => answer,
+            None => services.as_mut().unwrap().obey(command).await,
+        },
     });
+}
+
+pub(crate) async fn open_history(muster: &Muster) -> History {
+    muster.history(HistoryConfig::new("rooms").max_messages(1_000_000)).await.unwrap()
 }
 
 impl Services {
@@ -106,7 +114,7 @@ impl Services {
         let (label, muster) = (node.label.clone(), node.muster.clone());
         let expiring = node.caches.each_ref().map(|cache| cache.cache().keyvalue("expiring").unwrap());
         let counters = node.caches.each_ref().map(|cache| cache.cache().keyvalue("counters").unwrap());
-        let history = muster.history(HistoryConfig::new("rooms").max_messages(1_000_000)).await.unwrap();
+        let history = open_history(&muster).await;
 
         let gate = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, connectable) = (gate.local_addr().unwrap(), watch::Sender::new(true));
