@@ -65,7 +65,7 @@ pub(crate) struct Side {
     pub(crate) minority: Option<(usize, usize)>,
     /// The absent nodes. A minority that has started alone knows none.
     pub(crate) absent: Vec<Peer>,
-    /// The former peers whose process has certainly ended.
+    /// The former peers that the majority takes for dead, because their addresses refuse dials.
     pub(crate) dead: Vec<Peer>,
 }
 

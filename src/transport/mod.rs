@@ -299,9 +299,9 @@ pub trait Receiver: Send + Sync + 'static {
     /// Reports that `peer` shut down in order and that all its frames were delivered. [`Receiver::peer_down`]
     /// follows at once.
     fn peer_left(&self, _peer: &Peer) {}
-    /// Reports that the process of `peer` has ended without an orderly shutdown: its connection closed, and its
-    /// address refuses new ones. [`Receiver::peer_down`] follows at once. Members are then told once and without
-    /// delay, so do not report a peer that is only silent.
+    /// Reports that the process of `peer` seems to have ended without an orderly shutdown: its connection closed, and
+    /// its address refuses new ones. [`Receiver::peer_down`] follows at once. If the majority agrees, its members are
+    /// told once and without delay, so do not report a peer that is only silent.
     fn peer_died(&self, _peer: &Peer) {}
     /// Reports the transport's current problem, which replaces the previous one. `None` means that it has
     /// none.
@@ -412,7 +412,7 @@ impl Inbound {
         self.report(|receiver| receiver.peer_left(peer));
     }
 
-    /// Reports the certain death of a peer. See [`Receiver::peer_died`].
+    /// Reports the probable death of a peer. See [`Receiver::peer_died`].
     pub fn peer_died(&self, peer: &Peer) {
         self.report(|receiver| receiver.peer_died(peer));
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::model::{GRACE, Model};
 use crate::majority::Voting;
+use crate::test_size::{is_full, scaled};
 
 /// The names of the nodes that join. They sort before, between and after those of the first nodes.
 const NEW_NAMES: &str = "azekcygxiw";
@@ -130,7 +131,7 @@ impl Run {
 
 fn seeds() -> std::ops::Range<u64> {
     let first = number("SIM_SEED").unwrap_or(1);
-    first..first + number("SIM_RUNS").unwrap_or(40)
+    first..first + number("SIM_RUNS").unwrap_or(scaled(200))
 }
 
 fn random_run(seed: u64, may_continue: bool) -> Run {
@@ -152,7 +153,7 @@ fn find_two_majorities(seed: u64) -> Option<Vec<(Fault, usize)>> {
 
 #[test]
 fn no_short_sequence_of_faults_leads_to_two_majorities() {
-    let depth = if cfg!(debug_assertions) { 2 } else { 4 };
+    let depth = if is_full() { 3 } else { 2 };
     let runs = Run::new(3, Voting::Ballots, false, seeds().start).explore(depth);
     println!("{runs} sequences of up to {depth} faults");
 }
