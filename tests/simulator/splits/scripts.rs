@@ -176,17 +176,18 @@ fn missed_stride(seed: u64, rules: Rules) -> Checked {
     scene.heal_and_expect(1)
 }
 
-/// Node 0 drops node 2 with the vote of node 1, which never learns the result. Node 2 then returns to node 1.
+/// Nodes 0 and 1 drop nodes 3 and 4 with the vote of node 2, which never learns the result. Those two then return to it.
 fn return_of_a_given_up_voter(seed: u64, rules: Rules) -> Checked {
-    let mut scene = Scene::new(3, true, seed, rules)?;
-    scene.connect(&[&[0, 1]]);
+    let mut scene = Scene::new(5, true, seed, rules)?;
+    scene.connect(&[&[0, 1, 2]]);
     scene.wait(2 * DETECTION)?;
+    scene.silence(1, 2)?;
     // The proposal arrives before the second split, and the result would arrive after it.
-    scene.cluster.slow(0, 1, 10_000)?;
+    scene.cluster.slow(0, 2, 10_000)?;
     scene.wait(GRACE + ms(8000))?;
-    scene.connect(&[&[1, 2]]);
+    scene.connect(&[&[0, 1], &[2, 3, 4]]);
     scene.wait(DETECTION)?;
-    scene.check_majority(&[0])
+    scene.check_majority(&[0, 1])
 }
 
 /// Three of five nodes close the cache and stop while a fourth is cut off. That one returns within its grace period.
