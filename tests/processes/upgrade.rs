@@ -93,6 +93,11 @@ impl Cluster {
         self.nodes.insert(name, node);
     }
 
+    /// Returns the labels of the running processes.
+    fn labels(&self) -> Vec<String> {
+        self.nodes.values().map(|node| node.process.name().to_owned()).collect()
+    }
+
     fn tell_all(&mut self, command: &str) {
         self.nodes.values_mut().for_each(|node| drop(node.ask(command)));
     }
@@ -114,13 +119,12 @@ impl Cluster {
     /// Waits until every running process has broadcast and written since `before`. Checks go between the poll and
     /// this call, so that their time counts for the phase.
     fn finish_phase(&mut self, before: &BTreeMap<String, Progress>) {
-        wait_until("the load makes progress", || {
-            let now = self.poll();
-            self.nodes.values().map(|node| node.process.name()).all(|label| {
-                now[label].written >= before[label].written + KEYS_PER_PHASE
-                    && now[label].confirmed > before[label].begun
-            })
-        });
+        for label in &self.labels() {
+            let keys = before[label].written + KEYS_PER_PHASE;
+            wait_for_count(&format!("{label} writes a key"), keys, || self.poll()[label].written);
+            let broadcasts = before[label].begun + 1;
+            wait_for_count(&format!("{label} broadcasts"), broadcasts, || self.poll()[label].confirmed);
+        }
     }
 
     /// Checks what the members on a node received against what has been confirmed by now.
@@ -249,6 +253,18 @@ fn missed_and_duplicated<'a>(due: &[String], received: impl Iterator<Item = &'a 
 
 fn wait_until(condition: &str, holds: impl FnMut() -> bool) {
     assert!(eventually(holds), "timed out waiting until {condition}");
+}
+
+/// Waits until `count` reaches `goal`. The watchdog restarts at each rise, so it detects a hang and not a slow machine.
+fn wait_for_count(step: &str, goal: u64, mut count: impl FnMut() -> u64) {
+    let mut latest = count();
+    while latest < goal {
+        let before = latest;
+        wait_until(step, || {
+            latest = count();
+            latest > before
+        });
+    }
 }
 
 /// Polls `holds`, and returns false if the watchdog expires first.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::additions::{LISTED_GROUPS, SUBJECTS, Subject};
 use super::owners::{PARTITIONS, SERVICES};
 use super::services::ROOMS;
-use super::{Checks, Cluster, NAMES, Node, eventually, missed_and_duplicated, wait_until};
+use super::{Checks, Cluster, NAMES, Node, eventually, missed_and_duplicated, wait_for_count, wait_until};
 
 /// The acknowledged rounds of each process, by label and subject.
 #[derive(Clone, Default)]
@@ -114,11 +114,11 @@ impl AdditionChecks {
     fn wait_for_turns(&mut self, cluster: &mut Cluster, since: &Rounds) {
         for subject in SUBJECTS {
             let index = subject as usize;
-            wait_until(&format!("the rounds of {subject:?} make progress"), || {
-                let now = self.poll(cluster);
-                let mut labels = cluster.nodes.values().map(|node| node.process.name());
-                labels.all(|label| now.0[label][index] > since.0[label][index] + subject.turns())
-            });
+            for label in &cluster.labels() {
+                let step = format!("{label} ends a round of {subject:?}");
+                let goal = since.0[label][index] + subject.turns() + 1;
+                wait_for_count(&step, goal, || self.poll(cluster).0[label][index]);
+            }
         }
     }
 

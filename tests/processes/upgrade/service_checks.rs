@@ -8,7 +8,7 @@ use muster_router::history::Position;
 
 use super::node::PACE;
 use super::services::ROOMS;
-use super::{Checks, Cluster, NAMES, Node, eventually, missed_and_duplicated, wait_until};
+use super::{Checks, Cluster, NAMES, Node, eventually, missed_and_duplicated, wait_for_count, wait_until};
 use crate::process::WATCHDOG;
 
 /// The broadcasts that each node makes while it is cut off.
@@ -120,11 +120,10 @@ impl Checks for ServiceChecks {
     /// Waits until every running process has used every room in the cluster as it is now.
     fn run_rounds(&mut self, cluster: &mut Cluster) {
         let before = self.poll(cluster);
-        wait_until("the rounds make progress", || {
-            let now = self.poll(cluster);
-            let mut labels = cluster.nodes.values().map(|node| node.process.name());
-            labels.all(|label| now[label].rounds > before[label].rounds + ROOMS)
-        });
+        for label in &cluster.labels() {
+            let goal = before[label].rounds + ROOMS + 1;
+            wait_for_count(&format!("{label} ends a round"), goal, || self.poll(cluster)[label].rounds);
+        }
     }
 }
 
