@@ -10,6 +10,7 @@
 //!    needs a majority of both sets. They are *installed* once all have promised. So a node that still counts the former
 //!    voters finds no majority of them without a node that knows the new ones.
 //! 2. **While no voter is missing, the voters grow** with each view that the members agree on. This needs no message.
+//!    Beside a broken link, a node that reaches both ends installs its members once each lists them in its ballot.
 //! 3. **A missing voter is dropped** when its grace period ends, or as soon as a node joins or drains. The member with
 //!    the lowest name proposes that, and all vote for it in a [`Ballot`]. If that member has been cut off unnoticed, the
 //!    others have promised nothing, and can be the majority with a voter that returns.
@@ -36,7 +37,6 @@ mod voters;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::ring::key_hash;
 use crate::timing::earliest;
 use crate::types::{NodeId, Peer};
 
@@ -111,7 +111,7 @@ struct Summary {
     term: u64,
     vote: Vote,
     absent: BTreeSet<Peer>,
-    /// The voters, while one of them is missing.
+    /// The voters, unless the node accepts any agreed members.
     voters: Option<Voters>,
 }
 
@@ -165,7 +165,7 @@ impl StableView {
             changed_at: Duration::ZERO,
             now: Duration::ZERO,
             recheck_at: None,
-            told: Summary { term: 0, vote: Vote::Withheld, absent: BTreeSet::new(), voters: None },
+            told: Summary { term: 0, vote: Vote::OnlyListed, absent: BTreeSet::new(), voters: None },
             recently_gone: BTreeSet::new(),
             uninformed: BTreeSet::new(),
         }
@@ -428,14 +428,14 @@ impl StableView {
     fn apply_ballot(&mut self, departures: &Departures, ballot: Ballot, now: Duration) {
         if self.is_behind(&ballot) {
             self.replacement.set_provisional_for(ballot.provisional_for, now);
-            self.voters.merge(ballot.voters);
+            self.voters.merge(ballot.voters, &self.me);
             // The sender's side has stopped waiting for the nodes that it no longer lists.
             let absent = self.absent().map(|(peer, _)| peer);
             let unlisted: Vec<Peer> =
                 absent.filter(|peer| !departures.absent.contains(peer)).cloned().collect();
             self.give_up_non_voters(&unlisted);
         } else if ballot.voters.term() > 0 && ballot.vote != Vote::AnyAgreed {
-            self.voters.merge(ballot.voters);
+            self.voters.merge(ballot.voters, &self.me);
         }
         self.give_up_non_voters(&departures.given_up);
         for peer in &departures.absent {
@@ -547,7 +547,7 @@ impl StableView {
     /// Promises the members if rule 2 or 3 allows that, and otherwise withdraws the proposal.
     fn vote(&mut self) {
         let members = self.members();
-        let hash = key_hash(&postcard::to_allocvec(&members).unwrap_or_default());
+        let hash = Proposal::new(&members, 0).members;
         let is_dropping = |proposal: Proposal| proposal.members == hash && proposal.term > self.voters.term();
         let proposals = self.other_members().filter_map(|(peer, _)| self.statements.proposal(peer));
         let seconded =
@@ -596,18 +596,24 @@ impl StableView {
     /// Installs the proposal once all members have promised it.
     fn count_votes(&mut self) {
         let Some(proposal) = self.proposal else { return };
-        let is_unanimous = if proposal.term > self.voters.term() {
+        if proposal.term > self.voters.term() {
             let absent = self.absent_voters();
-            self.other_members()
-                .all(|(peer, voting)| self.statements.accepts_drop(peer, voting, proposal, &absent))
-        } else {
+            let accepts = |(peer, voting)| self.statements.accepts_drop(peer, voting, proposal, &absent);
+            if self.other_members().all(accepts) {
+                self.install_members(proposal.term);
+            }
+        } else if self.seen.is_agreed {
             // A node that has only ever been alone gets no term, so that it adopts the voters of the first cluster.
             let has_cluster = self.has_company || proposal.term > 0;
-            let accepts = |(peer, voting)| self.statements.accepts_growth(peer, voting, proposal);
-            self.seen.is_agreed && has_cluster && self.other_members().all(accepts)
-        };
-        if is_unanimous {
-            self.install_members(proposal.term.max(1));
+            let accepts = |(peer, voting)| {
+                self.statements.lists(peer, proposal)
+                    || self.statements.accepts_agreed(peer, voting, proposal.term)
+            };
+            if has_cluster && self.other_members().all(accepts) {
+                self.install_members(proposal.term.max(1));
+            }
+        } else if self.other_members().all(|(peer, _)| self.statements.lists(peer, proposal)) {
+            self.voters.grow(self.members());
         }
     }
 
@@ -663,12 +669,12 @@ impl StableView {
     /// Returns the connected peers that need this node's message again. Each new link needs it too.
     pub(crate) fn poll_audience(&mut self) -> Option<Audience> {
         let uninformed = std::mem::take(&mut self.uninformed);
-        let is_complete = self.missing_voters().is_empty();
+        let vote = self.own_vote();
         let summary = Summary {
             term: self.voters.term(),
-            vote: self.own_vote(),
+            vote,
             absent: self.absent().map(|(peer, _)| peer.clone()).collect(),
-            voters: (!is_complete).then(|| self.voters.clone()),
+            voters: (vote != Vote::AnyAgreed).then(|| self.voters.clone()),
         };
         if summary != self.told {
             self.recently_gone = self.told.absent.difference(&summary.absent).cloned().collect();
@@ -713,12 +719,11 @@ impl StableView {
     }
 
     fn own_vote(&self) -> Vote {
+        let is_any_absent = !self.absences.is_empty() || self.statements.is_any_missed();
         match self.proposal {
-            Some(proposal) if proposal.term == self.voters.term() && self.absences.is_empty() => {
-                Vote::AnyAgreed
-            }
-            Some(proposal) => Vote::For(proposal),
-            None => Vote::Withheld,
+            Some(proposal) if proposal.term > self.voters.term() => Vote::For(proposal),
+            Some(_) if !is_any_absent => Vote::AnyAgreed,
+            Some(_) | None => Vote::OnlyListed,
         }
     }
 }

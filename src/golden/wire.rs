@@ -111,7 +111,7 @@ fn the_departures_of_a_scope() {
 
 pub(super) fn ballots() -> Vec<Ballot> {
     let set = json!({ "peers": [peer("a")], "term": 3, "is_installed": true });
-    let votes = [json!("AnyAgreed"), json!("Withheld"), json!({ "For": { "term": 4, "members": 300 } })];
+    let votes = [json!("AnyAgreed"), json!("OnlyListed"), json!({ "For": { "term": 4, "members": 300 } })];
     let ballot = |vote| {
         let voters = json!({ "term": 2, "sets": [set] });
         let provisional_for = json!({ "secs": 6, "nanos": 7 });

@@ -1,10 +1,12 @@
 //! The messages about absent nodes and voters. Never reorder variants or fields.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::Voters;
+use crate::ring::key_hash;
 use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::{Capabilities, Capability};
 
@@ -31,9 +33,11 @@ pub(crate) struct Ballot {
 /// The voters that a node accepts as the next ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) enum Vote {
-    /// The node misses no peer, and accepts the members that it agrees on.
+    /// No peer is absent. The node accepts the members that it agrees on, and sends no ballot for them.
     AnyAgreed,
-    Withheld,
+    /// The node accepts only the sets that its ballot lists, and no drop.
+    OnlyListed,
+    /// The node accepts this drop of the missing voters.
     For(Proposal),
 }
 
@@ -43,6 +47,12 @@ pub(super) struct Proposal {
     pub(super) term: u64,
     /// The hash of the members.
     pub(super) members: u64,
+}
+
+impl Proposal {
+    pub(super) fn new(members: &BTreeSet<Peer>, term: u64) -> Self {
+        Self { term, members: key_hash(&postcard::to_allocvec(members).unwrap_or_default()) }
+    }
 }
 
 /// The part that a peer's release takes in changing the voters.

@@ -10,6 +10,8 @@ use crate::types::Peer;
 struct Statement {
     /// The term and the vote of its last ballot.
     ballot: Option<(u64, Vote)>,
+    /// The sets of voters in that ballot.
+    promised: Vec<Proposal>,
     absent: BTreeSet<Peer>,
     nominated: BTreeSet<Peer>,
 }
@@ -29,6 +31,11 @@ impl Statements {
         self.statements.get(peer).is_some_and(|statement| statement.absent.contains(other))
     }
 
+    /// Returns `true` if some peer has listed an absent one.
+    pub(super) fn is_any_missed(&self) -> bool {
+        self.statements.values().any(|statement| !statement.absent.is_empty())
+    }
+
     /// Returns `true` if `peer`, of release 0.1.2, has nominated each of `absent`.
     pub(super) fn has_nominated(&self, peer: &Peer, absent: &[Peer]) -> bool {
         let nominated = self.statements.get(peer).map(|statement| &statement.nominated);
@@ -44,19 +51,23 @@ impl Statements {
     pub(super) fn proposal(&self, peer: &Peer) -> Option<Proposal> {
         match self.ballot(peer)? {
             (_, Vote::For(proposal)) => Some(proposal),
-            (_, Vote::AnyAgreed | Vote::Withheld) => None,
+            (_, Vote::AnyAgreed | Vote::OnlyListed) => None,
         }
     }
 
-    /// Returns `true` if `peer` has promised the agreed members of `proposal`, which drops no voter.
-    pub(super) fn accepts_growth(&self, peer: &Peer, voting: Voting, proposal: Proposal) -> bool {
+    /// Returns `true` if the last ballot of `peer` is of the term of `proposal`, and lists its members.
+    pub(super) fn lists(&self, peer: &Peer, proposal: Proposal) -> bool {
+        let has_term = self.ballot(peer).is_some_and(|(term, _)| term == proposal.term);
+        has_term && self.statements.get(peer).is_some_and(|statement| statement.promised.contains(&proposal))
+    }
+
+    /// Returns `true` if `peer` promises any members in `term` by agreeing on them.
+    pub(super) fn accepts_agreed(&self, peer: &Peer, voting: Voting, term: u64) -> bool {
         match self.ballot(peer) {
             // A node without a term must first hear whether it is joining a minority.
-            None => proposal.term > 0 || voting.is_older(),
-            Some((0, Vote::AnyAgreed)) => true,
-            Some((term, Vote::AnyAgreed)) => term == proposal.term,
-            Some((_, Vote::For(theirs))) => theirs == proposal,
-            Some((_, Vote::Withheld)) => false,
+            None => term > 0 || voting.is_older(),
+            Some((theirs, Vote::AnyAgreed)) => theirs == 0 || theirs == term,
+            Some((_, Vote::OnlyListed | Vote::For(_))) => false,
         }
     }
 
@@ -99,6 +110,7 @@ impl Statements {
             }
         }
         statement.absent = absent;
+        statement.promised = ballot.map(|ballot| ballot.voters.proposals()).unwrap_or_default();
         statement.ballot = ballot.map(|ballot| (ballot.voters.term(), ballot.vote));
         new
     }

@@ -10,7 +10,7 @@ use crate::types::Incarnation;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs `script` on a new cluster, and lets it settle after each word: `-a` crashes a node, `~a` drains it, `+a` starts
-/// it, `!a` starts it on the side that is cut off, `|ab` cuts nodes off, `|` heals, and a number waits for seconds.
+/// it, `!a` starts it on the side that is cut off, `|ab` cuts nodes off, `/ab` cuts a link, `|` heals, and a number waits for seconds.
 fn after(names: &str, script: &str) -> Model {
     play(Model::new(names, Voting::Ballots, true, 1), script)
 }
@@ -24,6 +24,7 @@ fn play(mut model: Model, script: &str) -> Model {
             ("+", _) => model.start(name, false),
             ("!", _) => model.start(name, true),
             ("|", names) => model.split(names),
+            ("/", ends) => model.cut(ends.chars().next().unwrap(), name),
             _ => model.wait(SECOND * word.parse().unwrap()),
         }
         model.settle();
@@ -87,6 +88,14 @@ fn a_node_that_returns_adopts_the_voters_and_the_departures_of_the_majority() {
 fn a_node_that_returns_learns_of_the_goodbyes_that_it_has_missed() {
     let model = after("abcde", "|a ~b |");
     assert_eq!((model.majority(), absent(&model, 'a')), ("acde".into(), String::new()));
+}
+
+// Catches: an end of a broken link that stays a minority once the node between the ends has been replaced.
+#[test]
+fn the_voters_grow_beside_a_broken_link() {
+    let model = after("abc", "~c /ab");
+    assert_eq!(model.majority(), "a");
+    assert_eq!(play(model, "+x").majority(), "ab");
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::message::Proposal;
 use crate::types::Peer;
 
 /// The most sets that a node keeps. Each change of the members that is never confirmed adds one.
@@ -57,6 +58,11 @@ impl Voters {
         self.sets.iter().filter(|set| set.is_installed).flat_map(|set| &set.peers).collect()
     }
 
+    /// Returns the hash and the term of each set.
+    pub(super) fn proposals(&self) -> Vec<Proposal> {
+        self.sets.iter().take(MAX_SETS).map(|set| Proposal::new(&set.peers, set.term)).collect()
+    }
+
     pub(super) fn contains(&self, peer: &Peer) -> bool {
         self.sets.iter().any(|set| set.peers.contains(peer))
     }
@@ -100,19 +106,28 @@ impl Voters {
         self.sets = vec![VoterSet { peers, term, is_installed: true }];
     }
 
+    /// Installs `peers`, which include all voters, but keeps the promises of later terms.
+    pub(super) fn grow(&mut self, peers: BTreeSet<Peer>) {
+        self.add(VoterSet { peers, term: self.term, is_installed: true });
+    }
+
     /// Requires a majority of `peers` too, because another node may install them in `term`.
     pub(super) fn promise(&mut self, peers: BTreeSet<Peer>, term: u64) {
         self.add(VoterSet { peers, term, is_installed: false });
     }
 
-    /// Adds the sets of a peer whose term is at least this one's.
-    pub(super) fn merge(&mut self, theirs: Voters) {
+    /// Adds the sets of a peer whose term is at least this one's. This node is `me`.
+    pub(super) fn merge(&mut self, theirs: Voters, me: &Peer) {
         if theirs.term > self.term {
             self.term = theirs.term;
             self.sets.retain(|set| set.term > theirs.term);
         }
         for set in theirs.sets.into_iter().take(MAX_SETS) {
-            self.add(set);
+            // Such a drop needs this node's own promise. Passed on without it, it would only block other nodes.
+            let needs_own_vote = set.term > theirs.term && set.peers.contains(me);
+            if !needs_own_vote {
+                self.add(set);
+            }
         }
     }
 

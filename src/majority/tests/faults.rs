@@ -21,6 +21,7 @@ enum Fault {
     Join(char),
     /// Cuts these nodes off from the others. None heals the network.
     Split(String),
+    Cut(char, char),
     WaitForGrace,
 }
 
@@ -49,6 +50,9 @@ impl Run {
             faults.push(Fault::Crash(*name));
             faults.push(Fault::Drain(*name));
         }
+        for pair in running.windows(2) {
+            faults.push(Fault::Cut(pair[0], pair[1]));
+        }
         for side in [false, true] {
             let member = running.iter().find(|name| self.model.side(**name) == side);
             faults.extend(member.map(|name| Fault::Join(*name)));
@@ -74,6 +78,7 @@ impl Run {
             Fault::Drain(name) => self.model.drain(*name),
             Fault::Join(beside) => self.join(self.model.side(*beside)),
             Fault::Split(names) => self.model.split(names),
+            Fault::Cut(one, other) => self.model.cut(*one, *other),
             Fault::WaitForGrace => self.model.wait(GRACE),
         }
         let limit = 1 << self.model.below(9);
@@ -191,7 +196,8 @@ fn without_crashes_the_healed_cluster_is_the_majority() {
         for _ in 0..8 {
             let fault = run.random_fault();
             match fault {
-                Fault::Crash(_) => {}
+                // Either can keep a goodbye from all other nodes.
+                Fault::Crash(_) | Fault::Cut(..) => {}
                 Fault::Drain(name) => run.drain_in_company(name),
                 Fault::Join(_) | Fault::Split(_) | Fault::WaitForGrace => run.inject(fault),
             }

@@ -54,6 +54,8 @@ pub(super) struct Model {
     queues: BTreeMap<(usize, usize), VecDeque<Message>>,
     /// The side of each name. Names on different sides cannot connect.
     sides: BTreeMap<NodeId, bool>,
+    /// The broken links within a side, in both directions.
+    cuts: BTreeSet<(usize, usize)>,
     voting: Voting,
     may_continue: bool,
     now: Duration,
@@ -67,6 +69,7 @@ impl Model {
             nodes: Vec::new(),
             queues: BTreeMap::new(),
             sides: BTreeMap::new(),
+            cuts: BTreeSet::new(),
             voting,
             may_continue,
             now: Duration::ZERO,
@@ -152,11 +155,22 @@ impl Model {
 
     /// Cuts the nodes in `names` off from the others, and heals all other links.
     pub(super) fn split(&mut self, names: &str) {
+        self.cuts.clear();
         for (name, side) in &mut self.sides {
             *side = names.contains(name.as_str());
         }
         let side = |place: &usize| self.sides[&self.nodes[*place].peer.node];
         self.queues.retain(|(from, to), _| side(from) == side(to));
+    }
+
+    /// Breaks the link between two nodes until the next split.
+    pub(super) fn cut(&mut self, one: char, other: char) {
+        let one = self.place(one);
+        let other = self.place(other);
+        for direction in [(one, other), (other, one)] {
+            self.cuts.insert(direction);
+            self.queues.remove(&direction);
+        }
     }
 
     pub(super) fn accept_loss(&mut self, name: char) {
@@ -220,8 +234,9 @@ impl Model {
                     }
                     continue;
                 }
-                let is_reachable =
-                    other.is_running && self.sides[&node.peer.node] == self.sides[&other.peer.node];
+                let is_reachable = other.is_running
+                    && !self.cuts.contains(&(at, of))
+                    && self.sides[&node.peer.node] == self.sides[&other.peer.node];
                 let has_namesake =
                     node.linked.iter().any(|place| self.nodes[*place].peer.node == other.peer.node);
                 if is_reachable && !has_namesake && (incoming.is_some() || !other.linked.contains(&at)) {
