@@ -222,6 +222,14 @@ impl Gaps {
         alive.map(|(peer, _)| peer).chain(self.beyond_split()).cloned().collect()
     }
 
+    /// Returns the absent peers that a drain waits for. It does not wait for one whose address has refused a dial, so that
+    /// the survivor of a crash can shut down.
+    pub(crate) fn silent_peers(&self) -> Vec<Peer> {
+        let mut peers = self.absent_peers();
+        peers.retain(|peer| self.absent.get(peer).is_none_or(|absent| !absent.refused));
+        peers
+    }
+
     /// Returns the peers that this node must not presume dead, however long they stay away.
     fn beyond_split(&self) -> impl Iterator<Item = &Peer> {
         self.may_run.iter().filter(|peer| !self.has_returned(peer))

@@ -131,7 +131,7 @@ impl Driver {
 
     /// Returns the data that a drain still waits for.
     pub(crate) fn hand_over(&self) -> HandOver {
-        let mut state = HandOver { absent: self.absent_peers(), ..HandOver::default() };
+        let mut state = HandOver { absent: self.gaps.silent_peers(), ..HandOver::default() };
         self.extensions().for_each(|extension| extension.hand_over(&mut state));
         state.pending.retain(|name| !state.empty_caches.contains(name));
         state

@@ -59,6 +59,10 @@ impl GapTracker {
         if self.needs_broadcasts() { self.core.lock().absent_peers() } else { Vec::new() }
     }
 
+    pub(super) fn silent_peers(&self) -> Vec<Peer> {
+        self.core.lock().silent_peers()
+    }
+
     /// See [`Gaps::is_dead`].
     #[cfg(feature = "cache")]
     pub(super) fn is_dead(&self, peer: &Peer) -> bool {

@@ -91,8 +91,10 @@ async fn a_group_request_ends_when_each_holder_has_answered_or_is_down() {
     assert_eq!((ask().await, runs.load(Ordering::Relaxed)), ("a b c / d".into(), 3));
     let crash = async { (sleep(SECOND / 2).await, network.crash("c")) };
     assert_eq!(tokio::join!(ask(), crash).0, "a b / c d");
+    // The others agree on a view without c.
+    sleep(SECOND / 10).await;
     network.freeze("router");
-    assert_eq!(ask().await, "a b / d router", "a node that is known to be dead holds nothing");
+    assert_eq!(ask().await, "a b / d router", "a node that the majority takes for dead holds nothing");
     assert_eq!(runs.load(Ordering::Relaxed), 8, "only holders run the handler");
 }
 

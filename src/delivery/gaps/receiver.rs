@@ -57,8 +57,8 @@ impl Gaps {
             // A node that is cut off loses its peers one by one, and counts as the majority after the first.
             let is_dropped = support.is_agreed && !view.contains(peer);
             let is_confirmed = is_dropped || self.rules.breaks(Mutation::RefusalTrustedUnagreed);
-            if absent.refused && is_confirmed && now.time < absent.since + GRACE {
-                absent.refused = false;
+            let is_recent = absent.refused && now.time < absent.since + GRACE;
+            if is_recent && is_confirmed && absent.stage != Stage::Dead {
                 absent.stage =
                     if self.rules.breaks(Mutation::DeathToldTwice) { Stage::Lost } else { Stage::Dead };
                 dead.push(peer.clone());
