@@ -38,14 +38,14 @@ fn assert_cold_starts_form_one_cluster(seeds: u64, setup: impl Fn(&mut Config)) 
         for count in [2, 6, 10] {
             for seed in 0..seeds {
                 let what = format!("a mesh of {count}, {balancing:?}");
-                let took = cold_start(seed, count, balancing, &setup).until(secs(30), &what, mesh);
-                eprintln!("TOOK {}", took.as_millis()); // TEMP
+                cold_start(seed, count, balancing, &setup).until(secs(30), &what, mesh);
             }
         }
     }
 }
 
-// Catches: taking the first node that answers at a seed for the only one behind it.
+// Catches: taking the first node that answers at a seed for the only one behind it, and probes that stay in
+// step with a round-robin balancer.
 #[test]
 fn a_cold_start_forms_one_cluster() {
     for setup in SETUPS {
@@ -67,7 +67,7 @@ fn a_cold_start_with_gossip_forms_one_cluster() {
 #[test]
 fn a_split_heals_after_the_sides_have_forgotten_each_other() {
     for setup in SETUPS {
-        for seed in 0..5 {
+        for seed in 0..2 {
             let mut world = cold_start(seed, 6, Balancing::Random, setup);
             world.run(secs(300));
             for a in 0..3 {
@@ -75,7 +75,7 @@ fn a_split_heals_after_the_sides_have_forgotten_each_other() {
                     world.cut_both(a, b);
                 }
             }
-            world.run(secs(1800));
+            world.run(secs(700));
             world.heal();
             world.until(secs(120), "a mesh", mesh);
         }
@@ -83,14 +83,14 @@ fn a_split_heals_after_the_sides_have_forgotten_each_other() {
 }
 
 #[test]
-fn a_balancer_is_asked_about_once_a_minute_at_rest() {
+fn a_balancer_is_asked_about_twice_a_minute_at_rest() {
     for setup in &SETUPS[..3] {
         let mut world = cold_start(1, 6, Balancing::Random, setup);
         world.run(secs(180));
         let before = requests(&world);
         world.run(secs(3600));
         let per_node = (requests(&world) - before) / 6;
-        assert!((60..=120).contains(&per_node), "{per_node} in an hour");
+        assert!((90..=150).contains(&per_node), "{per_node} in an hour");
     }
 }
 

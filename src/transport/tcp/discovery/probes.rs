@@ -16,18 +16,21 @@ use super::{Action, Address, AddressBook, Entry, Source, Target, Time};
 use crate::timing::exponential;
 
 /// The wait before the first round. It doubles after every second round, which gives 16 rounds in 26 s. Two nodes
-/// behind a random balancer, the worst case, miss each other in all of them with a probability of 4^-16.
+/// behind a random balancer, the worst case, miss each other in all of them with a probability below 4^-16.
 const FIRST_WAIT: Duration = Duration::from_millis(50);
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// The rounds that probe every seed. They take 51 to 103 s, so that a cached DNS answer can expire.
+/// The rounds that probe every seed. They take 51 to 104 s, so that a cached DNS answer can expire.
 const OPEN_ROUNDS: u32 = 20;
-/// The rounds for which a starting node waits if its seed has led only to itself. They take up to 200 ms.
+/// The rounds for which a starting node waits if its seed has led only to itself. They take up to 300 ms.
 const START_ROUNDS: u32 = 3;
 
 /// The times of the rounds. The default value begins at the highest rate.
 #[derive(Debug, Default)]
 pub(super) struct ProbeSchedule {
     rounds: u32,
+    /// Whether the last round is repeated at once, as half of them are at random. Jitter alone leaves nodes taking
+    /// turns, and a round-robin balancer can then send each to its own cluster every time.
+    repeats: bool,
     /// `None` until there is something to probe.
     due: Option<Time>,
 }
@@ -42,10 +45,15 @@ impl ProbeSchedule {
     fn poll(&mut self, now: Time, random: &mut Random) -> Option<usize> {
         let is_due = self.due.take_if(|due| *due <= now).is_some();
         if is_due {
-            self.rounds = self.rounds.saturating_add(1);
+            if !self.repeats {
+                self.rounds = self.rounds.saturating_add(1);
+            }
+            self.repeats = !self.repeats && random.next() & 1 == 1;
         }
         if self.due.is_none() {
-            self.due = Some(now + random.jitter(exponential(FIRST_WAIT, MAX_WAIT, self.rounds / 2 + 1)));
+            let backoff = exponential(FIRST_WAIT, MAX_WAIT, self.rounds / 2 + 1);
+            let wait = if self.repeats { FIRST_WAIT } else { backoff };
+            self.due = Some(now + random.jitter(wait));
         }
         is_due.then_some(self.rounds as usize)
     }
@@ -68,6 +76,12 @@ impl AddressBook {
 
     /// Starts the probes that are due. Returns the time of the next round, if there is anything to probe.
     pub(super) fn plan_probes(&mut self) -> Option<Time> {
+        // a slow dial must not use up the rounds, which its end resumes
+        let is_probing = self.entries.values().any(|entry| entry.probing);
+        let dials = self.entries.values().filter(|entry| entry.dialling).count();
+        if is_probing || dials >= MAX_DIALS {
+            return None;
+        }
         let addresses = self.addresses_to_probe();
         let names = self.names_to_probe();
         if addresses.is_empty() && names.is_empty() {
@@ -94,9 +108,6 @@ impl AddressBook {
     }
 
     fn addresses_to_probe(&self) -> Vec<Address> {
-        if self.entries.values().filter(|entry| entry.dialling).count() >= MAX_DIALS {
-            return Vec::new();
-        }
         let is_alone = self.is_alone();
         let is_open = self.probes.rounds < OPEN_ROUNDS;
         let mut addresses = Vec::new();
