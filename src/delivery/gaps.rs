@@ -222,8 +222,8 @@ impl Gaps {
         alive.map(|(peer, _)| peer).chain(self.beyond_split()).cloned().collect()
     }
 
-    /// Returns the absent peers that a drain waits for. It does not wait for one whose address has refused a dial, so that
-    /// the survivor of a crash can shut down.
+    /// Returns the absent peers whose address has not refused a dial. Only these fail a drain, so that the survivor of a
+    /// crash can shut down.
     pub(crate) fn silent_peers(&self) -> Vec<Peer> {
         let mut peers = self.absent_peers();
         peers.retain(|peer| self.absent.get(peer).is_none_or(|absent| !absent.refused));
@@ -253,12 +253,14 @@ impl Gaps {
         self.absent.get(peer).is_some_and(|absent| absent.stage != Stage::Dead)
     }
 
+    #[cfg(any(feature = "cache", test))]
     pub(crate) fn dead_peers(&self) -> Vec<Peer> {
         self.absent.keys().filter(|peer| self.is_dead(peer)).cloned().collect()
     }
 
     /// Returns true if the majority has taken the refusal of `peer` for its death, unless this node has left the
     /// majority since and waits for the peer again.
+    #[cfg(any(feature = "cache", test))]
     pub(crate) fn is_dead(&self, peer: &Peer) -> bool {
         self.absent.get(peer).is_some_and(|absent| absent.stage == Stage::Dead)
             && !self.may_run.contains(peer)

@@ -129,9 +129,11 @@ impl Driver {
         self.extensions.iter().map(|extension| &**extension)
     }
 
-    /// Returns the data that a drain still waits for.
-    pub(crate) fn hand_over(&self) -> HandOver {
-        let mut state = HandOver { absent: self.gaps.silent_peers(), ..HandOver::default() };
+    /// Returns the data that a drain still waits for. Once its wait for the absent peers `has_ended`, those that
+    /// refuse dials count as crashed.
+    pub(crate) fn hand_over(&self, has_ended: bool) -> HandOver {
+        let absent = if has_ended { self.gaps.silent_peers() } else { self.absent_peers() };
+        let mut state = HandOver { absent, ..HandOver::default() };
         self.extensions().for_each(|extension| extension.hand_over(&mut state));
         state.pending.retain(|name| !state.empty_caches.contains(name));
         state

@@ -69,6 +69,7 @@ impl GapTracker {
         self.core.lock().is_dead(peer)
     }
 
+    #[cfg(feature = "cache")]
     pub(super) fn dead_peers(&self) -> Vec<Peer> {
         self.core.lock().dead_peers()
     }

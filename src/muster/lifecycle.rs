@@ -33,7 +33,8 @@ impl Muster {
     /// has. The error lists the nodes that have not confirmed the drain and the caches that still have data to
     /// hand over, and counts the unconfirmed broadcasts and publishes; call `drain` again to keep waiting.
     /// It is returned early if only caches remain and no other node can take them over. If nodes have vanished that
-    /// may be across a network split, it first waits for them for up to 25 s, and then lists them as unconfirmed.
+    /// may be across a network split, it first waits for them for up to 25 s, and then lists them as unconfirmed,
+    /// unless their addresses refuse connections.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
@@ -64,7 +65,9 @@ impl Muster {
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = driver.pulse.notified();
-            let HandOver { absent, pending, without_taker, publishes, requests, .. } = driver.hand_over();
+            let has_waited = heal_deadline.min(deadline) <= Instant::now();
+            let HandOver { absent, pending, without_taker, publishes, requests, .. } =
+                driver.hand_over(has_waited);
             if last.as_ref().is_some_and(|last| last.publishes + last.requests > 0) {
                 // A publish ends with a broadcast, and a request may.
                 barrier = driver.broadcast_barrier();
@@ -91,7 +94,7 @@ impl Muster {
             if is_over {
                 return if left.caches.is_empty() { Ok(()) } else { Err(left) };
             }
-            if tokio::time::timeout_at(deadline, pulse).await.is_err() {
+            if tokio::time::timeout_at(deadline, pulse).await.is_err() && has_waited {
                 return Err(left);
             }
             last = Some(left);

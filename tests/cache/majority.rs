@@ -515,6 +515,19 @@ async fn a_rollout_during_a_split_leaves_a_majority_after_the_heal() {
 async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {
     let split = Split::prepare(config().partitions(8), 0).await;
     split.cut().await;
+    shut_down_before_the_heal(split).await;
+}
+
+// Catches: the same behind a stopped proxy, whose refusals look like crashes
+#[tokio::test(start_paused = true)]
+async fn a_graceful_shutdown_waits_for_nodes_that_refuse_dials() {
+    let split = Split::prepare(config().partitions(8), 0).await;
+    split.network.refuse_between(&["a"], &["b", "c"]);
+    sleep(Duration::from_secs(4)).await;
+    shut_down_before_the_heal(split).await;
+}
+
+async fn shut_down_before_the_heal(split: Split) {
     let written = split.held_by_minority(0..KEYS);
     for key in &written {
         split.minority.put(user(*key, "alone")).await.unwrap();
@@ -541,10 +554,13 @@ async fn a_graceful_shutdown_fails_if_its_data_may_be_needed_across_a_split() {
         for key in split.held_by_minority(0..KEYS).into_iter().filter(|_| deletes) {
             assert_eq!(split.minority.delete_key(format!("user:{key}")).await, Ok(1));
         }
-        // The survivor of two crashes cannot tell them from a proxy that refuses its dials.
-        let error = split.nodes[2].graceful_shutdown(Duration::from_secs(60)).await.unwrap_err();
-        let absent: Vec<&str> = error.waiting_for.iter().map(|node| node.as_str()).collect();
-        assert!(absent == ["a", "b"] && error.caches == ["users"], "{error}");
+        match split.nodes[2].graceful_shutdown(Duration::from_secs(60)).await {
+            Ok(report) => assert!(has_crashed && report.discarded_caches.is_empty() == deletes, "{report:?}"),
+            Err(error) => {
+                let absent: Vec<&str> = error.waiting_for.iter().map(|node| node.as_str()).collect();
+                assert!(!has_crashed && absent == ["a", "b"] && error.caches == ["users"], "{error}");
+            }
+        }
     }
 }
 
