@@ -37,7 +37,7 @@ fn a_broadcast_to_several_groups() {
         lengths: Vec::new(),
         turns: Vec::new(),
     };
-    assert_eq!(cast.groups().collect::<Vec<_>>(), groups);
+    assert_eq!(cast.numbered_groups().map(|(_, group)| group).collect::<Vec<_>>(), groups);
     assert_eq!(group_list::split(&cast.headers).1, headers);
     let message = DataMessage::Deliver { cast, targeted: false };
     check_frames("group-list", Lane::Data, &[Incoming::Data(message)]);
