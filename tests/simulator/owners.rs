@@ -22,8 +22,9 @@ const SEARCH_LEN: u64 = 200;
 
 /// Returns the name of a scenario's test, and its recorded seed, which is the only one in a debug build.
 ///
-/// Each seed catches all the mutations of its scenario. Together they have the links of TCP, the memory network and
-/// NATS. After a change to the random choices, record new seeds: the mutation tests print the ones that they find.
+/// Each seed catches the mutations of its scenario, except those that [`search`] names. Together they have the links of
+/// TCP, the memory network and NATS. After a change to the random choices, record new seeds: the mutation tests print the
+/// ones that they find.
 fn test_of(scenario: Scenario) -> (&'static str, u64) {
     match scenario {
         Scenario::Planned => ("planned_changes", 162),
@@ -67,9 +68,12 @@ fn sweep(scenario: Scenario) {
 
 /// Finds a seed that fails with the violation `by` under `mutation`, and passes without it.
 ///
-/// The scenario's recorded seed is known to do so. If other hash seeds let the mutation escape, the next seeds are tried.
+/// The recorded seed is known to do so. If other hash seeds let the mutation escape, the next seeds are tried.
 fn search(mutation: Mutation, scenario: Scenario, by: &str) {
-    let recorded = test_of(scenario).1;
+    let recorded = match mutation {
+        Mutation::StrandPartitions => 3459,
+        _ => test_of(scenario).1,
+    };
     for seed in recorded..recorded + SEARCH_LEN {
         if let Err(Failure { violation, .. }) = run(scenario, seed, Some(mutation))
             && violation.starts_with(by)

@@ -25,10 +25,11 @@ fn peer(name: &str) -> Peer {
     Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
 }
 
-/// Ends the sessions with b and c after an empty last report from each, so that no member gets a gap.
+/// Ends the sessions with b and c after an empty last report and a goodbye from each, so that no member gets a gap.
 fn shut_down_peers(driver: &Arc<Driver>) {
     for peer in [peer("b"), peer("c")] {
         driver.serve_gap_report(&peer, &Bytes::from_static(&[1, 0, 0]));
+        driver.peer_left(&peer);
         driver.peer_down(&peer);
     }
 }
