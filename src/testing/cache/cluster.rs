@@ -186,6 +186,8 @@ pub(super) struct Cluster {
     completions: Vec<(u64, Duration, Result<Reply, CacheError>)>,
     /// True if every node that starts opens the cache at once.
     pub(super) healing: bool,
+    /// True if a drained node keeps running once it has closed its cache.
+    lingers: bool,
     log: Option<Vec<String>>,
     /// Rings by the places on them. Building one costs more than most steps do.
     rings: RefCell<BTreeMap<Vec<usize>, Ring>>,
@@ -241,6 +243,7 @@ impl Cluster {
             loss_reported: BTreeMap::new(),
             completions: Vec::new(),
             healing: false,
+            lingers: false,
             log: None,
             rings: RefCell::default(),
             setup,

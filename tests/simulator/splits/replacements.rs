@@ -21,6 +21,16 @@ const PLACES: usize = 7;
 /// The time for a crash to be detected, and for the partitions to move.
 const STEP: Duration = ms(5000);
 
+/// Drains a node, and stops it once its goodbye has arrived. A goodbye that nobody hears is a crash.
+fn shut_down(cluster: &mut Harness, place: usize) -> Checked {
+    cluster.drain(place)?;
+    cluster.run_for(STEP)?;
+    if cluster.drain(place)? {
+        return Err(Violation::new("recovery", format!("n{place} is still draining")));
+    }
+    cluster.crash(place)
+}
+
 /// Three running nodes, and the names that have not been used.
 struct Platform {
     cluster: Harness,
@@ -31,12 +41,12 @@ struct Platform {
 impl Platform {
     fn new(config: CacheConfig, seed: u64, rules: Rules) -> Result<Self, Violation> {
         let mut cluster = Harness::new(PLACES, config, rules, seed)?;
+        cluster.linger_after_drains();
         let mut random = Random::new(seed);
         let mut places: Vec<usize> = (0..PLACES).collect();
         let spares: Vec<usize> = (3..PLACES).map(|_| places.remove(random.below(places.len()))).collect();
         for spare in &spares {
-            cluster.drain(*spare)?;
-            cluster.run_for(STEP)?;
+            shut_down(&mut cluster, *spare)?;
         }
         apply(&mut cluster, places[0], KeyOp::Put(0))?;
         Ok(Self { cluster, random, spares })
@@ -79,7 +89,7 @@ fn rollout(seed: u64, rules: Rules) -> Checked {
             platform.cluster.crash(old)?;
             story += &format!(", n{old} crashes");
         } else {
-            platform.cluster.drain(old)?;
+            shut_down(&mut platform.cluster, old)?;
             story += &format!(", n{old} drains");
         }
         platform.cluster.run_for(STEP)?;

@@ -208,6 +208,11 @@ impl Harness {
         Ok(self.cluster.is_open(place) && self.cluster.is_draining(place))
     }
 
+    /// Lets a drained node close its cache and keep running, so that its goodbye arrives. By default it stops at once.
+    pub fn linger_after_drains(&mut self) {
+        self.cluster.lingers = true;
+    }
+
     /// Pauses a running node's process for at least `time`. Its clock keeps running.
     pub fn pause(&mut self, place: usize, time: Duration) {
         let slot = &mut self.cluster.slots[place];

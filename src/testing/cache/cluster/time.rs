@@ -116,7 +116,9 @@ impl Cluster {
                 let drained = drained && (empty || self.setup.kind == Kind::Wild);
                 if self.slots[at].incarnation == incarnation && drained {
                     self.close_cache(at)?;
-                    self.stop(at);
+                    if !self.lingers {
+                        self.stop(at);
+                    }
                 }
             }
         }
