@@ -263,6 +263,13 @@ impl StableView {
         if knows_all { None } else { scope.minority }
     }
 
+    /// Returns `true` if this node has promised a vote to a node that it does not reach, and that has none yet.
+    #[cfg(feature = "cache")]
+    pub(crate) fn promises_unreached_voter(&self) -> bool {
+        let installed = self.voters.installed();
+        self.missing_voters().iter().any(|peer| !installed.contains(peer))
+    }
+
     /// Returns `true` if `ballot` has a later term than this node.
     pub(crate) fn is_behind(&self, ballot: &Ballot) -> bool {
         ballot.voters.term() > self.voters.term()

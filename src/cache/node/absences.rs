@@ -89,6 +89,7 @@ impl CacheNode {
         if self.rules.breaks(Mutation::PromiseForgotten) {
             self.stable.forget_promises();
         }
+        self.tell_configs_before_growth();
         if let Some(audience) = self.stable.poll_audience() {
             self.share_departures(&audience, now);
         }
@@ -99,6 +100,19 @@ impl CacheNode {
             let has_continued = configs.all(|config| config.is_some_and(|known| all_live(&known.owners)));
             let overdue: Vec<Peer> = self.overdue(now).cloned().collect();
             self.waivers.handle_overdue(&self.stable, &overdue, has_continued);
+        }
+    }
+
+    /// Tells the peers of all configs if the voters have grown beside a broken link.
+    ///
+    /// A majority of the new voters may lack the witnesses of a stride. A primary that cannot reach those must hear of
+    /// that stride before it counts the new voters, or its own would outrank it.
+    fn tell_configs_before_growth(&mut self) {
+        let has_grown = self.stable.voters().has_grown_since(&self.members.voters);
+        if has_grown && !self.stable.is_agreed() && !self.rules.breaks(Mutation::GrowthUntold) {
+            for peer in self.peers.up().cloned().collect::<Vec<_>>() {
+                self.tell_configs(&peer);
+            }
         }
     }
 
@@ -171,7 +185,12 @@ impl CacheNode {
         let reads_ballots = self.voting(&to) == Voting::Ballots;
         // Either may shrink the peer's voters to a set whose majority lacks the witnesses of a config.
         let may_drop_voters = reads_ballots || !departures.given_up.is_empty();
-        if may_drop_voters && !self.rules.breaks(Mutation::VoterDroppedUntold) {
+        let needs_witnesses = self.config.require_majority && may_drop_voters;
+        // The peer may then let the voters grow, and must pass this node's strides on.
+        let passes_strides = reads_ballots && self.stable.promises_unreached_voter();
+        if (needs_witnesses && !self.rules.breaks(Mutation::VoterDroppedUntold))
+            || (passes_strides && !self.rules.breaks(Mutation::GrowthUntold))
+        {
             self.tell_configs(&to);
         }
         if reads_ballots {

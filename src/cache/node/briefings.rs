@@ -94,11 +94,9 @@ impl CacheNode {
         }
     }
 
-    /// With `require_majority`, sends `peer` the configs that this node knows. This precedes each step towards new voters.
+    /// Sends `peer` the configs that this node knows. With `require_majority`, this precedes each step towards new voters.
     pub(super) fn tell_configs(&mut self, peer: &Peer) {
-        let Some(session) = self.peers.session_up(peer).filter(|_| self.config.require_majority) else {
-            return;
-        };
+        let Some(session) = self.peers.session_up(peer) else { return };
         for index in 0..self.replicas.len() {
             if let Some(message) = self.replicas.get(index).and_then(Replica::decided_config) {
                 let partition = self.partition_at(index);
@@ -133,7 +131,7 @@ impl CacheNode {
                 self.briefings.is_due = true;
                 continue;
             }
-            if is_first {
+            if is_first && self.config.require_majority {
                 self.tell_configs(&peer);
             }
             self.briefings.sent.insert(peer.clone(), true);

@@ -122,6 +122,8 @@ mutations! {
         PromiseForgotten in SPLITS,
         /// An absent node keeps its vote for its whole grace period, and no node adopts the voters of a later term.
         VotersStandStill in SPLITS,
+        /// The voters grow beside a broken link before its ends have heard of each other's configs.
+        GrowthUntold in SPLITS,
         /// A minority that has been replaced takes long strides, like the former majority.
         ReplacedOutranks in SPLITS,
     }

@@ -285,6 +285,7 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
     Mutation::PromiseForgotten,
     Mutation::GoodbyesWithheld,
     Mutation::VotersStandStill,
+    Mutation::GrowthUntold,
     Mutation::ReplacedOutranks,
     Mutation::DroppedVoterCounted,
     Mutation::TakeoverTies,
@@ -327,6 +328,14 @@ fn a_returning_node_learns_of_the_goodbyes_that_it_has_missed() {
 #[test]
 fn a_voter_that_has_dropped_another_one_makes_no_majority_with_it() {
     guard(between_a_voter_and_the_one_it_dropped, Mutation::DroppedVoterCounted, "one majority");
+}
+
+// Catches: a returning primary that strides with the grown voters, before it hears of the majority's stride.
+#[test]
+fn voters_that_grow_during_a_heal_keep_the_writes_of_the_majority() {
+    // The first seed heals the link between the two primaries last.
+    let script = |timing, rules| crate::majorities::run(70_023 + timing, rules).map(|_| ());
+    guard(script, Mutation::GrowthUntold, "majority");
 }
 
 // Catches: a takeover with the same counter as the primary's next epoch, which then wins the tie although it came later.
