@@ -189,6 +189,7 @@ async fn neither_an_expired_value_nor_its_predecessor_returns_in_a_merge() {
 
 // Catches: replicas that evict on their own; a backup whose primary has no limit; evicting the keys in use.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_with_a_limit_keeps_the_keys_in_use_and_equal_replicas() {
     const LIMIT: u64 = 128 << 10;
     let strong = cfg!(feature = "consensus").then_some(WriteMode::Strong);

@@ -309,6 +309,7 @@ async fn cache_06_an_acknowledged_write_is_replicated() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn cache_08_put_during_state_transfer() {
     let network = Network::new();
     let mut nodes = Vec::from(cluster(&network, ["a", "b", "c"]).await);

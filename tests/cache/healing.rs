@@ -60,6 +60,7 @@ pub(crate) async fn placed(all: &[Cache]) {
 
 // Catches: a partition that waits for owners which have restarted, and a loss that is not reported.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn two_of_three_nodes_restart_together_and_the_cache_serves_within_five_seconds() {
     let (network, mut nodes, mut all) = three_nodes(&config()).await;
     placed(&all).await;
@@ -128,6 +129,7 @@ async fn vanish(network: &Network, names: &[&str], (nodes, all): (&mut Vec<Muste
 
 // Catches: a loss policy that counts no restart while another node may be running, and so stalls where 0.1.1 continued.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn three_of_five_nodes_vanish_and_the_cache_continues_when_one_has_restarted() {
     let config = config().partitions(16).loss_grace(GRACE);
     let (network, mut nodes, mut all) = five_nodes(&config).await;
@@ -144,6 +146,7 @@ async fn three_of_five_nodes_vanish_and_the_cache_continues_when_one_has_restart
 
 // Catches: a loss policy that keeps counting the nodes from before a crash that every partition has survived.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_lone_survivor_that_has_grown_again_continues_after_the_next_loss() {
     let (network, config) = (Network::new(), config().partitions(32).loss_grace(GRACE));
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
@@ -163,6 +166,7 @@ async fn a_lone_survivor_that_has_grown_again_continues_after_the_next_loss() {
 
 // Catches: continuing before the grace period is over, or on the minority side, even once it has grown.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn after_the_grace_period_only_the_majority_side_of_a_split_continues() {
     let config = config().partitions(16).loss_grace(GRACE);
     let (network, mut nodes, mut all) = five_nodes(&config).await;
@@ -199,6 +203,7 @@ async fn any_side_lets_a_minority_continue() {
 // Catches: a default that gives up data although the options ask for durability; an `accept_loss` that is
 // forgotten when its node learns the partition's owners.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_cache_that_waits_resumes_after_one_call_on_any_node() {
     let configs =
         [config().loss_policy(LossPolicy::Wait), config().min_copies(2), config().expected_nodes(Some(3))];

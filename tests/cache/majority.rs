@@ -609,6 +609,7 @@ async fn counters_that_the_majority_has_restarted_are_added_up_at_the_heal() {
 
 // Catches: a minority's counter that is not added, because its epoch is later than the majority's empty start
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn restarted_counters_are_added_up_although_the_minority_has_reconfigured() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
@@ -721,6 +722,7 @@ async fn a_cache_that_each_side_opens_by_itself_belongs_to_the_majority() {
 
 // Catches: two owners that both continue a partition, each in a majority; giving up a node that others still reach
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn one_broken_link_loses_no_acknowledged_increment() {
     for (replicas, ends) in [(2, ["a", "b"]), (2, ["b", "c"]), (1, ["a", "c"])] {
         let split = Split::prepare(config().partitions(8).replicas(replicas), 0).await;

@@ -89,6 +89,7 @@ async fn a_burst_that_overflows_a_mailbox_is_delivered() {
 // epoch or its longer log; forgetting a key that both sides have used; a reset or a missing message on the
 // larger side.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn after_a_split_the_smaller_side_follows_the_larger() {
     for cut in [0, 2] {
         let (network, nodes, histories) = open("h").await;

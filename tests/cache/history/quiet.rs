@@ -20,6 +20,7 @@ async fn bytes_a_minute(nodes: &[Muster]) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn quiet_groups_cost_no_traffic_and_no_read_after_a_join_or_a_crash() {
     let (network, nodes, histories) = open("h").await;
     let empty = bytes_a_minute(&nodes).await;
@@ -45,6 +46,7 @@ async fn quiet_groups_cost_no_traffic_and_no_read_after_a_join_or_a_crash() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_check_finds_the_messages_of_a_publisher_that_stays_unreachable() {
     let (network, _nodes, [a, _b, c]) = open("h").await;
     let groups: Vec<String> = (0..8).map(|n| n.to_string()).collect();

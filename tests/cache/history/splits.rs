@@ -82,6 +82,7 @@ async fn groups_that_continued_empty_lose_nothing() {
 
 // Catches: a merge that needs a majority, or handles only one loser.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn splits_without_a_larger_side_lose_nothing() {
     split(["a", "b"], &["a", "b"], "ab", 6 * SECOND).await;
     split(NAMES, &["a", "b", "c"], "abc", 6 * SECOND).await;
@@ -92,6 +93,7 @@ async fn splits_without_a_larger_side_lose_nothing() {
 
 // Catches: a majority that starts an empty log although `require_majority` promises stable positions.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn require_majority_keeps_the_positions_of_groups_whose_owners_are_cut_off() {
     let (network, config) = (Network::new(), HistoryConfig::new("h").require_majority(true));
     let nodes = cluster(&network, ["a", "b", "c", "d"]).await;
