@@ -110,11 +110,11 @@ async fn two_nodes_with_static_seeds() {
     assert_eq!((stats.accepted, stats.connections, stats.all_refused()), (1, 1, 0), "{stats:?}");
 }
 
-// Catches: a refused dial that counts as silence, after which the restart raises a second gap
+// Catches: a majority that takes a refused dial for silence; a minority that takes it for a death
 #[tokio::test]
-async fn a_crash_and_restart_raise_one_gap() {
+async fn a_crash_and_restart_raise_one_gap_in_the_majority_and_two_outside_it() {
     use muster_router::{GapCause, Received};
-    // Either node of a pair may be the one that dials.
+    // The lower name of a pair is the majority.
     for (survivor, victim) in [("a", "b"), ("b", "a")] {
         let tcp = |name| {
             let links = LinkConfig { reconnect_grace: Duration::from_secs(2), ..tolerant_links() };
@@ -140,6 +140,13 @@ async fn a_crash_and_restart_raise_one_gap() {
 
         let second = start().await;
         second.broadcast("room", "back").await.unwrap();
+        if survivor > victim {
+            // The victim may have run on behind a refusing proxy, and broadcast since the first gap.
+            let told = tokio::time::timeout(WATCHDOG, inbox.recv_or_gap()).await.unwrap();
+            let is_restart =
+                matches!(&told, Some(Received::Gap(gap)) if gap.cause() == GapCause::PeerRestarted);
+            assert!(is_restart, "{told:?}");
+        }
         let next = tokio::time::timeout(WATCHDOG, inbox.recv_or_gap()).await.unwrap();
         assert!(matches!(next, Some(Received::Message(_))), "{victim} restarted: {next:?}");
     }
