@@ -28,6 +28,7 @@
 
 mod absences;
 mod message;
+mod older;
 mod replacement;
 mod statements;
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub(crate) use absences::Fate;
 use absences::{Absences, MAX_REMEMBERED};
 pub(crate) use message::{Ballot, Departures, Voting};
 use message::{Proposal, Vote};
+use older::OlderVoters;
 use replacement::Replacement;
 use statements::Statements;
 pub(crate) use voters::Voters;
@@ -121,8 +123,7 @@ pub(crate) struct StableView {
     me: Peer,
     seen: Observation,
     voters: Voters,
-    /// The voters that an older release has named, and that this node has yet to meet.
-    unmet_voters: Vec<NodeId>,
+    older_voters: OlderVoters,
     absences: Absences,
     statements: Statements,
     replacement: Replacement,
@@ -154,7 +155,7 @@ impl StableView {
             me,
             seen: Observation::default(),
             voters: Voters::default(),
-            unmet_voters: Vec::new(),
+            older_voters: OlderVoters::default(),
             absences: Absences::new(grace),
             statements: Statements::default(),
             replacement: Replacement::new(may_continue),
@@ -422,7 +423,11 @@ impl StableView {
             Some(ballot) if ballot.voters.term() >= self.voters.term() => {
                 self.apply_ballot(&departures, ballot, now);
             }
-            None if !self.was_given_up(from) => self.apply_older_departures(&departures, is_outdated, now),
+            None if !self.was_given_up(from) => {
+                let Self { older_voters, seen, voters, absences, .. } = self;
+                older_voters.handle_departures(&departures, is_outdated, seen, voters, absences, now);
+                self.give_up_non_voters(&departures.given_up);
+            }
             // The sender is behind, and learns that from this node's message.
             Some(_) | None => {}
         }
@@ -450,39 +455,6 @@ impl StableView {
         }
     }
 
-    /// Applies the departures of an older release. `is_outdated` is true if it has given this node up.
-    fn apply_older_departures(&mut self, departures: &Departures, is_outdated: bool, now: Duration) {
-        let mut has_missed_departure = is_outdated;
-        for peer in &departures.absent {
-            has_missed_departure |= self.absences.add(peer, now);
-        }
-        if has_missed_departure && !departures.stable.is_empty() {
-            self.unmet_voters = departures.stable.iter().take(MAX_REMEMBERED).cloned().collect();
-            self.voters.install(BTreeSet::new(), self.voters.term().max(1));
-            self.admit_named_voters();
-        }
-        if departures.given_up.iter().any(|peer| self.voters.contains(peer)) {
-            let staying =
-                self.voters.installed().into_iter().filter(|peer| !departures.given_up.contains(peer));
-            let staying: BTreeSet<Peer> = staying.cloned().collect();
-            self.voters.install(staying, self.voters.forced_term());
-        }
-        self.give_up_non_voters(&departures.given_up);
-    }
-
-    /// Adds the voters that an older release has named, as far as this node knows their incarnations.
-    fn admit_named_voters(&mut self) {
-        for name in std::mem::take(&mut self.unmet_voters) {
-            let absent = self.absent().map(|(peer, _)| peer).find(|peer| peer.node == name);
-            match absent.or(self.in_view(&name)).cloned() {
-                Some(peer) => self.voters.admit(&peer),
-                // The sender lists the voters that are absent, so this one has ended.
-                None if self.seen.is_agreed => {}
-                None => self.unmet_voters.push(name),
-            }
-        }
-    }
-
     fn give_up_non_voters(&mut self, peers: &[Peer]) {
         for peer in peers.iter().filter(|peer| !self.voters.contains(peer)) {
             self.absences.record(peer, Fate::GivenUp);
@@ -495,7 +467,7 @@ impl StableView {
         let has_joined = self.seen.is_agreed || self.seen.joined_in_dispute;
         self.was_agreed |= has_joined && !self.seen.members.is_empty();
         self.has_company |= has_joined && self.seen.members.len() > 1;
-        self.admit_named_voters();
+        self.older_voters.admit(&self.seen, &mut self.voters, &self.absences);
         self.remove_ended();
         if self.voters.term() == 0 {
             self.follow_members();

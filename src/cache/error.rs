@@ -181,7 +181,10 @@ pub enum CacheError {
         current: Epoch,
     },
     /// No owner is ready to serve the partition, for example during startup or failover.
-    #[error("partition {partition} has no active owner; nothing was changed")]
+    #[error(
+        "partition {partition} has no active owner; nothing was changed; if its owners will not return, call \
+         Muster::accept_loss"
+    )]
     NotActive {
         /// The partition without an active owner.
         partition: PartitionId,

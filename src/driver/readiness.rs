@@ -136,6 +136,26 @@ pub enum Reason {
         /// The number of such partitions.
         partitions: u32,
     },
+    /// A cache with `require_majority` has the majority, but some partitions have no owner on this side.
+    #[error(
+        "cache {cache:?} has {partitions} partitions that wait for their owners; if those will not return, call \
+         Muster::accept_loss"
+    )]
+    CacheLacksOwners {
+        /// The name of the cache.
+        cache: String,
+        /// The number of such partitions.
+        partitions: u32,
+    },
+    /// A service with `require_majority` is outside its majority here, and owns nothing.
+    #[error(
+        "service {service:?} lacks a majority of its serving nodes; if the others will not return, call \
+         Muster::accept_loss"
+    )]
+    ServiceMinority {
+        /// The name of the service.
+        service: String,
+    },
 }
 
 fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {

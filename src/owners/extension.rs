@@ -163,6 +163,9 @@ impl Extension for Services {
         for (name, host) in &self.state.lock().hosts {
             let is_needed = host.roster.lock().is_needed_for_majority();
             reasons.extend(is_needed.then(|| Reason::CacheNoSpareVoter { cache: control_name(name) }));
+            if host.config.require_majority && host.roster.lock().is_minority() {
+                reasons.push(Reason::ServiceMinority { service: name.clone() });
+            }
         }
     }
 

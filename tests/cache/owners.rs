@@ -251,6 +251,7 @@ async fn a_lone_survivor_takes_over_after_the_grace_period_unless_that_is_forbid
         assert_eq!(b.call_owner("logs", 1, "", SECOND / 2).await, Err(CallError::NoOwner));
         sleep(2 * SECOND).await;
         assert_eq!(world.owned_by("b").len(), if forbidden { 0 } else { 8 });
+        assert_eq!(b.health().safe_to_restart.to_string().contains("accept_loss"), forbidden);
         b.accept_loss();
         assert_eq!(call(&b, kept, "x").await, Ok(2));
         sleep(SECOND / 2).await;

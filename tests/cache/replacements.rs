@@ -212,6 +212,29 @@ async fn with_require_majority_the_survivor_of_two_crashes_asks_for_the_operator
     cluster.assert_healthy().await;
 }
 
+// Catches: a partition that waits for the operator, without an error or a check that says so.
+#[tokio::test(start_paused = true)]
+async fn with_require_majority_a_partition_without_owners_asks_for_the_operator() {
+    let mut cluster = Deployment::start(true).await;
+    cluster.join("d", &[]).await;
+    cluster.join("e", &[]).await;
+    ready(&cluster.all).await;
+    let partition = cluster.config.partition_of(&user(0, "").get(0).unwrap().clone());
+    for owner in cluster.all[0].status(partition).unwrap().owners {
+        cluster.crash(owner.node.as_str());
+    }
+    sleep(15 * SECOND).await;
+    for (node, cache) in cluster.nodes.iter().zip(&cluster.all) {
+        let error = cache.put(user(0, "new")).await.unwrap_err();
+        assert!(error.to_string().contains("accept_loss"), "{error}");
+        let reasons = node.health().safe_to_restart.reasons;
+        assert!(matches!(reasons[..], [Reason::CacheLacksOwners { .. }]), "{reasons:?}");
+    }
+    cluster.nodes[0].accept_loss();
+    ready(&cluster.all).await;
+    cluster.assert_healthy().await;
+}
+
 // Catches: a replaced minority that outranks the former majority, through its own splits too.
 #[tokio::test(start_paused = true)]
 async fn the_former_majority_wins_against_a_minority_that_has_been_replaced() {

@@ -7,7 +7,7 @@
 //! owners with it, and the majority then continues the partition and reports a loss. From that report on, its reads may
 //! lack earlier writes. They return at the heal if it has continued empty, and may lose if it had a lagging replica.
 //!
-//! `SIM_SEED` and `SIM_RUNS` choose the seeds.
+//! With two seeds in five, the broken links refuse dials instead of dropping packets. `SIM_SEED` and `SIM_RUNS` choose the seeds.
 
 mod replacements;
 pub(crate) mod scripts;
@@ -317,6 +317,7 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         read: BTreeMap::new(),
         wrong: Vec::new(),
     };
+    run.cluster.refuse_dials(seed % 5 < 2);
     ONCE.chain(DELETED).try_for_each(|key| run.begin(0, key, KeyOp::Put(0), ms(4000)))?;
     // Only with that many nodes can the majority restart a counter.
     for key in SHARED.filter(|_| nodes > 3 && !strict) {

@@ -57,14 +57,20 @@ impl HostedCache {
         Some(Reason::CacheMinority { cache: self.name.to_string(), present, needed })
     }
 
+    fn check_owners(&self) -> Option<Reason> {
+        let orphaned: usize = self.inspect_all(|node| node.partitions_without_owners()).into_iter().sum();
+        let partitions = u32::try_from(orphaned).unwrap_or(u32::MAX);
+        (partitions > 0).then(|| Reason::CacheLacksOwners { cache: self.name.to_string(), partitions })
+    }
+
     pub(super) fn check_restart(&self, driver: &Driver) -> Option<Reason> {
         if self.is_drained() {
             return None;
         }
         if self.config.require_majority
-            && let Some(minority) = self.check_majority()
+            && let Some(stalled) = self.check_majority().or_else(|| self.check_owners())
         {
-            return Some(minority);
+            return Some(stalled);
         }
         let (cache, readiness, all) = (self.name.to_string(), self.readiness(driver), self.status());
         let has_records = all.iter().any(|status| status.records > 0);

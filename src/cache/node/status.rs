@@ -104,6 +104,12 @@ impl CacheNode {
             .collect()
     }
 
+    /// Returns the number of partitions none of whose owners is a participant on this side.
+    pub(crate) fn partitions_without_owners(&self) -> usize {
+        let configs = self.replicas.iter().filter_map(Replica::config);
+        configs.filter(|known| !known.owners.iter().any(|owner| self.members.live.contains(owner))).count()
+    }
+
     /// Returns `false` if a served partition has too few owners, or the cache too few nodes, to confirm a write.
     fn is_writable(&self, known: &Config, suspect: &[Peer]) -> bool {
         let (config, owners) = (&self.config, known.owners.len());

@@ -1,5 +1,7 @@
-//! A few nodes that run only their [`StableView`], over links that keep their order and lose what is in flight when
-//! they are cut. Each end notices a change of a link by itself, and commits a view later still.
+//! A model cluster in which each node runs only its [`StableView`].
+//!
+//! A link delivers messages in order, and loses those in flight when it is cut. Each of its two nodes notices a cut or a
+//! heal at a time of its own, and changes its view later still.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

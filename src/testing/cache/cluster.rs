@@ -188,6 +188,8 @@ pub(super) struct Cluster {
     pub(super) healing: bool,
     /// True if a drained node keeps running once it has closed its cache.
     lingers: bool,
+    /// True if a broken link refuses dials, so that the majority takes the node behind it for dead.
+    refuses_dials: bool,
     log: Option<Vec<String>>,
     /// Rings by the places on them. Building one costs more than most steps do.
     rings: RefCell<BTreeMap<Vec<usize>, Ring>>,
@@ -244,6 +246,7 @@ impl Cluster {
             completions: Vec::new(),
             healing: false,
             lingers: false,
+            refuses_dials: false,
             log: None,
             rings: RefCell::default(),
             setup,

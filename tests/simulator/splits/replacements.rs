@@ -21,7 +21,7 @@ const PLACES: usize = 7;
 /// The time for a crash to be detected, and for the partitions to move.
 const STEP: Duration = ms(5000);
 
-/// Drains a node, and stops it once its goodbye has arrived. A goodbye that nobody hears is a crash.
+/// Drains a node, and stops it once its peers have its goodbye. If it stopped sooner, they would take that for a crash.
 fn shut_down(cluster: &mut Harness, place: usize) -> Checked {
     cluster.drain(place)?;
     cluster.run_for(STEP)?;
@@ -78,6 +78,7 @@ fn rollout(seed: u64, rules: Rules) -> Checked {
     let mut platform = Platform::new(config.require_majority(seed % 2 == 1), seed, rules)?;
     let mut side = platform.cluster.running();
     let cut_off = platform.random.one_in(3).then(|| platform.take(&mut side));
+    platform.cluster.refuse_dials(seed % 4 < 2);
     platform.cluster.set_cut(|a, b| cut_off == Some(a) || cut_off == Some(b));
     platform.cluster.run_for(STEP)?;
     let written = apply(&mut platform.cluster, side[0], KeyOp::Put(1))?;
@@ -107,6 +108,7 @@ fn replaced_minority(seed: u64, rules: Rules) -> Checked {
     let mut platform = Platform::new(config, seed, rules)?;
     let mut former = platform.cluster.running();
     let mut side = vec![platform.take(&mut former)];
+    platform.cluster.refuse_dials(seed % 4 < 2);
     platform.cluster.set_cut(|a, b| former.contains(&a) != former.contains(&b));
     platform.cluster.run_for(STEP)?;
     side.push(platform.start_spare()?);

@@ -213,6 +213,11 @@ impl Harness {
         self.cluster.lingers = true;
     }
 
+    /// Chooses whether cut links refuse dials, as behind a stopped proxy. By default they drop packets.
+    pub fn refuse_dials(&mut self, refuses: bool) {
+        self.cluster.refuses_dials = refuses;
+    }
+
     /// Pauses a running node's process for at least `time`. Its clock keeps running.
     pub fn pause(&mut self, place: usize, time: Duration) {
         let slot = &mut self.cluster.slots[place];

@@ -270,15 +270,28 @@ impl Cluster {
             let is_told = others().any(|other| other == at && is_heard(other) && (agreed || !is_same(other)));
             if place == at || (is_told && !self.is_paused(place)) {
                 let (view, settled): (Vec<Peer>, _) = (slot.view.iter().cloned().collect(), slot.settled);
-                let dead = (0..self.len())
-                    .filter(|other| !self.is_running(*other))
-                    .map(|it| self.peer(it))
-                    .collect();
-                let side = Side { disputed: !agreed, dead, ..Side::default() };
+                let side = Side { disputed: !agreed, dead: self.dead_to(place, agreed), ..Side::default() };
                 self.input(place, |node, now| node.handle_view_and_side(&view, settled, side.clone(), now))?;
             }
         }
         Ok(())
+    }
+
+    /// Returns the peers whose addresses refuse the dials of the node at `place`, and that it takes for dead. It does so
+    /// with a running one only if its side has agreed on a view and is the majority.
+    fn dead_to(&self, place: usize, is_agreed: bool) -> Vec<Peer> {
+        let slot = &self.slots[place];
+        let is_majority = slot.nodes.iter().all(|node| node.shortfall().is_none());
+        let trusts_refusals = self.refuses_dials && is_agreed && is_majority;
+        let mut dead = Vec::new();
+        for other in (0..self.len()).filter(|other| *other != place) {
+            let peer = self.peer(other);
+            let is_refused = trusts_refusals && self.is_cut(place, other) && !slot.view.contains(&peer);
+            if is_refused || !self.is_running(other) {
+                dead.push(peer);
+            }
+        }
+        dead
     }
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, lane: usize, session: u32) -> Checked {

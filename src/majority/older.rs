@@ -1,0 +1,57 @@
+//! Translates the departures of release 0.1.2 and earlier, which name their voters without incarnations or a term.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::absences::{Absences, MAX_REMEMBERED};
+use super::{Departures, Observation, Voters};
+use crate::types::{NodeId, Peer};
+
+/// The voters that an older release has named, and that this node has yet to meet.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OlderVoters {
+    unmet: Vec<NodeId>,
+}
+
+impl OlderVoters {
+    /// Applies the departures of an older release. `is_outdated` is true if it has given this node up.
+    ///
+    /// Its voters replace this node's if it knows of a departure that this node has missed.
+    pub(super) fn handle_departures(
+        &mut self,
+        departures: &Departures,
+        is_outdated: bool,
+        seen: &Observation,
+        voters: &mut Voters,
+        absences: &mut Absences,
+        now: Duration,
+    ) {
+        let mut has_missed_departure = is_outdated;
+        for peer in &departures.absent {
+            has_missed_departure |= absences.add(peer, now);
+        }
+        if has_missed_departure && !departures.stable.is_empty() {
+            self.unmet = departures.stable.iter().take(MAX_REMEMBERED).cloned().collect();
+            voters.install(BTreeSet::new(), voters.term().max(1));
+            self.admit(seen, voters, absences);
+        }
+        if departures.given_up.iter().any(|peer| voters.contains(peer)) {
+            let staying = voters.installed().into_iter().filter(|peer| !departures.given_up.contains(peer));
+            let staying: BTreeSet<Peer> = staying.cloned().collect();
+            voters.install(staying, voters.forced_term());
+        }
+    }
+
+    /// Adds the named voters to `voters`, as far as this node knows their incarnations.
+    pub(super) fn admit(&mut self, seen: &Observation, voters: &mut Voters, absences: &Absences) {
+        for name in std::mem::take(&mut self.unmet) {
+            let absent = absences.absent().map(|(peer, _)| peer);
+            match absent.chain(&seen.view).find(|peer| peer.node == name) {
+                Some(peer) => voters.admit(peer),
+                // The sender lists the voters that are absent, so this one has ended.
+                None if seen.is_agreed => {}
+                None => self.unmet.push(name),
+            }
+        }
+    }
+}
