@@ -132,6 +132,8 @@ pub(crate) struct StableView {
     /// The term of the last proposal that this node has withdrawn. A peer's vote for it must not count again.
     withdrawn_term: u64,
     was_agreed: bool,
+    /// True from the loss of the majority until the members agree on a view again.
+    is_healing: bool,
     /// True once this node has agreed on a view with another.
     has_company: bool,
     /// When the members, or those that drain, last changed.
@@ -162,6 +164,7 @@ impl StableView {
             proposal: None,
             withdrawn_term: 0,
             was_agreed: false,
+            is_healing: false,
             has_company: false,
             changed_at: Duration::ZERO,
             now: Duration::ZERO,
@@ -467,6 +470,7 @@ impl StableView {
         let has_joined = self.seen.is_agreed || self.seen.joined_in_dispute;
         self.was_agreed |= has_joined && !self.seen.members.is_empty();
         self.has_company |= has_joined && self.seen.members.len() > 1;
+        self.is_healing = !self.seen.is_agreed && (self.is_healing || !had_majority);
         self.older_voters.admit(&self.seen, &mut self.voters, &self.absences);
         self.remove_ended();
         if self.voters.term() == 0 {
@@ -495,7 +499,8 @@ impl StableView {
     fn remove_ended(&mut self) {
         self.remove_votes_of_ended();
         let have_all_restarted = self.missing_voters().iter().all(|voter| self.has_restarted(voter));
-        let trusts_restarts = have_all_restarted || self.has_majority();
+        // While links return, the news would make a majority of peers that have yet to meet the other side.
+        let trusts_restarts = have_all_restarted || (self.has_majority() && !self.is_healing);
         let former = self.absent().map(|(peer, _)| peer).chain(self.with_fate(Fate::GivenUp));
         let has_ended =
             |peer: &&Peer| self.has_restarted(peer) && (trusts_restarts || !self.voters.contains(peer));

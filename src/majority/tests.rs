@@ -63,6 +63,25 @@ fn an_absent_node_keeps_its_vote_until_its_grace_period_ends() {
     assert_eq!(after("abcde", "-e 25 -d 25 -c 25 -b").majority(), "a");
 }
 
+// Catches: news of a restart that makes a majority of half the remaining voters, before they have met the other half.
+#[test]
+fn a_node_that_regains_the_majority_trusts_a_restart_only_once_the_view_is_agreed() {
+    let mut stable = after("abcde", "-b |cd").stable('a').clone();
+    let absent: Vec<Peer> = stable.absent().map(|(peer, _)| peer.clone()).collect();
+    let restarted =
+        Peer::new(absent[0].node.clone(), Incarnation::new(absent[0].incarnation.get() + 1).unwrap());
+    let mut seen = stable.seen.clone();
+    for peer in [restarted, absent[1].clone()] {
+        seen.view.insert(peer.clone());
+        seen.members.insert(peer, Voting::Ballots);
+    }
+    for is_agreed in [false, true] {
+        stable.handle_observation(Observation { is_agreed, ..seen.clone() }, stable.now);
+        assert!(stable.has_majority());
+        assert_eq!(stable.with_fate(Fate::Ended).count(), usize::from(is_agreed));
+    }
+}
+
 #[test]
 fn the_voters_follow_the_majority_while_an_absent_node_is_still_awaited() {
     for script in ["-a +x -b", "-a +x ~b +y ~c", "-a ~c"] {

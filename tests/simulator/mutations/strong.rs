@@ -13,6 +13,7 @@ use super::{catch_all, runs_control, seeds};
 use crate::linearizable::failover::{
     read_at_a_deposed_primary, read_at_an_owner_that_missed_its_config, read_beside_restarted_voters,
     read_during_a_takeover, recovers_with_a_lagging_learner, recovers_with_a_learner_that_is_ahead,
+    recovers_with_a_missing_owner,
 };
 use crate::linearizable::history::is_linearizable;
 use crate::linearizable::run::{Counts, Report, execute, strong};
@@ -63,6 +64,7 @@ fn by_stall(mutation: Mutation) -> Option<String> {
     let recovers = match mutation {
         Mutation::LostMajorityIgnored | Mutation::NoticeIgnored => recovers_with_a_lagging_learner,
         Mutation::LeaderAwaitedForever => recovers_with_a_learner_that_is_ahead,
+        Mutation::MissingOwnerAbandoned => recovers_with_a_missing_owner,
         _ => return None,
     };
     let seed = (0..20).find(|seed| !recovers(*seed, Rules::broken(mutation)))?;
