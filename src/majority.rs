@@ -267,11 +267,10 @@ impl StableView {
         if knows_all { None } else { scope.minority }
     }
 
-    /// Returns `true` if this node has promised a vote to a node that it does not reach, and that has none yet.
+    /// Returns `true` if this node does not reach a voter, or a peer misses some node.
     #[cfg(feature = "cache")]
-    pub(crate) fn promises_unreached_voter(&self) -> bool {
-        let installed = self.voters.installed();
-        self.missing_voters().iter().any(|peer| !installed.contains(peer))
+    pub(crate) fn is_any_unreached(&self) -> bool {
+        !self.missing_voters().is_empty() || self.statements.is_any_missed()
     }
 
     /// Returns `true` if `ballot` has a later term than this node.

@@ -48,12 +48,6 @@ impl Voters {
         self.sets.iter().filter(|set| set.is_installed).map(|set| set.peers.len()).max().unwrap_or(0)
     }
 
-    /// Returns `true` if more nodes are installed than in `before`, which is of the same term and not the first.
-    #[cfg(feature = "cache")]
-    pub(crate) fn has_grown_since(&self, before: &Voters) -> bool {
-        self.term > 0 && self.term == before.term && self.installed_len() > before.installed_len()
-    }
-
     /// Returns the nodes of all sets.
     pub(super) fn all(&self) -> BTreeSet<&Peer> {
         self.sets.iter().flat_map(|set| &set.peers).collect()

@@ -7,7 +7,8 @@
 //! owners with it, and the majority then continues the partition and reports a loss. From that report on, its reads may
 //! lack earlier writes. They return at the heal if it has continued empty, and may lose if it had a lagging replica.
 //!
-//! With two seeds in five, the broken links refuse dials instead of dropping packets. `SIM_SEED` and `SIM_RUNS` choose the seeds.
+//! With two seeds in five, the broken links refuse dials instead of dropping packets. `SIM_SEED` and `SIM_RUNS` choose the seeds, and
+//! `SIM_LOG=1` prints every message.
 
 mod replacements;
 pub(crate) mod scripts;

@@ -89,7 +89,6 @@ impl CacheNode {
         if self.rules.breaks(Mutation::PromiseForgotten) {
             self.stable.forget_promises();
         }
-        self.tell_configs_before_growth();
         if let Some(audience) = self.stable.poll_audience() {
             self.share_departures(&audience, now);
         }
@@ -100,19 +99,6 @@ impl CacheNode {
             let has_continued = configs.all(|config| config.is_some_and(|known| all_live(&known.owners)));
             let overdue: Vec<Peer> = self.overdue(now).cloned().collect();
             self.waivers.handle_overdue(&self.stable, &overdue, has_continued);
-        }
-    }
-
-    /// Tells the peers of all configs if the voters have grown beside a broken link.
-    ///
-    /// A majority of the new voters may lack the witnesses of a stride. A primary that cannot reach those must hear of
-    /// that stride before it counts the new voters, or its own would outrank it.
-    fn tell_configs_before_growth(&mut self) {
-        let has_grown = self.stable.voters().has_grown_since(&self.members.voters);
-        if has_grown && !self.stable.is_agreed() && !self.rules.breaks(Mutation::GrowthUntold) {
-            for peer in self.peers.up().cloned().collect::<Vec<_>>() {
-                self.tell_configs(&peer);
-            }
         }
     }
 
@@ -183,14 +169,7 @@ impl CacheNode {
             departures.ended.clear();
         }
         let reads_ballots = self.voting(&to) == Voting::Ballots;
-        // Either may shrink the peer's voters to a set whose majority lacks the witnesses of a config.
-        let may_drop_voters = reads_ballots || !departures.given_up.is_empty();
-        let needs_witnesses = self.config.require_majority && may_drop_voters;
-        // The peer may then let the voters grow, and must pass this node's strides on.
-        let passes_strides = reads_ballots && self.stable.promises_unreached_voter();
-        if (needs_witnesses && !self.rules.breaks(Mutation::VoterDroppedUntold))
-            || (passes_strides && !self.rules.breaks(Mutation::GrowthUntold))
-        {
+        if self.must_tell_configs(reads_ballots, &departures) {
             self.tell_configs(&to);
         }
         if reads_ballots {
@@ -199,6 +178,16 @@ impl CacheNode {
         } else if departures != Departures::default() {
             self.send(to, Lane::Control, Message::Departures(Box::new(departures)));
         }
+    }
+
+    /// Returns `true` if a peer must hear of all configs before a message that may change its voters. A majority of the new
+    /// voters may lack the witnesses of a config, and a primary that cannot reach those would then outrank it.
+    fn must_tell_configs(&self, has_ballot: bool, departures: &Departures) -> bool {
+        if self.config.require_majority {
+            let may_change_voters = has_ballot || !departures.given_up.is_empty();
+            return may_change_voters && !self.rules.breaks(Mutation::VoterDroppedUntold);
+        }
+        has_ballot && self.stable.is_any_unreached() && !self.rules.breaks(Mutation::GrowthUntold)
     }
 
     /// Returns the voters of a `Strong` shard's consensus group, as far as this node knows them.

@@ -158,17 +158,16 @@ pub(crate) fn recovers_with_a_learner_that_is_ahead(seed: u64, rules: Rules) -> 
 
 /// A node is cut off as it becomes the only owner, and is given up. The other voters drain, and restart after the heal.
 pub(crate) fn recovers_with_a_missing_owner(seed: u64, rules: Rules) -> bool {
-    let config = CacheConfig::new("failover").partitions(1).replicas(1).expected_nodes(Some(3));
+    let config =
+        CacheConfig::new(format!("failover{seed}")).partitions(1).replicas(1).expected_nodes(Some(3));
     let config = config.write_mode(WriteMode::Strong).loss_policy(LossPolicy::Auto).loss_grace(TIMEOUT / 10);
     let mut cluster = Harness::new(3, config, rules, seed).unwrap();
     stabilize(&mut cluster, |_| Ok(())).unwrap();
     let partition = PartitionId::new(0);
     let primary = cluster.owners(partition)[0];
     cluster.drain(primary).unwrap();
-    let successor_in =
-        |cluster: &Harness| cluster.owners(partition).first().copied().filter(|new| *new != primary);
-    run_to(&mut cluster, |cluster| successor_in(cluster).is_some()).unwrap();
-    let successor = successor_in(&cluster).unwrap();
+    run_to(&mut cluster, |cluster| !cluster.owners(partition).contains(&primary)).unwrap();
+    let successor = cluster.owners(partition)[0];
     cluster.set_cut(|a, b| [a, b].contains(&successor));
     cluster.run_for(TIMEOUT).unwrap();
     cluster.drain(3 - primary - successor).unwrap();

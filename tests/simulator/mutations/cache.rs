@@ -83,7 +83,9 @@ fn every_split_mutation_is_caught() {
     catch_all("splits", mutations, |mutation| {
         seeds(SPLIT_SEEDS, mutation, 1, RUNS).into_iter().find_map(|seed| {
             let violation = crate::splits::run(seed, Rules::broken(mutation)).err()?;
-            crate::splits::run(seed, Rules::all()).expect("the seed passes without a mutation");
+            if let Err(violation) = crate::splits::run(seed, Rules::all()) {
+                panic!("seed {seed} fails without a mutation: {violation}");
+            }
             Some(format!("seed {seed}: {violation}").chars().take(110).collect())
         })
     });

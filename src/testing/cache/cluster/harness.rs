@@ -76,6 +76,8 @@ pub type Completion = (u64, Result<Outcome, CacheError>);
 
 /// A cluster of cache nodes, each identified by its place. A method that gives inputs to the nodes fails with the
 /// first violation of the simulator's own checks.
+///
+/// If the environment variable `SIM_LOG` is set, it prints every message and event when it is dropped.
 #[derive(Debug)]
 pub struct Harness {
     cluster: Cluster,
@@ -87,6 +89,14 @@ pub struct Harness {
     dual_primaries: Option<String>,
 }
 
+impl Drop for Harness {
+    fn drop(&mut self) {
+        for line in self.cluster.log() {
+            println!("{line}");
+        }
+    }
+}
+
 // Getters.
 impl Harness {
     /// Starts `nodes` nodes, and gives them 3 s to form a cluster. `config` must be valid.
@@ -94,6 +104,9 @@ impl Harness {
         let setup = Setup::scripted(nodes, config, rules, seed);
         let mut cluster = Cluster::new(Setup { erratic: true, oracle_knows_writes: false, ..setup });
         cluster.healing = true;
+        if std::env::var_os("SIM_LOG").is_some() {
+            cluster.keep_log();
+        }
         (0..nodes).try_for_each(|place| cluster.start(place))?;
         let mut harness =
             Self { cluster, pending: BTreeMap::new(), served: BTreeMap::new(), dual_primaries: None };
