@@ -176,7 +176,7 @@ enum Stage {
     Expected,
     Lost,
     PresumedDead,
-    /// The majority takes its refusal for its death. They were told then, and are not told again.
+    /// It is known to have ended, or the majority takes its refusal for its death. They were told then, and are not told again.
     Dead,
 }
 

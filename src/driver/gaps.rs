@@ -105,9 +105,17 @@ impl Driver {
         self.raise_notices(notices);
     }
 
-    /// See [`Gaps::handle_view`]. If it returns true, call [`Driver::tell_of_deaths`] once no lock is held.
-    pub(super) fn confirm_refusals(&self, view: &View, support: Support) -> bool {
-        self.gaps.core.lock().handle_view(view, support, self.gaps_now())
+    /// See [`Gaps::handle_view`] and [`Gaps::handle_ended`]. If it returns true, call [`Driver::tell_of_deaths`] once no
+    /// lock is held.
+    pub(super) fn confirm_deaths(
+        &self,
+        view: &View,
+        support: Support,
+        has_ended: impl Fn(&Peer) -> bool,
+    ) -> bool {
+        let mut core = self.gaps.core.lock();
+        let has_refusals = core.handle_view(view, support, self.gaps_now());
+        core.handle_ended(has_ended, self.gaps_now()) || has_refusals
     }
 
     pub(super) fn tell_of_deaths(&self) {

@@ -178,7 +178,8 @@ impl Driver {
             let reason = self.majority.reason(&stable).filter(|_| !self.is_stopped());
             let lost = reason.is_some();
             let support = Support { is_agreed: stable.is_agreed(), is_majority: !lost };
-            has_deaths = self.confirm_refusals(&published.view, support);
+            let has_ended = |peer: &Peer| stable.with_fate(Fate::Ended).any(|ended| ended == peer);
+            has_deaths = self.confirm_deaths(&published.view, support, has_ended);
             // The nodes disagree for as long as one of them reaches an absent peer.
             let may_run = |peer: &&Peer| lost || (!stable.is_agreed() && self.gaps.has_vanished(peer));
             let absent: Vec<Peer> = stable.absent().map(|(peer, _)| peer).filter(may_run).cloned().collect();

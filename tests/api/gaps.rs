@@ -260,6 +260,26 @@ async fn the_majority_tells_of_a_refused_node_early_and_once() {
     assert_eq!(inbox.missed(), 1);
 }
 
+// Catches: a returning node that names a peer which has shut down meanwhile, and tells new members of it later
+#[tokio::test(start_paused = true)]
+async fn a_returning_node_stops_waiting_for_a_peer_that_has_shut_down() {
+    let network = Network::new();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    network.refuse_between(&["a", "b"], &["c"]);
+    sleep(10 * SECOND).await;
+    let (earlier, _member) = watch(&c, "room").await;
+    b.graceful_shutdown(WATCHDOG).await.unwrap();
+    earlier.take();
+    network.heal_all();
+    settle(&[a, c.clone()]).await;
+    sleep(SECOND).await;
+    assert!(earlier.take().contains(&"PeerLost b 0".to_owned()));
+    let (later, _member) = watch(&c, "room").await;
+    assert_eq!(c.broadcast("other", "x").await.unwrap().skipped, []);
+    sleep(20 * SECOND).await;
+    assert_eq!(later.take(), [""; 0]);
+}
+
 // Catches: an empty `skipped` once the view has dropped the absent node; one that names a dead node for ever
 #[tokio::test(start_paused = true)]
 async fn receipts_name_an_absent_node_until_it_is_presumed_dead() {

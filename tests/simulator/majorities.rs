@@ -1,4 +1,4 @@
-//! A second fault in a split, without `require_majority`: another split while the voters change, a restart across it, a
+//! A second fault in a split: another split while the voters change, a restart across it, a
 //! rollout, or writes that arrive late.
 //!
 //! Which side is then the majority depends on the timing. This checker requires that at most one side says so, and that
@@ -41,11 +41,20 @@ pub(crate) fn apply(
 
 /// Runs both splits and the heal. Returns `true` if the second one had a majority.
 pub(crate) fn run(seed: u64, rules: Rules) -> Result<bool, Violation> {
+    split_twice(seed, rules, false)
+}
+
+/// Like [`run`], for a cache with `require_majority`.
+pub(crate) fn run_strict(seed: u64, rules: Rules) -> Result<bool, Violation> {
+    split_twice(seed, rules, true)
+}
+
+fn split_twice(seed: u64, rules: Rules, require_majority: bool) -> Result<bool, Violation> {
     let mut random = Random::new(seed);
     let nodes = [3, 3, 4, 5, 5][random.below(5)];
-    let policy = if random.one_in(3) { LossPolicy::AnySide } else { LossPolicy::Auto };
+    let policy = if random.one_in(3) && !require_majority { LossPolicy::AnySide } else { LossPolicy::Auto };
     let config = CacheConfig::new("majorities").partitions(4).loss_grace(ms(GRACE)).loss_policy(policy);
-    let mut cluster = Harness::new(nodes, config, rules, seed)?;
+    let mut cluster = Harness::new(nodes, config.require_majority(require_majority), rules, seed)?;
     apply(&mut cluster, 0, KeyOp::Put(0))?;
     let first = random.below(nodes);
     cluster.set_cut(|a, b| (a == first) != (b == first));

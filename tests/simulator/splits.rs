@@ -291,6 +291,9 @@ impl Run {
 /// Runs one split and its heal. Returns the number of acknowledged increments.
 pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     crate::majorities::run(seed, rules)?;
+    if seed.is_multiple_of(3) {
+        crate::majorities::run_strict(seed, rules)?;
+    }
     crate::majorities::run_brief_split(seed, rules)?;
     match seed % 4 {
         1 => crate::majorities::run_restart(seed, rules)?,

@@ -184,8 +184,7 @@ impl CacheNode {
     /// voters may lack the witnesses of a config, and a primary that cannot reach those would then outrank it.
     fn must_tell_configs(&self, has_ballot: bool, departures: &Departures) -> bool {
         if self.config.require_majority {
-            let may_change_voters = has_ballot || !departures.given_up.is_empty();
-            return may_change_voters && !self.rules.breaks(Mutation::VoterDroppedUntold);
+            return has_ballot || !departures.given_up.is_empty();
         }
         has_ballot && self.stable.is_any_unreached() && !self.rules.breaks(Mutation::GrowthUntold)
     }

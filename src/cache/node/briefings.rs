@@ -96,6 +96,9 @@ impl CacheNode {
 
     /// Sends `peer` the configs that this node knows. With `require_majority`, this precedes each step towards new voters.
     pub(super) fn tell_configs(&mut self, peer: &Peer) {
+        if self.config.require_majority && self.rules.breaks(Mutation::VoterDroppedUntold) {
+            return;
+        }
         let Some(session) = self.peers.session_up(peer) else { return };
         for index in 0..self.replicas.len() {
             if let Some(message) = self.replicas.get(index).and_then(Replica::decided_config) {

@@ -82,7 +82,7 @@ mutations! {
         UnbriefedVoters in SPLITS,
         /// A node gives an absent voter up without a nomination.
         VoterDroppedAlone in SPLITS,
-        /// The voters shrink before the remaining ones know the configs that the former majority has adopted.
+        /// The voters change before the new ones know the configs that the former majority has adopted.
         VoterDroppedUntold in SPLITS,
         /// The loss policy replaces the owners of a config that the majority has begun without this node.
         StrideInherited in SPLITS,

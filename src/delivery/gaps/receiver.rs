@@ -70,6 +70,22 @@ impl Gaps {
         !dead.is_empty()
     }
 
+    /// Handles the news that the absent peers which `has_ended` selects have shut down or restarted. They broadcast no
+    /// more, so the members are told a last time now. Returns true if there were any.
+    pub(crate) fn handle_ended(&mut self, has_ended: impl Fn(&Peer) -> bool, now: Now) -> bool {
+        let mut ended = Vec::new();
+        for (peer, absent) in &mut self.absent {
+            if absent.stage < Stage::PresumedDead && has_ended(peer) {
+                absent.stage = Stage::Dead;
+                ended.push(peer.clone());
+            }
+        }
+        for peer in &ended {
+            self.tell_lost(peer, now);
+        }
+        !ended.is_empty()
+    }
+
     /// Runs the timers. `ready` is true if the node is `Ready`, so that no connected peer has an absent one.
     pub(crate) fn handle_timeout(&mut self, ready: bool, now: Now) {
         self.tell_undecodable(now);
