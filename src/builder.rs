@@ -153,7 +153,9 @@ fn check_timers() -> Result<(), StartError> {
 
 fn extensions() -> Vec<Box<dyn Extension>> {
     vec![
-        // Before the caches, so that its tasks have ended when they tell the peers.
+        // Before the caches, so that their tasks have ended when those tell the peers.
+        #[cfg(feature = "cache")]
+        Box::<crate::actors::Actors>::default(),
         #[cfg(feature = "cache")]
         Box::<crate::owners::Services>::default(),
         #[cfg(feature = "cache")]

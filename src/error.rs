@@ -386,8 +386,12 @@ pub struct DrainTimeout {
     pub broadcasts: usize,
     /// The number of this node's publishes to a history that were accepted but have not finished.
     pub publishes: usize,
-    /// The number of requests that this node's handlers were running when the drain began, and have not finished.
+    /// The number of requests that this node's handlers have accepted, and of its one-way messages to actors, that have not
+    /// finished.
     pub requests: usize,
+    /// The number of states of partitions and actors that were lost, wholly or in part, because the application's code
+    /// failed or was cancelled. The log names them. Only one result reports each loss.
+    pub lost_states: usize,
 }
 
 impl DrainTimeout {
@@ -403,6 +407,7 @@ impl DrainTimeout {
             broadcasts: 0,
             publishes: 0,
             requests: 0,
+            lost_states: 0,
         }
     }
 
@@ -437,9 +442,19 @@ impl DrainTimeout {
 }
 
 fn describe_drain(error: &DrainTimeout) -> String {
-    let DrainTimeout { waiting_for, caches, without_taker, stopped, broadcasts, publishes, requests } = error;
+    let DrainTimeout {
+        waiting_for,
+        caches,
+        without_taker,
+        stopped,
+        broadcasts,
+        publishes,
+        requests,
+        lost_states,
+    } = error;
     let mut parts = Vec::new();
-    if !waiting_for.is_empty() || (caches.is_empty() && broadcasts + publishes + requests == 0) {
+    let is_unfinished = !caches.is_empty() || broadcasts + publishes + requests > 0;
+    if !waiting_for.is_empty() || (!is_unfinished && *lost_states == 0) {
         parts.push(format!(
             "{} of the nodes have not confirmed it ({})",
             waiting_for.len(),
@@ -458,8 +473,13 @@ fn describe_drain(error: &DrainTimeout) -> String {
     if *requests > 0 {
         parts.push(format!("{requests} requests are not finished"));
     }
+    if *lost_states > 0 {
+        parts.push(format!("{lost_states} states of partitions or actors were lost"));
+    }
     let mut text = parts.join(", ");
-    if *stopped {
+    if *lost_states > 0 && !is_unfinished && waiting_for.is_empty() {
+        text.push_str("; everything else was handed over");
+    } else if *stopped {
         text.push_str(
             "; the scope was stopped or the cache closed during the drain: \
              data that was not handed over is lost",

@@ -67,6 +67,7 @@
     feature = "cache",
     doc = "* [`owners`] runs calls on the one node that owns a key, and hands its state over."
 )]
+#![cfg_attr(feature = "cache", doc = "* [`actors`] gives each key a task of its own, with typed messages.")]
 #![cfg_attr(feature = "presence", doc = "* [`presence`] tracks the users online in a group.")]
 #![cfg_attr(feature = "history", doc = "* [`history`] adds ordered groups that subscribers can resume.")]
 //! * [`Muster::first_hop`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
@@ -93,6 +94,8 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+#[cfg(feature = "cache")]
+pub mod actors;
 mod bounded_yield;
 mod builder;
 #[cfg(feature = "cache")]

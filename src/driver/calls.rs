@@ -102,20 +102,33 @@ impl Driver {
         request: Bytes,
         idle_timeout: Duration,
     ) -> Answer {
+        self.call_and_report(to, service, request, idle_timeout, || {}).await
+    }
+
+    /// Like [`Driver::call`], and runs `on_sent` once no later request on the same lane can overtake this one.
+    pub(crate) async fn call_and_report(
+        &self,
+        to: &Peer,
+        service: Service,
+        request: Bytes,
+        idle_timeout: Duration,
+        on_sent: impl FnOnce(),
+    ) -> Answer {
         let (waiter, answer) = oneshot::channel();
-        let begun = self.calls.with(|table| match service {
-            Service::Requests => Ok(table.begin_unlimited(to, waiter, idle_timeout, self.now())),
-            _ => table.begin(to, waiter, idle_timeout, self.now()),
+        let begun = self.calls.with(|table| match service.is_request() {
+            true => Ok(table.begin_unlimited(to, waiter, idle_timeout, self.now())),
+            false => table.begin(to, waiter, idle_timeout, self.now()),
         });
         let call = begun.ok_or(CallError::Unreachable)?.map_err(|_| CallError::Busy)?;
         let _entry = Entry { calls: &self.calls, call };
         let message = CallMessage::Request { call, service: service as u8 };
         let sent = async {
-            match self.send_call(to, &message, request).await {
-                // The table completes the call, on a response or when the peer goes down.
-                Ok(()) => std::future::pending().await,
-                Err(error) => error,
+            if let Err(error) = self.send_call(to, &message, request).await {
+                return error;
             }
+            on_sent();
+            // The table completes the call, on a response or when the peer goes down.
+            std::future::pending().await
         };
         tokio::select! {
             biased;
@@ -163,7 +176,9 @@ impl Driver {
 
 fn call_frame(message: &CallMessage, body: Bytes) -> Option<Frame> {
     let lane = match message {
-        CallMessage::Request { service, .. } if *service == Service::Requests as u8 => Lane::Bulk,
+        CallMessage::Request { service, .. } if Service::of(*service).is_some_and(Service::is_request) => {
+            Lane::Bulk
+        }
         _ => calls::lane_for(body.len()),
     };
     wire::encode_call(message).map(|head| Frame::new(lane, head, body))
@@ -209,10 +224,10 @@ impl Driver {
                 self.serve_flood_request(from);
                 Ok(Bytes::new())
             }
-            Some(Service::Requests) => {
+            Some(service @ (Service::Requests | Service::TimedRequests)) => {
                 match self
                     .extensions()
-                    .find_map(|extension| extension.serve_in_task(self, &session, call, request))
+                    .find_map(|extension| extension.serve_in_task(self, &session, call, service, request))
                 {
                     Some(Served::Later) => return,
                     Some(Served::Now(answer)) => answer,

@@ -6,6 +6,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -29,8 +30,11 @@ pub(crate) struct HandOver {
     pub(crate) empty_caches: Vec<String>,
     /// The number of publishes to a history that were accepted before the drain and have not finished.
     pub(crate) publishes: usize,
-    /// The number of requests to this node's handlers that began before the drain and have not finished.
+    /// The number of requests to this node's handlers, and of its messages to actors, that began before the drain and
+    /// have not finished.
     pub(crate) requests: usize,
+    /// True until the peers know that this node refuses their requests.
+    pub(crate) owes_farewells: bool,
 }
 
 /// The result of [`Extension::serve_in_task`].
@@ -86,6 +90,7 @@ pub(crate) trait Extension: Any + Send + Sync {
         _driver: &Arc<Driver>,
         _session: &Arc<Session>,
         _call: u64,
+        _service: Service,
         _request: &Bytes,
     ) -> Option<Served> {
         None
@@ -94,8 +99,17 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// Visits the groups in which this node has presence entries. `visit` may run under a lock.
     fn visit_groups(&self, _visit: &mut dyn FnMut(&Group)) {}
 
-    /// Starts handing this node's data over to other nodes. Notifies [`Driver::pulse`] on progress.
-    fn drain(&self, _driver: &Driver) {}
+    /// Starts handing this node's data over to other nodes, for a caller that waits for `timeout`. Notifies
+    /// [`Driver::pulse`] on progress.
+    fn drain(&self, _driver: &Driver, _timeout: Duration) {}
+
+    /// Returns the number of states that were lost instead of handed over, since the last call.
+    fn take_lost_states(&self) -> usize {
+        0
+    }
+
+    /// A graceful shutdown has drained. Refuses further requests; [`HandOver::requests`] then counts all accepted ones.
+    fn refuse_requests(&self, _driver: &Arc<Driver>) {}
 
     /// Adds the data that a drain still waits for.
     fn hand_over(&self, _state: &mut HandOver) {}

@@ -11,6 +11,7 @@
 //! and deliveries, and row transfers. No lock is held across an await or a call to a subscriber. The relay's lock is
 //! held while the transport takes a frame, so `try_send` must not call the scope.
 
+pub(crate) mod accepted;
 mod broadcasts;
 pub(crate) mod calls;
 mod capabilities;

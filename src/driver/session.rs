@@ -36,6 +36,8 @@ pub(crate) struct Session {
     capabilities: OnceLock<Capabilities>,
     /// True once the peer's size limits have been compared with this node's.
     pub(super) limits_compared: AtomicBool,
+    /// True once the peer has replied to every request that it has run for the application, and refuses all others.
+    pub(crate) refuses_requests: AtomicBool,
     /// One permit for each further request of the peer that may be served.
     pub(super) serving: Arc<Semaphore>,
     /// Notified for each broadcast frame of the peer that cannot be decoded.
@@ -158,6 +160,7 @@ impl Driver {
             transfers: Transfers::default(),
             capabilities: OnceLock::new(),
             limits_compared: AtomicBool::new(false),
+            refuses_requests: AtomicBool::new(false),
             serving: Arc::new(Semaphore::new(MAX_OPEN)),
             undecodable: Notify::new(),
             departures_due: Notify::new(),

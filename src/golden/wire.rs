@@ -15,7 +15,7 @@ use crate::majority::{Ballot, Departures};
 use crate::node::Outbound;
 use crate::node::message::{Cast, DataMessage, Interim, Progress, Routed, RoutedOutcome, SelectiveProgress};
 use crate::node::relay::Places;
-use crate::requests::wire::{self as requests, Address, Status};
+use crate::requests::wire::{self as requests, Address, Status, Timed};
 use crate::telemetry::report::Report;
 use crate::transport::link::packet::{self, ControlMessage, Decoded, LEAVING_TOKEN, Packet};
 use crate::transport::memory::Network;
@@ -57,7 +57,7 @@ fn calls() {
     use Service::*;
     let services = [Members, Capabilities, Flood, Gaps, Status, Presence];
     let added_in_0_1_2 = [Departures, Groups, Requests];
-    let mut sampled = [&services[..], &added_in_0_1_2, &[Ballot]].concat();
+    let mut sampled = [&services[..], &added_in_0_1_2, &[Ballot, TimedRequests]].concat();
     sampled.sort_by_key(|service| *service as u8);
     assert_eq!((0..=u8::MAX).filter_map(Service::of).collect::<Vec<_>>(), sampled);
     let request = |service: Service| CallMessage::Request { call: 300, service: service as u8 };
@@ -65,7 +65,7 @@ fn calls() {
     let reasons = [Declined::Busy, Declined::Unknown, Declined::Malformed];
     calls.extend(reasons.map(|why| CallMessage::Declined { call: 300, why }));
     calls.extend(added_in_0_1_2.map(request));
-    calls.push(request(Ballot));
+    calls.extend([Ballot, TimedRequests].map(request));
     assert_covers::<Declined>(&calls, &[]);
     check_frames("call", Lane::Control, &calls.into_iter().map(Incoming::Call).collect::<Vec<_>>());
 }
@@ -138,7 +138,10 @@ fn a_page_of_groups() {
 fn requests_and_replies() {
     let to_node = Address { handler: "h".into(), group: None };
     let to_group = Address { handler: "h".into(), group: Some("g".into()) };
+    let timed = Timed { address: to_group.clone(), timeout: std::time::Duration::new(2, 3) };
     check_heads("request", &[to_node, to_group]);
+    check_heads("timed-request", &[timed]);
+    check_postcard("requests-farewell", &[crate::requests::handlers::FAREWELL.to_owned()]);
     let statuses = [
         Status::Replied,
         Status::NoSuchHandler,
@@ -146,6 +149,7 @@ fn requests_and_replies() {
         Status::Busy,
         Status::Panicked,
         Status::ReplyTooLarge,
+        Status::ShuttingDown,
     ];
     assert_covers::<Status>(&statuses, &[]);
     check_heads("reply", &statuses);

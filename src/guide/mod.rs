@@ -4,6 +4,10 @@
 //! * [`gaps`]: how members learn that they have missed broadcasts, and how to resynchronize.
 #![cfg_attr(feature = "cache", doc = "* [`cache`]: the cache's modes, guarantees, limits and errors.")]
 #![cfg_attr(feature = "cache", doc = "* [`owners`]: your own partitioned state, with one owner per key.")]
+#![cfg_attr(
+    feature = "cache",
+    doc = "* [`actors`]: one task per key, for rooms with their own timers and database."
+)]
 #![cfg_attr(feature = "presence", doc = "* [`presence`]: tracking the users online in a group.")]
 #![cfg_attr(feature = "history", doc = "* [`history`]: ordered groups, and resuming after a disconnect.")]
 //! * [`discovery`]: how to set up a TCP mesh, and how its nodes find each other.
@@ -19,6 +23,11 @@
 //! * [`performance`]: measurements, with their commands and hardware.
 #![cfg_attr(feature = "testing", doc = "* [`simulation`]: testing your server or transport under faults.")]
 //! * [`architecture`]: the source layout for contributors, and the glossary.
+
+#[cfg(feature = "cache")]
+pub mod actors {
+    #![doc = include_str!("actors.md")]
+}
 
 pub mod architecture {
     #![doc = include_str!("architecture.md")]

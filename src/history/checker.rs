@@ -177,6 +177,6 @@ async fn compare(
 
 async fn ask<T: DeserializeOwned>(shared: &Shared, node: &NodeId, query: &Query) -> Option<T> {
     let (handler, timeout) = (shared.cache.name().to_owned(), shared.config.timeout);
-    let reply = requests::request(&shared.driver, node, handler, &encode(query), timeout).await.ok()?;
+    let reply = requests::request(&shared.driver, node, handler, encode(query).into(), timeout).await.ok()?;
     postcard::from_bytes(&reply).ok()
 }

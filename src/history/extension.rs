@@ -2,8 +2,8 @@
 //! waits for.
 
 use std::collections::BTreeMap;
-use std::future::ready;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
@@ -37,7 +37,10 @@ impl Histories {
     /// Answers the queries about the history in `cache`, unless that has begun already.
     pub(super) fn serve(&self, driver: &Arc<Driver>, cache: &Cache) {
         let (name, cache) = (cache.name().into(), cache.clone());
-        let answer = move |request: Request| ready(checker::answer(&cache, &request.payload));
+        let answer = move |request: Request| {
+            let cache = cache.clone();
+            async move { checker::answer(&cache, &request.payload).into() }
+        };
         self.handlers.lock().extend(requests::serve(driver, name, usize::MAX, answer));
     }
 
@@ -56,7 +59,7 @@ impl Histories {
 }
 
 impl Extension for Histories {
-    fn drain(&self, _driver: &Driver) {
+    fn drain(&self, _driver: &Driver, _timeout: Duration) {
         let accepted = std::mem::take(&mut *self.accepted.lock());
         let mut before_drain = self.before_drain.lock();
         before_drain.retain(|publishes| publishes.strong_count() > 0);

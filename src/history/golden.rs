@@ -43,8 +43,13 @@ async fn the_replies_to_a_comparison() {
     let mut replies = Vec::new();
     for partition in [served, PartitionId::new(config.partitions)] {
         let query = postcard::to_stdvec(&Query::Compare(partition, logs.clone())).unwrap();
-        let request =
-            requests::request(muster.driver(), &node, config.name.clone(), &query, Duration::from_secs(1));
+        let request = requests::request(
+            muster.driver(),
+            &node,
+            config.name.clone(),
+            query.into(),
+            Duration::from_secs(1),
+        );
         replies.push(request.await.unwrap());
     }
     let samples = [Some(vec![1usize]), None];

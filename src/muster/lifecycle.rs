@@ -8,6 +8,9 @@ use super::{FOREVER, Muster};
 use crate::driver::extension::HandOver;
 use crate::error::DrainTimeout;
 
+/// The interval at which a graceful shutdown checks for unfinished requests.
+const REQUEST_POLL: Duration = Duration::from_millis(5);
+
 /// The outcome of [`Muster::graceful_shutdown`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -25,7 +28,7 @@ impl Muster {
     /// have moved to other nodes.
     ///
     /// The drain also waits for the broadcasts and the publishes to a history that this node has accepted, and
-    /// for the [requests](crate::requests) that its handlers are running. A partitioned service counts as a
+    /// for the [requests](crate::requests) that its handlers are running. A service or a kind of actor counts as a
     /// cache named `service <name>`. The call returns `Ok` at once if the scope has already stopped.
     ///
     /// # Errors
@@ -34,7 +37,8 @@ impl Muster {
     /// hand over, and counts the unconfirmed broadcasts and publishes; call `drain` again to keep waiting.
     /// It is returned early if only caches remain and no other node can take them over. If nodes have vanished that
     /// may be across a network split, it first waits for them for up to 25 s, and then lists them as unconfirmed,
-    /// unless their addresses refuse connections.
+    /// unless their addresses refuse connections. A drain that has finished fails too if it has
+    /// [lost a state](DrainTimeout::lost_states).
     ///
     /// # Cancel safety
     /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
@@ -52,13 +56,19 @@ impl Muster {
     /// # }
     /// ```
     pub async fn drain(&self, timeout: Duration) -> Result<(), DrainTimeout> {
+        let handed_over = self.hand_over(timeout).await;
+        let lost_states = self.driver().extensions().map(|extension| extension.take_lost_states()).sum();
+        amend(handed_over, lost_states, |left| &mut left.lost_states)
+    }
+
+    async fn hand_over(&self, timeout: Duration) -> Result<(), DrainTimeout> {
         let driver = self.driver();
         if driver.is_stopped() {
             return Ok(());
         }
         let mut barrier = driver.broadcast_barrier();
         driver.update(|node, _| node.drain(driver.now()));
-        driver.extensions().for_each(|extension| extension.drain(driver));
+        driver.extensions().for_each(|extension| extension.drain(driver, timeout.min(FOREVER)));
         let deadline = Instant::now() + timeout.min(FOREVER);
         let heal_deadline = Instant::now() + driver.node.settings().tombstone_ttl.min(FOREVER);
         let mut last: Option<DrainTimeout> = None;
@@ -106,8 +116,11 @@ impl Muster {
     /// Unlike [`Muster::drain`], this succeeds on the last node of a cluster; the report names the caches whose
     /// data ended with it. Choose a `timeout` below the time after which the process is killed.
     ///
+    /// After the drain, the node refuses further [requests](crate::requests) as not run, and lets the accepted ones finish.
+    ///
     /// # Errors
-    /// Returns [`DrainTimeout`] if the drain did not finish within `timeout`, or if this node has data for nodes that
+    /// Returns [`DrainTimeout`] if the drain or a request did not finish within `timeout`, if a state was
+    /// [lost](DrainTimeout::lost_states), or if this node has data for nodes that
     /// may be across a network split. The scope has stopped in those cases too. To keep the data until the heal, call
     /// [`Muster::drain`] until it succeeds. A node that the majority has missed for 25 s counts as crashed, so the
     /// majority's last node then succeeds, and names the discarded caches.
@@ -127,9 +140,11 @@ impl Muster {
     /// # }
     /// ```
     pub async fn graceful_shutdown(&self, timeout: Duration) -> Result<ShutdownReport, DrainTimeout> {
+        let deadline = Instant::now() + timeout.min(FOREVER);
         let drained = self.drain(timeout).await;
+        let unfinished = self.finish_requests(deadline).await;
         self.shutdown().await;
-        match drained {
+        match amend(drained, unfinished, |left| &mut left.requests) {
             Ok(()) => Ok(ShutdownReport::default()),
             Err(left) if !left.stopped && is_finished(&left) => {
                 let caches = left.caches;
@@ -145,6 +160,19 @@ impl Muster {
                 tracing::warn!(scope = self.scope(), %error, "stopped before the end of the drain");
                 Err(error)
             }
+        }
+    }
+
+    /// Refuses further requests, and waits for the accepted ones. Returns the number of those that have not finished.
+    async fn finish_requests(&self, deadline: Instant) -> usize {
+        let driver = self.driver();
+        driver.extensions().for_each(|extension| extension.refuse_requests(driver));
+        loop {
+            let HandOver { requests, owes_farewells, .. } = driver.hand_over(true);
+            if (requests == 0 && !owes_farewells) || driver.is_stopped() || deadline <= Instant::now() {
+                return requests;
+            }
+            tokio::time::sleep(REQUEST_POLL).await;
         }
     }
 
@@ -186,9 +214,23 @@ impl Muster {
     }
 }
 
+/// Makes `result` an error with `count` in `field`, unless that is zero.
+fn amend(
+    result: Result<(), DrainTimeout>,
+    count: usize,
+    field: impl FnOnce(&mut DrainTimeout) -> &mut usize,
+) -> Result<(), DrainTimeout> {
+    if count == 0 {
+        return result;
+    }
+    let mut left = result.err().unwrap_or_else(|| DrainTimeout::new(Vec::new()));
+    *field(&mut left) = count;
+    Err(left)
+}
+
 /// Returns true if nothing is left but caches that no other node can take over, so that waiting is pointless.
 fn is_finished(left: &DrainTimeout) -> bool {
     left.waiting_for.is_empty()
-        && left.broadcasts + left.publishes + left.requests == 0
+        && left.broadcasts + left.publishes + left.requests + left.lost_states == 0
         && left.caches.len() == left.without_taker.len()
 }

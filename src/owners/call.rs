@@ -1,59 +1,46 @@
-//! The calling side: finding a key's owner, and repeating a call for as long as it has certainly not run.
+//! The calling side: sending a call to its key's owner, and again for as long as it has certainly not run.
 
-use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::config::calls_name;
-use super::host::{self, Host, connection};
+use super::budget::Reservation;
+use super::host::{Host, connection};
+use super::lane::{Lane, LaneId, Place};
+use super::name::{Flavor, ServiceName};
+use super::queue::{OLD_CAPACITY, Response};
+use super::routes::{Client, Location, Search};
 use super::rules::Mutation;
-use super::wire::{Answer, CallHead, Control, MAX_KEY_LEN, Outcome};
+use super::wire::{CallHead, Envelope, MAX_KEY_LEN, Outcome};
 use super::{CallError, Services};
 use crate::Muster;
 use crate::cache::{PartitionId, Term};
 use crate::driver::Driver;
 use crate::muster::FOREVER;
+use crate::requests::handlers::MIN_CHARGE;
 use crate::requests::wire::{decode, encode};
-use crate::requests::{self, Request, RequestError};
+use crate::requests::{self, RequestError};
 use crate::types::{NodeId, Peer};
+use crate::wire::capabilities::Capability;
 
 /// The range of the pause between two attempts, which doubles each time.
 const MIN_BACK_OFF: Duration = Duration::from_millis(2);
 const MAX_BACK_OFF: Duration = Duration::from_millis(100);
-/// The time that one node gets to name an owner.
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of farewells that are remembered. Each is needed only until its node has stopped.
-const MAX_FAREWELLS: usize = 1024;
-
-/// The knowledge of a scope's callers.
-#[derive(Default)]
-pub(super) struct Routes {
-    /// By the name of a service that this node does not serve.
-    hints: HashMap<String, Hints>,
-    /// The services that no longer run calls, each with the number of the connection to its node.
-    farewells: VecDeque<(Bytes, u32)>,
-}
-
-struct Hints {
-    /// The node that has answered last.
-    informant: NodeId,
-    partitions: u32,
-    owners: HashMap<PartitionId, Location>,
-}
-
-/// An owner, and a node that has a link to it.
-type Location = (Peer, Option<Peer>);
+/// The time that an owner gets to answer a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The memory that a one-way message takes beside its payload, until it is delivered.
+const ONE_WAY_OVERHEAD: usize = 2 << 10;
 
 /// Sends a call to `peer`, once. Returns its reply, or [`CallError::NoOwner`] if the call has certainly not run.
 async fn send_to(
     driver: &Arc<Driver>,
-    service: &str,
+    name: &ServiceName,
     peer: &Peer,
-    body: &[u8],
+    body: Bytes,
     timeout: Duration,
+    on_sent: impl FnOnce(),
 ) -> Result<Bytes, CallError> {
     let slot = match connection(driver, peer) {
         Some((slot, false)) => Some(slot),
@@ -61,10 +48,9 @@ async fn send_to(
         // If the node is dead, the call would end in doubt.
         Some((_, true)) | None => return Err(CallError::NoOwner),
     };
-    let has_retired = |services: &Services| {
-        services.routes.lock().farewells.iter().any(|(name, at)| name == service && Some(*at) == slot)
-    };
-    match requests::request(driver, &peer.node, calls_name(service), body, timeout).await {
+    let has_retired =
+        |services: &Services| slot.is_some_and(|slot| services.routes.lock().has_retired(name, slot));
+    match requests::request_and_report(driver, &peer.node, name.calls(), body, timeout, on_sent).await {
         Err(RequestError::NoSuchHandler { .. } | RequestError::NoSuchNode { .. }) => Err(CallError::NoOwner),
         Err(RequestError::NodeLost { .. }) if driver.extension().is_some_and(has_retired) => {
             Err(CallError::NoOwner)
@@ -73,128 +59,328 @@ async fn send_to(
     }
 }
 
-impl Host {
-    /// Relays a call, and returns the reply to it.
-    pub(super) async fn forward(&self, to: &Peer, call: &[u8], timeout: Duration) -> Bytes {
-        let outcome = match send_to(&self.driver, &self.config.name, to, call, timeout).await {
-            Ok(reply) => return reply,
-            Err(CallError::Request(RequestError::Busy { .. })) => Outcome::Busy,
-            Err(error) if error.may_have_run() => Outcome::InDoubt,
-            Err(_) => Outcome::NotOwner,
-        };
-        encode(&outcome, b"")
-    }
+/// Relays a call, and returns the reply to it. A caller of release 0.1.2 sends no deadline.
+pub(super) async fn forward(
+    host: &Host,
+    to: &Peer,
+    call: Bytes,
+    timeout: Duration,
+    has_deadline: bool,
+) -> Bytes {
+    let is_expired = |reply: &Bytes| matches!(postcard::from_bytes(reply), Ok(Outcome::Expired));
+    let outcome = match send_to(&host.driver, &host.config.name, to, call, timeout, || {}).await {
+        Ok(reply) if !has_deadline && is_expired(&reply) => Outcome::Busy,
+        Ok(reply) => return reply,
+        Err(CallError::Request(RequestError::Busy { .. })) => Outcome::Busy,
+        Err(error) if error.may_have_run() => Outcome::InDoubt,
+        Err(_) => Outcome::NotOwner,
+    };
+    encode(&outcome, b"")
 }
 
-impl Routes {
-    pub(super) fn handle_farewell(&mut self, driver: &Driver, request: &Request) {
-        let slot = driver.node.with_published(|published| {
-            published.connected.iter().find(|it| it.peer.node == request.from).map(|it| it.slot)
-        });
-        self.farewells
-            .extend(slot.filter(|_| request.payload.len() <= 255).map(|it| (request.payload.clone(), it)));
-        if self.farewells.len() > MAX_FAREWELLS {
-            self.farewells.pop_front();
-        }
-    }
+/// What is called, and what the caller waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The reply of a partition's handler.
+    Run,
+    /// The reply of an actor.
+    Ask,
+    /// The moment at which an actor takes the message.
+    Tell,
 }
 
-struct Outgoing<'a> {
-    driver: &'a Arc<Driver>,
-    services: &'a Services,
-    host: Option<Arc<Host>>,
-    service: &'a str,
+/// The response of an owner, unless [`CallError`] has a variant for it.
+pub(crate) struct Answered {
+    pub(crate) node: NodeId,
+    pub(crate) response: Response,
+}
+
+/// A validated call that has no place in its lane yet.
+pub(crate) struct Outgoing {
+    driver: Arc<Driver>,
+    client: Arc<Client>,
+    key: Term,
     hash: u64,
-    body: Bytes,
-    deadline: Instant,
+    payload: Bytes,
+    purpose: Purpose,
+    /// True if an actor on this node makes the call.
+    is_from_actor: bool,
 }
 
-impl Outgoing<'_> {
-    fn time_left(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
+// Before the first attempt.
+impl Outgoing {
+    pub(crate) fn new(
+        driver: &Arc<Driver>,
+        name: &ServiceName,
+        key: Term,
+        payload: Bytes,
+        purpose: Purpose,
+    ) -> Result<Self, CallError> {
+        key.check()?;
+        if key.encoded_len() > MAX_KEY_LEN {
+            return Err(CallError::KeyTooLong { given: key.encoded_len() });
+        }
+        let max = driver.config.max_payload_len;
+        if payload.len() > max {
+            return Err(RequestError::PayloadTooLarge { given: payload.len(), max }.into());
+        }
+        let services = driver.extension::<Services>().ok_or(RequestError::Stopped)?;
+        let client = services.routes.lock().client(name);
+        let hash = key.stable_hash();
+        Ok(Self { driver: driver.clone(), client, key, hash, payload, purpose, is_from_actor: false })
     }
 
-    /// Returns the presumed owner. A node that does not serve asks its peers, on the first attempt only if it must.
-    async fn locate(&self, is_first: bool) -> Result<Option<Location>, CallError> {
-        if let Some(host) = self.host.as_ref().filter(|host| !host.table.lock().facts().excluded) {
-            return Ok(host.locate(self.hash));
+    pub(crate) fn made_by_actor(self, is_from_actor: bool) -> Self {
+        Self { is_from_actor, ..self }
+    }
+
+    /// Takes the last place in the lane. Returns the future that sends the call, and ends within `timeout`.
+    pub(crate) fn begin(self, timeout: Duration) -> impl Future<Output = Result<Answered, CallError>> {
+        let lane = self.lane();
+        self.begin_in(lane, timeout, None)
+    }
+
+    /// Waits for up to `timeout` for capacity in this node's outbox, and then acts like [`Outgoing::begin`] without a
+    /// timeout.
+    pub(crate) async fn begin_one_way(
+        self,
+        timeout: Duration,
+    ) -> Result<impl Future<Output = Result<Answered, CallError>>, CallError> {
+        let lane = self.lane();
+        let bytes = self.payload.len() + ONE_WAY_OVERHEAD;
+        let reserve = self.client.outbox.reserve(lane.outbox(), bytes, usize::MAX);
+        match tokio::time::timeout(timeout.min(FOREVER), reserve).await {
+            Ok(Some(reserved)) => Ok(self.begin_in(lane, FOREVER, Some(reserved))),
+            Ok(None) | Err(_) => Err(RequestError::Busy { node: self.driver.node.me().node.clone() }.into()),
         }
-        let known = self.services.routes.lock().hints.get(self.service).map(|hints| {
-            let owner = hints.owners.get(&PartitionId::of_hash(self.hash, hints.partitions));
-            (hints.informant.clone(), owner.cloned())
-        });
-        let informant = match known {
-            Some((_, Some(owner))) if is_first => return Ok(Some(owner)),
-            known => known.map(|(informant, _)| informant),
+    }
+
+    fn begin_in(
+        self,
+        lane: Lane,
+        timeout: Duration,
+        reserved: Option<Reservation>,
+    ) -> impl Future<Output = Result<Answered, CallError>> {
+        let deadline = Instant::now() + timeout.min(FOREVER);
+        let place = lane.join(|| self.services().map_or(0, |services| services.next_call_number()));
+        async move {
+            let result = self.send(&place, deadline).await;
+            match &result {
+                Ok(Answered { response: (Outcome::Replied, _), .. }) => self.client.outcomes.count_reply(),
+                Ok(_) => self.client.outcomes.count_failure(false),
+                Err(error) => self.client.outcomes.count_failure(error.may_have_run()),
+            }
+            drop(reserved);
+            result
+        }
+    }
+
+    /// Returns the lane of the queue that the call will wait in, as far as this node knows the partitions.
+    fn lane(&self) -> Lane {
+        let partitions = self.host().map(|host| host.config.partitions).or_else(|| self.client.partitions());
+        let id = match (self.purpose, partitions) {
+            (Purpose::Run, Some(count)) => LaneId::Partition(PartitionId::of_hash(self.hash, count).get()),
+            (Purpose::Run, None) | (Purpose::Ask | Purpose::Tell, _) => LaneId::Key(self.hash),
         };
-        let mut peers = self.driver.node.with_published(|published| published.connected.to_vec());
-        peers.sort_by_key(|it| (it.suspect, Some(&it.peer.node) != informant.as_ref()));
-        // A node that is still starting, or is cut off, may just not have reached the servers.
-        let mut may_be_served = !self.driver.obstacles().is_empty() || !self.driver.absent_peers().is_empty();
-        for node in peers.into_iter().map(|it| it.peer.node) {
-            let (locate, limit) = (Control::Locate { hash: self.hash }, LOCATE_TIMEOUT.min(self.time_left()));
-            match host::ask(self.driver, self.service, &node, &locate, limit).await {
-                Ok((Answer::Located { partitions, owner: Some(owner), relay }, _)) => {
-                    let owner = (owner, relay);
-                    let mut routes = self.services.routes.lock();
-                    let known = routes.hints.remove(self.service).filter(|it| it.partitions == partitions);
-                    let mut owners = known.map(|it| it.owners).unwrap_or_default();
-                    owners.insert(PartitionId::of_hash(self.hash, partitions), owner.clone());
-                    routes.hints.insert(self.service.into(), Hints { informant: node, partitions, owners });
-                    return Ok(Some(owner));
+        self.client.lanes.get(id)
+    }
+
+    fn services(&self) -> Option<&Services> {
+        self.driver.extension()
+    }
+
+    /// Returns this node's part in the service, unless it has none or is excluded from it.
+    fn host(&self) -> Option<Arc<Host>> {
+        let host = self.services()?.host(&self.client.name)?;
+        let is_excluded = host.table.lock().facts().excluded;
+        (!is_excluded).then_some(host)
+    }
+}
+
+// The attempts.
+impl Outgoing {
+    async fn send(&self, place: &Place, deadline: Instant) -> Result<Answered, CallError> {
+        let mut back_off = MIN_BACK_OFF;
+        loop {
+            let Ok(prepared) = timeout_at(deadline, self.prepare(place, &mut back_off)).await else {
+                return Err(place.obstacle());
+            };
+            let (location, _reserved) = prepared?;
+            let round = place.round();
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            let body = encode(&self.head(place), &self.payload);
+            match self.attempt(&location, body, timeout, || place.handle_sent()).await {
+                Ok(Answered { response: (Outcome::Expired, _), node }) => {
+                    return Err(RequestError::Busy { node }.into());
                 }
-                Err(RequestError::NoSuchHandler { .. }) => {}
-                Ok(_) | Err(_) => may_be_served = true,
+                Err(error @ (CallError::NoOwner | CallError::Request(RequestError::Busy { .. }))) => {
+                    place.handle_refusal(round, error);
+                }
+                result => return result,
             }
         }
-        if may_be_served { Ok(None) } else { Err(CallError::NotServed { service: self.service.into() }) }
     }
 
-    /// Sends the call once, through the relay if this node has no link to the owner.
-    async fn attempt(&self, (owner, relay): Location) -> Result<Bytes, CallError> {
-        let (driver, timeout, node) = (self.driver, self.time_left(), owner.node.clone());
-        let reply = match relay.filter(|relay| {
-            relay != driver.node.me() && owner != *driver.node.me() && connection(driver, &owner).is_none()
-        }) {
-            Some(relay) => {
-                let body = encode(&CallHead::Forward { to: owner, timeout }, &self.body);
-                send_to(driver, self.service, &relay, &body, timeout).await
+    /// Waits until it is this call's turn, its key has an owner, and that owner has capacity.
+    async fn prepare(
+        &self,
+        place: &Place,
+        back_off: &mut Duration,
+    ) -> Result<(Location, Reservation), CallError> {
+        loop {
+            place.turn().await;
+            let was_refused = place.is_refused();
+            if was_refused {
+                self.check_hope()?;
+                sleep(*back_off).await;
+                *back_off = MAX_BACK_OFF.min(2 * *back_off);
             }
-            None => send_to(driver, self.service, &owner, &self.body, timeout).await,
+            if self.driver.is_stopped() {
+                return Err(RequestError::Stopped.into());
+            }
+            // Boxed, because few calls need it and each waiting call would pay for its size.
+            let found = match self.known_owner().filter(|_| !was_refused) {
+                Some(location) => Ok(location),
+                None => Box::pin(self.find_owner(place, was_refused)).await,
+            };
+            match found {
+                Ok(location) => return self.reserve_at(location, place).await,
+                Err(error @ CallError::NotServed { .. }) if !self.expects_server() => return Err(error),
+                Err(error) => place.handle_refusal(place.round(), error),
+            }
+        }
+    }
+
+    async fn reserve_at(
+        &self,
+        location: Location,
+        place: &Place,
+    ) -> Result<(Location, Reservation), CallError> {
+        self.client.handle_served();
+        place.handle_owner(&location.owner.node);
+        let budget = self.client.budget_at(&self.relay_to(&location).unwrap_or(&location.owner).node);
+        let limit = if self.is_current(&location.owner) { usize::MAX } else { OLD_CAPACITY };
+        let bytes = (self.payload.len() + self.key.encoded_len()).max(MIN_CHARGE);
+        let reserved = budget.reserve(place.in_flight(), bytes, limit).await.ok_or(CallError::NoOwner)?;
+        Ok((location, reserved))
+    }
+
+    /// Fails a call to an actor if this node drains as the last to serve it. Waiting would block the calls behind it,
+    /// which stopping actors make and which can still run.
+    fn check_hope(&self) -> Result<(), CallError> {
+        let is_last = |host: Arc<Host>| host.is_last_to_drain();
+        if self.purpose != Purpose::Run && self.host().is_some_and(is_last) && !self.is_from_actor {
+            return Err(self.not_served());
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if a name that nobody serves is more likely to be between two servers than misspelt.
+    fn expects_server(&self) -> bool {
+        let may_be_restarting =
+            self.services().is_some_and(|services| services.routes.lock().may_be_restarting());
+        self.purpose != Purpose::Run || self.client.was_served() || may_be_restarting
+    }
+
+    fn not_served(&self) -> CallError {
+        CallError::NotServed { service: self.client.name.text.to_string() }
+    }
+
+    fn known_owner(&self) -> Option<Location> {
+        match self.host() {
+            Some(host) => host.locate(self.hash),
+            None => self.client.hint(self.hash),
+        }
+    }
+
+    /// Looks for the owner afresh. With `must_probe`, it also checks that the owner would admit this call.
+    async fn find_owner(&self, place: &Place, must_probe: bool) -> Result<Location, CallError> {
+        let location = match self.host() {
+            Some(host) => host.locate(self.hash).ok_or(CallError::NoOwner)?,
+            None => match self.client.search(&self.driver, self.hash).await {
+                Search::Found(location) => location,
+                Search::NoOwner => return Err(CallError::NoOwner),
+                Search::NotServed => return Err(self.not_served()),
+            },
         };
-        let retries = self.host.as_ref().is_some_and(|host| host.config.rules.breaks(Mutation::RetryInDoubt));
-        if retries && matches!(reply, Err(CallError::Request(RequestError::NodeLost { .. }))) {
+        if must_probe && self.is_current(&location.owner) {
+            let probe = encode(&CallHead::Probe(self.envelope(place)), b"");
+            match self.attempt(&location, probe, PROBE_TIMEOUT, || {}).await {
+                Ok(_) => {}
+                Err(busy @ CallError::Request(RequestError::Busy { .. })) => return Err(busy),
+                Err(_) => return Err(CallError::NoOwner),
+            }
+        }
+        Ok(location)
+    }
+
+    /// Returns `true` if `owner` is known to run this release or a later one.
+    fn is_current(&self, owner: &Peer) -> bool {
+        let capabilities = || self.driver.session(owner).and_then(|session| session.capabilities());
+        self.client.name.flavor == Flavor::Actors
+            || owner == self.driver.node.me()
+            || capabilities().is_some_and(|all| all.has(Capability::Deadlines))
+    }
+
+    /// Returns the relay, if this node has no link to the owner.
+    fn relay_to<'a>(&self, location: &'a Location) -> Option<&'a Peer> {
+        let me = self.driver.node.me();
+        let relay = location.relay.as_ref().filter(|relay| *relay != me)?;
+        let needs_relay = location.owner != *me && connection(&self.driver, &location.owner).is_none();
+        needs_relay.then_some(relay)
+    }
+
+    fn head(&self, place: &Place) -> CallHead {
+        match self.purpose {
+            Purpose::Run => CallHead::Run { from: self.driver.node.me().node.clone(), key: self.key.clone() },
+            Purpose::Ask => CallHead::Ask(self.envelope(place)),
+            Purpose::Tell => CallHead::Tell(self.envelope(place)),
+        }
+    }
+
+    fn envelope(&self, place: &Place) -> Envelope {
+        Envelope {
+            from: self.driver.node.me().clone(),
+            key: self.key.clone(),
+            number: place.number(),
+            after: place.predecessor(),
+            is_from_actor: self.is_from_actor,
+        }
+    }
+
+    /// Sends `body` once.
+    async fn attempt(
+        &self,
+        location: &Location,
+        mut body: Bytes,
+        timeout: Duration,
+        on_sent: impl FnOnce(),
+    ) -> Result<Answered, CallError> {
+        let mut first_hop = &location.owner;
+        if let Some(relay) = self.relay_to(location) {
+            body = encode(&CallHead::Forward { to: location.owner.clone(), timeout }, &body);
+            first_hop = relay;
+        }
+        let reply = send_to(&self.driver, &self.client.name, first_hop, body, timeout, on_sent).await;
+        let is_lost = matches!(reply, Err(CallError::Request(RequestError::NodeLost { .. })));
+        if is_lost && self.host().is_some_and(|host| host.breaks(Mutation::RetryInDoubt)) {
             return Err(CallError::NoOwner);
         }
+        let node = location.owner.node.clone();
         match decode(&reply?) {
             Some((Outcome::InDoubt, _)) => Err(RequestError::NodeLost { node }.into()),
-            Some((Outcome::Replied, reply)) => Ok(reply),
             Some((Outcome::NotOwner, _)) => Err(CallError::NoOwner),
             Some((Outcome::Busy, _)) => Err(RequestError::Busy { node }.into()),
             Some((Outcome::Panicked, _)) => Err(RequestError::Panicked { node }.into()),
             Some((Outcome::Cancelled, _)) => Err(CallError::Cancelled { node }),
+            Some((Outcome::TimedOut, _)) => Err(RequestError::TimedOut { node }.into()),
             Some((Outcome::ReplyTooLarge, _)) | None => Err(RequestError::BadReply { node }.into()),
-        }
-    }
-
-    async fn send(&self) -> Result<Bytes, CallError> {
-        let mut back_off = MIN_BACK_OFF;
-        loop {
-            if self.driver.is_stopped() {
-                return Err(RequestError::Stopped.into());
-            }
-            let result = match self.locate(back_off == MIN_BACK_OFF).await? {
-                Some(owner) => self.attempt(owner).await,
-                None => Err(CallError::NoOwner),
-            };
-            let next = Instant::now() + back_off;
-            match result {
-                Err(CallError::NoOwner | CallError::Request(RequestError::Busy { .. }))
-                    if next < self.deadline => {}
-                result => return result,
-            }
-            sleep_until(next).await;
-            back_off = MAX_BACK_OFF.min(2 * back_off);
+            Some(
+                response @ (
+                    Outcome::Replied | Outcome::Expired | Outcome::NotStarted | Outcome::BadMessage,
+                    _,
+                ),
+            ) => Ok(Answered { node, response }),
         }
     }
 }
@@ -202,8 +388,8 @@ impl Outgoing<'_> {
 impl Muster {
     /// Runs a call on the owner of `key` in a [partitioned service](crate::guide::owners), and returns its reply.
     ///
-    /// This node need not serve it. The call waits, for up to `timeout` in all, while the partition is handed over,
-    /// has no owner or has a full queue. It never runs twice. Concurrent calls have no order.
+    /// This node need not serve it. The call waits, for up to `timeout` in all, while the partition is handed over, is busy
+    /// or has no owner. It never runs twice, and does not start once its time is up. Concurrent calls have no order.
     ///
     /// # Errors
     /// Returns a [`CallError`], which tells whether the handler [may have run](CallError::may_have_run).
@@ -217,19 +403,11 @@ impl Muster {
         payload: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
-        let (driver, key, payload) = (self.driver(), key.into(), payload.into());
-        key.check()?;
-        if key.encoded_len() > MAX_KEY_LEN {
-            return Err(CallError::KeyTooLong { given: key.encoded_len() });
+        let name = ServiceName::new(Flavor::Partitions, service);
+        let call = Outgoing::new(self.driver(), &name, key.into(), payload.into(), Purpose::Run)?;
+        match call.begin(timeout).await? {
+            Answered { response: (Outcome::Replied, reply), .. } => Ok(reply),
+            Answered { node, .. } => Err(RequestError::BadReply { node }.into()),
         }
-        let (given, max) = (payload.len(), driver.config.max_payload_len);
-        if given > max {
-            return Err(RequestError::PayloadTooLarge { given, max }.into());
-        }
-        let services = driver.extension::<Services>().ok_or(RequestError::Stopped)?;
-        let (host, hash) = (services.host(service), key.stable_hash());
-        let body = encode(&CallHead::Run { from: driver.node.me().node.clone(), key }, &payload);
-        let deadline = Instant::now() + timeout.min(FOREVER);
-        Outgoing { driver, services, host, service, hash, body, deadline }.send().await
     }
 }

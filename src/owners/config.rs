@@ -2,19 +2,21 @@
 
 use std::time::Duration;
 
+use super::name::{Flavor, ServiceName};
 use super::rules::Rules;
 use crate::cache::{Cache, CacheConfig, LossPolicy};
 use crate::config::{ConfigError, at_most, within};
 
-/// The options of a [`Service`](super::Service). Use the same on all nodes.
+/// The options of a [`Service`](super::Service) or of [actors](crate::actors). Use the same on all nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct ServiceConfig {
-    pub(super) name: String,
-    pub(super) partitions: u32,
+    pub(crate) name: ServiceName,
+    pub(crate) partitions: u32,
     /// The name of the cache whose primaries own the partitions.
     pub(super) placement: Option<String>,
-    pub(super) hook_timeout: Duration,
+    pub(super) hook_timeout: Option<Duration>,
+    pub(crate) idle_timeout: Duration,
     pub(super) takeover_delay: Duration,
     pub(super) minority_grace: Duration,
     pub(super) require_majority: bool,
@@ -25,10 +27,11 @@ impl ServiceConfig {
     /// Creates the default options for the service `name`, which has 1 to 200 bytes and no NUL.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
-            name: name.into(),
+            name: ServiceName::new(Flavor::Partitions, &name.into()),
             partitions: 64,
             placement: None,
-            hook_timeout: Duration::from_secs(5),
+            hook_timeout: None,
+            idle_timeout: Duration::from_secs(120),
             takeover_delay: Duration::from_secs(4),
             minority_grace: Duration::from_secs(10),
             require_majority: false,
@@ -36,8 +39,8 @@ impl ServiceConfig {
         }
     }
 
-    /// Sets the number of partitions, which is also the number of calls that the cluster can run at once. A node with
-    /// another number than the running ones owns nothing, and fails its [health](crate::Muster::health) check. To
+    /// Sets the number of partitions, which is also the number of calls that a `Service` can run at once. Give actors at
+    /// least three for each node. A node with another number than the running ones owns nothing, and fails its [health](crate::Muster::health) check. To
     /// change the number, use a new name or stop all nodes.
     ///
     /// Range: 1 to 65,536. Default: 64.
@@ -53,18 +56,26 @@ impl ServiceConfig {
         Self { partitions: cache.config().partitions, placement: Some(cache.name().into()), ..self }
     }
 
-    /// Sets the time limit of `acquire`, of `release`, and of a call that delays a release.
+    /// Sets a fixed time limit for `acquire`, for `release`, for a call that delays a release, and for the stop of an actor.
     ///
-    /// Range: 1 ms to 1 hour. Default: 5 s.
+    /// Range: 1 ms to 1 hour. By default the limit is 30 s, and [follows a drain](crate::guide::owners#slow-code).
     pub fn hook_timeout(self, hook_timeout: Duration) -> Self {
-        Self { hook_timeout, ..self }
+        Self { hook_timeout: Some(hook_timeout), ..self }
+    }
+
+    /// Sets how long an actor gets no message before it is [asked to stop](crate::actors::StopReason::Idle). It has no
+    /// effect on a `Service`.
+    ///
+    /// Range: at least 1 ms. Default: 2 minutes.
+    pub fn idle_timeout(self, idle_timeout: Duration) -> Self {
+        Self { idle_timeout, ..self }
     }
 
     /// Sets how long a node must have been out of the view before others take its partitions over.
     ///
     /// It also sets the length of the [lease](crate::guide::owners#leases) that makes a node release first, with any
-    /// link timeouts. Choose a third more than the longest network outage that must not interrupt an owner. The hooks
-    /// of a node that is cut off are cancelled after a quarter of it in all, and a running call after an eighth.
+    /// link timeouts. Choose a third more than the longest network outage that must not interrupt an owner. The code on
+    /// a node that is cut off has at least a quarter of it to end.
     ///
     /// Range: 100 ms to `minority_grace`. Default: 4 s.
     pub fn takeover_delay(self, takeover_delay: Duration) -> Self {
@@ -87,13 +98,22 @@ impl ServiceConfig {
         Self { require_majority, ..self }
     }
 
+    pub(crate) fn for_actors(mut self) -> Self {
+        self.name.flavor = Flavor::Actors;
+        self
+    }
+
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        if !(1..=200).contains(&self.name.len()) || self.name.contains('\0') {
-            let (given, allowed) = (format!("{:?}", self.name), "1 to 200 bytes without a zero byte".into());
+        let name = &self.name.text;
+        if !(1..=200).contains(&name.len()) || name.contains('\0') {
+            let (given, allowed) = (format!("{name:?}"), "1 to 200 bytes without a zero byte".into());
             return Err(ConfigError::OutOfRange { option: "name", given, allowed });
         }
         let (hour, shortest) = (Duration::from_secs(3600), Duration::from_millis(100));
-        within("hook_timeout", self.hook_timeout, Duration::from_millis(1)..=hour)?;
+        if let Some(hook_timeout) = self.hook_timeout {
+            within("hook_timeout", hook_timeout, Duration::from_millis(1)..=hour)?;
+        }
+        within("idle_timeout", self.idle_timeout, Duration::from_millis(1)..=Duration::MAX)?;
         within("takeover_delay", self.takeover_delay, shortest..=7 * 24 * hour)?;
         within("minority_grace", self.minority_grace, shortest..=7 * 24 * hour)?;
         let why = "a minority must not take over before the majority would";
@@ -103,7 +123,7 @@ impl ServiceConfig {
 
     /// Returns the options of the empty cache whose participants are the serving nodes.
     pub(super) fn cache_config(&self) -> CacheConfig {
-        CacheConfig::new(control_name(&self.name))
+        CacheConfig::new(self.name.control())
             .partitions(self.partitions)
             .max_record_len(1 << 10)
             .loss_policy(LossPolicy::AnySide)
@@ -115,14 +135,4 @@ impl<T: Into<String>> From<T> for ServiceConfig {
     fn from(name: T) -> Self {
         Self::new(name)
     }
-}
-
-/// Returns the name of a service's cache, and of the handler of its control messages.
-pub(super) fn control_name(service: &str) -> String {
-    format!("muster.owners/{service}")
-}
-
-/// Returns the name of the handler of a service's calls. It has its own budget, so calls never delay a hand-over.
-pub(super) fn calls_name(service: &str) -> String {
-    format!("muster.owners.calls/{service}")
 }

@@ -31,7 +31,8 @@ pub enum ServiceError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// No connected node serves the name.
+    /// No connected node serves the name. The call has waited for one if this node has seen the name served, or a node
+    /// has left within the last minute.
     #[error("the call did not run: no connected node serves {service:?}")]
     NotServed {
         /// The name that was asked for.
@@ -55,7 +56,7 @@ pub enum CallError {
         /// The owner.
         node: NodeId,
     },
-    /// The request to the owner failed. [`RequestError::Busy`] means that the queue was full until the timeout.
+    /// The request to the owner failed. [`RequestError::Busy`] means that earlier calls used up this one's time.
     #[error(transparent)]
     Request(#[from] RequestError),
 }

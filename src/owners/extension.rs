@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use super::call::Routes;
-use super::config::{calls_name, control_name};
 use super::host::Host;
-use super::partition::{self, Queue};
-use super::roster::Roster;
+use super::name::ServiceName;
+use super::routes::Routes;
 use super::rules::Mutation;
-use super::table::Table;
-use super::{Service, ServiceConfig, ServiceError};
+use super::stats::Sample;
+use super::tenant::{Tenant, serve_call};
+use super::{ServiceConfig, ServiceError, Serving, partition};
 use crate::cache::CacheError;
 use crate::cache::driver::Caches;
 use crate::config::ConfigError;
@@ -24,42 +24,59 @@ use crate::driver::extension::{Extension, HandOver};
 use crate::driver::readiness::Reason;
 use crate::requests::{self, Handler, Request, ServeError};
 use crate::sync::Mutex;
+use crate::types::Peer;
 
 /// The handler to which a node sends the name of a service that it has retired from.
 pub(super) const FAREWELL: &str = "muster.owners";
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which a draining node checks whether its last actors have stopped.
+const STOP_POLL: Duration = Duration::from_millis(10);
 
 /// The services of one scope.
 #[derive(Default)]
 pub(crate) struct Services {
     state: Mutex<State>,
     pub(super) routes: Arc<Mutex<Routes>>,
+    last_call_number: AtomicU64,
 }
 
 #[derive(Default)]
 struct State {
     /// A retired host stays: it is still a member, and may have states that nobody has taken yet.
-    hosts: BTreeMap<String, Arc<Host>>,
+    hosts: BTreeMap<ServiceName, Arc<Host>>,
     handlers: Vec<Handler>,
     tasks: JoinSet<()>,
 }
 
 impl Services {
-    pub(super) fn host(&self, name: &str) -> Option<Arc<Host>> {
+    pub(super) fn host(&self, name: &ServiceName) -> Option<Arc<Host>> {
         self.state.lock().hosts.get(name).cloned()
     }
 
-    pub(super) fn serve(
+    pub(super) fn next_call_number(&self) -> u64 {
+        self.last_call_number.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub(crate) fn samples(&self) -> Vec<Sample> {
+        let mut samples: Vec<Sample> = self.routes.lock().samples().collect();
+        for (name, host) in &self.state.lock().hosts {
+            let partitions = host.table.lock().owned();
+            samples.push(Sample::Server { name: name.clone(), stats: host.stats.clone(), partitions });
+        }
+        samples
+    }
+
+    pub(crate) fn serve<T: Tenant>(
         driver: &Arc<Driver>,
         config: ServiceConfig,
-        service: impl Service,
-    ) -> Result<Arc<Host>, ServiceError> {
+        create_tenant: impl FnOnce(Arc<Host>) -> T,
+    ) -> Result<Serving, ServiceError> {
         config.validate()?;
         let (services, caches) =
             driver.extension::<Self>().zip(driver.extension::<Caches>()).ok_or(CacheError::Stopped)?;
         let name = config.name.clone();
         if services.host(&name).is_some() {
-            return Err(ServiceError::AlreadyServed { name });
+            return Err(ServiceError::AlreadyServed { name: name.text.into() });
         }
         let find = |cache: &String| {
             caches.get(cache).filter(|it| it.config.partitions == config.partitions).ok_or_else(|| {
@@ -68,43 +85,40 @@ impl Services {
                 ConfigError::OutOfRange { option: "placed_with", given: format!("{cache:?}"), allowed }
             })
         };
-        let host = Arc::new(Host {
-            placement: config.placement.as_ref().map(find).transpose()?,
-            cache: caches.open(driver, config.cache_config())?,
-            driver: driver.clone(),
-            roster: Mutex::new(Roster::new(driver.node.me().clone(), &config)),
-            roster_changed: Default::default(),
-            ownership_deadline: Default::default(),
-            table: Mutex::new(Table::new(driver.node.me().clone(), config.clone())),
-            queues: (0..config.partitions).map(|_| Queue::default()).collect(),
-            retired: AtomicBool::new(false),
-            config,
-        });
-        let (answering, called) = (host.clone(), host.clone());
-        let control = move |request| answering.clone().answer(request);
-        let control = requests::serve(driver, control_name(&name), usize::MAX, control)?;
-        let calls = move |request| called.clone().serve_call(request);
-        let calls = requests::serve(driver, calls_name(&name), usize::MAX, calls)?;
+        let placement = config.placement.as_ref().map(find).transpose()?;
+        let cache = caches.open(driver, config.cache_config())?;
+        let host = Arc::new(Host::new(driver, config, cache, placement));
+        let tenant = Arc::new(create_tenant(host.clone()));
+        // A retired host still answers, but must not keep the application's code alive.
+        let (answering, retiring) = (host.clone(), Arc::downgrade(&tenant));
+        let control = move |request| answering.clone().answer(retiring.clone(), request);
+        let control = requests::serve(driver, name.control(), usize::MAX, control)?;
+        let (called, admitting) = (host.clone(), tenant.clone());
+        let calls = move |request| serve_call(&called, &admitting, &request);
+        let calls = requests::serve(driver, name.calls(), usize::MAX, calls)?;
 
         let mut state = services.state.lock();
         if driver.is_stopped() {
             return Err(ServeError::Stopped.into());
         }
-        state.hosts.insert(name, host.clone());
+        state.hosts.insert(name.clone(), host.clone());
         state.handlers.push(control);
         state.tasks.spawn_on(host.clone().watch(), &driver.runtime);
-        state.tasks.spawn_on(run(host.clone(), Arc::new(service), calls), &driver.runtime);
-        Ok(host)
+        state.tasks.spawn_on(run(host.clone(), tenant, calls), &driver.runtime);
+        Ok(Serving { host: Arc::downgrade(&host), name: name.text.into() })
     }
 }
 
 /// Runs the partitions until this node drains and has released them, and then tells every connected node.
-async fn run<S: Service>(host: Arc<Host>, service: Arc<S>, calls: Handler) {
+async fn run<T: Tenant>(host: Arc<Host>, tenant: Arc<T>, calls: Handler) {
     let mut tasks = JoinSet::new();
     for partition in 0..host.config.partitions {
-        tasks.spawn(partition::run(host.clone(), service.clone(), partition));
+        tasks.spawn(partition::run(host.clone(), tenant.clone(), partition));
     }
     while tasks.join_next().await.is_some() {}
+    while host.table.lock().has_stopping() {
+        sleep(STOP_POLL).await;
+    }
     // The farewell follows the last reply on each link. A call that is open after it has not run, so its caller can
     // repeat it if this node stops first.
     calls.finish().await;
@@ -113,7 +127,7 @@ async fn run<S: Service>(host: Arc<Host>, service: Arc<S>, calls: Handler) {
     {
         let host = host.clone();
         tasks.spawn(async move {
-            let (node, name) = (&session.peer.node, host.config.name.as_bytes());
+            let (node, name) = (&session.peer.node, host.config.name.farewell().into());
             drop(requests::request(&host.driver, node, FAREWELL.into(), name, FAREWELL_TIMEOUT).await);
         });
     }
@@ -133,13 +147,27 @@ impl Extension for Services {
         self.state.lock().handlers.extend(handler);
     }
 
+    fn peer_down(&self, _driver: &Driver, _peer: &Peer) {
+        self.routes.lock().handle_peer_down();
+    }
+
+    fn drain(&self, _driver: &Driver, timeout: Duration) {
+        for host in self.state.lock().hosts.values() {
+            host.handle_drain(timeout);
+        }
+    }
+
+    fn take_lost_states(&self) -> usize {
+        self.state.lock().hosts.values().map(|host| host.unreported_losses.swap(0, Ordering::AcqRel)).sum()
+    }
+
     fn hand_over(&self, state: &mut HandOver) {
         for (name, host) in &self.state.lock().hosts {
-            state.empty_caches.push(control_name(name));
+            state.empty_caches.push(name.control());
             let is_needed = host.roster.lock().is_needed_for_majority();
             let (table, is_retired) = (host.table.lock(), host.retired.load(Ordering::Acquire));
             if !is_retired || is_needed || table.has_parked() || table.is_needed_as_relay() {
-                let name = format!("service {name}");
+                let name = format!("service {}", name.text);
                 let is_last = is_retired && table.facts().complete && !table.facts().has_taker;
                 state.without_taker.extend(is_last.then(|| name.clone()));
                 state.pending.push(name);
@@ -153,18 +181,22 @@ impl Extension for Services {
 
     fn check_started(&self, _driver: &Driver, reasons: &mut Vec<Reason>) {
         for (name, host) in &self.state.lock().hosts {
-            let partitions = u32::try_from(host.table.lock().failing()).unwrap_or(u32::MAX);
-            reasons
-                .extend((partitions > 0).then(|| Reason::AcquireFails { service: name.clone(), partitions }));
+            let placed = host.table.lock().facts().share.placed.clone();
+            let failures = host.failures.lock();
+            let failing = placed.iter().filter(|partition| failures.is_failing(**partition)).count();
+            if failing > 0 {
+                let partitions = u32::try_from(failing).unwrap_or(u32::MAX);
+                reasons.push(Reason::AcquireFails { service: name.text.to_string(), partitions });
+            }
         }
     }
 
     fn check_restart(&self, _driver: &Driver, reasons: &mut Vec<Reason>) {
         for (name, host) in &self.state.lock().hosts {
             let is_needed = host.roster.lock().is_needed_for_majority();
-            reasons.extend(is_needed.then(|| Reason::CacheNoSpareVoter { cache: control_name(name) }));
+            reasons.extend(is_needed.then(|| Reason::CacheNoSpareVoter { cache: name.control() }));
             if host.config.require_majority && host.roster.lock().is_minority() {
-                reasons.push(Reason::ServiceMinority { service: name.clone() });
+                reasons.push(Reason::ServiceMinority { service: name.text.to_string() });
             }
         }
     }

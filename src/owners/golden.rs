@@ -6,11 +6,14 @@ use std::time::Duration;
 use crate::golden::{assert_covers, check_heads, check_postcard, peer};
 use crate::majority::Departures;
 use crate::owners::ServiceConfig;
-use crate::owners::config::{calls_name, control_name};
 use crate::owners::extension::FAREWELL;
+use crate::owners::name::{Flavor, ServiceName};
 use crate::owners::roster::Roster;
 use crate::owners::table::Table;
-use crate::owners::wire::{Answer, CHUNK_LEN, CallHead, Control, Grant, Kind, Link, Outcome, Report, Status};
+use crate::owners::wire::{
+    Answer, CHUNK_LEN, CallHead, Control, Envelope, Grant, Kind, Link, Outcome, Report, Resume, Status,
+    Tenancy,
+};
 
 fn grant(token: u64) -> Grant {
     Grant { token, branch: 8, origin: 6, owner: peer("a") }
@@ -48,6 +51,8 @@ fn control_messages() {
         Control::Locate { hash: 300 },
         Control::Status(status()),
         Control::Forward { to: peer("b") },
+        Control::Resume(Box::new(Resume { key: "k".into(), token: 2, kind: Kind::Partial, offset: 4 })),
+        Control::Leaving { partition: 3 },
     ];
     assert_covers::<Control>(&messages, &[]);
     assert_covers::<Kind>(&messages, &[]);
@@ -64,6 +69,7 @@ fn answers() {
         Answer::Free { clock: 5, report: report(Kind::HandedOver) },
         Answer::Located { partitions: 6, owner: Some(peer("a")), relay: Some(peer("b")) },
         Answer::Status(status()),
+        Answer::Unexpected,
     ];
     assert_covers::<Answer>(&answers, &[]);
     check_heads("owners-answer", &answers);
@@ -73,9 +79,14 @@ fn answers() {
 
 #[test]
 fn calls_and_outcomes() {
+    let envelope =
+        Envelope { from: peer("a"), key: "k".into(), number: 5, after: Some(4), is_from_actor: false };
     let calls = [
         CallHead::Run { from: peer("a").node, key: "k".into() },
         CallHead::Forward { to: peer("b"), timeout: Duration::new(2, 3) },
+        CallHead::Probe(envelope.clone()),
+        CallHead::Ask(envelope.clone()),
+        CallHead::Tell(envelope),
     ];
     assert_covers::<CallHead>(&calls, &[]);
     check_heads("owners-call", &calls);
@@ -87,6 +98,10 @@ fn calls_and_outcomes() {
         Outcome::ReplyTooLarge,
         Outcome::Cancelled,
         Outcome::InDoubt,
+        Outcome::Expired,
+        Outcome::TimedOut,
+        Outcome::NotStarted,
+        Outcome::BadMessage,
     ];
     assert_covers::<Outcome>(&outcomes, &[]);
     check_heads("owners-outcome", &outcomes);
@@ -117,8 +132,20 @@ fn the_hash_of_the_members() {
 }
 
 #[test]
+fn the_payload_of_a_status() {
+    let mut roster = Roster::new(peer("a"), &ServiceConfig::new("s"));
+    roster.handle_tenancy(Tenancy { declined: [3, 300].into(), has_actors: true });
+    check_postcard("owners-status-payload", &[roster.status_payload(Duration::ZERO)]);
+}
+
+#[test]
 fn the_names_of_a_service() {
-    check_postcard("owners-handler", &[control_name("s"), calls_name("s"), FAREWELL.into()]);
+    let [service, actors] = [Flavor::Partitions, Flavor::Actors].map(|flavor| ServiceName::new(flavor, "s"));
+    check_postcard("owners-handler", &[service.control(), service.calls(), FAREWELL.into()]);
+    check_postcard(
+        "actors-handler",
+        &[actors.control(), actors.calls(), actors.farewell(), service.farewell()],
+    );
     let cache = ServiceConfig::new("s").cache_config();
     check_postcard("owners-cache", &[(cache.name.clone(), cache.terms())]);
 }

@@ -1,28 +1,33 @@
 //! One service on one node: the task that feeds its table from the caches, and its control messages.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::ServiceConfig;
-use super::config::control_name;
+use super::deadlines::{Deadlines, Step};
+use super::failures::Failures;
 use super::lease::Terms;
-use super::partition::Queue;
+use super::name::{Flavor, ServiceName};
+use super::placement::{Placement, Share};
 use super::roster::{Members, Roster, Route};
-use super::table::{Facts, Table};
-use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Status};
+use super::routes::Location;
+use super::rules::Mutation;
+use super::stats::Stats;
+use super::table::{Facts, Release, Table};
+use super::tenant::Tenant;
+use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Status, Tenancy};
+use super::{Inherited, ServiceConfig};
 use crate::cache::PartitionId;
 use crate::cache::driver::HostedCache;
 use crate::driver::Driver;
 use crate::requests::wire::{decode, encode};
 use crate::requests::{self, Request, RequestError};
-use crate::ring::{Ring, RingConfig};
 use crate::sync::Mutex;
 use crate::types::{NodeId, Peer};
 
@@ -31,20 +36,24 @@ const TICK: Duration = Duration::from_millis(100);
 /// The time after which a control message counts as refused. A failed link ends the wait earlier.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) struct Host {
-    pub(super) driver: Arc<Driver>,
-    pub(super) config: ServiceConfig,
+pub(crate) struct Host {
+    pub(crate) driver: Arc<Driver>,
+    pub(crate) config: ServiceConfig,
     /// The empty cache whose participants are the serving nodes.
     pub(super) cache: Arc<HostedCache>,
-    pub(super) placement: Option<Arc<HostedCache>>,
+    /// The cache whose primaries own the partitions.
+    placement: Option<Arc<HostedCache>>,
     pub(super) roster: Mutex<Roster>,
     pub(super) table: Mutex<Table>,
-    /// Notified when a peer or the operator has changed the roster.
-    pub(super) roster_changed: Notify,
-    /// See [`Table::ownership_deadline`].
-    pub(super) ownership_deadline: watch::Sender<Option<Duration>>,
-    /// By partition.
-    pub(super) queues: Vec<Queue>,
+    pub(crate) failures: Mutex<Failures>,
+    pub(crate) stats: Arc<Stats>,
+    /// Notified when a peer, the operator or a failure has changed the roster.
+    roster_changed: Notify,
+    /// By partition: notified when the table may have changed.
+    table_changed: Vec<Notify>,
+    deadlines: watch::Sender<Deadlines>,
+    /// The states that were lost while this node drained, and that no drain has reported.
+    pub(super) unreported_losses: AtomicUsize,
     /// True once this node has released every partition for good, and its callers know that.
     pub(super) retired: AtomicBool,
 }
@@ -59,51 +68,175 @@ pub(super) fn connection(driver: &Driver, peer: &Peer) -> Option<(u32, bool)> {
 /// Sends a control message to the service on `node`.
 pub(super) async fn ask(
     driver: &Arc<Driver>,
-    service: &str,
+    service: &ServiceName,
     node: &NodeId,
     control: &Control,
     timeout: Duration,
 ) -> Result<(Answer, Bytes), RequestError> {
-    let reply =
-        requests::request(driver, node, control_name(service), &encode(control, b""), timeout).await?;
+    let reply = requests::request(driver, node, service.control(), encode(control, b""), timeout).await?;
     decode(&reply).ok_or_else(|| RequestError::BadReply { node: node.clone() })
 }
 
+// What the partitions' tasks and the tenant wait for and report.
 impl Host {
-    pub(super) fn queue(&self, partition: u32) -> Option<&Queue> {
-        self.queues.get(partition as usize)
+    pub(super) fn new(
+        driver: &Arc<Driver>,
+        config: ServiceConfig,
+        cache: Arc<HostedCache>,
+        placement: Option<Arc<HostedCache>>,
+    ) -> Self {
+        let me = driver.node.me();
+        Self {
+            driver: driver.clone(),
+            cache,
+            placement,
+            roster: Mutex::new(Roster::new(me.clone(), &config)),
+            table: Mutex::new(Table::new(me.clone(), config.clone())),
+            failures: Mutex::default(),
+            stats: Arc::default(),
+            roster_changed: Notify::new(),
+            table_changed: (0..config.partitions).map(|_| Notify::new()).collect(),
+            deadlines: watch::Sender::new(Deadlines {
+                hook_timeout: config.hook_timeout,
+                ..Deadlines::default()
+            }),
+            unreported_losses: AtomicUsize::new(0),
+            retired: AtomicBool::new(false),
+            config,
+        }
     }
 
-    fn wake_all(&self) {
-        self.queues.iter().for_each(Queue::wake);
+    pub(crate) fn breaks(&self, mutation: Mutation) -> bool {
+        self.config.rules.breaks(mutation)
     }
 
+    /// See [`Roster::has_stand_in`].
+    pub(crate) fn has_stand_in(&self, partition: u32) -> bool {
+        self.roster.lock().has_stand_in(partition)
+    }
+
+    /// Returns `true` if the whole node drains, and no other serves.
+    pub(crate) fn is_last_to_drain(&self) -> bool {
+        self.driver.node.with_published(|published| published.draining) && self.table.lock().is_last()
+    }
+
+    pub(super) fn wake(&self, partition: u32) {
+        if let Some(changed) = self.table_changed.get(partition as usize) {
+            changed.notify_waiters();
+        }
+    }
+
+    /// Runs `check` on each change that concerns the partition, until it returns a value.
+    pub(crate) async fn until<T>(&self, partition: u32, mut check: impl FnMut(&mut Table) -> Option<T>) -> T {
+        let Some(changed) = self.table_changed.get(partition as usize) else {
+            return std::future::pending().await;
+        };
+        loop {
+            // Created before the check, so that it sees every later change.
+            let changed = changed.notified();
+            if let Some(value) = check(&mut self.table.lock()) {
+                return value;
+            }
+            changed.await;
+        }
+    }
+
+    /// Completes when an owned partition must be released.
+    pub(crate) async fn release_due(&self, partition: u32) -> Release {
+        self.until(partition, |table| table.must_release(partition)).await
+    }
+
+    /// Completes when the time is up for a step that begins now.
+    pub(crate) async fn expired(&self, step: Step) {
+        let since = self.driver.now();
+        let mut deadlines = self.deadlines.subscribe();
+        loop {
+            let end = deadlines.borrow_and_update().end_of(step, since);
+            if timeout(end.saturating_sub(self.driver.now()), deadlines.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Completes when the time is up for code that delays a release from now on. A rival leaves it little.
+    pub(crate) async fn overdue(&self, partition: u32) {
+        let has_rival =
+            |table: &mut Table| (table.must_release(partition) == Some(Release::Rival)).then_some(());
+        let outlasts_rival = async {
+            self.until(partition, has_rival).await;
+            sleep(self.config.takeover_delay / 8).await;
+        };
+        tokio::select! {
+            () = self.expired(Step::Call) => {}
+            () = outlasts_rival => {}
+        }
+    }
+
+    pub(super) fn handle_drain(&self, timeout: Duration) {
+        let now = self.driver.now();
+        self.deadlines.send_modify(|deadlines| {
+            if deadlines.drain.as_ref().is_none_or(|earlier| earlier.end < now + timeout) {
+                deadlines.drain = Some(now..now + timeout);
+            }
+        });
+    }
+
+    pub(super) fn handle_failed_acquire(&self, partition: u32) {
+        self.failures.lock().handle_failed_acquire(partition, self.driver.now());
+        self.roster_changed.notify_one();
+    }
+
+    /// Logs and counts a partition that begins without all of its state.
+    pub(crate) fn handle_inherited(&self, partition: u32, state: &Inherited) {
+        if matches!(state, Inherited::Lost | Inherited::Partial(_)) {
+            let service = self.config.name.text.as_str();
+            tracing::warn!(
+                service,
+                partition,
+                "acquired a partition whose state was lost, wholly or in part"
+            );
+            self.stats.states_lost.add(1);
+        }
+    }
+
+    /// Records that a state could not be handed over intact, for the result of a drain.
+    pub(crate) fn handle_loss(&self) {
+        if self.table.lock().facts().draining {
+            self.unreported_losses.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+}
+
+// Control messages.
+impl Host {
     /// Sends a control message to a member. A failure counts as a refusal.
     pub(super) async fn ask(&self, peer: &Peer, control: &Control) -> (Answer, Bytes) {
         self.ask_with(peer, control, b"").await
     }
 
-    async fn ask_with(&self, peer: &Peer, control: &Control, payload: &[u8]) -> (Answer, Bytes) {
+    pub(crate) async fn ask_with(&self, peer: &Peer, control: &Control, payload: &[u8]) -> (Answer, Bytes) {
         let relay = self.roster.lock().relay(peer);
         let message = encode(control, payload);
         let reply = match relay.filter(|relay| relay != self.driver.node.me()) {
-            Some(relay) => self.send(&relay, &encode(&Control::Forward { to: peer.clone() }, &message)).await,
-            None => self.send(peer, &message).await,
+            Some(relay) => self.send(&relay, encode(&Control::Forward { to: peer.clone() }, &message)).await,
+            None => self.send(peer, message).await,
         };
         reply.and_then(|reply| decode(&reply)).unwrap_or((Answer::Refused, Bytes::new()))
     }
 
-    async fn send(&self, peer: &Peer, message: &[u8]) -> Option<Bytes> {
-        connection(&self.driver, peer)?;
-        let handler = control_name(&self.config.name);
+    async fn send(&self, peer: &Peer, message: Bytes) -> Option<Bytes> {
+        if peer != self.driver.node.me() {
+            connection(&self.driver, peer)?;
+        }
+        let handler = self.config.name.control();
         requests::request(&self.driver, &peer.node, handler, message, CONTROL_TIMEOUT).await.ok()
     }
 
     /// Returns the latest known owner of a key, and a node that has a link to it.
-    pub(super) fn locate(&self, hash: u64) -> Option<(Peer, Option<Peer>)> {
+    pub(super) fn locate(&self, hash: u64) -> Option<Location> {
         let owner = self.table.lock().owner(PartitionId::of_hash(hash, self.config.partitions).get())?;
         let relay = self.roster.lock().relay(&owner);
-        Some((owner, relay))
+        Some(Location { owner, relay })
     }
 
     pub(super) async fn ask_all(self: &Arc<Self>, members: &Members, control: Control) -> Vec<Answer> {
@@ -120,7 +253,7 @@ impl Host {
     }
 
     /// Answers a control message.
-    pub(super) async fn answer(self: Arc<Self>, request: Request) -> Bytes {
+    pub(super) async fn answer(self: Arc<Self>, tenant: Weak<impl Tenant>, request: Request) -> Bytes {
         let (refused, now) = (|| encode(&Answer::Refused, b""), self.driver.now());
         let Some((control, payload)) = decode(&request.payload) else { return refused() };
         let (answer, changed) = match control {
@@ -128,8 +261,7 @@ impl Host {
                 (self.table.lock().handle_claim(partition, members, demand, now), partition..=partition)
             }
             Control::Announce { partition, grant } => {
-                self.table.lock().handle_announce(partition, grant, now);
-                (Answer::Done, partition..=partition)
+                (self.table.lock().handle_announce(partition, grant, now), partition..=partition)
             }
             Control::Reports { from, clock, reports } => {
                 let accepted = self.table.lock().handle_reports(&from, clock, reports, now);
@@ -144,40 +276,52 @@ impl Host {
             // This node relays no more calls.
             Control::Locate { .. } if self.retired.load(Ordering::Acquire) => return refused(),
             Control::Locate { hash } => {
-                let (partitions, (owner, relay)) = (self.config.partitions, self.locate(hash).unzip());
-                return encode(&Answer::Located { partitions, owner, relay: relay.flatten() }, b"");
+                let location = self.locate(hash);
+                let relay = location.as_ref().and_then(|location| location.relay.clone());
+                let owner = location.map(|location| location.owner);
+                return encode(&Answer::Located { partitions: self.config.partitions, owner, relay }, b"");
             }
             Control::Status(status) => {
                 let from = status.from.clone();
                 if !self.handle_status(*status, &payload, None) {
                     return refused();
                 }
-                let (mine, ballot) = self.status_for(&from);
+                let (mine, payload) = self.status_for(&from);
                 self.table.lock().handle_renewal(from, now);
-                return encode(&Answer::Status(mine.into()), &ballot);
+                return encode(&Answer::Status(mine.into()), &payload);
             }
-            Control::Forward { to } => return self.send(&to, &payload).await.unwrap_or_else(refused),
+            Control::Forward { to } => return self.send(&to, payload).await.unwrap_or_else(refused),
+            Control::Resume(resume) => {
+                let answer = tenant.upgrade().map(|tenant| tenant.resume(*resume, payload));
+                return encode(&answer.unwrap_or(Answer::Refused), b"");
+            }
+            Control::Leaving { partition } => {
+                let has_leaving = self.table.lock().has_leaving(partition);
+                return encode(if has_leaving { &Answer::Owned } else { &Answer::Done }, b"");
+            }
         };
         let draining = self.table.lock().facts().draining;
-        changed.filter_map(|partition| self.queue(partition)).for_each(Queue::wake);
+        for partition in changed {
+            self.wake(partition);
+        }
         if draining {
             self.driver.pulse.notify_waiters();
         }
         encode(&answer, b"")
     }
 
-    /// Returns this node's status, and its ballot as the payload, which release 0.1.2 ignores.
+    /// Returns this node's status, and its payload.
     fn status_for(&self, peer: &Peer) -> (Status, Bytes) {
         let roster = self.roster.lock();
-        (roster.status(peer), encode(&roster.ballot(self.driver.now()), b""))
+        (roster.status(peer), encode(&roster.status_payload(self.driver.now()), b""))
     }
 
     /// See [`Roster::handle_status`].
     fn handle_status(&self, status: Status, payload: &[u8], asked: Option<Duration>) -> bool {
-        let ballot = postcard::from_bytes(payload).ok();
+        let payload = postcard::from_bytes(payload).ok();
         let mut roster = self.roster.lock();
         let is_news = roster.is_news(&status);
-        let is_member = roster.handle_status(status, ballot, asked, self.driver.now());
+        let is_member = roster.handle_status(status, payload, asked, self.driver.now());
         drop(roster);
         // Most statuses only extend a running lease, which changes no fact.
         if is_news || self.table.lock().facts().lease_expired {
@@ -185,9 +329,20 @@ impl Host {
         }
         is_member
     }
+}
 
-    /// Feeds the roster from the cache, and returns the facts. `on_ring` remembers the takers and this node's share.
-    fn read_facts(&self, on_ring: &mut (BTreeSet<Peer>, BTreeSet<u32>), now: Duration) -> Facts {
+// The task that keeps the table up to date.
+impl Host {
+    fn read_tenancy(&self, now: Duration) -> Tenancy {
+        let holds_any = |table: &Table| table.owned() > 0 || table.has_any_leaving();
+        let has_actors = self.config.name.flavor == Flavor::Actors && holds_any(&self.table.lock());
+        let mut failures = self.failures.lock();
+        failures.handle_timeout(now);
+        Tenancy { declined: failures.declined().clone(), has_actors }
+    }
+
+    /// Feeds the roster from the cache, and returns the facts and the end of this node's lease.
+    fn read_facts(&self, placement: &mut Placement, now: Duration) -> (Facts, Option<Duration>) {
         let (me, has_met) = (self.driver.node.me(), self.table.lock().has_met());
         // Before the cache, which has a node's goodbye before the connection ends.
         let connected = self.driver.node.with_published(|published| published.connected.to_vec());
@@ -202,7 +357,9 @@ impl Host {
         });
         let draining = cache.draining.contains(me);
 
+        let tenancy = self.read_tenancy(now);
         let mut roster = self.roster.lock();
+        roster.handle_tenancy(tenancy);
         roster.handle_links(
             links.collect(),
             |peer| cache.ended.contains(peer),
@@ -222,39 +379,30 @@ impl Host {
             lease_expired: !roster.has_lease(now),
             outranked: roster.is_outranked(),
             leaving: members.keys().filter(|it| lacks_links && !takers.contains(*it)).cloned().collect(),
+            relays_actors: false,
             excluded: is_outvoted || self.cache.is_closed() || self.driver.superseded_by().is_some(),
             draining,
             has_taker: takers.iter().any(|it| it != me),
-            wanted: BTreeSet::new(),
+            share: Share::default(),
             missing: roster.missing(),
             given_up: roster.given_up(),
             members,
         };
+        facts.relays_actors = facts.leaving.iter().any(|peer| roster.has_actors(peer));
+        let declined = roster.declined();
+        let lease_end = roster.lease_end();
         drop(roster);
 
-        if takers != on_ring.0 {
-            let ring = Ring::of(takers.iter().map(|it| it.node.clone()), RingConfig::default());
-            let name = &self.placement.as_ref().unwrap_or(&self.cache).config.name;
-            let is_here = |id: &PartitionId| ring.router_for(id.ring_key(name)) == Some(&me.node);
-            *on_ring = (
-                takers,
-                PartitionId::all(self.config.partitions).filter(is_here).map(|id| id.get()).collect(),
-            );
-        }
-        facts.wanted.clone_from(&on_ring.1);
+        let mut primaries = BTreeMap::new();
         // The two ends of a broken link can know different primaries.
         if let Some(cache) = self.placement.as_ref().filter(|cache| !cache.is_closed() && !lacks_links) {
             cache.inspect_all(|node| {
-                for (id, peer) in node.primaries().filter(|(_, peer)| on_ring.0.contains(*peer)) {
-                    _ = if peer == me {
-                        facts.wanted.insert(id.get())
-                    } else {
-                        facts.wanted.remove(&id.get())
-                    };
-                }
+                primaries.extend(node.primaries().map(|(id, primary)| (id.get(), primary.clone())));
             });
         }
-        facts
+        placement.handle_takers(takers);
+        facts.share = placement.share(me, &primaries, &declined);
+        (facts, lease_end)
     }
 
     /// Makes this side the majority.
@@ -265,23 +413,29 @@ impl Host {
 
     /// Keeps the table up to date, and informs each member that has a new route.
     pub(super) async fn watch(self: Arc<Self>) {
-        let (mut known, mut reports, mut on_ring) = (Members::new(), JoinSet::new(), Default::default());
+        let (mut known, mut reports) = (Members::new(), JoinSet::new());
+        let mut placement = Placement::new(&self.config);
         let versions = watch::Sender::new(0);
         loop {
             // Created before the facts are read, so that they see every later change.
             let changed = self.cache.events.changed.notified();
             let moved = self.placement.as_ref().unwrap_or(&self.cache).events.changed.notified();
             let now = self.driver.now();
-            let (facts, version) = (self.read_facts(&mut on_ring, now), self.roster.lock().version());
+            let (facts, lease_end) = self.read_facts(&mut placement, now);
+            let version = self.roster.lock().version();
             let before = std::mem::replace(&mut known, facts.members.clone());
-            let (has_changed, takes_over, deadline) = {
+            let (has_changed, takes_over, cut_off) = {
                 let mut table = self.table.lock();
-                (table.handle_facts(facts, now), table.should_take_over(now), table.ownership_deadline())
+                let has_changed = table.handle_facts(facts, now);
+                table.handle_lease(lease_end);
+                (has_changed, table.should_take_over(now), table.time_to_release())
             };
             versions.send_if_modified(|it| std::mem::replace(it, version) != version);
-            self.ownership_deadline.send_if_modified(|it| std::mem::replace(it, deadline) != deadline);
+            self.deadlines.send_if_modified(|deadlines| {
+                std::mem::replace(&mut deadlines.cut_off, cut_off.clone()) != cut_off
+            });
             if has_changed {
-                self.wake_all();
+                self.table_changed.iter().for_each(Notify::notify_waiters);
                 self.driver.pulse.notify_waiters();
             }
             for (peer, route) in known.iter().filter(|(peer, route)| before.get(*peer) != Some(*route)) {
@@ -290,7 +444,7 @@ impl Host {
             }
             while reports.try_join_next().is_some() {}
             if takes_over {
-                let service = &self.config.name;
+                let service = self.config.name.text.as_str();
                 tracing::warn!(service, "no majority after minority_grace; taking over all partitions");
                 self.roster.lock().give_up_absent(now);
             }
@@ -312,16 +466,16 @@ impl Host {
         let interval = Terms::of(&self.config).renewal_interval();
         while self.table.lock().facts().members.get(&peer) == Some(&route) {
             versions.mark_unchanged();
-            let (status, ballot) = self.status_for(&peer);
+            let (status, payload) = self.status_for(&peer);
             let asked = self.driver.now();
-            let pause = match self.ask_with(&peer, &Control::Status(status.into()), &ballot).await {
-                (Answer::Status(theirs), ballot) => {
-                    self.handle_status(*theirs, &ballot, Some(asked));
+            let pause = match self.ask_with(&peer, &Control::Status(status.into()), &payload).await {
+                (Answer::Status(theirs), payload) => {
+                    self.handle_status(*theirs, &payload, Some(asked));
                     asked.saturating_add(interval).saturating_sub(self.driver.now())
                 }
                 _ => TICK.min(interval),
             };
-            drop(tokio::time::timeout(pause, versions.changed()).await);
+            drop(timeout(pause, versions.changed()).await);
         }
     }
 

@@ -2,29 +2,44 @@
 //!
 //! A node [serves](crate::Muster::serve_partitions) a [`Service`], and gets a share of its partitions. A
 //! [call](crate::Muster::call_owner) from any node runs on the owner of its key's partition. The
-//! [guide](crate::guide::owners) has an example and the guarantees.
+//! [guide](crate::guide::owners) has an example and the guarantees. If keys must not wait for each other, use
+//! [actors](crate::actors).
 
-// An empty cache finds the serving nodes. `roster` derives the members, `lease` times a takeover and `table` makes every
-// decision, without I/O. `host` feeds them and answers peers, `partition` runs the claims and the application's
-// code, and `call` finds owners.
-mod call;
+// An empty cache finds the serving nodes. `roster` derives the members, `placement` and `failures` say where a partition
+// should be, `lease` and `deadlines` say when, and `table` decides who owns, all without I/O. `host` feeds them and answers
+// peers, and `partition` runs the claims. A `tenant` runs the application's code: `hooks` here, or the actors. On the
+// calling side, `call` sends in the order of a `lane`, within a `budget`, to an owner from `routes`.
+mod budget;
+pub(crate) mod call;
 mod config;
+pub(crate) mod deadlines;
 mod error;
 mod extension;
+mod failures;
 #[cfg(test)]
 mod golden;
-mod host;
+mod hooks;
+pub(crate) mod host;
+mod lane;
 mod lease;
+pub(crate) mod leaving;
+pub(crate) mod name;
 mod partition;
+mod placement;
+pub(crate) mod queue;
 mod roster;
+mod routes;
 pub(crate) mod rules;
-mod table;
+pub(crate) mod stats;
+pub(crate) mod table;
+pub(crate) mod tenant;
 pub(crate) mod wire;
 
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use crate::cache::{PartitionId, Term};
 use crate::{Muster, NodeId};
@@ -32,6 +47,7 @@ use crate::{Muster, NodeId};
 pub use config::ServiceConfig;
 pub use error::{CallError, ServiceError};
 pub(crate) use extension::Services;
+use hooks::Hooks;
 use host::Host;
 
 /// The application's code for the partitions that a node owns.
@@ -44,21 +60,20 @@ pub trait Service: Send + Sync + 'static {
 
     /// Builds the state of a partition that this node now owns. Calls wait meanwhile.
     ///
-    /// If it panics or exceeds the [`hook_timeout`](ServiceConfig::hook_timeout), the partition is acquired again a
-    /// second later, with [`Inherited::Lost`].
+    /// If it panics or exceeds its [time limit](crate::guide::owners#slow-code), the inherited state is kept, and the
+    /// partition goes to [a node that works](crate::guide::owners#failing-code).
     fn acquire(&self, acquired: Acquired) -> impl Future<Output = Self::Partition> + Send;
 
     /// Runs a call and returns its reply. A panic fails only this call.
     ///
-    /// Once the partition must be released, a running call is cancelled after the
-    /// [`hook_timeout`](ServiceConfig::hook_timeout), and sooner if this node has lost the majority.
+    /// A call that delays a release is cancelled after its [time limit](crate::guide::owners#slow-code). The next owner
+    /// then gets [`Inherited::Partial`].
     fn handle(&self, partition: &mut Self::Partition, call: Call) -> impl Future<Output = Bytes> + Send;
 
     /// Ends the ownership, and returns the state for the next owner. It may be empty, and has no size limit.
     ///
-    /// If it panics or exceeds the [`hook_timeout`](ServiceConfig::hook_timeout), the next owner gets
-    /// [`Inherited::Lost`]. A node that has lost the majority has only a quarter of the
-    /// [`takeover_delay`](ServiceConfig::takeover_delay). It does not run if the scope stops without a drain.
+    /// If it panics or exceeds its [time limit](crate::guide::owners#slow-code), the next owner gets
+    /// [`Inherited::Lost`]. It does not run if the scope stops without a drain.
     fn release(&self, partition: Self::Partition) -> impl Future<Output = Bytes> + Send;
 }
 
@@ -81,10 +96,10 @@ pub enum Inherited {
     First,
     /// The previous owner's [`release`](Service::release) returned this.
     HandedOver(Bytes),
-    /// The previous owner has crashed or is cut off, or one of its hooks has failed.
+    /// The previous owner has crashed or is cut off, or its release has failed.
     Lost,
-    /// An owner released this, but another owner's changes are lost: those of a later one that has crashed, or of the
-    /// smaller side of a long network split.
+    /// An owner released this, but changes are lost: the rest of a call that was cancelled, those of a later owner that has
+    /// crashed, or those of the smaller side of a long network split.
     Partial(Bytes),
 }
 
@@ -108,6 +123,8 @@ pub struct Call {
     pub key: Term,
     /// The caller's payload.
     pub payload: Bytes,
+    /// When the caller stops waiting; see [`Request::deadline`](crate::requests::Request::deadline).
+    pub deadline: Option<Instant>,
 }
 
 /// A guard that keeps a service served. Dropping it hands this node's partitions over in the background.
@@ -145,7 +162,6 @@ impl Muster {
         config: impl Into<ServiceConfig>,
         service: impl Service,
     ) -> Result<Serving, ServiceError> {
-        let host = Services::serve(self.driver(), config.into(), service)?;
-        Ok(Serving { host: Arc::downgrade(&host), name: host.config.name.clone() })
+        Services::serve(self.driver(), config.into(), |host| Hooks::new(host, service))
     }
 }

@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use super::ServiceConfig;
 use super::lease::Terms;
+use super::placement::Declined;
 use super::rules::{Mutation, Rules};
-use super::wire::{Link, Status};
-use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Voting};
+use super::wire::{Link, Status, StatusPayload, Tenancy};
+use crate::majority::{Departures, Fate, Observation, StableView, Voting};
 use crate::ring::key_hash;
 use crate::types::{NodeId, Peer};
 
@@ -26,14 +27,14 @@ const MAX_ENDED: usize = 64;
 
 /// The connections over which a member is reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Route {
+pub(crate) struct Route {
     slot: u32,
     /// The relay, and the number of its connection to the member.
     pub(super) via: Option<(Peer, u32)>,
 }
 
 /// The other nodes that serve or are draining.
-pub(super) type Members = BTreeMap<Peer, Route>;
+pub(crate) type Members = BTreeMap<Peer, Route>;
 
 #[derive(Debug)]
 struct Member {
@@ -41,6 +42,8 @@ struct Member {
     draining: bool,
     status: Option<Status>,
     voting: Voting,
+    /// `None` until its first status, and for release 0.1.2.
+    tenancy: Option<Tenancy>,
     /// When the lease from this member ends.
     lease_end: Duration,
     /// True if it has answered through a relay since this node last had a link to it.
@@ -57,6 +60,7 @@ pub(super) struct Roster {
     links: Vec<Link>,
     draining: bool,
     complete: bool,
+    tenancy: Tenancy,
     members: BTreeMap<Peer, Member>,
     /// The absent nodes that were running when their relay was lost, and that continue instead of this one.
     outranked_by: BTreeSet<Peer>,
@@ -77,6 +81,7 @@ impl Roster {
             links: Vec::new(),
             draining: false,
             complete: false,
+            tenancy: Tenancy::default(),
             members: BTreeMap::new(),
             outranked_by: BTreeSet::new(),
             shared: Default::default(),
@@ -111,9 +116,31 @@ impl Roster {
         Status { from, version: self.version, links, members, departures: self.departures(to) }
     }
 
-    /// Returns the ballot that accompanies each status.
-    pub(super) fn ballot(&self, now: Duration) -> Ballot {
-        self.stable.ballot(now)
+    pub(super) fn status_payload(&self, now: Duration) -> StatusPayload {
+        StatusPayload { ballot: self.stable.ballot(now), tenancy: self.tenancy.clone() }
+    }
+
+    pub(super) fn declined(&self) -> Declined {
+        let mut all = Declined::from([(self.me.clone(), self.tenancy.declined.clone())]);
+        for (peer, member) in &self.members {
+            if let Some(tenancy) = &member.tenancy {
+                all.insert(peer.clone(), tenancy.declined.clone());
+            }
+        }
+        all
+    }
+
+    /// Returns `true` if another node would take the partition if this one declined it.
+    pub(super) fn has_stand_in(&self, partition: u32) -> bool {
+        let staying = self.members.values().filter(|member| !member.draining);
+        staying
+            .filter_map(|member| member.tenancy.as_ref())
+            .any(|tenancy| !tenancy.declined.contains(&partition))
+    }
+
+    pub(super) fn has_actors(&self, peer: &Peer) -> bool {
+        let tenancy = self.members.get(peer).and_then(|member| member.tenancy.as_ref());
+        tenancy.is_some_and(|tenancy| tenancy.has_actors)
     }
 
     fn departures(&self, to: &Peer) -> Departures {
@@ -161,6 +188,15 @@ impl Roster {
     pub(super) fn has_lease(&self, now: Duration) -> bool {
         let trusts_links = self.rules.breaks(Mutation::TrustLinks);
         self.is_majority_with(|member| now < member.lease_end || (trusts_links && member.route.via.is_none()))
+    }
+
+    /// Returns the time until which the leases from a majority run, if the others are known to outwait them.
+    pub(super) fn lease_end(&self) -> Option<Duration> {
+        if self.members.values().any(|member| member.voting == Voting::Nominations) {
+            return None;
+        }
+        let ends = self.members.values().map(|member| member.lease_end);
+        ends.filter(|end| self.is_majority_with(|member| member.lease_end >= *end)).max()
     }
 
     /// Returns the next time at which the lease from a member ends.
@@ -244,11 +280,11 @@ impl Roster {
     }
 
     /// Handles a status, which may answer one that was sent at `asked`. Returns `false` if its sender is no member.
-    /// Release 0.1.2 sends no `ballot`.
+    /// Release 0.1.2 sends no `payload`.
     pub(super) fn handle_status(
         &mut self,
         mut status: Status,
-        ballot: Option<Ballot>,
+        payload: Option<StatusPayload>,
         asked: Option<Duration>,
         now: Duration,
     ) -> bool {
@@ -262,7 +298,9 @@ impl Roster {
         if !is_news {
             return true;
         }
+        let (ballot, tenancy) = payload.map(|payload| (payload.ballot, payload.tenancy)).unzip();
         member.status = Some(status);
+        member.tenancy = tenancy;
         member.voting = if ballot.is_some() { Voting::Ballots } else { Voting::Nominations };
         // A node that has never met the others that are gone must not wait for them.
         let missing = self.missing();
@@ -281,6 +319,16 @@ impl Roster {
         self.stable.handle_message(&from, departures, ballot, now);
         self.refresh(now);
         true
+    }
+
+    pub(super) fn handle_tenancy(&mut self, mut tenancy: Tenancy) {
+        if self.rules.breaks(Mutation::NothingDeclined) {
+            tenancy.declined.clear();
+        }
+        if tenancy != self.tenancy {
+            self.tenancy = tenancy;
+            self.version += 1;
+        }
     }
 
     /// Gives up the absent nodes, which makes this side the majority.
@@ -371,6 +419,7 @@ impl Roster {
                         draining,
                         status: None,
                         voting: Voting::Unknown,
+                        tenancy: None,
                         lease_end,
                         is_relayed: false,
                     }

@@ -33,6 +33,16 @@ pub enum Mutation {
     TrustLinks,
     /// A takeover does not wait for the end of the missing node's lease.
     IgnoreLeases,
+    /// A failed acquire drops the state that it was given.
+    FailedAcquireDrops,
+    /// A node keeps the partitions that it fails to start.
+    NothingDeclined,
+    /// An actor's successor starts without waiting for its end.
+    SuccessorStartsEarly,
+    /// An actor admits a call although it has not admitted the caller's previous one.
+    OrderIgnored,
+    /// An actor whose partition has lost its owner is not told of that.
+    ActorNotTold,
 }
 
 rules!(pub(crate) struct Rules for Mutation);

@@ -17,6 +17,7 @@
 //!   and have outwaited the [lease](super::lease) of every other node. That node has then released.
 //! * A node that has not met the service claims nothing while its scope misses nodes, because those may be its majority.
 //! * A released state is dropped only for a later grant, whose owner has it or has ruled it out.
+//! * An owner that may not know of the actors which are still stopping on a node gets no support from that node.
 //! * Tokens come from a hybrid logical clock, which every report and grant advances.
 //!
 //! A paused node and a minority's takeover break the second rule. Members therefore exchange reports on each new
@@ -24,11 +25,13 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::lease::{Granted, Terms};
+use super::placement::Share;
 use super::roster::Members;
 use super::rules::Mutation;
 use super::wire::{Answer, CHUNK_LEN, Grant, Kind, Report};
@@ -56,13 +59,35 @@ pub(super) struct Facts {
     pub(super) outranked: bool,
     /// The members that must hand their partitions over, and may need this node as a relay for that.
     pub(super) leaving: BTreeSet<Peer>,
+    /// True if one of those has actors.
+    pub(super) relays_actors: bool,
     /// True if this node's options are not the cluster's, or another process has taken its name.
     pub(super) excluded: bool,
     pub(super) draining: bool,
     /// True if another member is not draining.
     pub(super) has_taker: bool,
-    /// The partitions that are placed on this node.
-    pub(super) wanted: BTreeSet<u32>,
+    pub(super) share: Share,
+}
+
+/// The reason why an owner must release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Release {
+    /// Another node wants the partition, or this one must claim it again.
+    Moving,
+    /// Another node has a later grant.
+    Rival,
+    /// Other nodes may soon take over.
+    CutOff,
+    /// This node drains, and no other serves.
+    Last,
+}
+
+/// The actors of one ownership that has ended, whose states have not reached a later owner.
+#[derive(Clone, Copy, Debug, Default)]
+struct Leaving {
+    count: usize,
+    /// Those of them that still run.
+    stopping: usize,
 }
 
 #[derive(Debug, Default)]
@@ -80,10 +105,10 @@ enum Phase {
 struct Slot {
     phase: Phase,
     latest: Option<Grant>,
-    /// True if the last acquire hook here has failed.
-    has_failed: bool,
     /// The state that this node has released, or has fetched and not yet acquired.
     parked: Option<(Grant, Kind, Bytes)>,
+    /// By the token of their ownership.
+    leaving: BTreeMap<u64, Leaving>,
 }
 
 impl Slot {
@@ -95,6 +120,12 @@ impl Slot {
             }
         };
         Report { latest: self.latest.clone(), kept }
+    }
+
+    /// Returns `true` if actors still run here, and the state of `grant` has lost changes since their ownership. It may then
+    /// lack the list of those actors.
+    fn has_unlisted_actors(&self, grant: &Grant) -> bool {
+        self.leaving.range(..grant.origin).any(|(_, leaving)| leaving.stopping > 0)
     }
 
     fn learn(&mut self, grant: Option<Grant>) {
@@ -113,11 +144,13 @@ pub(super) struct Choice {
 
 /// See the [module documentation](self). Methods are getters, inputs (`handle_*`) and the steps of a claim.
 #[derive(Debug)]
-pub(super) struct Table {
+pub(crate) struct Table {
     me: Peer,
     config: ServiceConfig,
     facts: Facts,
     cut_off_since: Option<Duration>,
+    /// The end of the lease when this node last had one, if the other nodes outwait it.
+    lease_end: Option<Duration>,
     granted: Granted,
     /// True while this node may make and support claims.
     settled: bool,
@@ -149,6 +182,7 @@ impl Table {
             config,
             facts: Facts::default(),
             cut_off_since: None,
+            lease_end: None,
             settled: false,
             has_met: false,
             alone_since: None,
@@ -198,23 +232,51 @@ impl Table {
     /// Returns `true` if stopping would lose a released state. An empty one counts only if a node can take it.
     pub(super) fn has_parked(&self) -> bool {
         let mut parked = self.slots.values().filter_map(|slot| slot.parked.as_ref());
-        parked.any(|(_, _, bytes)| self.facts.has_taker || !bytes.is_empty())
+        self.has_any_leaving() || parked.any(|(_, _, bytes)| self.facts.has_taker || !bytes.is_empty())
+    }
+
+    pub(super) fn has_any_leaving(&self) -> bool {
+        self.slots.values().any(|slot| !slot.leaving.is_empty())
+    }
+
+    /// Returns `true` while the state of an actor of the partition has yet to reach a later owner.
+    pub(super) fn has_leaving(&self, partition: u32) -> bool {
+        self.slots.get(&partition).is_some_and(|slot| !slot.leaving.is_empty())
+    }
+
+    /// Returns `true` while an actor of a released partition still runs.
+    pub(super) fn has_stopping(&self) -> bool {
+        self.slots.values().flat_map(|slot| slot.leaving.values()).any(|leaving| leaving.stopping > 0)
+    }
+
+    /// Returns the latest known owner, if its token is above `token`.
+    pub(crate) fn successor(&self, partition: u32, token: u64) -> Option<Peer> {
+        let latest = self.slots.get(&partition)?.latest.as_ref()?;
+        (latest.token > token).then(|| latest.owner.clone())
+    }
+
+    pub(super) fn owned(&self) -> usize {
+        self.slots.values().filter(|slot| matches!(slot.phase, Phase::Owning { .. })).count()
+    }
+
+    /// Returns `true` while this node may make and support claims.
+    pub(super) fn is_settled(&self) -> bool {
+        self.settled
     }
 
     /// Returns `true` if stopping might cut an owner off before it has handed over.
     pub(super) fn is_needed_as_relay(&self) -> bool {
         let mut grants = self.slots.values().filter_map(|slot| slot.latest.as_ref());
-        self.facts.has_taker && grants.any(|grant| self.facts.leaving.contains(&grant.owner))
+        let relays_owner = grants.any(|grant| self.facts.leaving.contains(&grant.owner));
+        self.facts.has_taker && (relays_owner || self.facts.relays_actors)
     }
 
-    /// Returns the number of partitions that are placed here and whose last acquire has failed.
-    pub(super) fn failing(&self) -> usize {
-        self.slots.iter().filter(|(id, slot)| slot.has_failed && self.facts.wanted.contains(id)).count()
-    }
-
-    /// Returns the time at which every ownership must have ended, because other nodes may take over soon after.
-    pub(super) fn ownership_deadline(&self) -> Option<Duration> {
-        Some(self.cut_off_since?.saturating_add(Terms::of(&self.config).release_time()))
+    /// While this node is cut off, returns the time from then until every ownership must have ended, because other nodes
+    /// may take over soon after. A process that has replaced this one does not wait for its lease.
+    pub(super) fn time_to_release(&self) -> Option<Range<Duration>> {
+        let since = self.cut_off_since?;
+        let lease_end = self.lease_end.filter(|_| !self.facts.excluded).unwrap_or(since);
+        Some(since..lease_end.max(since).saturating_add(Terms::of(&self.config).release_time()))
     }
 
     /// Returns `true` if this side has been a minority for so long that it presumes the missing nodes dead.
@@ -227,16 +289,24 @@ impl Table {
         !self.config.require_majority && since.is_some_and(is_over)
     }
 
-    /// If an owned partition must be released, returns the time that its running call has left.
-    pub(super) fn must_release(&self, partition: u32) -> Option<Duration> {
+    /// If an owned partition must be released, returns the reason.
+    pub(super) fn must_release(&self, partition: u32) -> Option<Release> {
         let Slot { phase: Phase::Owning { grant, must_yield }, latest, .. } = self.slots.get(&partition)?
         else {
             return None;
         };
-        if self.is_cut_off() || latest.as_ref() != Some(grant) {
-            return Some(self.config.hook_timeout.min(self.config.takeover_delay / 8));
+        if self.is_cut_off() {
+            return Some(Release::CutOff);
         }
-        must_yield.then_some(self.config.hook_timeout)
+        if latest.as_ref() != Some(grant) {
+            return Some(Release::Rival);
+        }
+        must_yield.then_some(if self.is_last() { Release::Last } else { Release::Moving })
+    }
+
+    /// Returns `true` if this node drains, and no other can take its partitions.
+    pub(super) fn is_last(&self) -> bool {
+        self.facts.draining && self.facts.complete && !self.facts.has_taker
     }
 
     fn is_cut_off(&self) -> bool {
@@ -244,8 +314,12 @@ impl Table {
         self.facts.excluded || (lacks_majority && !self.breaks(Mutation::KeepInMinority))
     }
 
+    fn must_await_actors(&self, partition: u32, grant: &Grant) -> bool {
+        self.slots.get(&partition).is_some_and(|slot| slot.has_unlisted_actors(grant))
+    }
+
     fn may_claim(&self, partition: u32) -> bool {
-        self.settled && !self.facts.draining && self.facts.wanted.contains(&partition)
+        self.settled && !self.facts.draining && self.facts.share.wanted.contains(&partition)
     }
 }
 
@@ -272,14 +346,20 @@ impl Table {
         (self.settled, self.facts) = (settled, facts);
         self.cut_off_since = self.is_cut_off().then(|| self.cut_off_since.unwrap_or(now));
         // A release that has become due stays due, because the task may have closed its queue.
-        let is_due =
-            self.is_cut_off() || (self.facts.draining && self.facts.complete && !self.facts.has_taker);
+        let is_due = self.is_cut_off() || self.is_last();
         for slot in self.slots.values_mut() {
             if let Phase::Owning { must_yield, .. } = &mut slot.phase {
                 *must_yield |= is_due;
             }
         }
         true
+    }
+
+    /// Handles the current end of this node's lease. Call it after [`Table::handle_facts`].
+    pub(super) fn handle_lease(&mut self, end: Option<Duration>) {
+        if !self.is_cut_off() {
+            self.lease_end = end;
+        }
     }
 
     /// Records that this node is about to answer a status of `peer`, which renews that node's lease.
@@ -314,12 +394,14 @@ impl Table {
         }
     }
 
-    pub(super) fn handle_announce(&mut self, partition: u32, grant: Grant, now: Duration) {
+    pub(super) fn handle_announce(&mut self, partition: u32, grant: Grant, now: Duration) -> Answer {
         self.observe(grant.token, now);
+        let must_wait = self.must_await_actors(partition, &grant);
         if let Some(slot) = self.slots.get_mut(&partition) {
             slot.parked.take_if(|(parked, ..)| *parked < grant);
             slot.learn(Some(grant));
         }
+        if must_wait { Answer::Refused } else { Answer::Done }
     }
 
     /// Returns `false` if `from` is no member yet. A claim that is under way here might then overlook its reports.
@@ -345,16 +427,35 @@ impl Table {
         true
     }
 
-    pub(super) fn handle_acquire_hook(&mut self, partition: u32, has_failed: bool) {
-        self.slots.entry(partition).and_modify(|slot| slot.has_failed = has_failed);
-    }
-
-    /// Ends a claim or an ownership. `state` is the result of the release, if that has succeeded.
-    pub(super) fn handle_end(&mut self, partition: u32, state: Option<Bytes>) {
+    /// Ends a claim, or an ownership that leaves `state` to the next owner.
+    pub(super) fn handle_end(&mut self, partition: u32, state: Inherited) {
         let Some(slot) = self.slots.get_mut(&partition) else { return };
         if let Phase::Owning { grant, .. } = std::mem::take(&mut slot.phase) {
-            let kind = if state.is_some() { Kind::HandedOver } else { Kind::Lost };
-            slot.parked = Some((grant, kind, state.unwrap_or_default()));
+            let (kind, bytes) = Kind::split(state);
+            slot.parked = Some((grant, kind, bytes));
+        }
+    }
+
+    /// Handles an actor that runs on although the ownership with `token` is ending.
+    pub(super) fn handle_actor_leaving(&mut self, partition: u32, token: u64) {
+        let Some(slot) = self.slots.get_mut(&partition) else { return };
+        let leaving = slot.leaving.entry(token).or_default();
+        leaving.count += 1;
+        leaving.stopping += 1;
+    }
+
+    pub(super) fn handle_actor_stopped(&mut self, partition: u32, token: u64) {
+        if let Some(leaving) = self.slots.get_mut(&partition).and_then(|slot| slot.leaving.get_mut(&token)) {
+            leaving.stopping = leaving.stopping.saturating_sub(1);
+        }
+    }
+
+    /// Handles a stopped actor whose state a later owner has taken or turned down.
+    pub(super) fn handle_actor_gone(&mut self, partition: u32, token: u64) {
+        let Some(slot) = self.slots.get_mut(&partition) else { return };
+        match slot.leaving.get_mut(&token) {
+            Some(leaving) if leaving.count > 1 => leaving.count -= 1,
+            Some(_) | None => drop(slot.leaving.remove(&token)),
         }
     }
 }
@@ -412,18 +513,13 @@ impl Table {
 
     /// Acquires the partition, once the `asked` members have the grant. Returns `None` if the cluster has changed.
     pub(super) fn acquire(&mut self, partition: u32, asked: &Members) -> Option<(u64, Inherited)> {
-        let may = self.may_continue(partition, asked);
+        let grant = self.slots.get(&partition)?.latest.as_ref()?;
+        let may = self.may_continue(partition, asked) && !self.must_await_actors(partition, grant);
         let slot = self.slots.get_mut(&partition).filter(|_| may)?;
         let (grant, kind, bytes) =
             slot.parked.take_if(|(grant, ..)| Some(&*grant) == slot.latest.as_ref())?;
-        let state = match kind {
-            Kind::First => Inherited::First,
-            Kind::HandedOver => Inherited::HandedOver(bytes),
-            Kind::Lost => Inherited::Lost,
-            Kind::Partial => Inherited::Partial(bytes),
-        };
         let token = if self.config.rules.breaks(Mutation::KeepToken) { grant.origin } else { grant.token };
         slot.phase = Phase::Owning { grant, must_yield: false };
-        Some((token, state))
+        Some((token, kind.with(bytes)))
     }
 }

@@ -1,17 +1,20 @@
 //! The messages of a service: the heads of requests and of their replies. Never reorder variants or fields.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Inherited;
 use crate::cache::Term;
-use crate::majority::Departures;
+use crate::majority::{Ballot, Departures};
 use crate::types::{NodeId, Peer};
 
 /// The maximum size of an encoded key, in bytes.
 pub(super) const MAX_KEY_LEN: usize = 4096;
 /// The size of the chunks of a state. Every transport that can carry a cache has room for one.
-pub(super) const CHUNK_LEN: usize = 512 << 10;
+pub(crate) const CHUNK_LEN: usize = 512 << 10;
 /// The number of partitions in one [`Control::Reports`], which keeps it below [`CHUNK_LEN`].
 pub(super) const REPORTS_PER_MESSAGE: usize = 512;
 
@@ -33,6 +36,27 @@ pub(crate) enum Kind {
     HandedOver,
     Lost,
     Partial,
+}
+
+impl Kind {
+    /// Splits a state into its kind and its bytes, which may be empty.
+    pub(crate) fn split(state: Inherited) -> (Self, Bytes) {
+        match state {
+            Inherited::First => (Self::First, Bytes::new()),
+            Inherited::HandedOver(bytes) => (Self::HandedOver, bytes),
+            Inherited::Lost => (Self::Lost, Bytes::new()),
+            Inherited::Partial(bytes) => (Self::Partial, bytes),
+        }
+    }
+
+    pub(crate) fn with(self, bytes: Bytes) -> Inherited {
+        match self {
+            Self::First => Inherited::First,
+            Self::HandedOver => Inherited::HandedOver(bytes),
+            Self::Lost => Inherited::Lost,
+            Self::Partial => Inherited::Partial(bytes),
+        }
+    }
 }
 
 /// One node's knowledge of a partition.
@@ -62,6 +86,32 @@ pub(crate) struct Status {
     pub(crate) departures: Departures,
 }
 
+/// Follows a [`Status`]. Release 0.1.2 neither sends nor reads it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StatusPayload {
+    pub(crate) ballot: Ballot,
+    pub(crate) tenancy: Tenancy,
+}
+
+/// What the other nodes must know of the application's code on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Tenancy {
+    /// The partitions that it fails to start.
+    pub(crate) declined: BTreeSet<u32>,
+    /// True while it may have actors, which can outlast its ownership of their partitions.
+    pub(crate) has_actors: bool,
+}
+
+/// Precedes a chunk of the state of an actor that has stopped. A chunk shorter than [`CHUNK_LEN`] is the last.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Resume {
+    pub(crate) key: Term,
+    /// The token under which the actor ran.
+    pub(crate) token: u64,
+    pub(crate) kind: Kind,
+    pub(crate) offset: u64,
+}
+
 /// A request to a service's control handler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Control {
@@ -75,10 +125,14 @@ pub(crate) enum Control {
     Reports { from: NodeId, clock: u64, reports: Vec<(u32, Report)> },
     /// Asks for the owner of the key with this stable hash.
     Locate { hash: u64 },
-    /// Asks for the receiver's status in return. The payload of each is its sender's ballot.
+    /// Asks for the receiver's status in return. The payload of each is a [`StatusPayload`].
     Status(Box<Status>),
     /// The payload is a control message for a node that the sender has no link to.
     Forward { to: Peer },
+    /// For the owner of the key's partition. Only nodes that serve actors send this and the next.
+    Resume(Box<Resume>),
+    /// Asks whether the receiver has actors of the partition that it has yet to hand over: `Owned` or `Done`.
+    Leaving { partition: u32 },
 }
 
 /// The reply to a [`Control`].
@@ -101,6 +155,20 @@ pub(crate) enum Answer {
         relay: Option<Peer>,
     },
     Status(Box<Status>),
+    /// The owner does not wait for this actor's state, and never will.
+    Unexpected,
+}
+
+/// The key of a call, and its place among the calls of its node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Envelope {
+    pub(crate) from: Peer,
+    pub(crate) key: Term,
+    /// Rises with each call of the node.
+    pub(crate) number: u64,
+    /// The number of that node's latest earlier call to the key, unless all have ended.
+    pub(crate) after: Option<u64>,
+    pub(crate) is_from_actor: bool,
 }
 
 /// The head of a call.
@@ -115,6 +183,11 @@ pub(crate) enum CallHead {
         to: Peer,
         timeout: Duration,
     },
+    /// Asks whether the call would be admitted. Needs the capability `Deadlines`.
+    Probe(Envelope),
+    /// A message to an actor that expects a reply, and one that does not.
+    Ask(Envelope),
+    Tell(Envelope),
 }
 
 /// The head of the reply to a call.
@@ -128,6 +201,14 @@ pub(crate) enum Outcome {
     Cancelled,
     /// The relay got no reply from the owner.
     InDoubt,
+    /// The call has not run, because its time was up or nearly so. Only a call with a deadline gets this and the next.
+    Expired,
+    /// The call has begun, and its time is up.
+    TimedOut,
+    /// The actor has failed to start. The payload is its error, if it has returned one.
+    NotStarted,
+    /// The actor's node cannot decode the message. The payload is the reason, as text.
+    BadMessage,
 }
 
 #[cfg(test)]

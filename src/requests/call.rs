@@ -1,7 +1,8 @@
 //! The calling side: a request to one node, and to the holders of a group.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,14 +10,16 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::wire::{self, Address, Status};
-use super::{Handlers, MAX_NAME_LEN, RequestError};
+use super::wire::{self, Address, Status, Timed};
+use super::{Handlers, MAX_NAME_LEN, Request, RequestError, is_reserved};
 use crate::Muster;
 use crate::driver::Driver;
 use crate::driver::calls::CallError;
+use crate::driver::session::Session;
 use crate::muster::FOREVER;
 use crate::types::{Group, NodeId};
 use crate::wire::calls::{Declined, Service};
+use crate::wire::capabilities::Capability;
 
 /// The longest wait for the router's list of holders. Without it, every node is asked.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -36,17 +39,18 @@ pub struct Replies {
 struct Outgoing {
     driver: Arc<Driver>,
     address: Address,
-    /// The encoded address and the payload, which all recipients share.
-    body: Bytes,
     payload: Bytes,
     deadline: Instant,
+    /// The encoded request, which all recipients share: with a timeout, and for releases that read none.
+    timed_body: OnceLock<Bytes>,
+    plain_body: OnceLock<Bytes>,
 }
 
 impl Outgoing {
     fn new(
         driver: &Arc<Driver>,
         address: Address,
-        payload: &[u8],
+        payload: Bytes,
         max: usize,
         timeout: Duration,
     ) -> Result<Self, RequestError> {
@@ -57,18 +61,37 @@ impl Outgoing {
         if given > max {
             return Err(RequestError::PayloadTooLarge { given, max });
         }
-        let body = wire::encode(&address, payload);
-        let (payload, deadline) = (body.slice(body.len() - given..), Instant::now() + timeout.min(FOREVER));
-        Ok(Self { driver: driver.clone(), address, body, payload, deadline })
+        Ok(Self {
+            driver: driver.clone(),
+            address,
+            payload,
+            deadline: Instant::now() + timeout.min(FOREVER),
+            timed_body: OnceLock::new(),
+            plain_body: OnceLock::new(),
+        })
     }
 
-    /// Returns `None` if the request is for a group that `node` does not hold.
-    async fn ask(&self, node: NodeId) -> Result<Option<Bytes>, RequestError> {
+    /// Asks on behalf of the application, and counts the outcome.
+    async fn ask_and_count(&self, node: NodeId) -> Result<Option<Bytes>, RequestError> {
+        let answer = self.ask(node, || {}).await;
+        if let Some(handlers) = self.driver.extension::<Handlers>() {
+            match &answer {
+                Ok(Some(_)) => handlers.outcomes.count_reply(),
+                Ok(None) => {}
+                Err(error) => handlers.outcomes.count_failure(error.may_have_run()),
+            }
+        }
+        answer
+    }
+
+    /// Returns `None` if the request is for a group that `node` does not hold. Runs `on_sent` once no later request
+    /// to `node` can overtake this one.
+    async fn ask(&self, node: NodeId, on_sent: impl FnOnce()) -> Result<Option<Bytes>, RequestError> {
         let answer = async {
             match () {
                 () if self.address.handler.len() > MAX_NAME_LEN => Ok((Status::NoSuchHandler, Bytes::new())),
-                () if node == self.driver.node.me().node => self.ask_here(&node).await,
-                () => self.ask_peer(&node).await,
+                () if node == self.driver.node.me().node => self.ask_here(&node, on_sent).await,
+                () => self.ask_peer(&node, on_sent).await,
             }
         };
         let answer = timeout_at(self.deadline, answer).await;
@@ -82,37 +105,64 @@ impl Outgoing {
             (Status::Busy, _) => Err(RequestError::Busy { node }),
             (Status::Panicked, _) => Err(RequestError::Panicked { node }),
             (Status::ReplyTooLarge, _) => Err(RequestError::BadReply { node }),
+            (Status::ShuttingDown, _) => Err(RequestError::ShuttingDown { node }),
         }
     }
 
-    async fn ask_here(&self, me: &NodeId) -> Result<(Status, Bytes), RequestError> {
+    async fn ask_here(&self, me: &NodeId, on_sent: impl FnOnce()) -> Result<(Status, Bytes), RequestError> {
         let handlers = self.driver.extension::<Handlers>().ok_or(RequestError::Stopped)?;
         let (sender, answer) = oneshot::channel();
         let reply = move |status, payload| async move { drop(sender.send((status, payload))) };
-        match handlers.start(&self.driver, me, self.address.clone(), self.payload.clone(), reply) {
-            Ok(()) => answer.await.map_err(|_| RequestError::NodeLost { node: me.clone() }),
-            Err(status) => Ok((status, Bytes::new())),
+        let request = Request {
+            from: me.clone(),
+            group: self.address.group.clone(),
+            payload: self.payload.clone(),
+            deadline: Some(self.deadline),
+        };
+        if let Err(status) = handlers.start(&self.driver, &self.address.handler, request, reply) {
+            return Ok((status, Bytes::new()));
         }
+        on_sent();
+        answer.await.map_err(|_| RequestError::NodeLost { node: me.clone() })
     }
 
-    async fn ask_peer(&self, node: &NodeId) -> Result<(Status, Bytes), RequestError> {
+    async fn ask_peer(&self, node: &NodeId, on_sent: impl FnOnce()) -> Result<(Status, Bytes), RequestError> {
         let node = node.clone();
         let Some(session) = self.driver.session_with(&node) else {
             return Err(RequestError::NoSuchNode { node });
         };
-        match self.driver.call(&session.peer, Service::Requests, self.body.clone(), FOREVER).await {
+        let (service, body) = self.encode_for(&session);
+        match self.driver.call_and_report(&session.peer, service, body, FOREVER, on_sent).await {
             Ok(body) => wire::decode(&body).ok_or(RequestError::BadReply { node }),
             Err(CallError::Declined(Declined::Unknown | Declined::Malformed)) => {
                 Ok((Status::NoSuchHandler, Bytes::new()))
             }
             Err(CallError::Busy | CallError::Declined(Declined::Busy)) => Ok((Status::Busy, Bytes::new())),
-            Err(CallError::Unreachable) => Err(RequestError::NodeLost { node }),
+            Err(CallError::Unreachable) => {
+                let is_refused = session.refuses_requests.load(Ordering::Acquire);
+                match is_refused && !is_reserved(&self.address.handler) {
+                    true => Ok((Status::ShuttingDown, Bytes::new())),
+                    false => Err(RequestError::NodeLost { node }),
+                }
+            }
             Err(CallError::TimedOut) => Err(RequestError::TimedOut { node }),
             Err(CallError::TooLarge) => Err(RequestError::PayloadTooLarge {
                 given: self.payload.len(),
                 max: self.driver.config.max_payload_len,
             }),
         }
+    }
+
+    fn encode_for(&self, session: &Session) -> (Service, Bytes) {
+        if !session.capabilities().is_some_and(|all| all.has(Capability::Deadlines)) {
+            let body = self.plain_body.get_or_init(|| wire::encode(&self.address, &self.payload));
+            return (Service::Requests, body.clone());
+        }
+        let body = self.timed_body.get_or_init(|| {
+            let timeout = self.deadline.saturating_duration_since(Instant::now());
+            wire::encode(&Timed { address: self.address.clone(), timeout }, &self.payload)
+        });
+        (Service::TimedRequests, body.clone())
     }
 
     /// Returns the nodes that may hold `group`.
@@ -127,16 +177,27 @@ impl Outgoing {
 }
 
 /// Sends one of the library's own requests, which `max_payload_len` does not limit.
-#[cfg(feature = "cache")]
 pub(crate) async fn request(
     driver: &Arc<Driver>,
     node: &NodeId,
     handler: String,
-    payload: &[u8],
+    payload: Bytes,
     timeout: Duration,
 ) -> Result<Bytes, RequestError> {
+    request_and_report(driver, node, handler, payload, timeout, || {}).await
+}
+
+/// Like [`request`], and runs `on_sent` once no later request to `node` can overtake this one.
+pub(crate) async fn request_and_report(
+    driver: &Arc<Driver>,
+    node: &NodeId,
+    handler: String,
+    payload: Bytes,
+    timeout: Duration,
+    on_sent: impl FnOnce(),
+) -> Result<Bytes, RequestError> {
     let request = Outgoing::new(driver, Address { handler, group: None }, payload, usize::MAX, timeout)?;
-    request.ask(node.clone()).await?.ok_or_else(|| RequestError::BadReply { node: node.clone() })
+    request.ask(node.clone(), on_sent).await?.ok_or_else(|| RequestError::BadReply { node: node.clone() })
 }
 
 impl Muster {
@@ -159,9 +220,8 @@ impl Muster {
     ) -> Result<Bytes, RequestError> {
         let (node, address) = (NodeId::new(node.as_ref())?, Address { handler: handler.into(), group: None });
         let driver = self.driver();
-        let request =
-            Outgoing::new(driver, address, &payload.into(), driver.config.max_payload_len, timeout)?;
-        request.ask(node.clone()).await?.ok_or(RequestError::BadReply { node })
+        let request = Outgoing::new(driver, address, payload.into(), driver.config.max_payload_len, timeout)?;
+        request.ask_and_count(node.clone()).await?.ok_or(RequestError::BadReply { node })
     }
 
     /// Sends `payload` to the [handler](crate::requests) `handler` on every node that has a member of `group`.
@@ -186,13 +246,13 @@ impl Muster {
         group.check(driver.config.max_group_len)?;
         let address = Address { handler: handler.into(), group: Some(group.clone()) };
         let max = driver.config.max_payload_len;
-        let request = Arc::new(Outgoing::new(driver, address, &payload.into(), max, timeout)?);
+        let request = Arc::new(Outgoing::new(driver, address, payload.into(), max, timeout)?);
         let (mut calls, mut all) = (JoinSet::new(), Replies::default());
         for node in request.holders(&group).await {
             // Stands if the runtime drops the task.
             all.failed.insert(node.clone(), RequestError::NodeLost { node: node.clone() });
             let request = request.clone();
-            calls.spawn_on(async move { (request.ask(node.clone()).await, node) }, &driver.runtime);
+            calls.spawn_on(async move { (request.ask_and_count(node.clone()).await, node) }, &driver.runtime);
         }
         while let Some(ended) = calls.join_next().await {
             let Ok((answer, node)) = ended else { continue };

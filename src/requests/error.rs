@@ -94,6 +94,12 @@ pub enum RequestError {
         /// The node that was asked.
         node: NodeId,
     },
+    /// The node is at the end of a [graceful shutdown](crate::Muster::graceful_shutdown).
+    #[error("the request did not run: node {node} is shutting down")]
+    ShuttingDown {
+        /// The node that was asked.
+        node: NodeId,
+    },
 }
 
 impl RequestError {
@@ -108,6 +114,7 @@ impl RequestError {
             | Self::Busy { .. }
             | Self::Name(_)
             | Self::PayloadTooLarge { .. }
+            | Self::ShuttingDown { .. }
             | Self::Stopped => false,
         }
     }

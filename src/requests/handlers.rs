@@ -3,26 +3,36 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
-use super::wire::{self, Address, Status};
-use super::{MAX_NAME_LEN, ServeError};
+use super::wire::{self, Address, Status, Timed};
+use super::{MAX_NAME_LEN, Outcomes, ServeError, is_reserved, request};
 use crate::Muster;
 use crate::driver::Driver;
+use crate::driver::accepted::{Accepted, Gauge, Held};
 use crate::driver::extension::{Extension, HandOver, Served};
 use crate::driver::member::report_panic;
 use crate::driver::session::Session;
+use crate::muster::FOREVER;
 use crate::panics::catch_future;
 use crate::sync::Mutex;
 use crate::types::{Group, NodeId};
-use crate::wire::calls::Declined;
+use crate::wire::calls::{Declined, Service};
 
 /// A handler's budget for one calling node, and the least that a request takes of it.
-const BUDGET_BYTES: usize = 32 << 20;
-const MIN_CHARGE: usize = 8 << 10;
+pub(crate) const BUDGET_BYTES: usize = 32 << 20;
+pub(crate) const MIN_CHARGE: usize = 8 << 10;
+/// The handler name under which a node that shuts down says that it runs no further requests.
+pub(crate) const FAREWELL: &str = "muster.requests";
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which a wait for the running requests checks them.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A request, as its handler gets it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +44,9 @@ pub struct Request {
     pub group: Option<Group>,
     /// The caller's payload.
     pub payload: Bytes,
+    /// When the caller stops waiting for the reply, plus the time that the request took to arrive. `None` if the caller
+    /// runs release 0.1.2, or has only just connected.
+    pub deadline: Option<Instant>,
 }
 
 type Function = dyn Fn(Request) -> Pin<Box<dyn Future<Output = Bytes> + Send>> + Send + Sync;
@@ -81,19 +94,33 @@ impl Drop for Charge {
 
 /// The handlers of one scope.
 #[derive(Default)]
-pub(crate) struct Handlers(Mutex<State>);
+pub(crate) struct Handlers {
+    state: Mutex<State>,
+    /// The outcomes of the application's requests from this node.
+    pub(crate) outcomes: Outcomes,
+}
 
 #[derive(Default)]
 struct State {
     closed: bool,
     entries: HashMap<String, Arc<Entry>>,
     tasks: JoinSet<()>,
-    /// Held by the requests that have begun since the last call of `drain`, which does not wait for them.
-    running: Arc<()>,
-    before_drain: Vec<Weak<()>>,
+    /// The running requests to the application's handlers, and to the library's own.
+    application: Accepted,
+    library: Accepted,
+    has_served_application: bool,
+    /// True once the application's handlers get no further requests.
+    is_refusing: bool,
+    /// Held while the peers are told of that.
+    farewells: Gauge,
 }
 
 impl Handlers {
+    /// Returns the number of requests that the application's handlers are running.
+    pub(crate) fn running(&self) -> usize {
+        self.state.lock().application.all()
+    }
+
     /// Starts a request in a task, which then awaits `reply` with the outcome.
     ///
     /// # Errors
@@ -101,22 +128,20 @@ impl Handlers {
     pub(super) fn start<F: Future<Output = ()> + Send>(
         &self,
         driver: &Arc<Driver>,
-        from: &NodeId,
-        Address { handler, group }: Address,
-        payload: Bytes,
+        handler: &str,
+        request: Request,
         reply: impl FnOnce(Status, Bytes) -> F + Send + 'static,
     ) -> Result<(), Status> {
-        if group.as_ref().is_some_and(|group| driver.node.local_members(group.as_bytes()).is_empty()) {
+        let group = request.group.as_ref();
+        if group.is_some_and(|group| driver.node.local_members(group.as_bytes()).is_empty()) {
             return Err(Status::NotHeld);
         }
-        let mut state = self.0.lock();
-        let entry = state.entries.get(&handler).ok_or(Status::NoSuchHandler)?;
-        let mut charge = Charge::new(entry, from, payload.len().max(MIN_CHARGE)).ok_or(Status::Busy)?;
-        let (request, running) = (Request { from: from.clone(), group, payload }, state.running.clone());
-        let (scope, max) = (Arc::downgrade(driver), entry.max_reply_len);
+        let (mut charge, running) = self.admit(handler, &request)?;
+        let scope = Arc::downgrade(driver);
+        let handled = (charge.entry.function)(request);
         let task = async move {
-            let (status, payload) = match catch_future(|| (charge.entry.function)(request)).await {
-                Ok(payload) if payload.len() <= max => (Status::Replied, payload),
+            let (status, payload) = match catch_future(|| handled).await {
+                Ok(payload) if payload.len() <= charge.entry.max_reply_len => (Status::Replied, payload),
                 Ok(_) => (Status::ReplyTooLarge, Bytes::new()),
                 Err(panicked) => {
                     report_panic(scope.upgrade().as_deref(), "request handler", panicked);
@@ -128,10 +153,61 @@ impl Handlers {
             drop(running);
             scope.upgrade().inspect(|driver| driver.report_progress());
         };
-        while state.tasks.try_join_next().is_some() {}
-        state.tasks.spawn_on(task, &driver.runtime);
+        self.spawn(driver, task);
         Ok(())
     }
+
+    fn admit(&self, handler: &str, request: &Request) -> Result<(Charge, Held), Status> {
+        let state = self.state.lock();
+        let entry = state.entries.get(handler).ok_or(Status::NoSuchHandler)?;
+        let accepted = match is_reserved(handler) {
+            true => &state.library,
+            false if state.is_refusing => return Err(Status::ShuttingDown),
+            false => &state.application,
+        };
+        let bytes = request.payload.len().max(MIN_CHARGE);
+        let charge = Charge::new(entry, &request.from, bytes).ok_or(Status::Busy)?;
+        Ok((charge, accepted.begin()))
+    }
+
+    fn spawn(&self, driver: &Driver, task: impl Future<Output = ()> + Send + 'static) {
+        let mut state = self.state.lock();
+        while state.tasks.try_join_next().is_some() {}
+        if !state.closed {
+            state.tasks.spawn_on(task, &driver.runtime);
+        }
+    }
+}
+
+/// Decodes a peer's request, and the name of its handler.
+fn decode_request(from: &NodeId, service: Service, body: &[u8]) -> Option<(String, Request)> {
+    let (Address { handler, group }, deadline, payload) = if service == Service::TimedRequests {
+        let (Timed { address, timeout }, payload) = wire::decode(body)?;
+        (address, Some(Instant::now() + timeout.min(FOREVER)), payload)
+    } else {
+        let (address, payload) = wire::decode(body)?;
+        (address, None, payload)
+    };
+    Some((handler, Request { from: from.clone(), group, payload, deadline }))
+}
+
+/// Tells the peers that this node has replied to all the application's requests that it will ever run.
+///
+/// The farewell follows those replies on each link. A request that is still open when the session ends has therefore
+/// not run.
+async fn say_farewell(driver: Arc<Driver>) {
+    while driver.extension::<Handlers>().is_some_and(|handlers| handlers.running() > 0) {
+        sleep(POLL_INTERVAL).await;
+    }
+    let mut farewells = JoinSet::new();
+    for session in driver.sessions() {
+        let driver = driver.clone();
+        farewells.spawn(async move {
+            let node = &session.peer.node;
+            drop(request(&driver, node, FAREWELL.into(), Bytes::new(), FAREWELL_TIMEOUT).await);
+        });
+    }
+    while farewells.join_next().await.is_some() {}
 }
 
 impl Extension for Handlers {
@@ -140,37 +216,64 @@ impl Extension for Handlers {
         driver: &Arc<Driver>,
         session: &Arc<Session>,
         call: u64,
-        request: &Bytes,
+        service: Service,
+        body: &Bytes,
     ) -> Option<Served> {
-        let Some((address, payload)) = wire::decode(request) else {
+        let Some((handler, request)) = decode_request(&session.peer.node, service, body) else {
             return Some(Served::Now(Err(Declined::Malformed)));
         };
+        let answer_now = |status: Status| Served::Now(Ok(wire::encode(&status, &[])));
+        if handler == FAREWELL {
+            session.refuses_requests.store(true, Ordering::Release);
+            return Some(answer_now(Status::Replied));
+        }
         let (scope, caller) = (driver.clone(), session.clone());
         let reply = move |status, payload: Bytes| async move {
             let body = wire::encode(&status, &payload);
             drop(payload);
             scope.answer_from_task(&caller, call, body).await;
         };
-        Some(match self.start(driver, &session.peer.node, address, payload, reply) {
+        Some(match self.start(driver, &handler, request, reply) {
             Ok(()) => Served::Later,
-            Err(status) => Served::Now(Ok(wire::encode(&status, &[]))),
+            // Release 0.1.2 cannot decode the other status.
+            Err(Status::ShuttingDown) if service == Service::Requests => answer_now(Status::NoSuchHandler),
+            Err(status) => answer_now(status),
         })
     }
 
-    fn drain(&self, _driver: &Driver) {
-        let mut state = self.0.lock();
-        let running = std::mem::take(&mut state.running);
-        state.before_drain.retain(|requests| requests.strong_count() > 0);
-        state.before_drain.push(Arc::downgrade(&running));
+    fn drain(&self, _driver: &Driver, _timeout: Duration) {
+        let mut state = self.state.lock();
+        state.application.handle_drain();
+        state.library.handle_drain();
     }
 
-    fn hand_over(&self, state: &mut HandOver) {
-        state.requests += self.0.lock().before_drain.iter().map(Weak::strong_count).sum::<usize>();
+    fn refuse_requests(&self, driver: &Arc<Driver>) {
+        let mut state = self.state.lock();
+        state.is_refusing = true;
+        if !state.has_served_application {
+            return;
+        }
+        let owed = state.farewells.hold();
+        drop(state);
+        let farewell = say_farewell(driver.clone());
+        self.spawn(driver, async move {
+            farewell.await;
+            drop(owed);
+        });
+    }
+
+    fn hand_over(&self, left: &mut HandOver) {
+        let state = self.state.lock();
+        left.requests += match state.is_refusing {
+            true => state.application.all(),
+            false => state.application.before_drain() + state.library.before_drain(),
+        };
+        left.owes_farewells |= state.farewells.get() > 0;
     }
 
     fn close(&self, driver: &Driver) {
         // Dropping it aborts the tasks.
-        let state = std::mem::replace(&mut *self.0.lock(), State { closed: true, ..State::default() });
+        let state = std::mem::replace(&mut *self.state.lock(), State { closed: true, ..State::default() });
         driver.contain("drop", || drop(state));
     }
 }
@@ -187,13 +290,13 @@ impl Handler {
     #[cfg(feature = "cache")]
     pub(crate) async fn finish(self) {
         let find = |driver: Arc<Driver>| {
-            driver.extension::<Handlers>()?.0.lock().entries.get(&self.name).map(Arc::downgrade)
+            driver.extension::<Handlers>()?.state.lock().entries.get(&self.name).map(Arc::downgrade)
         };
         let entry = self.driver.upgrade().and_then(find).unwrap_or_default();
         drop(self);
         // Each request holds the entry through its charge.
         while entry.strong_count() > 0 {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -201,7 +304,8 @@ impl Handler {
 impl Drop for Handler {
     fn drop(&mut self) {
         let Some(driver) = self.driver.upgrade() else { return };
-        let entry = driver.extension::<Handlers>().and_then(|all| all.0.lock().entries.remove(&self.name));
+        let entry =
+            driver.extension::<Handlers>().and_then(|all| all.state.lock().entries.remove(&self.name));
         drop(entry);
     }
 }
@@ -225,14 +329,23 @@ impl Muster {
         F: Fn(Request) -> R + Send + Sync + 'static,
         R: Future<Output: Into<Bytes>> + Send + 'static,
     {
-        match name.into() {
-            name if name.starts_with("muster.") => Err(ServeError::Reserved { name }),
-            name => serve(self.driver(), name, self.driver().config.max_payload_len, handler),
+        let name = name.into();
+        if is_reserved(&name) {
+            return Err(ServeError::Reserved { name });
         }
+        let handler = Arc::new(handler);
+        let in_task = move |request| {
+            let handler = handler.clone();
+            async move { handler(request).await.into() }
+        };
+        serve(self.driver(), name, self.driver().config.max_payload_len, in_task)
     }
 }
 
 /// Serves a handler whose replies may have up to `max_reply_len` bytes.
+///
+/// `handler` is called in the order in which each node's requests arrive, and must neither wait nor run the application's
+/// code. Its future runs in a task.
 pub(crate) fn serve<F, R>(
     driver: &Arc<Driver>,
     name: String,
@@ -241,22 +354,20 @@ pub(crate) fn serve<F, R>(
 ) -> Result<Handler, ServeError>
 where
     F: Fn(Request) -> R + Send + Sync + 'static,
-    R: Future<Output: Into<Bytes>> + Send + 'static,
+    R: Future<Output = Bytes> + Send + 'static,
 {
     if !(1..=MAX_NAME_LEN).contains(&name.len()) {
         return Err(ServeError::NameLength { given: name.len() });
     }
-    let function: Box<Function> = Box::new(move |request| {
-        let reply = handler(request);
-        Box::pin(async move { reply.await.into() })
-    });
-    let mut state = driver.extension::<Handlers>().ok_or(ServeError::Stopped)?.0.lock();
+    let function: Box<Function> = Box::new(move |request| Box::pin(handler(request)));
+    let mut state = driver.extension::<Handlers>().ok_or(ServeError::Stopped)?.state.lock();
     if state.closed || driver.is_stopped() {
         return Err(ServeError::Stopped);
     }
     if state.entries.contains_key(&name) {
         return Err(ServeError::AlreadyServed { name });
     }
+    state.has_served_application |= !is_reserved(&name);
     state.entries.insert(name.clone(), Arc::new(Entry { function, max_reply_len, used: Mutex::default() }));
     Ok(Handler { driver: Arc::downgrade(driver), name })
 }

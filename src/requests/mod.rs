@@ -28,7 +28,9 @@
 //!
 //! Each request runs in its own task, so requests have no order, and a handler that awaits delays nothing else. Like
 //! any task, it must not block its thread. It is not cancelled when its caller gives up, but only when the scope
-//! stops. A [drain](crate::Muster::drain) waits for the requests that were running when it began.
+//! stops; [`Request::deadline`] tells it how long the caller waits. A [drain](crate::Muster::drain) waits for the
+//! requests that were running when it began. A [graceful shutdown](crate::Muster::graceful_shutdown) then refuses
+//! further ones with [`RequestError::ShuttingDown`], and waits for all that it has accepted.
 //!
 //! A handler has a budget of 32 MiB for each calling node. A request counts with its payload, or with 8 KiB if that is
 //! more, until its reply has been sent. So 4,096 small requests of one node can run at once, and the next one fails
@@ -36,17 +38,25 @@
 
 mod call;
 mod error;
-mod handlers;
+pub(crate) mod handlers;
+mod outcomes;
 pub(crate) mod wire;
 
 pub use call::Replies;
-#[cfg(feature = "cache")]
 pub(crate) use call::request;
+#[cfg(feature = "cache")]
+pub(crate) use call::request_and_report;
 pub use error::{RequestError, ServeError};
 pub(crate) use handlers::Handlers;
 #[cfg(feature = "cache")]
 pub(crate) use handlers::serve;
 pub use handlers::{Handler, Request};
+pub(crate) use outcomes::Outcomes;
 
 /// The maximum length of a handler's name, in bytes.
 const MAX_NAME_LEN: usize = 255;
+
+/// Returns `true` for the name of one of the library's own handlers.
+fn is_reserved(handler: &str) -> bool {
+    handler.starts_with("muster.")
+}

@@ -1,5 +1,7 @@
 //! The bodies of a call to `Service::Requests`: a head in postcard's encoding, and then the payload.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +15,14 @@ pub(crate) struct Address {
     pub(crate) group: Option<Group>,
 }
 
+/// The head of a request to `Service::TimedRequests`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Timed {
+    pub(crate) address: Address,
+    /// The time for which the caller still waits. The nodes' clocks are unrelated, so this is no instant.
+    pub(crate) timeout: Duration,
+}
+
 /// The head of a response. Never reorder the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Status {
@@ -22,6 +32,8 @@ pub(crate) enum Status {
     Busy,
     Panicked,
     ReplyTooLarge,
+    /// Sent only in response to a [`Timed`] request.
+    ShuttingDown,
 }
 
 pub(crate) fn encode(head: &impl Serialize, payload: &[u8]) -> Bytes {

@@ -46,6 +46,8 @@ pub(crate) enum Service {
     Requests = 13,
     /// The caller's departures, followed by its ballot. Needs the capability `VoterTerms`.
     Ballot = 14,
+    /// Like `Requests`, with the time that the caller will wait. Needs the capability `Deadlines`.
+    TimedRequests = 15,
 }
 
 /// The head of a call frame. The request or response itself is the frame's body.
@@ -92,8 +94,14 @@ impl Service {
             Self::Groups,
             Self::Requests,
             Self::Ballot,
+            Self::TimedRequests,
         ];
         all.into_iter().find(|service| *service as u8 == number)
+    }
+
+    /// Returns `true` for a request to a named handler.
+    pub(crate) fn is_request(self) -> bool {
+        matches!(self, Self::Requests | Self::TimedRequests)
     }
 }
 

@@ -90,8 +90,24 @@ muster_cache_records{scope="a\\b",node="n",cache="é\"} 1\nx"} 0
 #[cfg(feature = "cache")]
 #[tokio::test(start_paused = true)]
 async fn every_metric_is_documented_and_no_label_grows_with_groups() {
+    use muster_router::actors::{Actor, Context, Event};
+
+    struct Quiet;
+
+    impl Actor for Quiet {
+        type Message = ();
+        type Reply = ();
+        type Error = ();
+        type State = ();
+    }
+
     let [a] = cluster(&Network::new(), ["a"]).await;
     let cache = a.cache(muster_router::cache::CacheConfig::new("users")).await.unwrap();
+    let _serving = a.serve_actors("quiet", |mut context: Context<Quiet>, _| async move {
+        while let Event::Message(..) = context.next().await {}
+        Ok(())
+    });
+    a.actor::<Quiet>("quiet", 0).send(()).await.unwrap();
     advance_time(SAMPLE).await;
     let series = || a.prometheus_text().lines().filter(|line| line.starts_with("muster_")).count();
     let (before, mut inboxes) = (series(), Vec::new());
@@ -99,11 +115,14 @@ async fn every_metric_is_documented_and_no_label_grows_with_groups() {
         inboxes.push(a.subscribe(format!("room:{key}")).await.unwrap());
         a.broadcast(format!("room:{key}"), "x").await.unwrap();
         cache.put(muster_router::record![key, "value"]).await.unwrap();
+        a.actor::<Quiet>("quiet", key).send(()).await.unwrap();
     }
     advance_time(SAMPLE).await;
     assert_eq!(series(), before);
     let text = a.prometheus_text();
     assert_eq!(sum(&text, "muster_cache_records", &[r#"cache="users""#]), 100);
+
+    assert_eq!(sum(&text, "muster_service_actors", &[r#"service="quiet""#]), 100);
 
     let exported = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let rows =

@@ -146,6 +146,61 @@ async fn a_request_survives_a_break_and_a_graceful_shutdown() {
     assert_eq!(b.serve("x", |_| async { "" }).unwrap_err(), ServeError::Stopped);
 }
 
+// Catches: handlers that are aborted although the shutdown returns `Ok`, and refused requests that seem to have run.
+#[tokio::test(start_paused = true)]
+async fn a_graceful_shutdown_finishes_the_accepted_requests_and_refuses_the_rest() {
+    let network = Network::new();
+    network.delay("a", "b", SECOND / 20..SECOND / 10);
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let runs = Arc::default();
+    let _sleep = serve_sleep(&b, &runs);
+    let ask_after = async |time| {
+        sleep(time).await;
+        a.request("b", "sleep", vec![1], MINUTE).await
+    };
+    let stop = async {
+        sleep(SECOND).await;
+        b.graceful_shutdown(MINUTE).await.unwrap();
+    };
+    let (results, ()) = tokio::join!(join_all((0..200).map(|turn| ask_after(turn * SECOND / 50))), stop);
+    let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+    assert_eq!(runs.load(Ordering::Relaxed), 200 - errors.len());
+    assert!(errors.iter().all(|error| !error.may_have_run()), "{errors:?}");
+    assert_eq!(errors[0], RequestError::ShuttingDown { node: node_id("b") });
+    let counted = format!("outcome=\"not_run\"}} {}\n", errors.len());
+    assert!(a.prometheus_text().contains(&counted));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_outlasts_a_graceful_shutdown_is_in_its_result() {
+    let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
+    let _sleep = serve_sleep(&b, &Arc::default());
+    let during_the_drain = async {
+        sleep(SECOND).await;
+        a.request("b", "sleep", vec![50], MINUTE).await
+    };
+    let stop = async {
+        sleep(SECOND / 2).await;
+        b.graceful_shutdown(5 * SECOND).await
+    };
+    let (before, during, stopped) =
+        tokio::join!(a.request("b", "sleep", vec![2], MINUTE), during_the_drain, stop);
+    assert!(before.is_ok() && during.unwrap_err().may_have_run());
+    assert_eq!(stopped.unwrap_err().requests, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_carries_its_deadline() {
+    let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
+    let _left = b.serve("left", |request| async move {
+        (request.deadline.unwrap() - Instant::now()).as_secs_f64().round().to_string()
+    });
+    sleep(SECOND).await;
+    for caller in [&a, &b] {
+        assert_eq!(caller.request("b", "left", "", 7 * SECOND).await.unwrap(), "7");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_wait_for_a_disconnect_ends_with_its_link_or_its_scope() {
     let network = Network::new();

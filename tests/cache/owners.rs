@@ -1,7 +1,9 @@
 //! Partitioned services in virtual time: planned changes under traffic, crashes, splits, failing hooks and limits.
 
+mod hooks;
 mod leases;
 mod links;
+mod load;
 mod refusals;
 #[cfg(feature = "tcp")]
 mod seed;
@@ -23,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{cluster, start};
+use crate::support::{cluster, metric, start};
 
 const PARTITIONS: u32 = 8;
 const SECOND: Duration = Duration::from_secs(1);
@@ -295,34 +297,19 @@ async fn failing_hooks_delay_a_drain_only_by_their_timeout_and_a_large_state_arr
     world.join("b", Duration::ZERO).await;
     let (b, began) = (world.node("b"), Instant::now());
     sleep(SECOND / 4).await;
-    a.drain(LIMIT).await.unwrap();
+    assert_eq!(a.drain(LIMIT).await.unwrap_err().lost_states, 3);
     assert!(began.elapsed() < 3 * SECOND);
+    assert_eq!(a.drain(LIMIT).await, Ok(()));
     assert!(matches!(hung.await.unwrap(), Err(CallError::Cancelled { .. })));
     for (partition, len) in (0..).zip([0, 0, 0, 0, 3 << 20, 4]) {
         assert_eq!(call(&b, partition, "").await, Ok(len), "partition {partition}");
     }
-    assert_eq!(world.lost(), [0, 1, 2, 3]);
+    // The last two states are dropped after an acquire without them has succeeded.
+    assert_eq!(world.lost(), [0, 1, 2, 2, 3, 3]);
 
     // The last node releases too, and reports that the states end with it.
     a.shutdown().await;
     assert_eq!(b.graceful_shutdown(LIMIT).await.unwrap().discarded_caches, ["service logs"]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_stuck_partition_has_a_bounded_queue_and_delays_no_other() {
-    let world = World::new(config(), &["a"]).await;
-    let (a, mut calls) = (world.node("a"), JoinSet::new());
-    for _ in 0..140 {
-        let a = a.clone();
-        calls.spawn(
-            async move { a.call_owner("logs", key_in(0), "hang in handle", SECOND).await.unwrap_err() },
-        );
-        sleep(Duration::from_millis(1)).await;
-    }
-    let began = Instant::now();
-    assert_eq!((call(&a, 1, "x").await, began.elapsed()), (Ok(1), Duration::ZERO));
-    // One runs, and 128 are queued.
-    assert_eq!(calls.join_all().await.iter().filter(|error| error.may_have_run()).count(), 129);
 }
 
 #[tokio::test(start_paused = true)]

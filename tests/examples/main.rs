@@ -1,10 +1,11 @@
-//! Runs the checks of the chat, owners and regions examples, and tests the chat page in a browser.
+//! Runs the checks of the chat, game, owners and regions examples, and tests the chat page in a browser.
 
 mod browser;
 mod chat_check;
 mod chat_page;
 #[cfg(feature = "dashboard")]
 mod dashboard;
+mod game;
 mod oracle;
 mod owners;
 mod regions;

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 #[cfg(feature = "cache")]
+mod actors;
+#[cfg(feature = "cache")]
 mod cache;
 mod instructions;
 mod memory;

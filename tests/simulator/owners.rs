@@ -1,4 +1,4 @@
-//! Partitioned services under seeded faults: real nodes on the memory network, on a paused clock.
+//! Partitioned services and actors under seeded faults: real nodes on the memory network, on a paused clock.
 //!
 //! `SIM_SEED` is the first seed and `SIM_RUNS` the number of seeds per scenario. A seed fixes the link timeouts,
 //! the faults and the workload. The nodes' hash seeds stay random, so a replay can differ in detail.
@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod oracle;
+mod subjects;
 mod world;
 
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use muster_router::testing::owners::Mutation;
 use parking_lot::Mutex;
 
 use crate::runner::{number, sized};
+use subjects::Subject;
 use world::{Failure, Report, Scenario, run};
 
 /// The number of seeds that may catch a mutation.
@@ -34,52 +36,55 @@ fn test_of(scenario: Scenario) -> (&'static str, u64) {
         Scenario::LastingCuts => ("partitions_move", 3452),
         Scenario::Chaos => ("overlapping_faults", 1884),
         Scenario::NewNames => ("rollouts_under", 1),
+        Scenario::FailingNode => ("a_failing_node", 1),
     }
 }
 
 /// Runs a seed without a mutation, and panics at a violation. Tests that need the same seed share one run.
-fn pass(scenario: Scenario, seed: u64) -> Report {
+fn pass(subject: Subject, scenario: Scenario, seed: u64) -> Report {
     type Shared = Arc<OnceLock<Result<Report, Failure>>>;
-    static RUNS: Mutex<BTreeMap<(Scenario, u64), Shared>> = Mutex::new(BTreeMap::new());
-    let shared = RUNS.lock().entry((scenario, seed)).or_default().clone();
-    match shared.get_or_init(|| run(scenario, seed, None)) {
+    static RUNS: Mutex<BTreeMap<(Subject, Scenario, u64), Shared>> = Mutex::new(BTreeMap::new());
+    let shared = RUNS.lock().entry((subject, scenario, seed)).or_default().clone();
+    match shared.get_or_init(|| run(subject, scenario, seed, None)) {
         Ok(report) => *report,
         Err(Failure { violation, log }) => panic!(
             "seed {seed}: {violation}\n{log}\nreplay: SIM_SEED={seed} SIM_RUNS=1 cargo test --all-features \
-             --test simulator owners::{}",
+             --test simulator owners::{}{}",
+            if subject == Subject::Actors { "actors::" } else { "" },
             test_of(scenario).0
         ),
     }
 }
 
-fn sweep(scenario: Scenario) {
+fn sweep(subject: Subject, scenario: Scenario) {
     let first = number("SIM_SEED").unwrap_or(test_of(scenario).1);
     let mut total = Report::default();
     for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
-        let report = pass(scenario, seed);
+        let report = pass(subject, scenario, seed);
         total.calls += report.calls;
         total.acquires += report.acquires;
         total.losses += report.losses;
     }
     let Report { calls, acquires, losses } = total;
-    println!("{scenario:?}: {calls} calls, {acquires} acquires, {losses} announced losses");
+    println!("{subject:?}, {scenario:?}: {calls} calls, {acquires} acquires, {losses} announced losses");
     assert!(calls > 0 && acquires > 0);
 }
 
 /// Finds a seed that fails with the violation `by` under `mutation`, and passes without it.
 ///
 /// The recorded seed is known to do so. If other hash seeds let the mutation escape, the next seeds are tried.
-fn search(mutation: Mutation, scenario: Scenario, by: &str) {
+fn search(mutation: Mutation, subject: Subject, scenario: Scenario, by: &str) {
     let recorded = match mutation {
         Mutation::StrandPartitions => 3459,
+        Mutation::SuccessorStartsEarly | Mutation::OrderIgnored => 174,
         _ => test_of(scenario).1,
     };
     for seed in recorded..recorded + SEARCH_LEN {
-        if let Err(Failure { violation, .. }) = run(scenario, seed, Some(mutation))
+        if let Err(Failure { violation, .. }) = run(subject, scenario, seed, Some(mutation))
             && violation.starts_with(by)
         {
             println!("{mutation:?}: seed {seed} (recorded: {recorded}): {violation}");
-            pass(scenario, seed);
+            pass(subject, scenario, seed);
             return;
         }
     }
@@ -89,43 +94,74 @@ fn search(mutation: Mutation, scenario: Scenario, by: &str) {
 // Catches: a failed call or a lost state in a join, a drain or the drop of a guard, also when they overlap.
 #[test]
 fn planned_changes_lose_nothing() {
-    sweep(Scenario::Planned);
+    sweep(Subject::Service, Scenario::Planned);
 }
 
 // Catches: an unannounced loss; a token that falls when those who knew the last one are gone.
 #[test]
 fn crashes_are_announced() {
-    sweep(Scenario::Crashes);
+    sweep(Subject::Service, Scenario::Crashes);
 }
 
 // Catches: a takeover before the minority has released; a rival that survives the heal.
 #[test]
 fn a_split_has_one_owner_until_the_grace_period_ends() {
-    sweep(Scenario::Splits);
+    sweep(Subject::Service, Scenario::Splits);
 }
 
 // Catches: a takeover from an owner that the others still reach.
 #[test]
 fn a_cut_link_makes_no_second_owner() {
-    sweep(Scenario::Cuts);
+    sweep(Subject::Service, Scenario::Cuts);
 }
 
 // Catches: a drain, a takeover, a join or a call that waits for a broken link.
 #[test]
 fn partitions_move_while_links_stay_broken() {
-    sweep(Scenario::LastingCuts);
+    sweep(Subject::Service, Scenario::LastingCuts);
 }
 
 // Catches: a thawed owner that keeps its old token; faults in the middle of a hand-over.
 #[test]
 fn overlapping_faults_end_with_one_owner() {
-    sweep(Scenario::Chaos);
+    sweep(Subject::Service, Scenario::Chaos);
 }
 
 // Catches: a service that stays without a majority after a rollout; an owner behind a refusing proxy.
 #[test]
 fn rollouts_under_new_names_keep_one_owner() {
-    sweep(Scenario::NewNames);
+    sweep(Subject::Service, Scenario::NewNames);
+}
+
+// Catches: states that a failed start drops, and partitions that stay where they cannot start.
+#[test]
+fn a_failing_node_fails_no_call_and_loses_nothing() {
+    sweep(Subject::Service, Scenario::FailingNode);
+}
+
+// The same scenarios with a state for each key, actors that stop slowly, and calls that must keep their order.
+mod actors {
+    use super::*;
+
+    macro_rules! swept {
+        ($($test:ident: $scenario:ident,)*) => {$(
+            #[test]
+            fn $test() {
+                sweep(Subject::Actors, Scenario::$scenario);
+            }
+        )*};
+    }
+
+    swept! {
+        planned_changes_lose_nothing: Planned,
+        crashes_are_announced: Crashes,
+        a_split_has_one_actor_until_the_grace_period_ends: Splits,
+        a_cut_link_makes_no_second_actor: Cuts,
+        partitions_move_while_links_stay_broken: LastingCuts,
+        overlapping_faults_end_with_one_actor: Chaos,
+        rollouts_under_new_names_keep_one_actor: NewNames,
+        a_failing_node_fails_no_call_and_loses_nothing: FailingNode,
+    }
 }
 
 // Catches: an oracle or a fault model that is too weak for the rule that each mutation disables.
@@ -133,27 +169,32 @@ mod mutations {
     use super::*;
 
     macro_rules! caught {
-        ($($test:ident: $mutation:ident in $scenario:ident by $by:literal,)*) => {$(
+        ($($test:ident: $mutation:ident of $subject:ident in $scenario:ident by $by:literal,)*) => {$(
             #[test]
             fn $test() {
-                search(Mutation::$mutation, Scenario::$scenario, $by);
+                search(Mutation::$mutation, Subject::$subject, Scenario::$scenario, $by);
             }
         )*};
     }
 
     caught! {
-        keep_in_minority: KeepInMinority in Splits by "two owners",
-        no_takeover_delay: NoTakeoverDelay in Splits by "two owners",
-        ignore_members: IgnoreMembers in Cuts by "two owners",
-        keep_token: KeepToken in Planned by "token",
-        ignore_reports: IgnoreReports in Splits by "unsettled",
-        silent_loss: SilentLoss in Crashes by "silent",
-        retry_in_doubt: RetryInDoubt in Splits by "twice",
-        no_farewell: NoFarewell in Planned by "failed",
-        no_relay: NoRelay in LastingCuts by "stuck",
-        strand_partitions: StrandPartitions in LastingCuts by "unsettled",
-        both_ends_take_over: BothEndsTakeOver in LastingCuts by "two owners",
-        trust_links: TrustLinks in Splits by "two owners",
-        ignore_leases: IgnoreLeases in Splits by "two owners",
+        keep_in_minority: KeepInMinority of Service in Splits by "two owners",
+        no_takeover_delay: NoTakeoverDelay of Service in Splits by "two owners",
+        ignore_members: IgnoreMembers of Service in Cuts by "two owners",
+        keep_token: KeepToken of Service in Planned by "token",
+        ignore_reports: IgnoreReports of Service in Splits by "unsettled",
+        silent_loss: SilentLoss of Service in Crashes by "silent",
+        retry_in_doubt: RetryInDoubt of Service in Splits by "twice",
+        no_farewell: NoFarewell of Service in Planned by "failed",
+        no_relay: NoRelay of Service in LastingCuts by "stuck",
+        strand_partitions: StrandPartitions of Service in LastingCuts by "unsettled",
+        both_ends_take_over: BothEndsTakeOver of Service in LastingCuts by "two owners",
+        trust_links: TrustLinks of Service in Splits by "two owners",
+        ignore_leases: IgnoreLeases of Service in Splits by "two owners",
+        failed_acquire_drops: FailedAcquireDrops of Service in FailingNode by "lost",
+        nothing_declined: NothingDeclined of Service in FailingNode by "failed",
+        successor_starts_early: SuccessorStartsEarly of Actors in Planned by "two owners",
+        order_ignored: OrderIgnored of Actors in Planned by "order",
+        actor_not_told: ActorNotTold of Actors in Crashes by "silent",
     }
 }

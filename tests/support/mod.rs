@@ -108,6 +108,13 @@ pub async fn eventually_with(what: impl Fn() -> String, mut holds: impl FnMut() 
     }
 }
 
+/// Returns the sum of the series of a metric.
+pub fn metric(muster: &Muster, name: &str) -> u64 {
+    let text = muster.prometheus_text();
+    let series = text.lines().filter(|line| line.starts_with(&format!("{name}{{")));
+    series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
 pub fn node_id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }

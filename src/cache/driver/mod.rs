@@ -20,6 +20,7 @@ mod turns;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::cache::config::NAME_LEN;
 use crate::cache::node::codec::body::Body;
@@ -295,7 +296,7 @@ impl Extension for Caches {
         true
     }
 
-    fn drain(&self, driver: &Driver) {
+    fn drain(&self, driver: &Driver, _timeout: Duration) {
         self.all().iter().for_each(|hosted| hosted.drain(driver));
     }
 

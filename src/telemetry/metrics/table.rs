@@ -60,6 +60,13 @@ pub(super) fn sample(driver: &Driver, view_changes: u64) -> Vec<Sample> {
     let mut table = Table { samples: Vec::new(), labels: scope_labels(driver) };
     cluster(&mut table, driver, view_changes);
     traffic(&mut table, driver);
+    requests(&mut table, driver);
+    #[cfg(feature = "cache")]
+    for service in
+        driver.extension::<crate::owners::Services>().iter().flat_map(|services| services.samples())
+    {
+        self::service(&mut table, &service);
+    }
     #[cfg(feature = "cache")]
     for cache in driver.extension::<crate::cache::driver::Caches>().iter().flat_map(|caches| caches.all()) {
         table.labels.push(("cache", cache.name.to_string()));
@@ -132,6 +139,56 @@ fn traffic(table: &mut Table, driver: &Driver) {
     table.by("muster_link_bytes_total", "Bytes in frames, without transport overhead.", "direction", &bytes);
     table.one("muster_link_refusals_total", "Handshakes refused by either end.", counters.links_refused);
     table.one("muster_panics_total", "Panics caught in subscribers, transport and tasks.", counters.panics);
+}
+
+fn requests(table: &mut Table, driver: &Driver) {
+    let Some(handlers) = driver.extension::<crate::requests::Handlers>() else { return };
+    let outcomes = handlers.outcomes.labelled();
+    table.by("muster_requests_total", "Requests from this node, by outcome.", "outcome", &outcomes);
+    table.one(
+        "muster_requests_running",
+        "Requests that this node's handlers run.",
+        handlers.running() as u64,
+    );
+}
+
+#[cfg(feature = "cache")]
+fn service(table: &mut Table, sample: &crate::owners::stats::Sample) {
+    use crate::owners::name::Flavor;
+    use crate::owners::stats::Sample::{Caller, Server};
+
+    let (Caller { name, .. } | Server { name, .. }) = sample;
+    let kind = match name.flavor {
+        Flavor::Partitions => "partitions",
+        Flavor::Actors => "actors",
+    };
+    let common = table.labels.len();
+    table.labels.extend([("service", name.text.to_string()), ("kind", kind.to_owned())]);
+    match sample {
+        Caller { outcomes, .. } => {
+            table.by("muster_service_calls_total", "Calls from this node, by outcome.", "outcome", outcomes);
+        }
+        Server { stats, partitions, .. } => {
+            table.one("muster_service_partitions", "Partitions that this node owns.", *partitions as u64);
+            table.one("muster_service_actors", "Actors that run on this node.", stats.actors.get() as u64);
+            table.one(
+                "muster_service_queue_depth",
+                "Calls that wait on this node.",
+                stats.queued.get() as u64,
+            );
+            let expired = stats.expired.get();
+            table.one("muster_service_expired_total", "Calls whose time ran out in a queue.", expired);
+            let stuck = stats.stuck.get() as u64;
+            table.one("muster_service_stuck_handlers", "Handlers that have taken no call for 5 s.", stuck);
+            let lost = stats.states_lost.get();
+            table.one(
+                "muster_service_states_lost_total",
+                "States of partitions and actors that were lost.",
+                lost,
+            );
+        }
+    }
+    table.labels.truncate(common);
 }
 
 #[cfg(feature = "cache")]

@@ -5,12 +5,16 @@ use std::fmt::Debug;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::owners::wire::{Answer, CallHead, Control, Outcome};
+use crate::actors::directory::Directory;
+use crate::owners::wire::{Answer, CallHead, Control, Outcome, StatusPayload};
 use crate::requests::wire::{decode, encode};
 
-/// Fuzzes the decoders of the control messages and of the replies. A decoded message must survive a round trip.
+/// Fuzzes the decoders of the control messages, of the replies and of a partition's list of actors. A decoded message must
+/// survive a round trip.
 pub fn owners_message(input: &[u8]) -> bool {
     round_trip::<Outcome>(input);
+    round_trip::<StatusPayload>(input);
+    round_trip::<Directory>(input);
     round_trip::<CallHead>(input);
     round_trip::<Control>(input) | round_trip::<Answer>(input)
 }

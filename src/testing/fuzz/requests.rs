@@ -1,8 +1,8 @@
 //! The fuzz target for the requests to a handler and their responses.
 
-use crate::requests::wire::{Address, Status, decode, encode};
+use crate::requests::wire::{Address, Status, Timed, decode, encode};
 
-/// Fuzzes both decoders. A decoded body must survive a round trip, and its payload must be the end of the input.
+/// Fuzzes the decoders. A decoded body must survive a round trip, and its payload must be the end of the input.
 pub fn request(input: &[u8]) -> bool {
     let (request, response) = (decode::<Address>(input), decode::<Status>(input));
     if let Some((address, payload)) = &request {
@@ -10,6 +10,10 @@ pub fn request(input: &[u8]) -> bool {
     }
     if let Some((status, payload)) = &response {
         assert!(input.ends_with(payload) && decode(&encode(status, payload)) == response, "{status:?}");
+    }
+    if let Some((timed, payload)) = decode::<Timed>(input) {
+        assert!(input.ends_with(&payload), "{timed:?}");
+        assert_eq!(decode(&encode(&timed, &payload)), Some((timed, payload)));
     }
     request.is_some() || response.is_some()
 }

@@ -1,35 +1,44 @@
-//! A service that records what it is told, and the rules that the record must obey.
+//! The record of a run, and the rules that it must obey.
+//!
+//! The rules concern *units*, each of which has one owner and one state: the partitions of a service, or the keys of actors.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use muster_router::owners::{Acquired, Call, Inherited, Service};
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use muster_router::actors::Start;
+use tokio::time::Instant;
 
-pub(super) const PARTITIONS: u32 = 8;
+use super::subjects::Subject;
+
 /// Across a split, tokens are ordered only for acquires that are further apart than a claim takes.
 const CLAIM_TIME: Duration = Duration::from_millis(250);
 
-/// The calls that a partition has run, and the time of the last loss that was announced to it.
-type State = (BTreeSet<u64>, Duration);
+/// The calls that a unit has run, and the time of the last loss that was announced to it.
+pub(super) type State = (BTreeSet<u64>, Duration);
 
 struct Ownership {
     node: &'static str,
-    partition: u32,
+    unit: u32,
     token: u64,
     since: Duration,
+    /// True if it began when a minority may have taken over, and the split has not healed since.
+    is_contested: bool,
     has_ended: bool,
     state: State,
 }
 
 pub(super) struct Oracle {
     began: Instant,
+    subject: Subject,
     ownerships: Vec<Ownership>,
-    /// The partition and the time of each call that has run.
+    /// The unit and the time of each call that has run.
     pub(super) ran: BTreeMap<u64, (u32, Duration)>,
+    /// Those calls, in the order in which they ran.
+    run_order: Vec<u64>,
+    /// The calls that have succeeded and must have run in the order of their numbers, each with its caller.
+    pub(super) ordered: BTreeMap<u64, &'static str>,
+    /// The node on which the application's code fails to start.
+    pub(super) broken: Option<&'static str>,
     /// The calls whose error said that they did not run.
     pub(super) refused: Vec<u64>,
     pub(super) losses: usize,
@@ -46,11 +55,15 @@ pub(super) struct Oracle {
 }
 
 impl Oracle {
-    pub(super) fn new(is_planned: bool) -> Self {
+    pub(super) fn new(subject: Subject, is_planned: bool) -> Self {
         Self {
             began: Instant::now(),
+            subject,
             ownerships: Vec::new(),
             ran: BTreeMap::new(),
+            run_order: Vec::new(),
+            ordered: BTreeMap::new(),
+            broken: None,
             refused: Vec::new(),
             losses: 0,
             is_planned,
@@ -76,41 +89,81 @@ impl Oracle {
         self.violation.get_or_insert(violation);
     }
 
-    fn acquire(&mut self, node: &'static str, Acquired { partition, token, state, .. }: Acquired) -> usize {
-        let (partition, now) = (partition.get(), self.began.elapsed());
+    /// Records the beginning of an ownership, and returns its index.
+    pub(super) fn acquire(
+        &mut self,
+        node: &'static str,
+        unit: u32,
+        token: u64,
+        state: Start<State>,
+    ) -> usize {
+        let now = self.began.elapsed();
         let kind = format!("{state:?}");
-        self.note(format!("{node} acquires {partition}, token {token}, {}", kind.split('(').next().unwrap()));
+        self.note(format!("{node} acquires {unit}, token {token}, {}", kind.split('(').next().unwrap()));
         let mut violations = Vec::new();
-        for earlier in self.ownerships.iter().filter(|it| it.partition == partition) {
+        for earlier in self.ownerships.iter().filter(|it| it.unit == unit) {
             let (other, is_frozen) = (earlier.node, self.frozen.contains(node));
             if !earlier.has_ended && !self.grace_is_over && !is_frozen && !self.frozen.contains(other) {
-                violations.push(format!("two owners of {partition}: {other} and {node}"));
+                violations.push(format!("two owners of {unit}: {other} and {node}"));
             }
-            let is_concurrent = self.grace_is_over && now < earlier.since + CLAIM_TIME;
+            // An actor starts at any time after its partition was acquired, and has the token from then.
+            let is_concurrent = match self.subject {
+                Subject::Service => self.grace_is_over && now < earlier.since + CLAIM_TIME,
+                Subject::Actors => earlier.is_contested,
+            };
             if token <= earlier.token && !is_concurrent {
-                violations.push(format!("token of {partition} on {node} is not above that on {other}"));
+                violations.push(format!("token of {unit} on {node} is not above that on {other}"));
             }
-            if state == Inherited::First {
-                violations.push(format!("silent restart of {partition} on {node}"));
+            if state == Start::Fresh {
+                violations.push(format!("silent restart of {unit} on {node}"));
             }
         }
-        let mut inherited: State =
-            state.bytes().map(|it| serde_json::from_slice(it).unwrap()).unwrap_or_default();
-        if matches!(state, Inherited::Lost | Inherited::Partial(_)) {
+        let is_told_of_loss = matches!(state, Start::Lost | Start::Partial(_));
+        let mut inherited = state.into_state().unwrap_or_default();
+        if is_told_of_loss {
             (inherited.1, self.losses) = (now, self.losses + 1);
-            violations
-                .extend(self.is_planned.then(|| format!("lost state of {partition} in a planned change")));
+            violations.extend(self.is_planned.then(|| format!("lost state of {unit} in a planned change")));
         }
         violations.into_iter().take(1).for_each(|violation| self.fail(violation));
         self.ownerships.push(Ownership {
             node,
-            partition,
+            unit,
             token,
             since: now,
+            is_contested: self.grace_is_over,
             has_ended: false,
             state: inherited,
         });
         self.ownerships.len() - 1
+    }
+
+    pub(super) fn run(&mut self, ownership: usize, id: u64) {
+        let Ownership { unit, state, .. } = &mut self.ownerships[ownership];
+        state.0.insert(id);
+        self.run_order.push(id);
+        if self.ran.insert(id, (*unit, self.began.elapsed())).is_some() {
+            self.fail(format!("twice: call {id}"));
+        }
+    }
+
+    pub(super) fn state_of(&self, ownership: usize) -> State {
+        self.ownerships[ownership].state.clone()
+    }
+
+    pub(super) fn end(&mut self, ownership: usize) {
+        let Ownership { node, unit, has_ended, .. } = &mut self.ownerships[ownership];
+        *has_ended = true;
+        let line = format!("{node} ends {unit}");
+        self.note(line);
+    }
+
+    /// Returns a call that has run after a later one of the same caller to the same unit.
+    fn overtaken(&self) -> Option<u64> {
+        let mut latest = BTreeMap::new();
+        self.run_order.iter().copied().find(|id| {
+            let Some(caller) = self.ordered.get(id) else { return false };
+            latest.insert((*caller, self.ran[id].0), *id).is_some_and(|before| before > *id)
+        })
     }
 
     /// Checks a cluster that has had time to recover.
@@ -118,74 +171,30 @@ impl Oracle {
         // A second owner that has crashed before the heal leaves no trace.
         let is_traceless = self.has_crashed && (self.grace_is_over || !self.frozen.is_empty());
         let mut violations = Vec::new();
-        for partition in 0..PARTITIONS {
-            let all = || self.ownerships.iter().filter(|it| it.partition == partition);
+        for unit in 0..self.subject.units() {
+            let all = || self.ownerships.iter().filter(|it| it.unit == unit);
             let [owner] = all().filter(|it| !it.has_ended).collect::<Vec<_>>()[..] else {
-                violations.push(format!("unsettled: {partition} has not exactly one owner"));
+                violations.push(format!("unsettled: {unit} has not exactly one owner"));
                 continue;
             };
             let (calls, announced) = &owner.state;
             let is_due = |at: Duration| at > self.checked.max(*announced) && !is_traceless;
             let lost =
-                self.ran.iter().find(|(id, (of, at))| *of == partition && is_due(*at) && !calls.contains(id));
+                self.ran.iter().find(|(id, (of, at))| *of == unit && is_due(*at) && !calls.contains(id));
             violations
-                .extend(lost.map(|(id, (_, at))| format!("silent loss in {partition}: call {id} at {at:?}")));
+                .extend(lost.map(|(id, (_, at))| format!("silent loss in {unit}: call {id} at {at:?}")));
             if all().any(|it| it.token > owner.token && is_due(it.since)) {
-                violations.push(format!("token of the remaining owner of {partition} is not the highest"));
+                violations.push(format!("token of the remaining owner of {unit} is not the highest"));
             }
         }
+        violations.extend(self.overtaken().map(|id| format!("order: call {id} was overtaken")));
         let ran = self.refused.iter().find(|id| self.ran.contains_key(id));
         violations.extend(ran.map(|id| format!("call {id} ran, although its error denied that")));
         violations.into_iter().for_each(|violation| self.fail(violation));
         self.frozen.clear();
-        (self.grace_is_over, self.has_crashed, self.checked) = (false, false, self.began.elapsed());
-    }
-}
-
-pub(super) struct Recorder {
-    pub(super) node: &'static str,
-    pub(super) oracle: Arc<Mutex<Oracle>>,
-}
-
-/// An ownership, which lasts until this is dropped.
-pub(super) struct Owned(Arc<Mutex<Oracle>>, usize);
-
-impl Drop for Owned {
-    fn drop(&mut self) {
-        let mut oracle = self.0.lock();
-        let ownership = &mut oracle.ownerships[self.1];
-        ownership.has_ended = true;
-        let line = format!("{} ends {}", ownership.node, ownership.partition);
-        oracle.note(line);
-    }
-}
-
-impl Service for Recorder {
-    type Partition = Owned;
-
-    async fn acquire(&self, acquired: Acquired) -> Owned {
-        let owned = Owned(self.oracle.clone(), self.oracle.lock().acquire(self.node, acquired));
-        sleep(Duration::from_millis(owned.1 as u64 % 4 * 10)).await;
-        owned
-    }
-
-    async fn handle(&self, owned: &mut Owned, call: Call) -> Bytes {
-        let id: u64 = serde_json::from_slice(&call.payload).unwrap();
-        {
-            let mut oracle = self.oracle.lock();
-            let run = (oracle.ownerships[owned.1].partition, oracle.began.elapsed());
-            oracle.ownerships[owned.1].state.0.insert(id);
-            if oracle.ran.insert(id, run).is_some() {
-                oracle.fail(format!("twice: call {id}"));
-            }
+        for ownership in &mut self.ownerships {
+            ownership.is_contested = false;
         }
-        sleep(Duration::from_millis(id % 3 * 10)).await;
-        call.payload
-    }
-
-    async fn release(&self, owned: Owned) -> Bytes {
-        sleep(Duration::from_millis(owned.1 as u64 % 3 * 40)).await;
-        let state = serde_json::to_vec(&self.oracle.lock().ownerships[owned.1].state).unwrap();
-        state.into()
+        (self.grace_is_over, self.has_crashed, self.checked) = (false, false, self.began.elapsed());
     }
 }

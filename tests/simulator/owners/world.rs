@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use muster_router::Muster;
 use muster_router::cache::CacheConfig;
 use muster_router::owners::{ServiceConfig, Serving};
@@ -18,14 +19,13 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::sleep;
 
-use super::oracle::{Oracle, PARTITIONS, Recorder};
+use super::oracle::Oracle;
+use super::subjects::{NAME, PARTITIONS, Recorder, Subject};
 use crate::platform::{NEW_NAMES, Step, check_recovery, schedule, until_started};
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// A node that calls and does not serve.
 const GATEWAY: &str = "gateway";
-const KEYS: usize = 40;
-const TIMEOUT: Duration = Duration::from_secs(10);
 const MINORITY_GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +44,15 @@ pub(super) enum Scenario {
     Chaos,
     /// All nodes are replaced under new names, beside a crashed node or one whose dials are refused.
     NewNames,
+    /// A node restarts with code that fails to start, and is rolled back.
+    FailingNode,
+}
+
+impl Scenario {
+    /// Returns `true` if no call may fail, and no state be lost.
+    fn is_planned(self) -> bool {
+        matches!(self, Self::Planned | Self::FailingNode)
+    }
 }
 
 /// A stream of random choices. Each task has its own, so that the nodes' timing cannot change the faults.
@@ -104,6 +113,7 @@ pub(super) struct Failure {
 }
 
 struct World {
+    subject: Subject,
     scenario: Scenario,
     /// Odd seeds forbid a minority's takeover, and every third shares a cache's placement.
     seed: u64,
@@ -125,7 +135,12 @@ struct World {
     is_gateway_idle: Cell<bool>,
 }
 
-pub(super) fn run(scenario: Scenario, seed: u64, mutation: Option<Mutation>) -> Result<Report, Failure> {
+pub(super) fn run(
+    subject: Subject,
+    scenario: Scenario,
+    seed: u64,
+    mutation: Option<Mutation>,
+) -> Result<Report, Failure> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     LocalSet::new().block_on(&runtime, async {
@@ -133,6 +148,7 @@ pub(super) fn run(scenario: Scenario, seed: u64, mutation: Option<Mutation>) -> 
         let links = dice.links();
         let least = if matches!(scenario, Scenario::LastingCuts | Scenario::NewNames) { 3 } else { 2 };
         let world = Rc::new(World {
+            subject,
             scenario,
             seed,
             mutation,
@@ -142,7 +158,7 @@ pub(super) fn run(scenario: Scenario, seed: u64, mutation: Option<Mutation>) -> 
             detection_lag: detection_time(&links).saturating_sub(detection_time(&LinkConfig::default())),
             dice,
             nodes: RefCell::default(),
-            oracle: Arc::new(Mutex::new(Oracle::new(scenario == Scenario::Planned))),
+            oracle: Arc::new(Mutex::new(Oracle::new(subject, scenario.is_planned()))),
             calls: Cell::new(0),
             is_faulty: Cell::new(false),
             is_gateway_idle: Cell::new(false),
@@ -194,7 +210,7 @@ impl World {
         }
         for round in 0..2 {
             self.pause(1000).await;
-            self.is_faulty.set(self.scenario != Scenario::Planned);
+            self.is_faulty.set(!self.scenario.is_planned());
             self.is_gateway_idle.set(self.scenario == Scenario::Planned && round == 1);
             self.inject().await;
             self.is_gateway_idle.set(false);
@@ -211,7 +227,10 @@ impl World {
             let (name, muster) = callers[dice.below(callers.len())].clone();
             drop(callers);
             if name != GATEWAY || !self.is_gateway_idle.get() {
-                self.clone().call(name, muster, dice.below(KEYS)).await;
+                let key = dice.below(self.subject.keys());
+                // Concurrent calls show whether actors keep their order.
+                let count = if self.subject == Subject::Actors { 1 + dice.below(3) } else { 1 };
+                join_all((0..count).map(|_| self.clone().call(name, muster.clone(), key))).await;
             }
         }
     }
@@ -219,17 +238,21 @@ impl World {
     async fn call(self: Rc<Self>, name: &'static str, muster: Muster, key: usize) {
         let id = self.calls.replace(self.calls.get() + 1);
         let was_faulty = self.is_faulty.get();
-        let result = muster.call_owner("sim", key as i64, id.to_string(), TIMEOUT).await;
+        let result = self.subject.call(&muster, key, id).await;
         let mut oracle = self.oracle.lock();
         match result {
-            Ok(reply) if reply == id.to_string() && oracle.ran.contains_key(&id) => {}
+            Ok(reply) if reply == id && oracle.ran.contains_key(&id) => {
+                if self.subject == Subject::Actors {
+                    oracle.ordered.insert(id, name);
+                }
+            }
             Ok(_) => oracle.fail(format!("wrong reply to call {id}")),
             Err(error) => {
-                if !error.may_have_run() {
+                if !error.may_have_run {
                     oracle.refused.push(id);
                 }
                 if !was_faulty && !self.is_faulty.get() && muster.health().live.ok {
-                    oracle.fail(format!("failed: call {id} on {name}: {error}"));
+                    oracle.fail(format!("failed: call {id} on {name}: {}", error.text));
                 }
             }
         }
@@ -238,7 +261,7 @@ impl World {
     /// Sends calls that are still on their way when a drained node stops, if the gateway takes it for their owner.
     async fn call_from_gateway(self: &Rc<Self>) {
         let gateway = self.nodes.borrow()[GATEWAY].0.clone();
-        for key in 0..KEYS / 2 {
+        for key in 0..self.subject.keys() / 2 {
             spawn_local(self.clone().call(GATEWAY, gateway.clone(), key));
         }
         sleep(Duration::from_millis(1)).await;
@@ -247,8 +270,7 @@ impl World {
     async fn start(&self, name: &'static str) {
         self.note(format!("start {name}"));
         let muster = Muster::builder("sim").transport(self.network.node(name)).start().await.unwrap();
-        let mut config =
-            ServiceConfig::new("sim").partitions(PARTITIONS).require_majority(self.seed % 2 == 1);
+        let mut config = ServiceConfig::new(NAME).partitions(PARTITIONS).require_majority(self.seed % 2 == 1);
         if self.seed.is_multiple_of(3) {
             config = config
                 .placed_with(&muster.cache(CacheConfig::new("data").partitions(PARTITIONS)).await.unwrap());
@@ -257,8 +279,8 @@ impl World {
             config = mutation.apply(config);
         }
         self.pause(300).await;
-        let service = Recorder { node: name, oracle: self.oracle.clone() };
-        let serving = (name != GATEWAY).then(|| muster.serve_partitions(config, service).unwrap());
+        let recorder = Recorder { node: name, oracle: self.oracle.clone() };
+        let serving = (name != GATEWAY).then(|| self.subject.serve(&muster, config, recorder));
         self.nodes.borrow_mut().insert(name, (muster, serving));
     }
 
@@ -274,8 +296,25 @@ impl World {
             }
         }
         sleep(Duration::from_secs(if self.is_faulty.get() { 12 } else { 3 })).await;
-        self.oracle.lock().check();
+        self.check().await;
         self.is_faulty.set(false);
+    }
+
+    /// Checks a cluster that has had time to recover. An actor whose state is lost starts only with a call.
+    async fn check(&self) {
+        if self.subject == Subject::Actors {
+            let nodes: Vec<Muster> = self.nodes.borrow().values().map(|node| node.0.clone()).collect();
+            let start_actor = async |key| {
+                for muster in &nodes {
+                    let id = self.calls.replace(self.calls.get() + 1);
+                    if self.subject.call(muster, key, id).await.is_ok() {
+                        return;
+                    }
+                }
+            };
+            join_all((0..self.subject.keys()).map(start_actor)).await;
+        }
+        self.oracle.lock().check();
     }
 
     async fn inject(self: &Rc<Self>) {
@@ -299,6 +338,10 @@ impl World {
             Scenario::LastingCuts => {
                 grace.abort();
                 return self.change_during_cuts(&names).await;
+            }
+            Scenario::FailingNode => {
+                grace.abort();
+                return self.roll_back(names[1]).await;
             }
             Scenario::Chaos | Scenario::NewNames => (0..=self.below(3)).map(|_| self.below(5)).collect(),
         };
@@ -332,6 +375,16 @@ impl World {
     async fn end_grace(self: Rc<Self>) {
         sleep(MINORITY_GRACE).await;
         self.oracle.lock().grace_is_over = self.seed.is_multiple_of(2) && self.is_faulty.get();
+    }
+
+    async fn roll_back(self: &Rc<Self>, name: &'static str) {
+        self.clone().drain(name, self.dice.fork()).await;
+        self.oracle.lock().broken = Some(name);
+        self.start(name).await;
+        sleep(Duration::from_secs(6)).await;
+        self.pause(8000).await;
+        self.clone().drain(name, self.dice.fork()).await;
+        self.oracle.lock().broken = None;
     }
 
     async fn replace_nodes(self: &Rc<Self>) -> Result<(), String> {
@@ -393,17 +446,17 @@ impl World {
         }
         sleep(if crashes { Duration::from_secs(15) + self.detection_lag } else { Duration::from_secs(6) })
             .await;
-        self.oracle.lock().check();
+        self.check().await;
 
         self.start(name).await;
         sleep(Duration::from_secs(6)).await;
-        self.oracle.lock().check();
+        self.check().await;
         for from in names {
             let muster = self.nodes.borrow()[from].0.clone();
-            for key in 0..8_i64 {
+            for key in 0..8 {
                 let id = self.calls.replace(self.calls.get() + 1);
-                if let Err(error) = muster.call_owner("sim", key, id.to_string(), TIMEOUT).await {
-                    self.oracle.lock().fail(format!("failed: call {id} on {from}: {error}"));
+                if let Err(error) = self.subject.call(&muster, key, id).await {
+                    self.oracle.lock().fail(format!("failed: call {id} on {from}: {}", error.text));
                 }
             }
         }
@@ -453,7 +506,7 @@ impl World {
             !is_lasting || left.caches != ["data"] || left.waiting_for.iter().any(is_in_view)
         });
         self.oracle.lock().has_crashed |= has_failed;
-        if has_failed && (is_lasting || self.scenario == Scenario::Planned) {
+        if has_failed && (is_lasting || self.scenario.is_planned()) {
             self.oracle.lock().fail(format!("stuck: the drain of {name}"));
         }
         if self.scenario == Scenario::Planned {

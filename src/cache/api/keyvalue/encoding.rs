@@ -45,16 +45,25 @@ pub(super) fn is_packed(term: &Term) -> bool {
 
 /// Packs a value, and returns the term with the shape that is read back from it.
 fn pack<T: Serialize + DeserializeOwned>(value: &T, mode: BytesMode) -> Result<(Term, u64), TermError> {
+    let bytes = write_msgpack(value, mode)?;
+    let read_back = shape(&from_msgpack::<T>(&bytes)?)?;
+    Ok((packed(bytes), read_back))
+}
+
+pub(crate) fn to_msgpack(value: &impl Serialize) -> Result<Vec<u8>, TermError> {
+    write_msgpack(value, BytesMode::Normal)
+}
+
+fn write_msgpack(value: &impl Serialize, mode: BytesMode) -> Result<Vec<u8>, TermError> {
     let mut bytes = Vec::new();
     // Serde's buffer for untagged and flattened types is always human-readable, so the format must be too.
     let serializer = rmp_serde::Serializer::new(&mut bytes).with_bytes(mode);
     let written = value.serialize(&mut serializer.with_struct_map().with_human_readable());
     written.map_err(|error| TermError::Custom(error.to_string()))?;
-    let read_back = shape(&unpack::<T>(&bytes)?)?;
-    Ok((packed(bytes), read_back))
+    Ok(bytes)
 }
 
-fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermError> {
+pub(crate) fn from_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermError> {
     let reader = || rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
     // The deserializer does not count the nesting of enums, so check the depth without the type first. A
     // variant with fields takes two levels.
@@ -119,7 +128,7 @@ fn unreadable<T>(reason: &str) -> TermError {
 }
 
 pub(crate) fn decode_value<T: DeserializeOwned>(term: &Term) -> Result<T, TermError> {
-    packed_bytes(term).map_or_else(|| from_term(term), unpack)
+    packed_bytes(term).map_or_else(|| from_term(term), from_msgpack)
 }
 
 /// Encodes a key. It is packed only if it has no term, or shares its term with another key of its type.
@@ -151,10 +160,12 @@ pub(crate) fn decode_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result
             false => Ok(key),
         }
     };
-    packed_bytes(term).map_or_else(|| guess_key(term).map_or_else(unguessed, Ok), unpack).map_err(|error| {
-        let (key, name) = (term.to_string(), std::any::type_name::<T>());
-        TermError::Custom(format!("cannot list the key {key:.200} as {name}: {error}"))
-    })
+    packed_bytes(term).map_or_else(|| guess_key(term).map_or_else(unguessed, Ok), from_msgpack).map_err(
+        |error| {
+            let (key, name) = (term.to_string(), std::any::type_name::<T>());
+            TermError::Custom(format!("cannot list the key {key:.200} as {name}: {error}"))
+        },
+    )
 }
 
 /// Reads a key whose type leaves it to the term to say what it holds. An enum and a tuple have the same term, so

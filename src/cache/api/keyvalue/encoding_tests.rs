@@ -230,7 +230,7 @@ fn deeply_nested_bytes_are_an_error() {
     enum Chain {
         A(#[allow(dead_code, reason = "only decoded")] Box<Chain>),
     }
-    assert!(unpack::<Chain>(&b"\x81\xa1A".repeat(100_000)).is_err());
+    assert!(from_msgpack::<Chain>(&b"\x81\xa1A".repeat(100_000)).is_err());
 }
 
 // Catches: a term that fits the depth limit by itself, but not inside the record and the namespaced key.

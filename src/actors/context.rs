@@ -1,0 +1,175 @@
+//! An actor's end of its mailbox.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+
+use super::mailbox::{Mailbox, Run};
+use super::program::{decode, encode};
+use super::{Actor, StopReason};
+use crate::cache::Term;
+use crate::muster::FOREVER;
+use crate::owners::queue::{Job, Response};
+use crate::owners::wire::Outcome;
+
+/// The longest reason for an undecodable message that is sent back, in characters.
+const MAX_REASON_CHARS: usize = 500;
+
+/// What an actor must handle next.
+pub enum Event<A: Actor> {
+    /// A message from [`call`](super::ActorRef::call) or [`send`](super::ActorRef::send), and the way to reply to it.
+    Message(A::Message, Reply<A>),
+    /// A request to save, and to return the state.
+    Stop(StopReason),
+}
+
+/// An actor's key and token, and the source of its events.
+pub struct Context<A> {
+    run: Arc<Run>,
+    /// When the actor last became ready for a message. `None` while it handles an event.
+    idle_since: Option<Instant>,
+    actor: PhantomData<fn() -> A>,
+}
+
+impl<A: Actor> Context<A> {
+    pub(super) fn new(run: Arc<Run>) -> Self {
+        Self { run, idle_since: None, actor: PhantomData }
+    }
+
+    /// Returns the actor's key.
+    pub fn key(&self) -> &Term {
+        &self.run.mailbox.key
+    }
+
+    /// Returns a [fencing token](crate::guide::owners#fencing-tokens). It is higher than that of any predecessor on another
+    /// node, and at least that of one on this node.
+    pub fn token(&self) -> u64 {
+        self.run.mailbox.token
+    }
+
+    /// Waits for the next message, or for a request to stop. The actor has *started* once it first calls this.
+    ///
+    /// After any request but [`Idle`](StopReason::Idle), it returns that request again at once.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe, so it can be a branch of `select!`.
+    pub async fn next(&mut self) -> Event<A> {
+        // An actor whose events are always ready must not occupy its thread.
+        tokio::task::coop::consume_budget().await;
+        let run = self.run.clone();
+        let mailbox = &run.mailbox;
+        loop {
+            // The peers of a stopping scope may already have been told, and do not wait to take over.
+            if mailbox.host.driver.is_stopped() {
+                return std::future::pending().await;
+            }
+            if !run.handle_poll() {
+                return Event::Stop(StopReason::Shutdown);
+            }
+            while let Some(job) = mailbox.queue.pop() {
+                if let Some(event) = open(mailbox, job) {
+                    self.idle_since = None;
+                    return event;
+                }
+            }
+            if let Some(reason) = mailbox.stop_reason() {
+                run.handle_asked_to_move();
+                return Event::Stop(reason);
+            }
+            let idle_since = *self.idle_since.get_or_insert_with(Instant::now);
+            let idle_at = idle_since + mailbox.host.config.idle_timeout.min(FOREVER);
+            if idle_at <= Instant::now() {
+                self.idle_since = None;
+                return Event::Stop(StopReason::Idle);
+            }
+            tokio::select! {
+                biased;
+                () = mailbox.queue.changed() => {}
+                () = mailbox.until(|mailbox| mailbox.stop_reason().is_some()) => {}
+                () = sleep_until(idle_at) => {}
+            }
+        }
+    }
+}
+
+/// Returns the event for a call, or refuses the call if its message cannot be decoded.
+fn open<A: Actor>(mailbox: &Mailbox, job: Job) -> Option<Event<A>> {
+    let Job { call, is_one_way, respond } = job;
+    let message = match decode(&call.payload) {
+        Ok(message) => message,
+        Err(reason) => {
+            let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+            drop(respond.send((Outcome::BadMessage, reason.into())));
+            return None;
+        }
+    };
+    let max_len = mailbox.host.driver.config.max_payload_len;
+    let mut reply = Reply { respond: None, deadline: None, max_len, actor: PhantomData };
+    if is_one_way {
+        drop(respond.send((Outcome::Replied, Bytes::new())));
+    } else {
+        reply.respond = Some(respond);
+        reply.deadline = call.deadline;
+    }
+    Some(Event::Message(message, reply))
+}
+
+/// The way back to the caller of one message.
+///
+/// The actor can keep it and reply later, also from another task. If it is dropped, the caller gets
+/// [`NoReply`](super::ActorError::NoReply). If it outlives the actor, it holds back the later messages from the same node.
+pub struct Reply<A> {
+    respond: Option<oneshot::Sender<Response>>,
+    deadline: Option<Instant>,
+    max_len: usize,
+    actor: PhantomData<fn() -> A>,
+}
+
+impl<A: Actor> Reply<A> {
+    /// Sends the result. It does nothing for a one-way message, or if the caller's time is up.
+    ///
+    /// A result that cannot be encoded, or exceeds `max_payload_len`, fails the call.
+    pub fn send(self, result: Result<A::Reply, A::Error>) {
+        let Some(respond) = self.respond else { return };
+        let response = match encode(&result) {
+            Ok(bytes) if bytes.len() <= self.max_len => (Outcome::Replied, bytes),
+            Ok(_) => (Outcome::ReplyTooLarge, Bytes::new()),
+            Err(error) => {
+                tracing::error!(?error, "an actor's reply cannot be encoded");
+                (Outcome::ReplyTooLarge, Bytes::new())
+            }
+        };
+        drop(respond.send(response));
+    }
+
+    /// Returns the time at which the caller stops waiting, or `None` for a one-way message.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.deadline
+    }
+}
+
+impl<A> fmt::Debug for Context<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Mailbox { key, token, .. } = &*self.run.mailbox;
+        f.debug_struct("Context").field("key", key).field("token", token).finish()
+    }
+}
+
+impl<A> fmt::Debug for Reply<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reply").field("deadline", &self.deadline).finish()
+    }
+}
+
+impl<A: Actor<Message: fmt::Debug>> fmt::Debug for Event<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Message(message, reply) => f.debug_tuple("Message").field(message).field(reply).finish(),
+            Self::Stop(reason) => f.debug_tuple("Stop").field(reason).finish(),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The state of a partition of actors, which its owner passes to the next. Never reorder the fields.
+//!
+//! It has no actor's state. It names the node on which each actor is stopping, and from which its state will come.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cache::Term;
+use crate::types::Peer;
+
+/// The most keys that [`Losses`] lists.
+const MAX_EXCEPTIONS: usize = 1024;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Directory {
+    pub(crate) leaving: Vec<(Term, Predecessor)>,
+    pub(crate) losses: Losses,
+}
+
+/// An actor whose successor must wait for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Predecessor {
+    pub(crate) holder: Peer,
+    /// The token under which it runs.
+    pub(crate) token: u64,
+    /// True if another actor of its key may have run meanwhile.
+    pub(crate) is_partial: bool,
+}
+
+/// The keys whose next actor must be told of a loss. If they are too many to list, all are told.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Losses {
+    by_default: bool,
+    /// The stable hashes of the keys for which the opposite holds.
+    exceptions: BTreeSet<u64>,
+}
+
+impl Losses {
+    pub(crate) fn of_all_keys() -> Self {
+        Self { by_default: true, exceptions: BTreeSet::new() }
+    }
+
+    pub(crate) fn includes(&self, key: &Term) -> bool {
+        self.by_default != self.exceptions.contains(&key.stable_hash())
+    }
+
+    pub(crate) fn set(&mut self, key: &Term, is_lost: bool) {
+        if is_lost == self.by_default {
+            self.exceptions.remove(&key.stable_hash());
+        } else if self.exceptions.len() < MAX_EXCEPTIONS {
+            self.exceptions.insert(key.stable_hash());
+        } else {
+            *self = Self::of_all_keys();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden::{check_postcard, peer};
+
+    #[test]
+    fn losses_err_only_towards_telling() {
+        let mut losses = Losses::default();
+        losses.set(&1.into(), true);
+        assert!(losses.includes(&1.into()) && !losses.includes(&2.into()));
+        for key in 2..2000 {
+            losses.set(&key.into(), true);
+        }
+        assert!((1..2000).all(|key| losses.includes(&key.into())));
+        losses.set(&1.into(), false);
+        assert!(!losses.includes(&1.into()) && losses.exceptions.len() == 1);
+    }
+
+    #[test]
+    fn golden_bytes() {
+        let predecessor = Predecessor { holder: peer("a"), token: 9, is_partial: false };
+        let losses = Losses { by_default: true, exceptions: [5].into() };
+        check_postcard("actors-directory", &[Directory { leaving: vec![("k".into(), predecessor)], losses }]);
+    }
+}

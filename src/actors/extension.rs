@@ -1,0 +1,88 @@
+//! The part that actors and one-way messages take in a scope's life cycle.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::driver::Driver;
+use crate::driver::accepted::{Accepted, Gauge, Held};
+use crate::driver::extension::{Extension, HandOver};
+use crate::sync::Mutex;
+
+/// The state that all kinds of actors on a node share.
+#[derive(Default)]
+pub(crate) struct Actors {
+    running: Gauge,
+    sends: Mutex<Sends>,
+    is_closed: watch::Sender<bool>,
+}
+
+/// The one-way messages that have not been delivered.
+#[derive(Default)]
+struct Sends {
+    by_application: Accepted,
+    /// A drain waits for all of these, because it makes the actors stop, and those may send as they do.
+    by_actors: Gauge,
+    is_refusing: bool,
+}
+
+impl Actors {
+    /// Counts an actor until the guard is dropped.
+    pub(super) fn begin_actor(&self) -> Held {
+        self.running.hold()
+    }
+
+    /// Counts a one-way message until the guard is dropped. Returns `None` at the end of a graceful shutdown.
+    pub(super) fn begin_send(&self, is_from_actor: bool) -> Option<Held> {
+        let sends = self.sends.lock();
+        if sends.is_refusing {
+            return None;
+        }
+        Some(if is_from_actor { sends.by_actors.hold() } else { sends.by_application.begin() })
+    }
+
+    /// Returns `true` if no actor runs on this node, and no message of one is on its way.
+    pub(super) fn are_at_rest(&self) -> bool {
+        // A message ends after it has started its actor, and an actor after it has sent. So one reading sees a chain.
+        let sends = self.sends.lock();
+        sends.by_actors.get() == 0 && self.running.get() == 0
+    }
+
+    /// Spawns a task that ends when the scope stops.
+    pub(super) fn spawn(&self, driver: &Driver, task: impl Future<Output = ()> + Send + 'static) {
+        let mut is_closed = self.is_closed.subscribe();
+        // Boxed, because the future below would otherwise have room for two copies.
+        let task = Box::pin(task);
+        driver.runtime.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = is_closed.wait_for(|is_closed| *is_closed) => {}
+                () = task => {}
+            }
+        });
+    }
+}
+
+impl Extension for Actors {
+    fn drain(&self, _driver: &Driver, _timeout: Duration) {
+        self.sends.lock().by_application.handle_drain();
+    }
+
+    fn refuse_requests(&self, _driver: &Arc<Driver>) {
+        self.sends.lock().is_refusing = true;
+    }
+
+    fn hand_over(&self, left: &mut HandOver) {
+        let sends = self.sends.lock();
+        left.requests += sends.by_actors.get();
+        left.requests += match sends.is_refusing {
+            true => sends.by_application.all(),
+            false => sends.by_application.before_drain(),
+        };
+    }
+
+    fn close(&self, _driver: &Driver) {
+        self.is_closed.send_replace(true);
+    }
+}

@@ -1,0 +1,208 @@
+//! What the owner, the task and the actors of one key share: the calls, their order, and the request to stop.
+//!
+//! # Order
+//! A node sends its calls to a key one after another, and each names the latest earlier one that has not ended. A mailbox
+//! admits a call only if it has admitted that one, or a later one. So when a move sends some calls back, those behind them
+//! are refused too, wherever they arrive, and their caller repeats them in order.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::StopReason;
+use crate::cache::Term;
+use crate::owners::host::Host;
+use crate::owners::leaving::LeavingActor;
+use crate::owners::queue::Queue;
+use crate::owners::rules::Mutation;
+use crate::owners::tenant::Admission;
+use crate::owners::wire::{Envelope, Outcome};
+use crate::owners::{Call, Inherited};
+use crate::sync::Mutex;
+use crate::types::Peer;
+
+/// The longest time for which a caller is remembered after its last call. Forgetting it too soon only repeats a call.
+const CALLER_TTL: Duration = Duration::from_secs(3600);
+
+/// A node that calls the key.
+struct Caller {
+    peer: Peer,
+    /// The number of its latest call that was admitted.
+    admitted: u64,
+    /// When all those calls have ended.
+    expires: Instant,
+}
+
+#[derive(Default)]
+struct State {
+    callers: Vec<Caller>,
+    stop: Option<StopReason>,
+    leaving: Option<LeavingActor>,
+}
+
+impl State {
+    /// Returns the reason why the call is out of order, if it is.
+    fn check_order(&self, envelope: &Envelope) -> Result<(), Outcome> {
+        let caller = self.callers.iter().find(|caller| caller.peer == envelope.from);
+        let admitted = caller.map(|caller| caller.admitted);
+        if admitted >= Some(envelope.number) {
+            // Its caller has given up on it, and a later call has overtaken it.
+            return Err(Outcome::Expired);
+        }
+        if admitted < envelope.after {
+            return Err(Outcome::NotOwner);
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, peer: Peer, admitted: u64, deadline: Option<Instant>) {
+        let now = Instant::now();
+        let expires = deadline.unwrap_or(now).min(now + CALLER_TTL);
+        if let Some(caller) = self.callers.iter_mut().find(|caller| caller.peer == peer) {
+            caller.admitted = admitted;
+            caller.expires = caller.expires.max(expires);
+            return;
+        }
+        self.callers.retain(|caller| now < caller.expires);
+        self.callers.reserve_exact(1);
+        self.callers.push(Caller { peer, admitted, expires });
+    }
+}
+
+/// One key within one ownership of its partition.
+pub(super) struct Mailbox {
+    pub(super) host: Arc<Host>,
+    pub(super) key: Term,
+    pub(super) partition: u32,
+    pub(super) token: u64,
+    pub(super) queue: Arc<Queue>,
+    state: Mutex<State>,
+    /// Wakes all waiters when the stop request changes.
+    stop_changed: Notify,
+}
+
+impl Mailbox {
+    pub(super) fn new(host: &Arc<Host>, key: Term, partition: u32, token: u64) -> Arc<Self> {
+        Arc::new(Self {
+            host: host.clone(),
+            key,
+            partition,
+            token,
+            queue: Queue::new(&host.stats),
+            state: Mutex::default(),
+            stop_changed: Notify::new(),
+        })
+    }
+
+    /// Answers whether the call would be admitted.
+    pub(super) fn probe(&self, envelope: &Envelope) -> Outcome {
+        self.check_order(&self.state.lock(), envelope).err().unwrap_or(Outcome::Replied)
+    }
+
+    pub(super) fn admit(
+        &self,
+        envelope: Envelope,
+        payload: Bytes,
+        deadline: Option<Instant>,
+        is_one_way: bool,
+    ) -> Admission {
+        let mut state = self.state.lock();
+        if let Err(outcome) = self.check_order(&state, &envelope) {
+            return Admission::Answered(outcome);
+        }
+        let call = Call { from: envelope.from.node.clone(), key: envelope.key, payload, deadline };
+        let pushed = self.queue.push(call, is_one_way);
+        if pushed.is_ok() {
+            state.record(envelope.from, envelope.number, deadline);
+        }
+        pushed.into()
+    }
+
+    fn check_order(&self, state: &State, envelope: &Envelope) -> Result<(), Outcome> {
+        if self.host.breaks(Mutation::OrderIgnored) { Ok(()) } else { state.check_order(envelope) }
+    }
+
+    pub(super) fn stop_reason(&self) -> Option<StopReason> {
+        self.state.lock().stop
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.state.lock().leaving.is_some()
+    }
+
+    pub(super) fn take_leaving(&self) -> Option<LeavingActor> {
+        self.state.lock().leaving.take()
+    }
+
+    /// Asks the key's actors to stop once the queue is empty.
+    pub(super) fn request_stop(&self, reason: StopReason) {
+        self.state.lock().stop = Some(reason);
+        self.stop_changed.notify_waiters();
+    }
+
+    /// Sends the waiting calls back, and makes the task hand the key over once its actor has stopped.
+    pub(super) fn leave(&self, reason: StopReason) {
+        self.queue.close();
+        let leaving = LeavingActor::new(&self.host, self.partition, self.token);
+        self.state.lock().leaving = Some(leaving);
+        self.request_stop(reason);
+    }
+
+    /// Completes once `holds` is true, which may depend on the stop request alone.
+    pub(super) async fn until(&self, holds: impl Fn(&Self) -> bool) {
+        loop {
+            // Created before the check, so that it sees every later change.
+            let changed = self.stop_changed.notified();
+            if holds(self) {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
+/// One actor: a single call of the application's function.
+pub(super) struct Run {
+    pub(super) mailbox: Arc<Mailbox>,
+    progress: Mutex<Progress>,
+}
+
+#[derive(Default)]
+pub(super) struct Progress {
+    /// What the actor was started with, until it asks for its first event. A failed start leaves it for the next.
+    pub(super) unused: Option<Inherited>,
+    /// True once it has been given a reason to stop for which its state is kept.
+    pub(super) was_asked_to_move: bool,
+    /// True once the function has returned. Its context may live on in another task.
+    has_ended: bool,
+}
+
+impl Run {
+    pub(super) fn new(mailbox: &Arc<Mailbox>, inherited: Inherited) -> Arc<Self> {
+        let progress = Progress { unused: Some(inherited), ..Progress::default() };
+        Arc::new(Self { mailbox: mailbox.clone(), progress: Mutex::new(progress) })
+    }
+
+    /// Records that the actor asks for an event. Returns `false` if it has ended.
+    pub(super) fn handle_poll(&self) -> bool {
+        let mut progress = self.progress.lock();
+        let has_ended = progress.has_ended;
+        let has_started = progress.unused.take().is_some();
+        drop(progress);
+        if has_started {
+            self.mailbox.host.failures.lock().handle_start();
+        }
+        !has_ended
+    }
+
+    pub(super) fn handle_asked_to_move(&self) {
+        self.progress.lock().was_asked_to_move = true;
+    }
+
+    pub(super) fn end(&self) -> Progress {
+        std::mem::replace(&mut *self.progress.lock(), Progress { has_ended: true, ..Progress::default() })
+    }
+}

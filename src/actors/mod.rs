@@ -1,0 +1,121 @@
+//! One task for each key, on one node of the cluster, with typed messages.
+//!
+//! A node [serves](crate::Muster::serve_actors) a kind of actor with an async function. The first message to a key
+//! starts that function on the key's owner, and it runs until it is idle or must move. Any node can
+//! [call](ActorRef::call) it. The [guide](crate::guide::actors) has an example and the guarantees.
+
+// Actors are a tenant of `owners`, whose claims, leases and tokens they use. `tenant` holds the actors of each partition,
+// and `directory` lists them for the next owner. `task` runs the actors of one key, `mailbox` orders their calls, and
+// `context` is their end of it. `handle` is the callers' end.
+mod context;
+pub(crate) mod directory;
+mod error;
+mod extension;
+mod handle;
+mod mailbox;
+mod program;
+mod task;
+mod tenant;
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::Muster;
+use crate::cache::Term;
+use crate::owners::name::{Flavor, ServiceName};
+use crate::owners::{ServiceConfig, ServiceError, Services, Serving};
+
+pub use context::{Context, Event, Reply};
+pub use error::ActorError;
+pub(crate) use extension::Actors;
+pub use handle::{ActorRef, Delivery};
+use program::Program;
+use tenant::ActorTenant;
+
+/// The types of one kind of actor, on which its callers and its nodes agree.
+///
+/// They travel as MessagePack with field names. So during a rollout, a struct can gain a field with `#[serde(default)]`.
+pub trait Actor: 'static {
+    /// What callers send.
+    type Message: Serialize + DeserializeOwned + Send;
+    /// The result of a call that succeeds.
+    type Reply: Serialize + DeserializeOwned + Send;
+    /// The result of a call that fails, and of an actor that fails.
+    type Error: Serialize + DeserializeOwned + Debug + Send;
+    /// What an actor returns for its successor when it moves. It has no size limit.
+    type State: Serialize + DeserializeOwned + Send;
+}
+
+/// What an actor begins with.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Start<S> {
+    /// The key has had no actor, or the last one has ended by itself or when idle.
+    Fresh,
+    /// The predecessor returned this, as it was asked to stop for a move.
+    Moved(S),
+    /// A predecessor may have ended without handing over: it has failed, or its node has crashed or is cut off. Nodes do not
+    /// know each other's keys, so after a crash the other keys of the same partitions get this once too.
+    Lost,
+    /// A predecessor returned this, but the changes of another may be lost, such as one across a network split.
+    Partial(S),
+}
+
+impl<S> Start<S> {
+    /// Returns the predecessor's state, if there is one.
+    pub fn into_state(self) -> Option<S> {
+        match self {
+            Self::Moved(state) | Self::Partial(state) => Some(state),
+            Self::Fresh | Self::Lost => None,
+        }
+    }
+}
+
+/// The reason for which an actor is asked to stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StopReason {
+    /// It has had no message for the [`idle_timeout`](ServiceConfig::idle_timeout). The state that it returns is dropped.
+    /// This is the only request that it may ignore; it is repeated after the same time.
+    Idle,
+    /// Its key moves, and the successor gets the state that it returns.
+    Moving,
+    /// This node is cut off, and the others are about to take over. It has a second or two to end. The successor gets the
+    /// state if this node is back in time.
+    MajorityLost,
+    /// This node is the last that serves its kind, and drains. The state is lost unless another node comes first.
+    Shutdown,
+}
+
+impl Muster {
+    /// Serves a kind of [actor](crate::guide::actors) on this node, which then takes its share of the keys.
+    ///
+    /// Pass a name or a [`ServiceConfig`], the same on every node. `actor` is called in a new task whenever a key starts
+    /// here. It loads its state, handles [events](Context::next) until it is asked to stop, and returns the state. If it holds
+    /// a clone of this `Muster`, the scope runs until [`Muster::shutdown`].
+    ///
+    /// # Errors
+    /// Returns a [`ServiceError`] if an option is invalid, this node has served the name before, or the scope is
+    /// draining or has stopped.
+    pub fn serve_actors<A, F>(
+        &self,
+        config: impl Into<ServiceConfig>,
+        actor: impl Fn(Context<A>, Start<A::State>) -> F + Send + Sync + 'static,
+    ) -> Result<Serving, ServiceError>
+    where
+        A: Actor,
+        F: Future<Output = Result<A::State, A::Error>> + Send + 'static,
+    {
+        let program = Program::new(actor);
+        Services::serve(self.driver(), config.into().for_actors(), |host| ActorTenant::new(host, program))
+    }
+
+    /// Returns a handle to the [actor](crate::guide::actors) of `key` among those that are served as `name`.
+    ///
+    /// This node need not serve them. Nothing is sent or started until the first message.
+    pub fn actor<A: Actor>(&self, name: &str, key: impl Into<Term>) -> ActorRef<A> {
+        ActorRef::new(Arc::clone(self.driver()), ServiceName::new(Flavor::Actors, name), key.into())
+    }
+}

@@ -1,0 +1,82 @@
+//! The application's actor function, with its types replaced by bytes.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::mailbox::Run;
+use super::{Actor, Context, Start};
+use crate::cache::api::keyvalue::encoding::{from_msgpack, to_msgpack};
+use crate::owners::Inherited;
+
+pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, String> {
+    to_msgpack(value).map(Bytes::from).map_err(|error| error.to_string())
+}
+
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    from_msgpack(bytes).map_err(|error| error.to_string())
+}
+
+/// Why an actor has returned no state.
+pub(super) struct Failure {
+    /// For the log.
+    pub(super) cause: String,
+    /// The actor's error for its callers, or nothing.
+    pub(super) encoded: Bytes,
+    /// True if the actor has not run, because its inherited state cannot be decoded.
+    pub(super) is_unreadable: bool,
+}
+
+impl Failure {
+    pub(super) fn new(cause: impl Into<String>) -> Self {
+        Self { cause: cause.into(), encoded: Bytes::new(), is_unreadable: false }
+    }
+}
+
+type Running = Pin<Box<dyn Future<Output = Result<Bytes, Failure>> + Send>>;
+type Function = dyn Fn(Arc<Run>, Inherited) -> Result<Running, String> + Send + Sync;
+
+pub(super) struct Program(Box<Function>);
+
+impl Program {
+    pub(super) fn new<A, F>(actor: impl Fn(Context<A>, Start<A::State>) -> F + Send + Sync + 'static) -> Self
+    where
+        A: Actor,
+        F: Future<Output = Result<A::State, A::Error>> + Send + 'static,
+    {
+        Self(Box::new(move |run, inherited| {
+            let start = match inherited {
+                Inherited::First => Start::Fresh,
+                Inherited::HandedOver(bytes) => Start::Moved(decode(&bytes)?),
+                Inherited::Lost => Start::Lost,
+                Inherited::Partial(bytes) => Start::Partial(decode(&bytes)?),
+            };
+            // Boxed, because the future below would otherwise have room for two copies.
+            let running = Box::pin(actor(Context::new(run), start));
+            Ok(Box::pin(async move { encode_result::<A>(running.await) }))
+        }))
+    }
+
+    /// Calls the application's function, which may panic.
+    pub(super) fn start(&self, run: Arc<Run>, inherited: Inherited) -> Running {
+        (self.0)(run, inherited).unwrap_or_else(|error| {
+            let failure = Failure::new(format!("its state cannot be decoded: {error}"));
+            Box::pin(std::future::ready(Err(Failure { is_unreadable: true, ..failure })))
+        })
+    }
+}
+
+fn encode_result<A: Actor>(result: Result<A::State, A::Error>) -> Result<Bytes, Failure> {
+    match result {
+        Ok(state) => {
+            encode(&state).map_err(|error| Failure::new(format!("its state cannot be encoded: {error}")))
+        }
+        Err(error) => {
+            let encoded = encode(&error).unwrap_or_default();
+            Err(Failure { encoded, ..Failure::new(format!("{error:?}")) })
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! A number of bytes that the [lanes](super::lane) of a caller share.
+//!
+//! A lane may hold no more than is still free (the dynamic threshold of Choudhury and Hahne, 1998). One lane can use half,
+//! and lanes that are stuck always leave some for the others.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+/// The interval at which a waiting lane looks for capacity that other lanes have freed.
+const RECHECK: Duration = Duration::from_millis(100);
+
+/// What one lane holds of a budget.
+pub(super) struct Share {
+    bytes: AtomicUsize,
+    freed: Notify,
+    /// One permit, so that only the first waiter checks.
+    turn: Semaphore,
+}
+
+impl Default for Share {
+    fn default() -> Self {
+        Self { bytes: AtomicUsize::new(0), freed: Notify::new(), turn: Semaphore::new(1) }
+    }
+}
+
+pub(super) struct Budget {
+    free: Arc<Semaphore>,
+    capacity: u32,
+}
+
+/// Bytes of a budget, which are freed on drop.
+pub(super) struct Reservation {
+    share: Arc<Share>,
+    permit: OwnedSemaphorePermit,
+}
+
+impl Budget {
+    pub(super) fn new(capacity: usize) -> Self {
+        let capacity = u32::try_from(capacity).unwrap_or(u32::MAX);
+        Self { free: Arc::new(Semaphore::new(capacity as usize)), capacity }
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.free.available_permits() == self.capacity as usize
+    }
+
+    /// Waits until `share` may hold `bytes` more, but not above `limit`. A lane that holds nothing may reserve any size.
+    ///
+    /// It completes on the first poll if it need not wait, so that it does not reorder the calls of one task.
+    pub(super) async fn reserve(
+        &self,
+        share: &Arc<Share>,
+        bytes: usize,
+        limit: usize,
+    ) -> Option<Reservation> {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.capacity);
+        let _turn = match share.turn.try_acquire() {
+            Ok(turn) => turn,
+            Err(_) => share.turn.acquire().await.ok()?,
+        };
+        loop {
+            let held = share.bytes.load(Ordering::Acquire);
+            if held == 0 || held + bytes as usize <= self.free.available_permits().min(limit) {
+                break;
+            }
+            let _is_elapsed = timeout(RECHECK, share.freed.notified()).await;
+        }
+        let permit = match self.free.clone().try_acquire_many_owned(bytes) {
+            Ok(permit) => permit,
+            Err(_) => self.free.clone().acquire_many_owned(bytes).await.ok()?,
+        };
+        share.bytes.fetch_add(permit.num_permits(), Ordering::AcqRel);
+        Some(Reservation { share: share.clone(), permit })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.share.bytes.fetch_sub(self.permit.num_permits(), Ordering::AcqRel);
+        self.share.freed.notify_one();
+    }
+}

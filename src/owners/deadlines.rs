@@ -1,0 +1,73 @@
+//! When the application's code is cancelled. This core does no I/O.
+//!
+//! Cancelling it loses state, so by default it gets all the time that is safe to give.
+
+use std::ops::Range;
+use std::time::Duration;
+
+/// The limit of a step without a `hook_timeout`.
+const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
+/// The least time that a call has in a drain. An application may poll a drain with short timeouts.
+const MIN_CALL_TIME: Duration = Duration::from_secs(5);
+
+/// A part of an ownership that has a time limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// An acquire, a release, or the stop of an actor.
+    Hook,
+    /// Code that delays a release, and must leave time for it.
+    Call,
+}
+
+/// The limits that apply on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Deadlines {
+    pub(super) hook_timeout: Option<Duration>,
+    /// From the loss of the majority until other nodes may take over.
+    pub(super) cut_off: Option<Range<Duration>>,
+    /// The wait of the drain that ends last.
+    pub(super) drain: Option<Range<Duration>>,
+}
+
+impl Deadlines {
+    /// Returns the time at which to cancel a step that began at `since`.
+    pub(super) fn end_of(&self, step: Step, since: Duration) -> Duration {
+        let limit = match (self.hook_timeout, &self.drain, step) {
+            (Some(timeout), _, _) => since + timeout,
+            (None, None, _) => since + DEFAULT_LIMIT,
+            (None, Some(drain), Step::Hook) => drain.end.max(since + DEFAULT_LIMIT),
+            (None, Some(drain), Step::Call) => (drain.end - length(drain) / 5).max(since + MIN_CALL_TIME),
+        };
+        match (&self.cut_off, step) {
+            (None, _) => limit,
+            (Some(cut_off), Step::Hook) => limit.min(cut_off.end),
+            (Some(cut_off), Step::Call) => limit.min(cut_off.start + length(cut_off) / 2),
+        }
+    }
+}
+
+fn length(range: &Range<Duration>) -> Duration {
+    range.end.saturating_sub(range.start)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_moves_the_default_limits_and_a_cut_ends_all() {
+        let at = Duration::from_secs;
+        let ends =
+            |deadlines: &Deadlines| [Step::Call, Step::Hook].map(|step| deadlines.end_of(step, at(10)));
+        let mut deadlines = Deadlines::default();
+        assert_eq!(ends(&deadlines), [at(40), at(40)]);
+        for (drain, expected) in [(11, [15, 40]), (35, [30, 40]), (110, [90, 110])] {
+            deadlines.drain = Some(at(10)..at(drain));
+            assert_eq!(ends(&deadlines), expected.map(at));
+        }
+        deadlines.hook_timeout = Some(at(3));
+        assert_eq!(ends(&deadlines), [at(13), at(13)]);
+        deadlines.cut_off = Some(at(10)..at(12));
+        assert_eq!(ends(&deadlines), [at(11), at(12)]);
+    }
+}

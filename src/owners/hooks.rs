@@ -1,0 +1,235 @@
+//! Runs a [`Service`]: its acquire, its calls one at a time, and its release.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::deadlines::Step;
+use super::host::Host;
+use super::queue::{Job, Queue};
+use super::rules::Mutation;
+use super::tenant::{Admission, Tenant};
+use super::wire::{CallHead, Outcome};
+use super::{Acquired, Call, Inherited, Service};
+use crate::cache::{PartitionId, Term};
+use crate::driver::member::report_panic;
+use crate::panics::catch_future;
+use crate::sync::Mutex;
+
+/// For how long a partition's acquire must have failed before its state is suspected as the cause.
+const SUSPECT_STATE_AFTER: Duration = Duration::from_secs(10);
+
+/// The tenant for a [`Service`].
+pub(super) struct Hooks<S> {
+    host: Arc<Host>,
+    service: S,
+    /// The queues of the partitions that this node owns.
+    queues: Mutex<BTreeMap<u32, Arc<Queue>>>,
+}
+
+impl<S> Hooks<S> {
+    pub(super) fn new(host: Arc<Host>, service: S) -> Self {
+        Self { host, service, queues: Mutex::default() }
+    }
+
+    fn open_queue_of(&self, key: &Term) -> Option<Arc<Queue>> {
+        let partition = PartitionId::of(key, self.host.config.partitions).get();
+        self.queues.lock().get(&partition).filter(|queue| !queue.is_closed()).cloned()
+    }
+}
+
+impl<S: Service> Tenant for Hooks<S> {
+    async fn own(self: &Arc<Self>, acquired: Acquired) -> Inherited {
+        let partition = acquired.partition.get();
+        let queue = Queue::new(&self.host.stats);
+        self.queues.lock().insert(partition, queue.clone());
+        let ownership = Ownership { host: &self.host, service: &self.service, partition, queue: &queue };
+        // Dropping a cancelled hook can panic too.
+        let result = tokio::select! {
+            biased;
+            result = catch_future(|| Box::pin(ownership.run(acquired))) => result,
+            never = queue.watch(&self.host.config.name) => match never {},
+        };
+        queue.close();
+        self.queues.lock().remove(&partition);
+        result.unwrap_or_else(|panicked| {
+            report_panic(Some(&self.host.driver), "partition hook", panicked);
+            ownership.lose("a hook panicked as it was cancelled", Inherited::Lost)
+        })
+    }
+
+    fn admit(self: &Arc<Self>, head: CallHead, payload: Bytes, deadline: Option<Instant>) -> Admission {
+        let refused = Admission::Answered(Outcome::NotOwner);
+        match head {
+            CallHead::Run { from, key } => match self.open_queue_of(&key) {
+                Some(queue) => queue.push(Call { from, key, payload, deadline }, false).into(),
+                None => refused,
+            },
+            CallHead::Probe(envelope) => match self.open_queue_of(&envelope.key) {
+                Some(_) => Admission::Answered(Outcome::Replied),
+                None => refused,
+            },
+            CallHead::Forward { .. } | CallHead::Ask(_) | CallHead::Tell(_) => refused,
+        }
+    }
+}
+
+/// Why an acquire has no result.
+enum NotAcquired {
+    /// It panicked or timed out.
+    Failed,
+    /// It delayed a release, which says nothing about this node.
+    Interrupted,
+}
+
+/// One ownership of a partition.
+struct Ownership<'a, S> {
+    host: &'a Arc<Host>,
+    service: &'a S,
+    partition: u32,
+    queue: &'a Queue,
+}
+
+impl<S: Service> Ownership<'_, S> {
+    /// Returns the state for the next owner.
+    async fn run(&self, acquired: Acquired) -> Inherited {
+        let mut state = match self.acquire(acquired).await {
+            Ok(state) => state,
+            Err(left) => return left,
+        };
+        let is_intact = self.run_calls(&mut state).await;
+        self.queue.close();
+        match self.hook("release", || self.service.release(state)).await {
+            Some(bytes) if is_intact => Inherited::HandedOver(bytes),
+            Some(bytes) => self.lose("a call was cancelled halfway", Inherited::Partial(bytes)),
+            None => self.lose("the release has failed", Inherited::Lost),
+        }
+    }
+
+    /// Returns the acquired state, or else the inherited one for the next attempt.
+    async fn acquire(&self, acquired: Acquired) -> Result<S::Partition, Inherited> {
+        let inherited = acquired.state.clone();
+        match self.try_acquire(acquired.clone()).await {
+            Ok(state) => Ok(self.accept(state, &inherited)),
+            Err(_) if self.host.breaks(Mutation::FailedAcquireDrops) => Err(Inherited::Lost),
+            Err(NotAcquired::Interrupted) => Err(inherited),
+            Err(NotAcquired::Failed) => {
+                self.host.handle_failed_acquire(self.partition);
+                match inherited.bytes().is_some() && self.suspects_state() {
+                    true => self.examine(acquired).await,
+                    false => Err(inherited),
+                }
+            }
+        }
+    }
+
+    fn accept(&self, state: S::Partition, inherited: &Inherited) -> S::Partition {
+        self.host.failures.lock().handle_acquire(self.partition);
+        self.host.handle_inherited(self.partition, inherited);
+        state
+    }
+
+    /// Returns `true` if the acquire has failed for some time, and on every node.
+    fn suspects_state(&self) -> bool {
+        let since = self.host.failures.lock().failing_since(self.partition);
+        let has_lasted = since.is_some_and(|since| since + SUSPECT_STATE_AFTER <= self.host.driver.now());
+        has_lasted && !self.host.has_stand_in(self.partition)
+    }
+
+    /// Drops a state that the acquire cannot read, which would keep its partition down for good. The state is the cause
+    /// only if an acquire without it succeeds between two failures with it; an outage that ends explains less.
+    async fn examine(&self, acquired: Acquired) -> Result<S::Partition, Inherited> {
+        let inherited = acquired.state.clone();
+        let token = acquired.token;
+        self.host.table.lock().observe(token.saturating_add(3), self.host.driver.now());
+        let without = Acquired { token: token.saturating_add(1), state: Inherited::Lost, ..acquired };
+        let Ok(empty) = self.try_acquire(without).await else { return Err(inherited) };
+        drop(self.hook("release", || self.service.release(empty)).await);
+        match self.try_acquire(Acquired { token: token.saturating_add(2), ..acquired }).await {
+            Ok(state) => Ok(self.accept(state, &inherited)),
+            Err(NotAcquired::Interrupted) => Err(inherited),
+            Err(NotAcquired::Failed) => {
+                Err(self.lose("the acquire fails with this state only", Inherited::Lost))
+            }
+        }
+    }
+
+    async fn try_acquire(&self, acquired: Acquired) -> Result<S::Partition, NotAcquired> {
+        tokio::select! {
+            biased;
+            state = self.hook("acquire", || self.service.acquire(acquired)) => state.ok_or(NotAcquired::Failed),
+            () = self.delays_release() => Err(NotAcquired::Interrupted),
+        }
+    }
+
+    /// Runs a hook. Returns `None` if it panics or its time is up.
+    async fn hook<F: Future>(&self, hook: &str, start: impl FnOnce() -> F) -> Option<F::Output> {
+        let service = self.host.config.name.text.as_str();
+        let partition = self.partition;
+        tokio::select! {
+            biased;
+            result = catch_future(|| Box::pin(start())) => {
+                result.map_err(|panicked| report_panic(Some(&self.host.driver), "partition hook", panicked)).ok()
+            }
+            () = self.host.expired(Step::Hook) => {
+                tracing::error!(service, partition, hook, "cancelling a hook whose time is up");
+                None
+            }
+        }
+    }
+
+    /// Runs calls until the partition must be released. Returns `false` if the last one was cancelled.
+    async fn run_calls(&self, state: &mut S::Partition) -> bool {
+        let driver = &self.host.driver;
+        while self.host.table.lock().must_release(self.partition).is_none() {
+            // The peers of a stopping scope may already have been told, and do not wait to take over.
+            let Some(Job { call, respond, .. }) = self.queue.pop().filter(|_| !driver.is_stopped()) else {
+                tokio::select! {
+                    biased;
+                    () = self.queue.changed() => {}
+                    _ = self.host.release_due(self.partition) => {}
+                }
+                continue;
+            };
+            let state = &mut *state;
+            let result = tokio::select! {
+                biased;
+                result = catch_future(move || Box::pin(self.service.handle(state, call))) => result,
+                () = self.delays_release() => return false,
+            };
+            let response = match result {
+                Ok(bytes) if bytes.len() <= driver.config.max_payload_len => (Outcome::Replied, bytes),
+                Ok(_) => (Outcome::ReplyTooLarge, Bytes::new()),
+                Err(panicked) => {
+                    report_panic(Some(driver), "partition handler", panicked);
+                    (Outcome::Panicked, Bytes::new())
+                }
+            };
+            drop(respond.send(response));
+            tokio::task::coop::consume_budget().await;
+        }
+        true
+    }
+
+    /// Completes when the running code has delayed a release for too long.
+    async fn delays_release(&self) {
+        self.host.release_due(self.partition).await;
+        self.queue.close();
+        self.host.overdue(self.partition).await;
+    }
+
+    fn lose(&self, cause: &str, left: Inherited) -> Inherited {
+        let service = self.host.config.name.text.as_str();
+        tracing::error!(
+            service,
+            partition = self.partition,
+            cause,
+            "a partition's state is lost, wholly or in part"
+        );
+        self.host.handle_loss();
+        left
+    }
+}

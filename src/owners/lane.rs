@@ -1,0 +1,185 @@
+//! The calls of this node to one partition or one actor, which are sent in the order in which they began.
+//!
+//! Only the first unsent call of a lane looks for the owner, so the others cost nothing while they wait. After a refusal
+//! it sends no payload until the owner has confirmed that it admits calls again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::Notify;
+
+use super::CallError;
+use super::budget::Share;
+use crate::requests::RequestError;
+use crate::sync::Mutex;
+use crate::types::NodeId;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LaneId {
+    Partition(u32),
+    /// The stable hash of a key.
+    Key(u64),
+}
+
+#[derive(Default)]
+struct Order {
+    /// The numbers of the calls that have not ended.
+    open: BTreeSet<u64>,
+    /// Those of them that have yet to be sent, or sent again.
+    unsent: BTreeMap<u64, Arc<Notify>>,
+    /// Rises with each refusal. The calls that were already on their way then are refused too, which is no news.
+    round: u64,
+    /// The reason for the refusal, until an owner admits calls again.
+    refusal: Option<CallError>,
+    /// The node that got the last call.
+    target: Option<NodeId>,
+}
+
+impl Order {
+    fn wake_first(&self) {
+        if let Some((_, wake)) = self.unsent.first_key_value() {
+            wake.notify_one();
+        }
+    }
+}
+
+#[derive(Default)]
+struct Shared {
+    order: Mutex<Order>,
+    in_flight: Arc<Share>,
+    outbox: Arc<Share>,
+}
+
+/// The lanes of one service that are in use.
+#[derive(Default)]
+pub(super) struct Lanes(Mutex<BTreeMap<LaneId, (Arc<Shared>, usize)>>);
+
+impl Lanes {
+    pub(super) fn get(self: &Arc<Self>, id: LaneId) -> Lane {
+        let mut lanes = self.0.lock();
+        let (shared, users) = lanes.entry(id).or_default();
+        *users += 1;
+        Lane { lanes: self.clone(), id, shared: shared.clone() }
+    }
+}
+
+/// Keeps a lane in existence.
+pub(super) struct Lane {
+    lanes: Arc<Lanes>,
+    id: LaneId,
+    shared: Arc<Shared>,
+}
+
+impl Lane {
+    /// Returns the lane's share of the budget for one-way messages that have not been delivered.
+    pub(super) fn outbox(&self) -> &Arc<Share> {
+        &self.shared.outbox
+    }
+
+    /// Adds a call at the end. `next_number` must return rising numbers.
+    pub(super) fn join(self, next_number: impl FnOnce() -> u64) -> Place {
+        let wake = Arc::new(Notify::new());
+        let mut order = self.shared.order.lock();
+        let number = next_number();
+        order.open.insert(number);
+        order.unsent.insert(number, wake.clone());
+        drop(order);
+        Place { lane: self, number, wake }
+    }
+}
+
+impl Drop for Lane {
+    fn drop(&mut self) {
+        let mut lanes = self.lanes.0.lock();
+        match lanes.get_mut(&self.id) {
+            Some((_, users)) if *users > 1 => *users -= 1,
+            Some(_) | None => drop(lanes.remove(&self.id)),
+        }
+    }
+}
+
+/// The place of one call in its lane, until the call ends. Methods are getters and inputs.
+pub(super) struct Place {
+    lane: Lane,
+    number: u64,
+    wake: Arc<Notify>,
+}
+
+// Getters.
+impl Place {
+    fn order(&self) -> crate::sync::MutexGuard<'_, Order> {
+        self.lane.shared.order.lock()
+    }
+
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns the number of the latest earlier call that has not ended.
+    pub(super) fn predecessor(&self) -> Option<u64> {
+        self.order().open.range(..self.number).next_back().copied()
+    }
+
+    /// Returns the lane's share of the budget at the owner.
+    pub(super) fn in_flight(&self) -> &Arc<Share> {
+        &self.lane.shared.in_flight
+    }
+
+    pub(super) fn round(&self) -> u64 {
+        self.order().round
+    }
+
+    pub(super) fn is_refused(&self) -> bool {
+        self.order().refusal.is_some()
+    }
+
+    /// Returns the error for a call whose time has run out before it was sent.
+    pub(super) fn obstacle(&self) -> CallError {
+        let order = self.order();
+        let busy = order.target.clone().map(|node| RequestError::Busy { node }.into());
+        order.refusal.clone().or(busy).unwrap_or(CallError::NoOwner)
+    }
+
+    /// Completes once all earlier calls have been sent or have ended.
+    pub(super) async fn turn(&self) {
+        while self.order().unsent.range(..self.number).next().is_some() {
+            self.wake.notified().await;
+        }
+    }
+}
+
+// Inputs.
+impl Place {
+    /// Handles an owner that is expected to admit calls.
+    pub(super) fn handle_owner(&self, node: &NodeId) {
+        let mut order = self.order();
+        order.refusal = None;
+        order.target = Some(node.clone());
+    }
+
+    pub(super) fn handle_sent(&self) {
+        let mut order = self.order();
+        order.unsent.remove(&self.number);
+        order.wake_first();
+    }
+
+    /// Handles the refusal of an attempt that began in `round`. The call keeps its place.
+    pub(super) fn handle_refusal(&self, round: u64, reason: CallError) {
+        let mut order = self.order();
+        order.unsent.insert(self.number, self.wake.clone());
+        if round == order.round {
+            order.round += 1;
+            order.refusal = Some(reason);
+        }
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let mut order = self.order();
+        order.open.remove(&self.number);
+        if order.unsent.remove(&self.number).is_some() {
+            order.wake_first();
+        }
+    }
+}

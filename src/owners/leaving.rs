@@ -1,0 +1,65 @@
+//! An actor that outlasts the ownership of its partition, seen from its own node and from the next owner.
+//!
+//! A partition moves without waiting for its actors, so that a slow one delays no other. The state of the partition lists
+//! them, and each sends its own state to the next owner once it has stopped. The lease of their node covers them as it
+//! covers an owner.
+
+use std::sync::Arc;
+
+use super::host::Host;
+use super::wire::{Answer, Control};
+use crate::types::Peer;
+
+/// Counts an actor in the table, from the release of its partition until this is dropped.
+pub(crate) struct LeavingActor {
+    host: Arc<Host>,
+    partition: u32,
+    token: u64,
+    has_stopped: bool,
+}
+
+impl LeavingActor {
+    pub(crate) fn new(host: &Arc<Host>, partition: u32, token: u64) -> Self {
+        host.table.lock().handle_actor_leaving(partition, token);
+        Self { host: host.clone(), partition, token, has_stopped: false }
+    }
+
+    /// Records that none of the actor's code runs any more.
+    pub(crate) fn handle_stopped(&mut self) {
+        if !std::mem::replace(&mut self.has_stopped, true) {
+            self.host.table.lock().handle_actor_stopped(self.partition, self.token);
+        }
+    }
+
+    /// Waits until a later owner is known, and returns it. It may not have acquired yet.
+    pub(crate) async fn successor(&self) -> Peer {
+        self.host.until(self.partition, |table| table.successor(self.partition, self.token)).await
+    }
+}
+
+impl Drop for LeavingActor {
+    fn drop(&mut self) {
+        self.handle_stopped();
+        let mut table = self.host.table.lock();
+        table.handle_actor_gone(self.partition, self.token);
+        let may_end_drain = table.facts().draining && !table.has_leaving(self.partition);
+        drop(table);
+        if may_end_drain {
+            self.host.driver.pulse.notify_waiters();
+        }
+    }
+}
+
+/// Returns `true` if no actor of the partition runs on `holder`, and no state will come from there.
+pub(crate) async fn has_nothing_left(host: &Arc<Host>, partition: u32, holder: &Peer) -> bool {
+    let (members, hash, is_settled) = {
+        let table = host.table.lock();
+        (table.facts().members.clone(), table.facts().members_hash, table.is_settled())
+    };
+    if holder == host.driver.node.me() || members.contains_key(holder) {
+        return host.ask(holder, &Control::Leaving { partition }).await.0 == Answer::Done;
+    }
+    // As in a takeover: members that would support a claim have all outwaited the lease of every other node.
+    let poll = Control::Claim { partition, members: hash, demand: false };
+    is_settled && !host.ask_all(&members, poll).await.contains(&Answer::Refused)
+}

@@ -1,0 +1,238 @@
+//! The calls that wait for one partition or one actor.
+//!
+//! The [budget](crate::requests#limits) of each calling node bounds it: a call leaves the queue before its request ends.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Call;
+use super::name::ServiceName;
+use super::stats::Stats;
+use super::wire::Outcome;
+use crate::cache::Term;
+use crate::driver::accepted::Held;
+use crate::muster::FOREVER;
+use crate::requests::handlers::MIN_CHARGE;
+use crate::sync::Mutex;
+
+/// The size above which calls without a deadline are refused. Their callers run release 0.1.2, and would otherwise spend
+/// their whole budget on one queue.
+pub(super) const OLD_CAPACITY: usize = 1 << 20;
+/// The time after which the application's code counts as stuck, if it has not asked for the next call.
+const STUCK_AFTER: Duration = Duration::from_secs(5);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The head and the payload of the response to a call.
+pub(crate) type Response = (Outcome, Bytes);
+
+/// A call, and the way back to its caller.
+pub(crate) struct Job {
+    pub(crate) call: Call,
+    /// True if the caller waits only until the call is taken from the queue.
+    pub(crate) is_one_way: bool,
+    pub(crate) respond: oneshot::Sender<Response>,
+}
+
+struct Waiting {
+    job: Job,
+    arrived: Instant,
+    _counted: Held,
+}
+
+impl Waiting {
+    fn charge(&self) -> usize {
+        self.job.call.payload.len().max(MIN_CHARGE)
+    }
+}
+
+/// The key that the application's code is busy with, or that waits for it.
+#[derive(Clone)]
+struct Busy {
+    key: Term,
+    since: Instant,
+}
+
+#[derive(Default)]
+struct State {
+    is_closed: bool,
+    waiting: BTreeMap<u64, Box<Waiting>>,
+    bytes: usize,
+    last_number: u64,
+    busy: Option<Busy>,
+    /// The times that the last two calls took. The shorter one predicts the next, so one slow call changes nothing.
+    durations: [Duration; 2],
+}
+
+impl State {
+    fn remove(&mut self, number: u64) -> Option<Box<Waiting>> {
+        let waiting = self.waiting.remove(&number)?;
+        self.bytes -= waiting.charge();
+        Some(waiting)
+    }
+
+    /// Returns `true` if the reply would probably be too late. In an overload, every call reaches the front just before its
+    /// deadline, so skipping only the expired ones would let none succeed.
+    fn is_too_late(&self, waiting: &Waiting, now: Instant) -> bool {
+        let Some(deadline) = waiting.job.call.deadline else { return false };
+        let left = deadline.saturating_duration_since(now);
+        if self.waiting.is_empty() {
+            return left.is_zero();
+        }
+        let timeout = deadline.saturating_duration_since(waiting.arrived);
+        let to_run = self.durations[0].min(self.durations[1]).min(timeout / 2);
+        let to_travel = timeout / 20;
+        left <= to_run + to_travel
+    }
+}
+
+/// See the [module documentation](self).
+pub(crate) struct Queue {
+    state: Mutex<State>,
+    stats: Arc<Stats>,
+    /// Notified for the reader, and for [`Queue::watch`].
+    has_call: Notify,
+    became_busy: Notify,
+}
+
+impl Queue {
+    pub(crate) fn new(stats: &Arc<Stats>) -> Arc<Self> {
+        Arc::new(Self {
+            state: Mutex::default(),
+            stats: stats.clone(),
+            has_call: Notify::new(),
+            became_busy: Notify::new(),
+        })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.state.lock().waiting.is_empty()
+    }
+
+    /// Adds a call, or returns the reason why it does not run.
+    pub(crate) fn push(self: &Arc<Self>, call: Call, is_one_way: bool) -> Result<Queued, Outcome> {
+        let (respond, response) = oneshot::channel();
+        let deadline = call.deadline;
+        let job = Job { call, is_one_way, respond };
+        let waiting = Waiting { job, arrived: Instant::now(), _counted: self.stats.queued.hold() };
+        let mut state = self.state.lock();
+        if state.is_closed {
+            return Err(Outcome::NotOwner);
+        }
+        if deadline.is_none() && state.bytes > 0 && state.bytes + waiting.charge() > OLD_CAPACITY {
+            return Err(Outcome::Busy);
+        }
+        state.busy.get_or_insert_with(|| Busy { key: waiting.job.call.key.clone(), since: waiting.arrived });
+        state.bytes += waiting.charge();
+        state.last_number += 1;
+        let number = state.last_number;
+        state.waiting.insert(number, Box::new(waiting));
+        drop(state);
+        self.has_call.notify_one();
+        self.became_busy.notify_one();
+        Ok(Queued { queue: self.clone(), number, deadline, response })
+    }
+
+    /// Takes the next call that can still be answered in time. This also marks the end of the previous one.
+    pub(crate) fn pop(&self) -> Option<Job> {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        if let Some(busy) = state.busy.take() {
+            state.durations = [now.saturating_duration_since(busy.since), state.durations[0]];
+        }
+        loop {
+            let number = *state.waiting.first_key_value()?.0;
+            let waiting = state.remove(number)?;
+            if !state.is_too_late(&waiting, now) {
+                state.busy = Some(Busy { key: waiting.job.call.key.clone(), since: now });
+                return Some(waiting.job);
+            }
+            self.stats.expired.add(1);
+            drop(waiting.job.respond.send((Outcome::Expired, Bytes::new())));
+        }
+    }
+
+    /// Completes when a call may have been added. It has one waiter at a time.
+    pub(crate) async fn changed(&self) {
+        self.has_call.notified().await;
+    }
+
+    /// Responds to all waiting calls, none of which has run.
+    pub(crate) fn refuse_all(&self, response: &Response) {
+        let mut state = self.state.lock();
+        let refused = std::mem::take(&mut state.waiting);
+        state.bytes = 0;
+        state.busy = None;
+        drop(state);
+        for waiting in refused.into_values() {
+            drop(waiting.job.respond.send(response.clone()));
+        }
+    }
+
+    /// Sends the waiting calls back, and refuses later ones. Their callers find the next owner.
+    pub(crate) fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.refuse_all(&(Outcome::NotOwner, Bytes::new()));
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.lock().is_closed
+    }
+
+    /// Warns whenever the reader is stuck, and counts it while that lasts.
+    pub(crate) async fn watch(&self, service: &ServiceName) -> Infallible {
+        loop {
+            // Boxed, because every idle actor would pay for its size.
+            Box::pin(self.watch_while_busy(service)).await;
+            self.became_busy.notified().await;
+        }
+    }
+
+    async fn watch_while_busy(&self, service: &ServiceName) {
+        let mut stuck: Option<Held> = None;
+        loop {
+            let busy = self.state.lock().busy.clone();
+            let Some(Busy { key, since }) = busy else { return };
+            if since.elapsed() < STUCK_AFTER {
+                stuck = None;
+            } else if stuck.is_none() {
+                let service = service.text.as_str();
+                tracing::warn!(
+                    service,
+                    ?key,
+                    "a handler has taken no call for 5 s; further calls wait for it"
+                );
+                stuck = Some(self.stats.stuck.hold());
+            }
+            sleep(WATCH_INTERVAL).await;
+        }
+    }
+}
+
+/// A call that a queue has admitted.
+pub(crate) struct Queued {
+    queue: Arc<Queue>,
+    number: u64,
+    deadline: Option<Instant>,
+    response: oneshot::Receiver<Response>,
+}
+
+impl Queued {
+    /// Waits for the response. At the deadline, it withdraws the call if that still waits.
+    pub(super) async fn response(self) -> Response {
+        let deadline = self.deadline.unwrap_or_else(|| Instant::now() + FOREVER);
+        if let Ok(response) = timeout_at(deadline, self.response).await {
+            return response.unwrap_or((Outcome::Cancelled, Bytes::new()));
+        }
+        if self.queue.state.lock().remove(self.number).is_none() {
+            return (Outcome::TimedOut, Bytes::new());
+        }
+        self.queue.stats.expired.add(1);
+        (Outcome::Expired, Bytes::new())
+    }
+}

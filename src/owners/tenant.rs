@@ -1,0 +1,66 @@
+//! The interface between the ownership of partitions and the code that runs in them.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::call::forward;
+use super::host::Host;
+use super::queue::Queued;
+use super::wire::{Answer, CallHead, Outcome, Resume};
+use super::{Acquired, Inherited};
+use crate::requests::Request;
+use crate::requests::wire::{decode, encode};
+
+/// What a tenant does with a call.
+pub(crate) enum Admission {
+    Queued(Queued),
+    /// The response, at once. A probe that would be admitted gets [`Outcome::Replied`].
+    Answered(Outcome),
+}
+
+impl From<Result<Queued, Outcome>> for Admission {
+    fn from(pushed: Result<Queued, Outcome>) -> Self {
+        pushed.map_or_else(Self::Answered, Self::Queued)
+    }
+}
+
+/// Runs the application's code in the partitions that this node owns: a `Service`, or actors.
+pub(crate) trait Tenant: Send + Sync + 'static {
+    /// Runs one ownership until the partition must be released. Returns the state for the next owner.
+    fn own(self: &Arc<Self>, acquired: Acquired) -> impl Future<Output = Inherited> + Send;
+
+    /// Handles a call. Those of one node come in the order of their arrival.
+    fn admit(self: &Arc<Self>, head: CallHead, payload: Bytes, deadline: Option<Instant>) -> Admission;
+
+    /// Handles a chunk of the state of an actor that has stopped under an earlier owner.
+    fn resume(self: &Arc<Self>, _resume: Resume, _chunk: Bytes) -> Answer {
+        Answer::Refused
+    }
+}
+
+/// Admits a call at once, and returns the future of the response to it.
+pub(super) fn serve_call<T: Tenant>(
+    host: &Arc<Host>,
+    tenant: &Arc<T>,
+    request: &Request,
+) -> Pin<Box<dyn Future<Output = Bytes> + Send>> {
+    let admission = match decode(&request.payload) {
+        Some((CallHead::Forward { to, timeout }, call)) => {
+            let host = host.clone();
+            let has_deadline = request.deadline.is_some();
+            return Box::pin(async move { forward(&host, &to, call, timeout, has_deadline).await });
+        }
+        Some((head, payload)) => tenant.admit(head, payload, request.deadline),
+        None => Admission::Answered(Outcome::NotOwner),
+    };
+    Box::pin(async move {
+        let (outcome, payload) = match admission {
+            Admission::Queued(queued) => queued.response().await,
+            Admission::Answered(outcome) => (outcome, Bytes::new()),
+        };
+        encode(&outcome, &payload)
+    })
+}
