@@ -390,8 +390,11 @@ pub struct DrainTimeout {
     /// finished.
     pub requests: usize,
     /// The number of states of partitions and actors that were lost, wholly or in part, because the application's code
-    /// failed or was cancelled. The log names them. Only one result reports each loss.
+    /// failed or was cancelled, or other nodes took over during a split. The log names them. Only one result reports each
+    /// loss. The states that [`caches`](Self::caches) stands for are not counted; they are lost when this node stops.
     pub lost_states: usize,
+    /// Likewise, the number of one-way messages to actors that have failed while nobody awaited their delivery.
+    pub lost_messages: usize,
 }
 
 impl DrainTimeout {
@@ -408,6 +411,7 @@ impl DrainTimeout {
             publishes: 0,
             requests: 0,
             lost_states: 0,
+            lost_messages: 0,
         }
     }
 
@@ -451,10 +455,12 @@ fn describe_drain(error: &DrainTimeout) -> String {
         publishes,
         requests,
         lost_states,
+        lost_messages,
     } = error;
     let mut parts = Vec::new();
     let is_unfinished = !caches.is_empty() || broadcasts + publishes + requests > 0;
-    if !waiting_for.is_empty() || (!is_unfinished && *lost_states == 0) {
+    let has_losses = lost_states + lost_messages > 0;
+    if !waiting_for.is_empty() || (!is_unfinished && !has_losses) {
         parts.push(format!(
             "{} of the nodes have not confirmed it ({})",
             waiting_for.len(),
@@ -476,8 +482,11 @@ fn describe_drain(error: &DrainTimeout) -> String {
     if *lost_states > 0 {
         parts.push(format!("{lost_states} states of partitions or actors were lost"));
     }
+    if *lost_messages > 0 {
+        parts.push(format!("{lost_messages} one-way messages may be lost"));
+    }
     let mut text = parts.join(", ");
-    if *lost_states > 0 && !is_unfinished && waiting_for.is_empty() {
+    if has_losses && !is_unfinished && waiting_for.is_empty() {
         text.push_str("; everything else was handed over");
     } else if *stopped {
         text.push_str(

@@ -78,7 +78,11 @@ async fn run_room(
     let name = context.key().as_str().ok_or("a room's name must be text")?.to_owned();
     // From here on, the store refuses the saves of a predecessor that is cut off or paused.
     let saved = store.load(&name, context.token()).await?;
-    let mut world = start.into_state().unwrap_or(saved);
+    let mut world = match start {
+        Start::Moved(world) => world,
+        Start::Partial(world) if world.inputs.len() > saved.inputs.len() => world,
+        Start::Fresh | Start::Lost | Start::Partial(_) => saved,
+    };
     lobby(&muster).send(Notice::Opened(name.clone())).await.map_err(|error| error.to_string())?;
 
     let mut ticks = interval(TICK);

@@ -17,7 +17,7 @@ pub enum ActorError<E: Debug> {
     NotStarted {
         /// The key's owner.
         node: NodeId,
-        /// The error that it returned. `None` after a panic, which that node has logged.
+        /// The error that it returned. `None` after a panic or a timeout, which that node has logged.
         error: Option<E>,
     },
     /// The actor took the call, and dropped its [`Reply`](super::Reply): it has failed, panicked or been cancelled, or chose

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::driver::Driver;
 use crate::driver::accepted::{Accepted, Gauge, Held};
-use crate::driver::extension::{Extension, HandOver};
+use crate::driver::extension::{Extension, HandOver, Losses};
 use crate::sync::Mutex;
 
 /// The state that all kinds of actors on a node share.
@@ -25,6 +25,8 @@ struct Sends {
     /// A drain waits for all of these, because it makes the actors stop, and those may send as they do.
     by_actors: Gauge,
     is_refusing: bool,
+    /// The messages that have failed unseen since a drain began or last reported them. `None` before the first drain.
+    lost: Option<usize>,
 }
 
 impl Actors {
@@ -40,6 +42,12 @@ impl Actors {
             return None;
         }
         Some(if is_from_actor { sends.by_actors.hold() } else { sends.by_application.begin() })
+    }
+
+    pub(super) fn handle_lost_message(&self) {
+        if let Some(lost) = &mut self.sends.lock().lost {
+            *lost += 1;
+        }
     }
 
     /// Returns `true` if no actor runs on this node, and no message of one is on its way.
@@ -66,7 +74,13 @@ impl Actors {
 
 impl Extension for Actors {
     fn drain(&self, _driver: &Driver, _timeout: Duration) {
-        self.sends.lock().by_application.handle_drain();
+        let mut sends = self.sends.lock();
+        sends.by_application.handle_drain();
+        sends.lost.get_or_insert(0);
+    }
+
+    fn take_losses(&self, losses: &mut Losses) {
+        losses.messages += self.sends.lock().lost.as_mut().map_or(0, std::mem::take);
     }
 
     fn refuse_requests(&self, _driver: &Arc<Driver>) {

@@ -75,7 +75,7 @@ impl<A: Actor> ActorRef<A> {
             return Err(ActorError::OwnKey);
         }
         let call = self.outgoing(message, Purpose::Ask, sender)?;
-        let reply = into_reply::<A>(call.begin(self.timeout).await)?;
+        let reply = into_reply::<A>(call.call(self.timeout).await)?;
         let result: Result<A::Reply, A::Error> = decode(&reply).map_err(ActorError::BadReply)?;
         result.map_err(ActorError::Replied)
     }
@@ -83,7 +83,8 @@ impl<A: Actor> ActorRef<A> {
     /// Queues a one-way message on this node. `Ok` does not mean that it has arrived; await the [`Delivery`] for that.
     ///
     /// A queued message has no timeout. It waits for a busy or moving actor, and a [drain](crate::Muster::drain) waits for
-    /// it. It is lost if either node crashes or the actor fails to start. If the `Delivery` has been dropped, that is logged.
+    /// it. It can be lost if the link to the owner goes down, the actor fails to start, or no node is left to run it. If the
+    /// `Delivery` has been dropped, that is logged, and a drain [reports](crate::DrainTimeout::lost_messages) it.
     ///
     /// # Errors
     /// Returns an [`ActorError`] if the message is invalid, the scope is stopping, or the earlier messages have used up the
@@ -107,6 +108,7 @@ impl<A: Actor> ActorRef<A> {
             {
                 let service = name.text.as_str();
                 tracing::warn!(service, ?key, error = ?error.to_string(), "a one-way message may be lost");
+                driver.extension::<Actors>().inspect(|actors| actors.handle_lost_message());
             }
             drop(accepted);
             driver.report_progress();

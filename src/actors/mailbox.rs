@@ -80,8 +80,8 @@ pub(super) struct Mailbox {
     pub(super) token: u64,
     pub(super) queue: Arc<Queue>,
     state: Mutex<State>,
-    /// Wakes all waiters when the stop request changes.
-    stop_changed: Notify,
+    /// Wakes all waiters when an actor has started, or the stop request changes.
+    changed: Notify,
 }
 
 impl Mailbox {
@@ -93,7 +93,7 @@ impl Mailbox {
             token,
             queue: Queue::new(&host.stats),
             state: Mutex::default(),
-            stop_changed: Notify::new(),
+            changed: Notify::new(),
         })
     }
 
@@ -140,7 +140,7 @@ impl Mailbox {
     /// Asks the key's actors to stop once the queue is empty.
     pub(super) fn request_stop(&self, reason: StopReason) {
         self.state.lock().stop = Some(reason);
-        self.stop_changed.notify_waiters();
+        self.changed.notify_waiters();
     }
 
     /// Sends the waiting calls back, and makes the task hand the key over once its actor has stopped.
@@ -151,11 +151,11 @@ impl Mailbox {
         self.request_stop(reason);
     }
 
-    /// Completes once `holds` is true, which may depend on the stop request alone.
+    /// Completes once `holds` is true, which may depend only on an actor's start and on the stop request.
     pub(super) async fn until(&self, holds: impl Fn(&Self) -> bool) {
         loop {
             // Created before the check, so that it sees every later change.
-            let changed = self.stop_changed.notified();
+            let changed = self.changed.notified();
             if holds(self) {
                 return;
             }
@@ -186,6 +186,10 @@ impl Run {
         Arc::new(Self { mailbox: mailbox.clone(), progress: Mutex::new(progress) })
     }
 
+    pub(super) fn has_started(&self) -> bool {
+        self.progress.lock().unused.is_none()
+    }
+
     /// Records that the actor asks for an event. Returns `false` if it has ended.
     pub(super) fn handle_poll(&self) -> bool {
         let mut progress = self.progress.lock();
@@ -194,6 +198,7 @@ impl Run {
         drop(progress);
         if has_started {
             self.mailbox.host.failures.lock().handle_start();
+            self.mailbox.changed.notify_waiters();
         }
         !has_ended
     }

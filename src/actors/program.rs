@@ -9,15 +9,23 @@ use serde::de::DeserializeOwned;
 
 use super::mailbox::Run;
 use super::{Actor, Context, Start};
+use crate::cache::TermError;
 use crate::cache::api::keyvalue::encoding::{from_msgpack, to_msgpack};
 use crate::owners::Inherited;
+use crate::panics::{Panicked, catch};
 
 pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, String> {
-    to_msgpack(value).map(Bytes::from).map_err(|error| error.to_string())
+    contained(|| to_msgpack(value)).map(Bytes::from)
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    from_msgpack(bytes).map_err(|error| error.to_string())
+    contained(|| from_msgpack(bytes))
+}
+
+/// Runs the application's serde code. A panic there concerns one value, and must not end the actor.
+fn contained<T>(convert: impl FnOnce() -> Result<T, TermError>) -> Result<T, String> {
+    let result = catch(convert).map_err(|Panicked(text)| format!("serde panicked: {text}"))?;
+    result.map_err(|error| error.to_string())
 }
 
 /// Why an actor has returned no state.

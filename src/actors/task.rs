@@ -94,17 +94,18 @@ impl Task {
         let run = Run::new(mailbox, inherited.clone());
         let _counted = (host.stats.actors.hold(), host.driver.extension().map(Actors::begin_actor));
         let starts_before = host.failures.lock().actor_starts();
+        let actor = catch_future(|| self.tenant.program.start(run.clone(), inherited));
+        let mut actor = Box::pin(CURRENT.scope(mailbox.clone(), actor));
         let result = tokio::select! {
             biased;
-            () = time_is_up(mailbox) => Err(Failure::new("its time to stop is up")),
-            result = CURRENT.scope(mailbox.clone(), catch_future(|| self.tenant.program.start(run.clone(), inherited))) => {
-                result.unwrap_or_else(|panicked| {
-                    report_panic(Some(&host.driver), "actor", panicked);
-                    Err(Failure::new("it has panicked"))
-                })
-            }
+            cause = time_is_up(&run) => Err(Failure::new(cause)),
+            result = &mut actor => result.unwrap_or_else(|panicked| {
+                report_panic(Some(&host.driver), "actor", panicked);
+                Err(Failure::new("it has panicked"))
+            }),
             never = mailbox.queue.watch(&host.config.name) => match never {},
         };
+        host.driver.contain("drop", || drop(actor));
         let progress = run.end();
         if let Some(unused) = progress.unused {
             self.state = unused;
@@ -210,7 +211,8 @@ impl Task {
         let mut offset = 0;
         loop {
             let chunk = &bytes[offset..bytes.len().min(offset + CHUNK_LEN)];
-            let resume = Resume { key: key.clone(), token: *token, kind, offset: offset as u64 };
+            let from = host.driver.node.me().clone();
+            let resume = Resume { key: key.clone(), from, token: *token, kind, offset: offset as u64 };
             let (answer, _) = host.ask_with(owner, &Control::Resume(resume.into()), chunk).await;
             if answer != Answer::Done || chunk.len() < CHUNK_LEN {
                 return answer;
@@ -220,8 +222,20 @@ impl Task {
     }
 }
 
-/// Completes when an actor whose partition has moved must be cancelled.
-async fn time_is_up(mailbox: &Mailbox) {
+/// Completes when the actor must be cancelled, with the cause.
+async fn time_is_up(run: &Run) -> &'static str {
+    let mailbox = &run.mailbox;
+    let starts_in_time = Box::pin(async {
+        tokio::select! {
+            biased;
+            () = mailbox.until(|_| run.has_started()) => true,
+            () = mailbox.host.expired(Step::Hook) => false,
+        }
+    });
+    if !starts_in_time.await {
+        return "its time to start is up";
+    }
     mailbox.until(Mailbox::is_leaving).await;
     Box::pin(mailbox.host.expired(Step::Hook)).await;
+    "its time to stop is up"
 }

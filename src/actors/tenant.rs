@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::directory::{Directory, Losses, Predecessor};
 use super::mailbox::Mailbox;
@@ -19,7 +19,7 @@ use super::task::Task;
 use super::{Actors, StopReason};
 use crate::cache::{PartitionId, Term};
 use crate::owners::host::Host;
-use crate::owners::leaving::has_nothing_left;
+use crate::owners::leaving::{has_nothing_left, is_any_left};
 use crate::owners::rules::Mutation;
 use crate::owners::table::Release;
 use crate::owners::tenant::{Admission, Tenant};
@@ -32,7 +32,9 @@ use crate::types::Peer;
 
 /// The interval at which an owner checks that the states which it waits for can still come.
 const HOLDER_CHECK: Duration = Duration::from_millis(500);
-/// The interval at which the last node checks whether its actors have stopped.
+/// The longest time for which the keys of a partition whose owner has crashed wait for states.
+const RECOVERY_TIME: Duration = Duration::from_secs(2);
+/// The interval of the checks in that time, and at which the last node checks whether its actors have stopped.
 const REST_CHECK: Duration = Duration::from_millis(10);
 /// The bytes of states that a node has on their way. They share a budget with the messages that renew its lease.
 const OFFER_BYTES: usize = BUDGET_BYTES / 8;
@@ -53,6 +55,8 @@ struct Owned {
     losses: Losses,
     /// True while the last node stops its actors. Only their own calls are admitted then.
     is_closing: bool,
+    /// True while states may arrive whose list has crashed with the previous owner. No other key starts then.
+    is_recovering: bool,
 }
 
 impl Owned {
@@ -78,13 +82,18 @@ impl Owned {
                 Losses::of_all_keys()
             },
             is_closing: false,
+            is_recovering: acquired.state == Inherited::Lost,
         };
         for (key, mut predecessor) in leaving {
             predecessor.is_partial |= !is_intact;
-            owned.add_mailbox(host, &key);
-            owned.awaited.insert(key, Awaited { predecessor, bytes: Vec::new() });
+            owned.await_predecessor(host, key, predecessor);
         }
         owned
+    }
+
+    fn await_predecessor(&mut self, host: &Arc<Host>, key: Term, predecessor: Predecessor) {
+        self.add_mailbox(host, &key);
+        self.awaited.insert(key, Awaited { predecessor, bytes: Vec::new() });
     }
 
     fn add_mailbox(&mut self, host: &Arc<Host>, key: &Term) -> Arc<Mailbox> {
@@ -182,11 +191,26 @@ impl ActorTenant {
         }
     }
 
+    /// Waits for the states that were on their way to an owner that has crashed. Their actors have all stopped, or the
+    /// claim would have failed.
+    async fn recover(self: &Arc<Self>, partition: u32) {
+        let have_arrived = async {
+            while is_any_left(&self.host, partition).await {
+                sleep(REST_CHECK).await;
+            }
+        };
+        let _is_elapsed = timeout(RECOVERY_TIME, have_arrived).await;
+        self.with_owned(partition, |owned| owned.is_recovering = false);
+    }
+
     /// Gives up the predecessors whose nodes have crashed, are cut off, or no longer have them.
     async fn watch_holders(self: &Arc<Self>, partition: u32) -> Infallible {
         let holders_in = |owned: &mut Owned| -> BTreeSet<Peer> {
             owned.awaited.values().map(|awaited| awaited.predecessor.holder.clone()).collect()
         };
+        if self.with_owned(partition, |owned| owned.is_recovering) == Some(true) {
+            self.recover(partition).await;
+        }
         loop {
             sleep(HOLDER_CHECK).await;
             let holders = self.with_owned(partition, holders_in).unwrap_or_default();
@@ -245,6 +269,7 @@ impl ActorTenant {
         match owned.mailboxes.get(&envelope.key) {
             _ if !self.admits(owned, envelope) => Outcome::NotOwner,
             Some(mailbox) => mailbox.probe(envelope),
+            None if owned.is_recovering => Outcome::NotOwner,
             None if envelope.after.is_none() || self.host.breaks(Mutation::OrderIgnored) => Outcome::Replied,
             None => Outcome::NotOwner,
         }
@@ -310,6 +335,11 @@ impl Tenant for ActorTenant {
 
     fn resume(self: &Arc<Self>, resume: Resume, chunk: Bytes) -> Answer {
         let answer = self.with_owned(self.partition_of(&resume.key), |owned| {
+            if owned.is_recovering && !owned.mailboxes.contains_key(&resume.key) {
+                // The owner that has crashed may have got this state too, and run its actor.
+                let predecessor = Predecessor { holder: resume.from, token: resume.token, is_partial: true };
+                owned.await_predecessor(&self.host, resume.key.clone(), predecessor);
+            }
             let awaited = owned.awaited.get_mut(&resume.key);
             let Some(awaited) = awaited.filter(|awaited| awaited.predecessor.token == resume.token) else {
                 return Answer::Unexpected;

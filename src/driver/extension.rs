@@ -37,6 +37,13 @@ pub(crate) struct HandOver {
     pub(crate) owes_farewells: bool,
 }
 
+/// What a drain has failed to hand over or deliver, and no longer waits for.
+#[derive(Debug, Default)]
+pub(crate) struct Losses {
+    pub(crate) states: usize,
+    pub(crate) messages: usize,
+}
+
 /// The result of [`Extension::serve_in_task`].
 pub(crate) enum Served {
     Now(Result<Bytes, Declined>),
@@ -103,10 +110,8 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// [`Driver::pulse`] on progress.
     fn drain(&self, _driver: &Driver, _timeout: Duration) {}
 
-    /// Returns the number of states that were lost instead of handed over, since the last call.
-    fn take_lost_states(&self) -> usize {
-        0
-    }
+    /// Adds what was lost during a drain, since the last call.
+    fn take_losses(&self, _losses: &mut Losses) {}
 
     /// A graceful shutdown has drained. Refuses further requests; [`HandOver::requests`] then counts all accepted ones.
     fn refuse_requests(&self, _driver: &Arc<Driver>) {}

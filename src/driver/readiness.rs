@@ -156,6 +156,16 @@ pub enum Reason {
         /// The name of the service.
         service: String,
     },
+    /// Actors have failed to start on this node, and none of their kind has succeeded.
+    #[error(
+        "no actor of {service:?} has started on this node, and some have failed in {partitions} partitions"
+    )]
+    ActorsFail {
+        /// The name of the kind of actor.
+        service: String,
+        /// The number of such partitions.
+        partitions: u32,
+    },
 }
 
 fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{FOREVER, Muster};
-use crate::driver::extension::HandOver;
+use crate::driver::extension::{HandOver, Losses};
 use crate::error::DrainTimeout;
 
 /// The interval at which a graceful shutdown checks for unfinished requests.
@@ -38,7 +38,7 @@ impl Muster {
     /// It is returned early if only caches remain and no other node can take them over. If nodes have vanished that
     /// may be across a network split, it first waits for them for up to 25 s, and then lists them as unconfirmed,
     /// unless their addresses refuse connections. A drain that has finished fails too if it has
-    /// [lost a state](DrainTimeout::lost_states).
+    /// [lost a state](DrainTimeout::lost_states) or a [message](DrainTimeout::lost_messages).
     ///
     /// # Cancel safety
     /// This method is cancel safe. The drain starts on the first poll and continues if the future is dropped.
@@ -57,8 +57,17 @@ impl Muster {
     /// ```
     pub async fn drain(&self, timeout: Duration) -> Result<(), DrainTimeout> {
         let handed_over = self.hand_over(timeout).await;
-        let lost_states = self.driver().extensions().map(|extension| extension.take_lost_states()).sum();
-        amend(handed_over, lost_states, |left| &mut left.lost_states)
+        self.add_losses(handed_over)
+    }
+
+    /// Makes `result` an error if anything was lost that no result has reported.
+    fn add_losses(&self, result: Result<(), DrainTimeout>) -> Result<(), DrainTimeout> {
+        let mut losses = Losses::default();
+        for extension in self.driver().extensions() {
+            extension.take_losses(&mut losses);
+        }
+        let result = amend(result, losses.states, |left| &mut left.lost_states);
+        amend(result, losses.messages, |left| &mut left.lost_messages)
     }
 
     async fn hand_over(&self, timeout: Duration) -> Result<(), DrainTimeout> {
@@ -119,7 +128,7 @@ impl Muster {
     /// After the drain, the node refuses further [requests](crate::requests) as not run, and lets the accepted ones finish.
     ///
     /// # Errors
-    /// Returns [`DrainTimeout`] if the drain or a request did not finish within `timeout`, if a state was
+    /// Returns [`DrainTimeout`] if the drain or a request did not finish within `timeout`, if a state or a message was
     /// [lost](DrainTimeout::lost_states), or if this node has data for nodes that
     /// may be across a network split. The scope has stopped in those cases too. To keep the data until the heal, call
     /// [`Muster::drain`] until it succeeds. A node that the majority has missed for 25 s counts as crashed, so the
@@ -141,10 +150,11 @@ impl Muster {
     /// ```
     pub async fn graceful_shutdown(&self, timeout: Duration) -> Result<ShutdownReport, DrainTimeout> {
         let deadline = Instant::now() + timeout.min(FOREVER);
-        let drained = self.drain(timeout).await;
+        let handed_over = self.hand_over(timeout).await;
         let unfinished = self.finish_requests(deadline).await;
+        let drained = self.add_losses(amend(handed_over, unfinished, |left| &mut left.requests));
         self.shutdown().await;
-        match amend(drained, unfinished, |left| &mut left.requests) {
+        match drained {
             Ok(()) => Ok(ShutdownReport::default()),
             Err(left) if !left.stopped && is_finished(&left) => {
                 let caches = left.caches;
@@ -231,6 +241,7 @@ fn amend(
 /// Returns true if nothing is left but caches that no other node can take over, so that waiting is pointless.
 fn is_finished(left: &DrainTimeout) -> bool {
     left.waiting_for.is_empty()
-        && left.broadcasts + left.publishes + left.requests + left.lost_states == 0
+        && left.broadcasts + left.publishes + left.requests == 0
+        && left.lost_states + left.lost_messages == 0
         && left.caches.len() == left.without_taker.len()
 }

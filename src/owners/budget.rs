@@ -1,13 +1,14 @@
 //! A number of bytes that the [lanes](super::lane) of a caller share.
 //!
-//! A lane may hold no more than is still free (the dynamic threshold of Choudhury and Hahne, 1998). One lane can use half,
-//! and lanes that are stuck always leave some for the others.
+//! A lane may hold no more than is still free (the dynamic threshold of Choudhury and Hahne, 1998). The last quarter is only
+//! for lanes that hold nothing, so that stuck lanes cannot use it up one after another.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 /// The interval at which a waiting lane looks for capacity that other lanes have freed.
@@ -24,6 +25,13 @@ pub(super) struct Share {
 impl Default for Share {
     fn default() -> Self {
         Self { bytes: AtomicUsize::new(0), freed: Notify::new(), turn: Semaphore::new(1) }
+    }
+}
+
+impl Share {
+    /// Waits behind the earlier waiters. It takes its place on the first poll, which Tokio might otherwise postpone.
+    pub(super) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        unconstrained(self.turn.acquire()).await.ok()
     }
 }
 
@@ -58,21 +66,16 @@ impl Budget {
         limit: usize,
     ) -> Option<Reservation> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.capacity);
-        let _turn = match share.turn.try_acquire() {
-            Ok(turn) => turn,
-            Err(_) => share.turn.acquire().await.ok()?,
-        };
+        let _turn = share.turn().await?;
         loop {
             let held = share.bytes.load(Ordering::Acquire);
-            if held == 0 || held + bytes as usize <= self.free.available_permits().min(limit) {
+            let shared = self.free.available_permits().saturating_sub(self.capacity as usize / 4);
+            if held == 0 || held + bytes as usize <= shared.min(limit) {
                 break;
             }
             let _is_elapsed = timeout(RECHECK, share.freed.notified()).await;
         }
-        let permit = match self.free.clone().try_acquire_many_owned(bytes) {
-            Ok(permit) => permit,
-            Err(_) => self.free.clone().acquire_many_owned(bytes).await.ok()?,
-        };
+        let permit = unconstrained(self.free.clone().acquire_many_owned(bytes)).await.ok()?;
         share.bytes.fetch_add(permit.num_permits(), Ordering::AcqRel);
         Some(Reservation { share: share.clone(), permit })
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::budget::Reservation;
@@ -134,34 +135,49 @@ impl Outgoing {
         Self { is_from_actor, ..self }
     }
 
-    /// Takes the last place in the lane. Returns the future that sends the call, and ends within `timeout`.
-    pub(crate) fn begin(self, timeout: Duration) -> impl Future<Output = Result<Answered, CallError>> {
+    /// Takes the last place in the lane, behind the one-way messages that wait for capacity. Ends within `timeout`.
+    pub(crate) async fn call(self, timeout: Duration) -> Result<Answered, CallError> {
+        let driver = self.driver.clone();
+        let deadline = Instant::now() + timeout.min(FOREVER);
         let lane = self.lane();
-        self.begin_in(lane, timeout, None)
+        if timeout_at(deadline, lane.outbox().turn()).await.is_err() {
+            return Err(self.outbox_is_full());
+        }
+        // A task of its own, because a caller that stops polling would otherwise hold up its lane. Dropping the set aborts it.
+        let mut task = JoinSet::new();
+        task.spawn_on(self.begin_in(lane, deadline, None), &driver.runtime);
+        match task.join_next().await {
+            Some(Ok(result)) => result,
+            Some(Err(_)) | None => Err(RequestError::NodeLost { node: driver.node.me().node.clone() }.into()),
+        }
     }
 
-    /// Waits for up to `timeout` for capacity in this node's outbox, and then acts like [`Outgoing::begin`] without a
-    /// timeout.
+    /// Waits for up to `timeout` for capacity in this node's outbox, and takes the last place in the lane. Returns the future
+    /// that sends the message, which has no timeout and must be spawned.
     pub(crate) async fn begin_one_way(
         self,
         timeout: Duration,
     ) -> Result<impl Future<Output = Result<Answered, CallError>>, CallError> {
+        self.check_hope()?;
         let lane = self.lane();
         let bytes = self.payload.len() + ONE_WAY_OVERHEAD;
         let reserve = self.client.outbox.reserve(lane.outbox(), bytes, usize::MAX);
         match tokio::time::timeout(timeout.min(FOREVER), reserve).await {
-            Ok(Some(reserved)) => Ok(self.begin_in(lane, FOREVER, Some(reserved))),
-            Ok(None) | Err(_) => Err(RequestError::Busy { node: self.driver.node.me().node.clone() }.into()),
+            Ok(Some(reserved)) => Ok(self.begin_in(lane, Instant::now() + FOREVER, Some(reserved))),
+            Ok(None) | Err(_) => Err(self.outbox_is_full()),
         }
+    }
+
+    fn outbox_is_full(&self) -> CallError {
+        RequestError::Busy { node: self.driver.node.me().node.clone() }.into()
     }
 
     fn begin_in(
         self,
         lane: Lane,
-        timeout: Duration,
+        deadline: Instant,
         reserved: Option<Reservation>,
     ) -> impl Future<Output = Result<Answered, CallError>> {
-        let deadline = Instant::now() + timeout.min(FOREVER);
         let place = lane.join(|| self.services().map_or(0, |services| services.next_call_number()));
         async move {
             let result = self.send(&place, deadline).await;
@@ -405,7 +421,7 @@ impl Muster {
     ) -> Result<Bytes, CallError> {
         let name = ServiceName::new(Flavor::Partitions, service);
         let call = Outgoing::new(self.driver(), &name, key.into(), payload.into(), Purpose::Run)?;
-        match call.begin(timeout).await? {
+        match call.call(timeout).await? {
             Answered { response: (Outcome::Replied, reply), .. } => Ok(reply),
             Answered { node, .. } => Err(RequestError::BadReply { node }.into()),
         }

@@ -56,7 +56,7 @@ impl ServiceConfig {
         Self { partitions: cache.config().partitions, placement: Some(cache.name().into()), ..self }
     }
 
-    /// Sets a fixed time limit for `acquire`, for `release`, for a call that delays a release, and for the stop of an actor.
+    /// Sets a fixed time limit for `acquire`, for `release`, for a call that delays a release, and for an actor's start and stop.
     ///
     /// Range: 1 ms to 1 hour. By default the limit is 30 s, and [follows a drain](crate::guide::owners#slow-code).
     pub fn hook_timeout(self, hook_timeout: Duration) -> Self {

@@ -13,7 +13,7 @@ const MIN_CALL_TIME: Duration = Duration::from_secs(5);
 /// A part of an ownership that has a time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// An acquire, a release, or the stop of an actor.
+    /// An acquire, a release, or the start or stop of an actor.
     Hook,
     /// Code that delays a release, and must leave time for it.
     Call,

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::host::Host;
-use super::name::ServiceName;
+use super::name::{Flavor, ServiceName};
 use super::routes::Routes;
 use super::rules::Mutation;
 use super::stats::Sample;
@@ -20,7 +20,7 @@ use crate::cache::CacheError;
 use crate::cache::driver::Caches;
 use crate::config::ConfigError;
 use crate::driver::Driver;
-use crate::driver::extension::{Extension, HandOver};
+use crate::driver::extension::{Extension, HandOver, Losses};
 use crate::driver::readiness::Reason;
 use crate::requests::{self, Handler, Request, ServeError};
 use crate::sync::Mutex;
@@ -157,8 +157,10 @@ impl Extension for Services {
         }
     }
 
-    fn take_lost_states(&self) -> usize {
-        self.state.lock().hosts.values().map(|host| host.unreported_losses.swap(0, Ordering::AcqRel)).sum()
+    fn take_losses(&self, losses: &mut Losses) {
+        for host in self.state.lock().hosts.values() {
+            losses.states += host.unreported_losses.swap(0, Ordering::AcqRel);
+        }
     }
 
     fn hand_over(&self, state: &mut HandOver) {
@@ -186,7 +188,11 @@ impl Extension for Services {
             let failing = placed.iter().filter(|partition| failures.is_failing(**partition)).count();
             if failing > 0 {
                 let partitions = u32::try_from(failing).unwrap_or(u32::MAX);
-                reasons.push(Reason::AcquireFails { service: name.text.to_string(), partitions });
+                let service = name.text.to_string();
+                reasons.push(match name.flavor {
+                    Flavor::Partitions => Reason::AcquireFails { service, partitions },
+                    Flavor::Actors => Reason::ActorsFail { service, partitions },
+                });
             }
         }
     }

@@ -51,7 +51,13 @@ fn control_messages() {
         Control::Locate { hash: 300 },
         Control::Status(status()),
         Control::Forward { to: peer("b") },
-        Control::Resume(Box::new(Resume { key: "k".into(), token: 2, kind: Kind::Partial, offset: 4 })),
+        Control::Resume(Box::new(Resume {
+            key: "k".into(),
+            from: peer("a"),
+            token: 2,
+            kind: Kind::Partial,
+            offset: 4,
+        })),
         Control::Leaving { partition: 3 },
     ];
     assert_covers::<Control>(&messages, &[]);

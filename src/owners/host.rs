@@ -21,7 +21,7 @@ use super::rules::Mutation;
 use super::stats::Stats;
 use super::table::{Facts, Release, Table};
 use super::tenant::Tenant;
-use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Status, Tenancy};
+use super::wire::{Answer, Control, Grant, Link, REPORTS_PER_MESSAGE, Status, Tenancy};
 use super::{Inherited, ServiceConfig};
 use crate::cache::PartitionId;
 use crate::cache::driver::HostedCache;
@@ -115,9 +115,10 @@ impl Host {
         self.roster.lock().has_stand_in(partition)
     }
 
-    /// Returns `true` if the whole node drains, and no other serves.
+    /// Returns `true` if the whole node drains, and no other serves, not even across a split.
     pub(crate) fn is_last_to_drain(&self) -> bool {
-        self.driver.node.with_published(|published| published.draining) && self.table.lock().is_last()
+        let is_last = |table: &Table| table.is_last() && !table.is_cut_off();
+        self.driver.node.with_published(|published| published.draining) && is_last(&self.table.lock())
     }
 
     pub(super) fn wake(&self, partition: u32) {
@@ -261,7 +262,7 @@ impl Host {
                 (self.table.lock().handle_claim(partition, members, demand, now), partition..=partition)
             }
             Control::Announce { partition, grant } => {
-                (self.table.lock().handle_announce(partition, grant, now), partition..=partition)
+                (self.handle_announce(partition, grant, now), partition..=partition)
             }
             Control::Reports { from, clock, reports } => {
                 let accepted = self.table.lock().handle_reports(&from, clock, reports, now);
@@ -270,7 +271,7 @@ impl Host {
             Control::Fetch { partition, token, offset, clock } => {
                 // If the claimant is cut off before it announces, later tokens must still outrank its copy.
                 self.table.lock().observe(clock, now);
-                let chunk = self.table.lock().chunk(partition, token, offset);
+                let chunk = self.table.lock().handle_fetch(partition, token, offset);
                 return chunk.map_or_else(refused, |it| encode(&Answer::Done, &it));
             }
             // This node relays no more calls.
@@ -308,6 +309,21 @@ impl Host {
             self.driver.pulse.notify_waiters();
         }
         encode(&answer, b"")
+    }
+
+    fn handle_announce(&self, partition: u32, grant: Grant, now: Duration) -> Answer {
+        // Before the state is dropped, which may end a drain. Actors count their own losses.
+        let is_discarded = self.table.lock().is_discarded_by(partition, &grant);
+        if is_discarded && self.config.name.flavor == Flavor::Partitions {
+            let service = self.config.name.text.as_str();
+            tracing::error!(
+                service,
+                partition,
+                "dropping a released state; the partition has continued without it"
+            );
+            self.handle_loss();
+        }
+        self.table.lock().handle_announce(partition, grant, now)
     }
 
     /// Returns this node's status, and its payload.

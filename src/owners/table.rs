@@ -107,6 +107,8 @@ struct Slot {
     latest: Option<Grant>,
     /// The state that this node has released, or has fetched and not yet acquired.
     parked: Option<(Grant, Kind, Bytes)>,
+    /// The token of the last parked state that a claimant has fetched.
+    fetched: Option<u64>,
     /// By the token of their ownership.
     leaving: BTreeMap<u64, Leaving>,
 }
@@ -223,10 +225,12 @@ impl Table {
         (grant.token == token).then(|| bytes.clone())
     }
 
-    pub(super) fn chunk(&self, partition: u32, token: u64, offset: u64) -> Option<Bytes> {
-        let bytes = self.parked(partition, token)?;
-        let start = usize::try_from(offset).ok().filter(|start| *start <= bytes.len())?;
-        Some(bytes.slice(start..bytes.len().min(start + CHUNK_LEN)))
+    /// Returns `true` if `grant` will make this node drop a state that no claimant has fetched.
+    pub(super) fn is_discarded_by(&self, partition: u32, grant: &Grant) -> bool {
+        let Some(Slot { parked: Some((parked, _, bytes)), fetched, .. }) = self.slots.get(&partition) else {
+            return false;
+        };
+        parked < grant && !bytes.is_empty() && *fetched != Some(parked.token)
     }
 
     /// Returns `true` if stopping would lose a released state. An empty one counts only if a node can take it.
@@ -309,7 +313,7 @@ impl Table {
         self.facts.draining && self.facts.complete && !self.facts.has_taker
     }
 
-    fn is_cut_off(&self) -> bool {
+    pub(super) fn is_cut_off(&self) -> bool {
         let lacks_majority = self.facts.minority || self.facts.lease_expired;
         self.facts.excluded || (lacks_majority && !self.breaks(Mutation::KeepInMinority))
     }
@@ -392,6 +396,17 @@ impl Table {
                 Answer::Owned
             }
         }
+    }
+
+    /// Returns a chunk of the released state with this token.
+    pub(super) fn handle_fetch(&mut self, partition: u32, token: u64, offset: u64) -> Option<Bytes> {
+        let bytes = self.parked(partition, token)?;
+        let start = usize::try_from(offset).ok().filter(|start| *start <= bytes.len())?;
+        let chunk = bytes.slice(start..bytes.len().min(start + CHUNK_LEN));
+        if chunk.len() < CHUNK_LEN {
+            self.slots.get_mut(&partition)?.fetched = Some(token);
+        }
+        Some(chunk)
     }
 
     pub(super) fn handle_announce(&mut self, partition: u32, grant: Grant, now: Duration) -> Answer {

@@ -106,7 +106,8 @@ pub(crate) struct Tenancy {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Resume {
     pub(crate) key: Term,
-    /// The token under which the actor ran.
+    /// The node on which the actor ran, and its token.
+    pub(crate) from: Peer,
     pub(crate) token: u64,
     pub(crate) kind: Kind,
     pub(crate) offset: u64,

@@ -51,6 +51,11 @@ enum Command {
     Refuse,
     Fail,
     Panic,
+    Undecodable(#[serde(deserialize_with = "panic_in_serde")] ()),
+}
+
+fn panic_in_serde<'de, D: serde::Deserializer<'de>>(_: D) -> Result<(), D::Error> {
+    panic!("as told")
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -129,7 +134,7 @@ impl Node {
                 Event::Stop(reason) => break reason,
             };
             match command {
-                Command::Get => {}
+                Command::Get | Command::Undecodable(()) => {}
                 Command::Push(number) => {
                     state.list.push(number);
                     for waiting in deferred.drain(..) {
@@ -310,8 +315,21 @@ async fn each_failure_is_typed_and_concerns_only_its_key() {
     let unserved = a.actor::<List>("other", 1).timeout(SECOND).call(Command::Get).await;
     assert_eq!(unserved, Err(CallError::NotServed { service: "other".into() }.into()));
 
+    let undecodable = list(&a, "bystander").call(Command::Undecodable(())).await;
+    assert_eq!(undecodable, Err(ActorError::BadMessage("serde panicked: as told".into())));
     assert_eq!(list(&a, "bystander").call(Command::Get).await, Ok(vec![1]));
     assert!(a.health().started.ok);
+}
+
+// Catches: a key that stays dead because its start hangs.
+#[tokio::test(start_paused = true)]
+async fn a_start_that_takes_too_long_fails() {
+    let world = World::new(config(1).hook_timeout(2 * SECOND), &["a"]).await;
+    let a = world.node("a");
+    list(&a, "quick").call(Command::Get).await.unwrap();
+    let error = list(&a, "slow").call(Command::Get).await.unwrap_err();
+    assert_eq!(error, ActorError::NotStarted { node: a.node().clone(), error: None });
+    assert_eq!(metric(&a, "muster_service_actors"), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -368,5 +386,8 @@ async fn a_shutdown_waits_for_one_way_messages_or_counts_them() {
         assert_eq!(result.err().map_or(0, |error| error.requests), left);
         assert!(!room.send(Command::Get).await.unwrap_err().may_have_run());
     }
-    assert_eq!(list(&world.node("a"), "slow patient").call(Command::Get).await, Ok(vec![0, 1, 2]));
+    let a = world.node("a");
+    assert_eq!(list(&a, "slow patient").call(Command::Get).await, Ok(vec![0, 1, 2]));
+    list(&a, "bad").send(Command::Get).await.unwrap();
+    assert_eq!(a.graceful_shutdown(LIMIT).await.unwrap_err().lost_messages, 1);
 }

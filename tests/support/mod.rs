@@ -93,7 +93,7 @@ pub async fn settle(all: &[Muster]) {
     assert_eq!(hashes.len(), 1);
 }
 
-/// Polls until the condition holds. Panics after [`WATCHDOG`].
+/// Polls until the condition holds, less often as the wait grows. Panics after [`WATCHDOG`].
 pub async fn eventually(what: &str, holds: impl FnMut() -> bool) {
     eventually_with(|| what.to_owned(), holds).await;
 }
@@ -104,7 +104,8 @@ pub async fn eventually_with(what: impl Fn() -> String, mut holds: impl FnMut() 
     while !holds() {
         assert!(start.elapsed() < WATCHDOG, "timed out waiting for: {}", what());
         // A yield would not do: a paused clock advances only while every task is idle.
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        tokio::time::sleep((start.elapsed() / 32).clamp(Duration::from_millis(1), Duration::from_millis(50)))
+            .await;
     }
 }
 

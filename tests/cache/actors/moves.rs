@@ -102,6 +102,7 @@ async fn with_a_stopping_actor() -> (World, &'static str, &'static str) {
     let mut world = World::new(config(1), &["a", "b", "c", "d"]).await;
     let a = world.node("a");
     list(&a, "room").call(Command::OnStop { takes: 12 * SECOND, calls: None }).await.unwrap();
+    list(&a, "room").call(Command::Push(1)).await.unwrap();
     list(&a, "other").call(Command::Get).await.unwrap();
     let holder = world.place_of("room");
     let (node, serving) = world.nodes.remove(holder).unwrap();
@@ -127,15 +128,15 @@ async fn a_successor_outwaits_a_predecessor_whose_node_is_cut_off() {
     assert_eq!((world.starts("room"), world.overlaps()), (vec![Start::Fresh, Start::Lost], 0));
 }
 
-// Catches: two actors of a key, because the list of those that are stopping has crashed with its owner.
+// Catches: two actors of a key or a lost state, because the list of the stopping ones has crashed with its owner.
 #[tokio::test(start_paused = true)]
 async fn a_takeover_waits_for_the_actors_that_still_stop_on_a_third_node() {
     let (world, holder, owner) = with_a_stopping_actor().await;
     world.network.crash(owner);
     world.node(owner).shutdown().await;
     sleep(3 * SECOND).await;
-    list(&world.node(holder), "room").call(Command::Get).await.unwrap();
-    assert_eq!((world.starts("room"), world.overlaps()), (vec![Start::Fresh, Start::Lost], 0));
+    assert_eq!(list(&world.node(holder), "room").call(Command::Get).await, Ok(vec![1]));
+    assert_eq!((world.starts("room"), world.overlaps()), (vec![Start::Fresh, Start::Partial(())], 0));
 }
 
 // Catches: states and messages that are lost on a node where no actor can start.

@@ -59,6 +59,21 @@ async fn each_of_many_nodes_has_nearly_an_equal_share() {
     }
 }
 
+// Catches: busy keys that each take half of what is left, until nothing is.
+#[tokio::test(start_paused = true)]
+async fn busy_keys_leave_capacity_for_the_others() {
+    let world = World::new(config(1), &["a"]).await;
+    let a = world.node("a");
+    for key in 0..14 {
+        let busy = list(&a, &key.to_string());
+        for _ in 0..(1600 >> key) + 2 {
+            busy.send(Command::Sleep(LIMIT)).await.unwrap();
+        }
+        sleep(SECOND / 100).await;
+    }
+    assert_eq!(list(&a, "other").timeout(SECOND).call(Command::Get).await, Ok(vec![]));
+}
+
 // Catches: a stuck key whose one-way messages use up the capacity of all keys, or are not bounded.
 #[tokio::test(start_paused = true)]
 async fn a_stuck_key_fills_only_its_own_share_of_the_outbox() {
@@ -81,8 +96,11 @@ async fn a_stuck_key_fills_only_its_own_share_of_the_outbox() {
     let mut accepted = 0;
     while stuck.send(message.clone()).await.is_ok() {
         accepted += 1;
-        assert!(accepted <= 34);
+        assert!(accepted <= 26);
     }
-    assert!(accepted >= 32);
+    assert!(accepted >= 24);
+    let patient = stuck.clone().timeout(3 * SECOND);
+    let (waiting, behind) = tokio::join!(patient.send(message.clone()), stuck.call(bytes::Bytes::new()));
+    assert!(waiting.is_err() && !behind.unwrap_err().may_have_run(), "a call has overtaken a message");
     a.actor::<Large>("large", "other").timeout(Duration::ZERO).send(message).await.unwrap().await.unwrap();
 }

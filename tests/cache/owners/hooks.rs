@@ -138,6 +138,21 @@ async fn a_drain_reports_each_state_that_it_does_not_hand_over_intact() {
     assert_eq!(metric(&world.node("b"), "muster_service_states_lost_total"), 3);
 }
 
+// Catches: a drain that succeeds because the heal has made its node drop the states.
+#[tokio::test(start_paused = true)]
+async fn a_drain_reports_the_states_that_a_takeover_has_passed_over() {
+    let (world, _) = World::slow(&["a", "b", "c"]).await;
+    let victim = world.busiest();
+    let (node, owned) = (world.node(victim), world.owned_by(victim));
+    world.isolate(victim);
+    let heal = async {
+        sleep(8 * SECOND).await;
+        world.network.heal_all();
+    };
+    let (result, ()) = tokio::join!(node.graceful_shutdown(LIMIT), heal);
+    assert_eq!((result.unwrap_err().lost_states, world.lost()), (owned.len(), owned));
+}
+
 // Catches: long calls that a join cancels, and a state that is passed on as intact after that.
 #[tokio::test(start_paused = true)]
 async fn a_join_waits_for_long_calls_and_marks_the_state_of_one_that_it_cancels() {

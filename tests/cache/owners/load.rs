@@ -63,31 +63,55 @@ async fn each_payload_moves_once_however_many_calls_wait() {
     assert!(moved < 51 << 20, "{moved} bytes for 50 MiB");
 }
 
-// Catches: waiting callers that cost work each, for as long as they wait.
+// Catches: callers beyond the owner's budget, which poll it for as long as they wait.
 #[tokio::test(start_paused = true)]
-async fn callers_beyond_the_budget_are_not_woken_while_they_wait() {
+async fn waiting_callers_send_nothing() {
     let (caller, _server, _serving) = pair(SECOND / 1000).await;
-    let mut calls = JoinSet::new();
-    for _ in 0..2500 {
-        let caller = caller.clone();
-        calls.spawn(async move {
-            let mut call = std::pin::pin!(caller.call_owner("logs", 1, "", LIMIT));
-            let mut polls = 0;
-            let counted = std::future::poll_fn(|context| {
-                polls += 1;
-                call.as_mut().poll(context)
-            });
-            counted.await.unwrap();
-            polls
-        });
+    let bytes_per_call = async |count: u64| {
+        let before = metric(&caller, "muster_link_bytes_total");
+        let calls = (0..count).map(|_| caller.call_owner("logs", 1, "", LIMIT));
+        assert!(join_all(calls).await.iter().all(Result::is_ok));
+        (metric(&caller, "muster_link_bytes_total") - before) / count
+    };
+    bytes_per_call(1).await;
+    let few = bytes_per_call(450).await;
+    let many = bytes_per_call(4500).await;
+    assert!(many <= few + few / 10, "{many} B for each of many calls, and {few} B for each of few");
+}
+
+// Catches: a call that is polled once, and then holds up the later calls to its partition.
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_stops_polling_delays_no_other() {
+    let mut world = World::new(config(), &[]).await;
+    world.join("a", Duration::ZERO).await;
+    let a = world.node("a");
+    let mut unpolled = std::pin::pin!(call(&a, 0, "x"));
+    assert!(futures_util::poll!(&mut unpolled).is_pending());
+    assert_eq!(call(&a, 0, "x").await, Ok(2));
+}
+
+/// The text of the log.
+#[derive(Clone, Default)]
+struct Logged(Arc<Mutex<Vec<u8>>>);
+
+impl std::io::Write for Logged {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0.lock().write(bytes)
     }
-    let polls: u32 = calls.join_all().await.iter().sum();
-    assert!(polls < 6 * 2500, "{polls} polls");
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
 }
 
 // Catches: a hung handler that nothing shows, and whose callers use up the budget of other partitions.
 #[tokio::test(start_paused = true)]
-async fn a_hung_handler_is_counted_holds_no_expired_call_and_delays_no_other_partition() {
+async fn a_hung_handler_is_reported_holds_no_expired_call_and_delays_no_other_partition() {
+    let log = Logged::default();
+    let writer = log.clone();
+    let _logging = tracing::subscriber::set_default(
+        tracing_subscriber::fmt().with_writer(move || writer.clone()).finish(),
+    );
     let world = World::new(config(), &["a"]).await;
     let a = world.node("a");
     let mut payload = vec![0; (1 << 20) - 14];
@@ -99,7 +123,7 @@ async fn a_hung_handler_is_counted_holds_no_expired_call_and_delays_no_other_par
         assert_eq!(metric(&a, "muster_service_stuck_handlers"), 0);
         sleep(11 * SECOND / 2).await;
         assert_eq!(metric(&a, "muster_service_stuck_handlers"), 1);
-        assert_eq!(metric(&a, "muster_service_queue_depth"), 11);
+        assert_eq!(metric(&a, "muster_service_queue_depth"), 8);
         let began = Instant::now();
         assert_eq!((call(&a, 1, "x").await, began.elapsed()), (Ok(1), Duration::ZERO));
     };
@@ -107,4 +131,7 @@ async fn a_hung_handler_is_counted_holds_no_expired_call_and_delays_no_other_par
     sleep(SECOND / 10).await;
     assert_eq!(metric(&a, "muster_service_queue_depth"), 0);
     assert_eq!(metric(&a, "muster_service_partitions"), 8);
+    let text = String::from_utf8(log.0.lock().clone()).unwrap();
+    let warnings: Vec<&str> = text.lines().filter(|line| line.contains("has taken no call")).collect();
+    assert!(matches!(warnings[..], [only] if only.ends_with(&format!("key={}", key_in(0)))), "{text}");
 }

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_router::Muster;
 use muster_router::cache::CacheConfig;
 use muster_router::owners::{ServiceConfig, Serving};
 use muster_router::testing::owners::Mutation;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
+use muster_router::{DrainTimeout, Muster};
 use parking_lot::Mutex;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
@@ -505,7 +505,9 @@ impl World {
         let has_failed = drained.as_ref().is_err_and(|left| {
             !is_lasting || left.caches != ["data"] || left.waiting_for.iter().any(is_in_view)
         });
-        self.oracle.lock().has_crashed |= has_failed;
+        // Such a drain has handed over all that it still had.
+        let has_only_lost = |left: &DrainTimeout| left.caches.is_empty() && left.lost_states > 0;
+        self.oracle.lock().has_crashed |= has_failed && !drained.as_ref().is_err_and(has_only_lost);
         if has_failed && (is_lasting || self.scenario.is_planned()) {
             self.oracle.lock().fail(format!("stuck: the drain of {name}"));
         }
