@@ -15,6 +15,7 @@ use super::routes::Routes;
 use super::rules::Mutation;
 use super::stats::Sample;
 use super::tenant::{Tenant, serve_call};
+use super::watcher::Watcher;
 use super::{ServiceConfig, ServiceError, Serving, partition};
 use crate::cache::CacheError;
 use crate::cache::driver::Caches;
@@ -103,7 +104,7 @@ impl Services {
         }
         state.hosts.insert(name.clone(), host.clone());
         state.handlers.push(control);
-        state.tasks.spawn_on(host.clone().watch(), &driver.runtime);
+        state.tasks.spawn_on(Watcher::new(host.clone()).run(), &driver.runtime);
         state.tasks.spawn_on(run(host.clone(), tenant, calls), &driver.runtime);
         Ok(Serving { host: Arc::downgrade(&host), name: name.text.into() })
     }

@@ -1,6 +1,6 @@
-//! One service on one node: the task that feeds its table from the caches, and its control messages.
+//! One service on one node: the state that its tasks share, and its control messages.
 
-use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,16 +12,14 @@ use tokio::time::{sleep, timeout};
 
 use super::deadlines::{Deadlines, Step};
 use super::failures::Failures;
-use super::lease::Terms;
 use super::name::{Flavor, ServiceName};
-use super::placement::{Placement, Share};
-use super::roster::{Members, Roster, Route};
+use super::roster::{Members, Roster};
 use super::routes::Location;
 use super::rules::Mutation;
 use super::stats::Stats;
-use super::table::{Facts, Release, Table};
+use super::table::{Release, Table};
 use super::tenant::Tenant;
-use super::wire::{Answer, Control, Grant, Link, REPORTS_PER_MESSAGE, Status, Tenancy};
+use super::wire::{Answer, Control, Grant, Status};
 use super::{Inherited, ServiceConfig};
 use crate::cache::PartitionId;
 use crate::cache::driver::HostedCache;
@@ -31,8 +29,6 @@ use crate::requests::{self, Request, RequestError};
 use crate::sync::Mutex;
 use crate::types::{NodeId, Peer};
 
-/// The resolution of the table's timers.
-const TICK: Duration = Duration::from_millis(100);
 /// The time after which a control message counts as refused. A failed link ends the wait earlier.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,13 +38,13 @@ pub(crate) struct Host {
     /// The empty cache whose participants are the serving nodes.
     pub(super) cache: Arc<HostedCache>,
     /// The cache whose primaries own the partitions.
-    placement: Option<Arc<HostedCache>>,
+    pub(super) placement: Option<Arc<HostedCache>>,
     pub(super) roster: Mutex<Roster>,
     pub(super) table: Mutex<Table>,
     pub(crate) failures: Mutex<Failures>,
     pub(crate) stats: Arc<Stats>,
     /// Notified when a peer, the operator or a failure has changed the roster.
-    roster_changed: Notify,
+    pub(super) roster_changed: Notify,
     /// By partition: notified when the table may have changed.
     table_changed: Vec<Notify>,
     deadlines: watch::Sender<Deadlines>,
@@ -127,6 +123,11 @@ impl Host {
         }
     }
 
+    pub(super) fn wake_all(&self) {
+        self.table_changed.iter().for_each(Notify::notify_waiters);
+        self.driver.pulse.notify_waiters();
+    }
+
     /// Runs `check` on each change that concerns the partition, until it returns a value.
     pub(crate) async fn until<T>(&self, partition: u32, mut check: impl FnMut(&mut Table) -> Option<T>) -> T {
         let Some(changed) = self.table_changed.get(partition as usize) else {
@@ -173,12 +174,27 @@ impl Host {
         }
     }
 
+    /// Makes this side the majority.
+    pub(super) fn accept_loss(&self) {
+        self.roster.lock().give_up_absent(self.driver.now());
+        self.roster_changed.notify_one();
+    }
+
     pub(super) fn handle_drain(&self, timeout: Duration) {
         let now = self.driver.now();
         self.deadlines.send_modify(|deadlines| {
             if deadlines.drain.as_ref().is_none_or(|earlier| earlier.end < now + timeout) {
                 deadlines.drain = Some(now..now + timeout);
             }
+        });
+    }
+
+    /// See [`Table::time_to_release`].
+    pub(super) fn handle_cut_off(&self, cut_off: Option<Range<Duration>>) {
+        self.deadlines.send_if_modified(|deadlines| {
+            let has_changed = deadlines.cut_off != cut_off;
+            deadlines.cut_off = cut_off;
+            has_changed
         });
     }
 
@@ -327,13 +343,13 @@ impl Host {
     }
 
     /// Returns this node's status, and its payload.
-    fn status_for(&self, peer: &Peer) -> (Status, Bytes) {
+    pub(super) fn status_for(&self, peer: &Peer) -> (Status, Bytes) {
         let roster = self.roster.lock();
         (roster.status(peer), encode(&roster.status_payload(self.driver.now()), b""))
     }
 
     /// See [`Roster::handle_status`].
-    fn handle_status(&self, status: Status, payload: &[u8], asked: Option<Duration>) -> bool {
+    pub(super) fn handle_status(&self, status: Status, payload: &[u8], asked: Option<Duration>) -> bool {
         let payload = postcard::from_bytes(payload).ok();
         let mut roster = self.roster.lock();
         let is_news = roster.is_news(&status);
@@ -344,175 +360,5 @@ impl Host {
             self.roster_changed.notify_one();
         }
         is_member
-    }
-}
-
-// The task that keeps the table up to date.
-impl Host {
-    fn read_tenancy(&self, now: Duration) -> Tenancy {
-        let holds_any = |table: &Table| table.owned() > 0 || table.has_any_leaving();
-        let has_actors = self.config.name.flavor == Flavor::Actors && holds_any(&self.table.lock());
-        let mut failures = self.failures.lock();
-        failures.handle_timeout(now);
-        Tenancy { declined: failures.declined().clone(), has_actors }
-    }
-
-    /// Feeds the roster from the cache, and returns the facts and the end of this node's lease.
-    fn read_facts(&self, placement: &mut Placement, now: Duration) -> (Facts, Option<Duration>) {
-        let (me, has_met) = (self.driver.node.me(), self.table.lock().has_met());
-        // Before the cache, which has a node's goodbye before the connection ends.
-        let connected = self.driver.node.with_published(|published| published.connected.to_vec());
-        let (cache, is_outvoted) = self.cache.inspect(PartitionId::new(0), |node| node.membership());
-        // After the cache, so that it sees every departure that the cache shows.
-        let misses_nodes = !has_met && self.driver.misses_nodes();
-        let serving = connected.into_iter().filter(|it| cache.live.contains(&it.peer));
-        let links = serving.map(|it| Link {
-            draining: cache.draining.contains(&it.peer),
-            peer: it.peer,
-            slot: it.slot,
-        });
-        let draining = cache.draining.contains(me);
-
-        let tenancy = self.read_tenancy(now);
-        let mut roster = self.roster.lock();
-        roster.handle_tenancy(tenancy);
-        roster.handle_links(
-            links.collect(),
-            |peer| cache.ended.contains(peer),
-            (draining, cache.complete),
-            now,
-        );
-        let (members, takers, lacks_links) = (roster.members(), roster.takers(), roster.lacks_links());
-        // The scope's nodes do not agree on a view while a link is missing.
-        let has_agreed =
-            lacks_links && roster.is_agreed() && members.len() + 1 >= self.driver.config.min_nodes;
-        let mut facts = Facts {
-            members_hash: roster.hash(),
-            complete: roster.is_complete(),
-            has_joined: cache.has_joined || has_agreed,
-            misses_nodes,
-            minority: roster.is_minority(),
-            lease_expired: !roster.has_lease(now),
-            outranked: roster.is_outranked(),
-            leaving: members.keys().filter(|it| lacks_links && !takers.contains(*it)).cloned().collect(),
-            relays_actors: false,
-            excluded: is_outvoted || self.cache.is_closed() || self.driver.superseded_by().is_some(),
-            draining,
-            has_taker: takers.iter().any(|it| it != me),
-            share: Share::default(),
-            missing: roster.missing(),
-            given_up: roster.given_up(),
-            members,
-        };
-        facts.relays_actors = facts.leaving.iter().any(|peer| roster.has_actors(peer));
-        let declined = roster.declined();
-        let lease_end = roster.lease_end();
-        drop(roster);
-
-        let mut primaries = BTreeMap::new();
-        // The two ends of a broken link can know different primaries.
-        if let Some(cache) = self.placement.as_ref().filter(|cache| !cache.is_closed() && !lacks_links) {
-            cache.inspect_all(|node| {
-                primaries.extend(node.primaries().map(|(id, primary)| (id.get(), primary.clone())));
-            });
-        }
-        placement.handle_takers(takers);
-        facts.share = placement.share(me, &primaries, &declined);
-        (facts, lease_end)
-    }
-
-    /// Makes this side the majority.
-    pub(super) fn accept_loss(&self) {
-        self.roster.lock().give_up_absent(self.driver.now());
-        self.roster_changed.notify_one();
-    }
-
-    /// Keeps the table up to date, and informs each member that has a new route.
-    pub(super) async fn watch(self: Arc<Self>) {
-        let (mut known, mut reports) = (Members::new(), JoinSet::new());
-        let mut placement = Placement::new(&self.config);
-        let versions = watch::Sender::new(0);
-        loop {
-            // Created before the facts are read, so that they see every later change.
-            let changed = self.cache.events.changed.notified();
-            let moved = self.placement.as_ref().unwrap_or(&self.cache).events.changed.notified();
-            let now = self.driver.now();
-            let (facts, lease_end) = self.read_facts(&mut placement, now);
-            let version = self.roster.lock().version();
-            let before = std::mem::replace(&mut known, facts.members.clone());
-            let (has_changed, takes_over, cut_off) = {
-                let mut table = self.table.lock();
-                let has_changed = table.handle_facts(facts, now);
-                table.handle_lease(lease_end);
-                (has_changed, table.should_take_over(now), table.time_to_release())
-            };
-            versions.send_if_modified(|it| std::mem::replace(it, version) != version);
-            self.deadlines.send_if_modified(|deadlines| {
-                std::mem::replace(&mut deadlines.cut_off, cut_off.clone()) != cut_off
-            });
-            if has_changed {
-                self.table_changed.iter().for_each(Notify::notify_waiters);
-                self.driver.pulse.notify_waiters();
-            }
-            for (peer, route) in known.iter().filter(|(peer, route)| before.get(*peer) != Some(*route)) {
-                reports.spawn(self.clone().share_status(peer.clone(), route.clone(), versions.subscribe()));
-                reports.spawn(self.clone().report_to(peer.clone(), route.clone()));
-            }
-            while reports.try_join_next().is_some() {}
-            if takes_over {
-                let service = self.config.name.text.as_str();
-                tracing::warn!(service, "no majority after minority_grace; taking over all partitions");
-                self.roster.lock().give_up_absent(now);
-            }
-            // The margin of a short lease is less than a tick.
-            let lease_end = self.roster.lock().next_lease_end(now);
-            let pause = lease_end.map_or(TICK, |end| TICK.min(end - now));
-            tokio::select! {
-                biased;
-                () = changed => {}
-                () = moved => {}
-                () = self.roster_changed.notified() => {}
-                () = sleep(pause) => {}
-            }
-        }
-    }
-
-    /// Exchanges statuses with a member for as long as its route lasts: on each change, and to renew the lease.
-    async fn share_status(self: Arc<Self>, peer: Peer, route: Route, mut versions: watch::Receiver<u64>) {
-        let interval = Terms::of(&self.config).renewal_interval();
-        while self.table.lock().facts().members.get(&peer) == Some(&route) {
-            versions.mark_unchanged();
-            let (status, payload) = self.status_for(&peer);
-            let asked = self.driver.now();
-            let pause = match self.ask_with(&peer, &Control::Status(status.into()), &payload).await {
-                (Answer::Status(theirs), payload) => {
-                    self.handle_status(*theirs, &payload, Some(asked));
-                    asked.saturating_add(interval).saturating_sub(self.driver.now())
-                }
-                _ => TICK.min(interval),
-            };
-            drop(timeout(pause, versions.changed()).await);
-        }
-    }
-
-    /// Sends this node's reports to a member, until it accepts them or the connection ends.
-    async fn report_to(self: Arc<Self>, peer: Peer, route: Route) {
-        while self.table.lock().facts().members.get(&peer) == Some(&route) {
-            let (clock, all) = {
-                let table = self.table.lock();
-                (table.clock(self.driver.now()), table.reports())
-            };
-            let mut accepted = true;
-            // Without reports, the message still carries the clock.
-            for chunk in all.chunks(REPORTS_PER_MESSAGE).chain(all.is_empty().then_some(all.as_slice())) {
-                let (from, reports) = (self.driver.node.me().node.clone(), chunk.to_vec());
-                accepted = accepted
-                    && self.ask(&peer, &Control::Reports { from, clock, reports }).await.0 == Answer::Done;
-            }
-            if accepted {
-                return;
-            }
-            sleep(TICK).await;
-        }
     }
 }

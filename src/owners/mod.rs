@@ -6,8 +6,8 @@
 //! [actors](crate::actors).
 
 // An empty cache finds the serving nodes. `roster` derives the members, `placement` and `failures` say where a partition
-// should be, `lease` and `deadlines` say when, and `table` decides who owns, all without I/O. `host` feeds them and answers
-// peers, and `partition` runs the claims. A `tenant` runs the application's code: `hooks` here, or the actors. On the
+// should be, `lease` and `deadlines` say when, and `table` decides who owns, all without I/O. `watcher` feeds them, `host`
+// answers peers, and `partition` runs the claims. A `tenant` runs the application's code: `hooks` here, or the actors. On the
 // calling side, `call` sends in the order of a `lane`, within a `budget`, to an owner from `routes`.
 mod budget;
 pub(crate) mod call;
@@ -33,6 +33,7 @@ pub(crate) mod rules;
 pub(crate) mod stats;
 pub(crate) mod table;
 pub(crate) mod tenant;
+mod watcher;
 pub(crate) mod wire;
 
 use std::fmt;
