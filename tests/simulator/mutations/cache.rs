@@ -65,7 +65,6 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::BothEndsContinue, 136),
     (Mutation::MinorityPurges, 7),
     (Mutation::UnbriefedVoters, 894),
-    (Mutation::VoterDroppedUntold, 21),
     (Mutation::StrideInherited, 14),
     (Mutation::OnlyOwnersRival, 10),
     (Mutation::LossPolicyOutlasts, 13),

@@ -152,6 +152,23 @@ fn cut_off_while_giving_up(require_majority: bool, seed: u64, rules: Rules) -> C
     scene.check_majority(&[1, 2])
 }
 
+/// A voter that has missed a takeover reaches only a witness of it. With `require_majority` it must learn the config from
+/// there, because the witness's ballots can make it part of a majority that lacks all witnesses.
+fn return_to_a_witness(seed: u64, rules: Rules) -> Checked {
+    let mut scene = Scene::new(5, true, seed, rules)?;
+    let [primary, _backup, witness, third, returning] = scene.roles()?;
+    scene.connect(&[&[primary, witness, third]]);
+    scene.wait(DETECTION)?;
+    scene.put(primary, 1)?;
+    let decided = scene.epoch(witness)?;
+    scene.connect(&[&[primary, witness, third], &[witness, returning]]);
+    scene.wait(DETECTION)?;
+    if scene.epoch(returning)? < decided {
+        return Err(Violation::new("told", format!("n{returning} has not heard of {decided}")));
+    }
+    scene.heal_and_expect(1)
+}
+
 /// The primary strides, and is cut off with a companion before the others learn of it. It then begins more epochs than
 /// its successor.
 fn missed_stride(seed: u64, rules: Rules) -> Checked {
@@ -286,6 +303,7 @@ pub(crate) const MUTATIONS: &[Mutation] = &[
     Mutation::GoodbyesWithheld,
     Mutation::VotersStandStill,
     Mutation::GrowthUntold,
+    Mutation::VoterDroppedUntold,
     Mutation::ReplacedOutranks,
     Mutation::DroppedVoterCounted,
     Mutation::TakeoverTies,
@@ -336,6 +354,12 @@ fn voters_that_grow_during_a_heal_keep_the_writes_of_the_majority() {
     // The first seed heals the link between the two primaries last.
     let script = |timing, rules| crate::majorities::run(70_023 + timing, rules).map(|_| ());
     guard(script, Mutation::GrowthUntold, "majority");
+}
+
+// Catches: ballots that travel without the configs which their sender has witnessed.
+#[test]
+fn a_returning_voter_hears_of_the_configs_that_it_has_missed() {
+    guard(return_to_a_witness, Mutation::VoterDroppedUntold, "told");
 }
 
 // Catches: a takeover with the same counter as the primary's next epoch, which then wins the tie although it came later.
