@@ -1,16 +1,16 @@
 # Shared by `run` and `soak`. A script defines a function part_NAME for each name in PARTS, then calls `run_parts`.
-# Those in EXTRA_PARTS run only by name, and those in BACKGROUND_PARTS beside the others, on idle cores.
+# Those in EXTRA_PARTS run only by name, and those in BACKGROUND_PARTS beside the later ones, on idle cores.
 set -u
 cd "$(dirname "$0")/.."
 # A test that lacks a tool fails instead of skipping.
 export MUSTER_REQUIRE_ALL=1
-export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 RUST_BACKTRACE=1
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 RUST_BACKTRACE=1
 EXTRA_PARTS=()
 BACKGROUND_PARTS=()
 logs=$(mktemp -d)
 last=$logs/last
-background=
-trap '[ -z "$background" ] || kill -- "-$background" 2>/dev/null; rm -rf "$logs"' EXIT
+lanes=()
+trap 'for lane in "${lanes[@]}"; do kill -- "-$lane" 2>/dev/null; done; rm -rf "$logs"' EXIT
 
 # check NAME COMMAND...: runs the command and records its result and times. Its output is left in the file $last.
 check() {
@@ -59,26 +59,36 @@ upgrade() {
         --exact upgrade::a_cluster_is_upgraded_node_by_node
 }
 
-# Starts the parts at the lowest priority. Cargo locks its target folder, so they get their own.
-start_background() {
+# Starts the parts at the lowest priority, one after another.
+start_lane() {
+    [ $# -gt 0 ] || return 0
     # A process group of its own lets the trap above end it.
     set -m
     (
         set +m
         renice -n 19 -p "$BASHPID"
-        last=$logs/last-background
-        export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/checks
+        last=$logs/last-${#lanes[@]}
         for part; do
             "part_$part"
         done
-    ) </dev/null >"$logs/background" 2>&1 &
-    background=$!
+    ) </dev/null >"$logs/lane-${#lanes[@]}" 2>&1 &
+    lanes+=($!)
     set +m
+}
+
+# Prints the output of each lane until it ends.
+finish_lanes() {
+    local index
+    for index in "${!lanes[@]}"; do
+        tail -n +2 -s 0.1 --pid "${lanes[index]}" -f "$logs/lane-$index" 2>/dev/null
+        wait "${lanes[index]}" || echo "FAILED       0       0  background parts" >>"$logs/results"
+    done
+    lanes=()
 }
 
 # Runs the named parts, or all of them. Ends with the failures, each step's times and the counts.
 run_parts() {
-    local part passed failed early=() late=()
+    local part passed failed lane=()
     for part; do
         if [[ " ${PARTS[*]} ${EXTRA_PARTS[*]} " != *" $part "* ]]; then
             echo "unknown part '$part'; the parts are: ${PARTS[*]} ${EXTRA_PARTS[*]}" >&2
@@ -87,17 +97,16 @@ run_parts() {
     done
     [ $# -eq 0 ] && set -- "${PARTS[@]}"
     for part; do
-        if [[ " ${BACKGROUND_PARTS[*]} " == *" $part "* ]]; then late+=("$part"); else early+=("$part"); fi
-    done
-    [ ${#late[@]} -eq 0 ] || start_background "${late[@]}"
-    for part in "${early[@]}"; do
+        if [[ " ${BACKGROUND_PARTS[*]} " == *" $part "* ]]; then
+            lane+=("$part")
+            continue
+        fi
+        start_lane "${lane[@]}"
+        lane=()
         "part_$part"
     done
-    if [ -n "$background" ]; then
-        tail -n +2 -s 0.1 --pid "$background" -f "$logs/background" 2>/dev/null
-        wait "$background" || echo "FAILED       0       0  the parts ${late[*]}" >>"$logs/results"
-        background=
-    fi
+    start_lane "${lane[@]}"
+    finish_lanes
     [ -e "$logs/failures" ] && cat "$logs/failures"
     printf '\nresult  wall s   CPU s  step\n'
     cat "$logs/results"

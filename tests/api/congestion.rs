@@ -118,6 +118,7 @@ async fn a_frozen_holder_delays_its_group_until_it_is_suspect_and_is_told() {
 // Catches: a second frozen holder that the origin begins to suspect only when the router has given it up; a second
 // change of path, which waits for the third
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn holders_that_freeze_one_after_another_delay_their_group_once() {
     for per_second in [20, 1000] {
         let network = Network::new();

@@ -73,6 +73,7 @@ async fn nodes_that_join_a_minority_are_outside_the_majority_until_the_loss_is_a
 
 // Catches: a goodbye that counts as an absence; a stable view that keeps a crashed node for good
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn shutdowns_and_crashes_one_at_a_time_keep_the_majority() {
     let network = Network::new();
     let [a, b, c, _d, _e, _f] = cluster(&network, ["a", "b", "c", "d", "e", "f"]).await;

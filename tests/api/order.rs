@@ -96,6 +96,7 @@ async fn a_short_break_loses_nothing_and_reorders_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_long_outage_or_a_crashed_router_reorders_nothing() {
     for trouble in BREAKS.into_iter().step_by(if cfg!(debug_assertions) { 4 } else { 1 }) {
         run(trouble, 3500, 2, false).await;

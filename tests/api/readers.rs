@@ -15,6 +15,7 @@ use crate::support::*;
 
 // Catches: a pause of the group for each reader and each stall, which puts a healthy member seconds behind
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn readers_that_stall_delay_no_other_member() {
     for (readers, as_stream, per_second) in [(4, true, 4000), (24, false, 8000)] {
         let [a, b] = cluster(&Network::new(), ["a", "b"]).await;

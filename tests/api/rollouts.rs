@@ -90,6 +90,7 @@ async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
 
 // Catches: a new pod that waits for an agreement which only the replacement of an old pod can bring
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_rollout_passes_a_broken_link_between_two_old_pods() {
     let caches = [config("pairs"), config("triples").replicas(3), config("majority").require_majority(true)];
     let caches = caches.map(|cache| cache.partitions(4));
@@ -126,6 +127,7 @@ async fn keys_after_a_slow_rollout(manifest: Manifest) -> i64 {
 
 // Catches: a startup probe that gives up on a long transfer
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_startup_probe_keeps_the_data_of_a_slow_rollout() {
     // Many releases of Kubernetes ignore `minReadySeconds` under `Parallel`.
     let manifest = Manifest { min_ready: Duration::ZERO, ..Manifest::from_guide() };

@@ -226,6 +226,7 @@ async fn a_cache_that_waits_resumes_after_one_call_on_any_node() {
 // Catches: counting only the owners that have confirmed the newest epoch towards `min_copies`; a joining node
 // that deposes a primary, which fails the puts that cannot be repeated.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn no_put_fails_while_a_healthy_node_joins() {
     for (min_copies, table) in [(2, Table::DuplicateBag), (3, Table::Set)] {
         let config = config().table(table).partitions(8).replicas(3).min_copies(min_copies);

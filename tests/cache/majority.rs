@@ -79,6 +79,7 @@ impl Split {
 
 // Catches: a minority that serves first after the heal, because its epochs are the later ones
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_majority_reads_nothing_stale_and_loses_no_increment_through_a_heal() {
     for (cut_off, expected_nodes) in [(0, None), (1, None), (2, None), (2, Some(3))] {
         let split = Split::prepare(config().expected_nodes(expected_nodes), cut_off).await;
@@ -102,6 +103,7 @@ async fn the_majority_reads_nothing_stale_and_loses_no_increment_through_a_heal(
 
 // Catches: a hold that begins with the returning peer's `Hello`, after the node has reported its majority
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_that_has_regained_the_majority_reads_nothing_stale() {
     for (cut_off, alone) in NAMES.into_iter().enumerate() {
         let split = Split::prepare(config(), cut_off).await;
@@ -125,6 +127,7 @@ async fn a_node_that_has_regained_the_majority_reads_nothing_stale() {
 
 // Catches: a hold that has ended when the successor of a crashed primary takes over
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_crash_during_the_merge_loses_no_increment_of_the_returning_node() {
     for (crashes, survivor, pause) in [("b", 2, 0), ("c", 1, 20), ("b", 2, 50)] {
         let split = Split::prepare(config().partitions(16), 0).await;
@@ -155,6 +158,7 @@ async fn a_crash_during_the_merge_loses_no_increment_of_the_returning_node() {
 
 // Catches: an owner that is replaced just after it was cut off, takes over unopposed, and wins the merge
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_majority_wins_a_split_that_begins_while_partitions_move() {
     for (returning, alone, pause) in [(1, "a", 20), (0, "b", 40), (1, "c", 40), (2, "a", 60)] {
         let first = Split::prepare(config().partitions(8), returning).await;
@@ -181,6 +185,7 @@ async fn the_majority_wins_a_split_that_begins_while_partitions_move() {
 
 // Catches: a minority that takes new nodes for replacements of the absent ones, and outranks the majority
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn new_nodes_do_not_make_a_minority_win() {
     for (cut_off, alone) in NAMES.into_iter().enumerate() {
         let config = config().partitions(8).replicas(3).loss_policy(LossPolicy::AnySide);
@@ -202,6 +207,7 @@ async fn new_nodes_do_not_make_a_minority_win() {
 
 // Catches: a node that restarts on the minority's side and gives it the majority, with replicas from before the split
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_restart_across_the_split_does_not_make_a_minority_win() {
     for (cut_off, seconds, is_strict) in [(0, 5, true), (1, 40, true), (2, 5, false), (0, 40, false)] {
         let config = config().partitions(8).require_majority(is_strict);
@@ -232,6 +238,7 @@ async fn a_restart_across_the_split_does_not_make_a_minority_win() {
 
 // Catches: increments that vanish unreported, because both sides have counted to the same value
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn equal_counters_of_both_sides_are_reported_as_conflicts() {
     for cut_off in 0..3 {
         let (split, reported) = (Split::prepare(config(), cut_off).await, Arc::new(AtomicUsize::new(0)));
@@ -256,6 +263,7 @@ async fn equal_counters_of_both_sides_are_reported_as_conflicts() {
 
 // Catches: a `touch` that brings a deleted session back, before or during the heal
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_majoritys_deletes_win_and_the_minoritys_touches_are_reported() {
     for cut_off in 0..3 {
         let split = Split::prepare(config(), cut_off).await;
@@ -285,6 +293,7 @@ async fn the_majoritys_deletes_win_and_the_minoritys_touches_are_reported() {
 
 // Catches: a replica that is discarded because evictions have purged tombstones on the other side
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_full_cache_keeps_both_sides_deletes_and_new_keys() {
     let filler =
         |side: usize, i: usize| -> Record { record![format!("filler:{side}:{i}"), "x".repeat(4000)] };
@@ -349,6 +358,7 @@ async fn a_node_that_has_started_alone_is_the_minority() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn require_majority_refuses_the_minoritys_calls_until_the_heal() {
     for cut_off in 0..3 {
         let split = Split::prepare(config().require_majority(true), cut_off).await;
@@ -370,6 +380,7 @@ async fn require_majority_refuses_the_minoritys_calls_until_the_heal() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn require_majority_follows_a_rolling_restart_a_scale_out_and_drains() {
     let (network, mut nodes, mut all) = three_nodes(&config()).await;
     let strict = config().require_majority(true);
@@ -486,6 +497,7 @@ async fn a_drain_waits_while_the_others_need_the_node_for_their_majority() {
 
 // Catches: a node that has missed the goodbyes, and keeps the healed cluster outside the majority
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_rollout_during_a_split_leaves_a_majority_after_the_heal() {
     for successors in [&["d", "e"][..], &["d", "e", "f", "g"]] {
         let config = config().partitions(8);
@@ -543,6 +555,7 @@ async fn shut_down_before_the_heal(split: Split) {
 
 // Catches: a cut-off node that stops with unmerged puts or deletes, and reports success
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_graceful_shutdown_fails_if_its_data_may_be_needed_across_a_split() {
     for (deletes, has_crashed) in [(false, false), (true, false), (false, true), (true, true)] {
         let split = Split::prepare(config().partitions(8), 2).await;
@@ -566,6 +579,7 @@ async fn a_graceful_shutdown_fails_if_its_data_may_be_needed_across_a_split() {
 
 // Catches: a counter that stays restarted because all its owners were cut off; one that is added twice, or after a delete
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn counters_that_the_majority_has_restarted_are_added_up_at_the_heal() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
@@ -698,6 +712,7 @@ async fn require_majority_refuses_writes_on_a_node_that_restarts_while_it_is_cut
 
 // Catches: a cache that counts only the nodes that it has met, although the other side can open it too
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_cache_that_each_side_opens_by_itself_belongs_to_the_majority() {
     for (strict, opens_before_the_cut) in [(true, false), (true, true), (false, false)] {
         let (network, config) = (Network::new(), config().partitions(4).require_majority(strict));

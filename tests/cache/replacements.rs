@@ -149,6 +149,7 @@ async fn two_crashes_within_the_grace_period_never_end_the_majority() {
 
 // Catches: a returning node that makes the new ones wait for nodes which they have never met.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_that_has_missed_a_rollout_adopts_the_new_voters() {
     for require_majority in [false, true] {
         let mut cluster = Deployment::start(require_majority).await;
@@ -237,6 +238,7 @@ async fn with_require_majority_a_partition_without_owners_asks_for_the_operator(
 
 // Catches: a replaced minority that outranks the former majority, through its own splits too.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_former_majority_wins_against_a_minority_that_has_been_replaced() {
     let mut cluster = Deployment::start(false).await;
     split(&cluster.network, &cluster.nodes, &["a"], &["b", "c"]).await;

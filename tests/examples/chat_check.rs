@@ -30,6 +30,7 @@ async fn nothing_is_lost_while_a_node_stops_crashes_and_returns() {
 
 /// The cut lasts until both sides have dropped each other.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn presence_and_history_survive_a_cut_and_a_crash() {
     let findings = rooms::run(Placement::Memory, 3, Duration::from_secs(3)).await.unwrap();
     assert_eq!(findings.violations, Vec::<String>::new());

@@ -28,6 +28,7 @@ async fn run(bug: Bug, rounds: u64) -> Report {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_member_in_either_region_gets_every_broadcast_once_while_both_clusters_change() {
     let report = run(Bug::None, 5).await;
     assert!(report.passed(), "{report}");
@@ -42,6 +43,7 @@ async fn a_member_in_either_region_gets_every_broadcast_once_while_both_clusters
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_gateway_with_a_stale_ring_causes_missed_deliveries() {
     let report = run(Bug::StaleRing, 2).await;
     assert!(!report.passed(), "{report}");
@@ -49,6 +51,7 @@ async fn a_gateway_with_a_stale_ring_causes_missed_deliveries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn missing_deduplication_causes_duplicate_deliveries() {
     let report = run(Bug::NoDeduplication, 2).await;
     assert!(!report.passed(), "{report}");

@@ -33,6 +33,7 @@ fn a_replica_of_100_bytes_takes_at_most_one_and_a_half_times_as_much_as_in_redis
 // Catches: a limit on encoded bytes instead of heap; backups, logs or the tombstones of evictions not
 // counting.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn the_heap_stays_near_max_memory_at_ten_times_the_data() {
     let ratio = heap_over_limit(&config(4).max_memory(Some(1 << 20)), 8, 4_100, |id| text(id).repeat(40));
     println!("heap per node: {ratio:.2} x max_memory");
@@ -41,6 +42,7 @@ fn the_heap_stays_near_max_memory_at_ten_times_the_data() {
 
 // Catches: a limit that holds only with few partitions. A release build puts small values, one at a time.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn the_heap_stays_near_8_mib_with_default_options() {
     let config = CacheConfig::new("c").max_memory(Some(8 << 20));
     let ratio = match cfg!(debug_assertions) {
@@ -53,6 +55,7 @@ fn the_heap_stays_near_8_mib_with_default_options() {
 
 // Catches: tombstones that fill an empty cache for `tombstone_ttl`; an estimate that ignores a bag's trees.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn tombstones_and_bags_count_towards_max_memory() {
     const LIMIT: u64 = 128 << 10;
     for (table, count) in [(Table::Set, 2_000), (Table::Bag, 300)] {
@@ -98,6 +101,7 @@ fn the_heap_falls_after_deletes_and_expiry() {
 
 // Catches: FIFO or LRU eviction.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn the_hit_rate_is_within_three_points_of_moka() {
     // Measured with moka 0.12.16 and 1,000 entries, as in the benchmark.
     const MOKA: [f64; 2] = [70.3, 31.6];

@@ -144,8 +144,9 @@ mod actors {
     use super::*;
 
     macro_rules! swept {
-        ($($test:ident: $scenario:ident,)*) => {$(
+        ($($(#[$only:meta])* $test:ident: $scenario:ident,)*) => {$(
             #[test]
+            $(#[$only])*
             fn $test() {
                 sweep(Subject::Actors, Scenario::$scenario);
             }
@@ -154,11 +155,15 @@ mod actors {
 
     swept! {
         planned_changes_lose_nothing: Planned,
+        #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
         crashes_are_announced: Crashes,
         a_split_has_one_actor_until_the_grace_period_ends: Splits,
+        #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
         a_cut_link_makes_no_second_actor: Cuts,
+        #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
         partitions_move_while_links_stay_broken: LastingCuts,
         overlapping_faults_end_with_one_actor: Chaos,
+        #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
         rollouts_under_new_names_keep_one_actor: NewNames,
         a_failing_node_fails_no_call_and_loses_nothing: FailingNode,
     }
@@ -169,8 +174,9 @@ mod mutations {
     use super::*;
 
     macro_rules! caught {
-        ($($test:ident: $mutation:ident of $subject:ident in $scenario:ident by $by:literal,)*) => {$(
+        ($($(#[$only:meta])* $test:ident: $mutation:ident of $subject:ident in $scenario:ident by $by:literal,)*) => {$(
             #[test]
+            $(#[$only])*
             fn $test() {
                 search(Mutation::$mutation, Subject::$subject, Scenario::$scenario, $by);
             }
@@ -191,9 +197,12 @@ mod mutations {
         both_ends_take_over: BothEndsTakeOver of Service in LastingCuts by "two owners",
         trust_links: TrustLinks of Service in Splits by "two owners",
         ignore_leases: IgnoreLeases of Service in Splits by "two owners",
+        #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
         failed_acquire_drops: FailedAcquireDrops of Service in FailingNode by "lost",
         nothing_declined: NothingDeclined of Service in FailingNode by "failed",
+        #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
         successor_starts_early: SuccessorStartsEarly of Actors in Planned by "two owners",
+        #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
         order_ignored: OrderIgnored of Actors in Planned by "order",
         actor_not_told: ActorNotTold of Actors in Crashes by "silent",
     }

@@ -414,6 +414,7 @@ fn crashes(seed: u64, replicas: usize, nodes: usize, rules: Rules) -> Net {
 }
 
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn confirmed_writes_survive_the_tolerated_number_of_crashes() {
     for seed in 0..scaled(60) {
         for (replicas, nodes) in [(2, 3), (3, 3), (3, 5), (4, 5), (5, 5)] {

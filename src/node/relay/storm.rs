@@ -705,6 +705,7 @@ fn run_calm(seed: u64, rules: Rules, suspicions: bool) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn order_is_preserved_without_faults() {
     (0..scaled(300)).for_each(|seed| run_calm(seed, Rules::all(), false));
 }
@@ -720,6 +721,7 @@ fn order_is_preserved_while_the_router_suspects_holders() {
 /// Mutation test: the storm must detect each relay mutation, by the property that it is expected to violate.
 #[cfg(feature = "testing")]
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn random_faults_detect_every_relay_mutation() {
     let missed = "P1";
     for (mutation, expected) in [

@@ -26,6 +26,7 @@ async fn lengths(from: &Muster) -> Vec<usize> {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn calls_a_join_drains_and_a_takeover_go_around_a_broken_link() {
     let mut world = broken(&["a", "b", "c", "d"]).await;
     world.network.cut("gateway", "a");

@@ -22,6 +22,7 @@ fn written_by_a_alone(seed: u64) -> (Net, Vec<String>) {
 
 // Catches: a former minority that is a majority of the grown voters, and continues from its outdated configs
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn a_primary_that_is_cut_off_again_during_a_heal_keeps_its_writes() {
     for (seed, steps) in (1..=3).flat_map(|seed| (0..120).step_by(8).map(move |steps| (seed, steps))) {
         let (mut net, keys) = written_by_a_alone(seed);

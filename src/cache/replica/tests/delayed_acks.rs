@@ -87,6 +87,7 @@ fn put_1kb(net: &mut Net, primary: &Peer, key: i64) {
 
 // Catches: a window that fills up while the follower delays its acknowledgement
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn many_bytes_are_acknowledged_before_the_window_is_full() {
     let (mut net, primary, follower) = Net::pair();
     for key in 0..3000 {

@@ -5,6 +5,7 @@ use super::*;
 /// Mutated and random packets in every phase cause no panic, keep the invariants, and do not prevent later
 /// connections from forming a link.
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn hazard_22_mutated_packets() {
     for seed in 0..300u64 {
         let mut rng = SplitMix64::seed_from_u64(seed);
@@ -64,6 +65,7 @@ fn hazard_22_mutated_packets() {
 /// Checks the transport contract under random breaks, noticed by both ends, one or neither, with short and
 /// long pauses. `LINK_SEED` sets the first seed and `LINK_SEEDS` the number of runs.
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn random_breaks_keep_the_contract() {
     let seeds = std::env::var("LINK_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(600);
     let first = std::env::var("LINK_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0u64);
