@@ -114,10 +114,12 @@ impl<S: Service> Ownership<'_, S> {
         let inherited = acquired.state.clone();
         match self.try_acquire(acquired.clone()).await {
             Ok(state) => Ok(self.accept(state, &inherited)),
-            Err(_) if self.host.breaks(Mutation::FailedAcquireDrops) => Err(Inherited::Lost),
             Err(NotAcquired::Interrupted) => Err(inherited),
             Err(NotAcquired::Failed) => {
                 self.host.handle_failed_acquire(self.partition);
+                if self.host.breaks(Mutation::FailedAcquireDrops) {
+                    return Err(Inherited::Lost);
+                }
                 match inherited.bytes().is_some() && self.suspects_state() {
                     true => self.examine(acquired).await,
                     false => Err(inherited),

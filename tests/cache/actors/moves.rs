@@ -32,7 +32,29 @@ async fn each_actor_moves_by_itself_and_may_call_others_as_it_stops() {
     assert!(first.stop == Some(StopReason::Moving) && first.token < second.token && world.overlaps() == 0);
 }
 
-// Catches: messages that overtake those which a move has sent back.
+// Catches: a message that reaches the next owner while the refusals of earlier ones are still on their way back.
+#[tokio::test(start_paused = true)]
+async fn no_message_overtakes_those_that_a_move_sends_back() {
+    // Only the one of these callers that does not become the owner hears of the move before the refusals.
+    for nth_other in 0..2 {
+        let mut world = World::new(config(1), &["a", "b", "c"]).await;
+        list(&world.node("a"), "room").call(Command::Get).await.unwrap();
+        let owner = world.place_of("room");
+        let caller = *world.nodes.keys().filter(|name| **name != owner).nth(nth_other).unwrap();
+        let room = list(&world.node(caller), "room");
+        room.send(Command::Sleep(SECOND)).await.unwrap();
+        room.send(Command::Push(0)).await.unwrap();
+        sleep(SECOND / 10).await;
+        world.network.delay(owner, caller, SECOND / 5..SECOND / 4);
+        let _keeps_running = world.nodes.remove(owner).unwrap().0;
+        for number in 1..40 {
+            sleep(SECOND / 50).await;
+            room.send(Command::Push(number)).await.unwrap();
+        }
+        assert_eq!(room.call(Command::Get).await, Ok(Vec::from_iter(0..40)));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn messages_keep_their_order_through_a_rollout() {
     let mut world = World::new(config(2), &["a"]).await;
