@@ -178,7 +178,11 @@ impl Driver {
             let reason = self.majority.reason(&stable).filter(|_| !self.is_stopped());
             let lost = reason.is_some();
             let support = Support { is_agreed: stable.is_agreed(), is_majority: !lost };
-            let has_ended = |peer: &Peer| stable.with_fate(Fate::Ended).any(|ended| ended == peer);
+            // The session with a later incarnation raises a gap of its own.
+            let has_ended = |peer: &Peer| {
+                stable.in_view(&peer.node).is_none()
+                    && stable.with_fate(Fate::Ended).any(|ended| ended == peer)
+            };
             has_deaths = self.confirm_deaths(&published.view, support, has_ended);
             // The nodes disagree for as long as one of them reaches an absent peer.
             let may_run = |peer: &&Peer| lost || (!stable.is_agreed() && self.gaps.has_vanished(peer));
