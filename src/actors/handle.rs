@@ -83,7 +83,7 @@ impl<A: Actor> ActorRef<A> {
     /// Queues a one-way message on this node. `Ok` does not mean that it has arrived; await the [`Delivery`] for that.
     ///
     /// A queued message has no timeout. It waits for a busy or moving actor, and a [drain](crate::Muster::drain) waits for
-    /// it. It can be lost if the link to the owner goes down, the actor fails to start, or no node is left to run it. If the
+    /// it. It can be lost if the link to the owner goes down, the actor fails to start, or no node serves it for a minute. If the
     /// `Delivery` has been dropped, that is logged, and a drain [reports](crate::DrainTimeout::lost_messages) it.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use super::host::{Host, connection};
 use super::lane::{Lane, LaneId, Place};
 use super::name::{Flavor, ServiceName};
 use super::queue::{OLD_CAPACITY, Response};
-use super::routes::{Client, Location, Search};
+use super::routes::{Client, Location, RESTART_TIME, Search};
 use super::rules::Mutation;
 use super::wire::{CallHead, Envelope, MAX_KEY_LEN, Outcome};
 use super::{CallError, Services};
@@ -261,7 +261,7 @@ impl Outgoing {
             };
             match found {
                 Ok(location) => return self.reserve_at(location, place).await,
-                Err(error @ CallError::NotServed { .. }) if !self.expects_server() => return Err(error),
+                Err(error @ CallError::NotServed { .. }) if !self.expects_server(place) => return Err(error),
                 Err(error) => place.handle_refusal(place.round(), error),
             }
         }
@@ -292,10 +292,15 @@ impl Outgoing {
     }
 
     /// Returns `true` if a name that nobody serves is more likely to be between two servers than misspelt.
-    fn expects_server(&self) -> bool {
+    fn expects_server(&self, place: &Place) -> bool {
         let may_be_restarting =
             self.services().is_some_and(|services| services.routes.lock().may_be_restarting());
-        self.purpose != Purpose::Run || self.client.was_served() || may_be_restarting
+        match self.purpose {
+            Purpose::Run => self.client.was_served() || may_be_restarting,
+            Purpose::Ask => true,
+            // It has no timeout that would end the wait.
+            Purpose::Tell => place.refused_for() < RESTART_TIME,
+        }
     }
 
     fn not_served(&self) -> CallError {

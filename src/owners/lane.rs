@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::CallError;
 use super::budget::Share;
@@ -31,6 +33,8 @@ struct Order {
     round: u64,
     /// The reason for the refusal, until an owner admits calls again.
     refusal: Option<CallError>,
+    /// When the first of those refusals came.
+    refused_since: Option<Instant>,
     /// The node that got the last call.
     target: Option<NodeId>,
 }
@@ -133,6 +137,11 @@ impl Place {
         self.order().refusal.is_some()
     }
 
+    /// Returns the time for which the lane has had no owner that admits calls.
+    pub(super) fn refused_for(&self) -> Duration {
+        self.order().refused_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
     /// Returns the error for a call whose time has run out before it was sent.
     pub(super) fn obstacle(&self) -> CallError {
         let order = self.order();
@@ -154,6 +163,7 @@ impl Place {
     pub(super) fn handle_owner(&self, node: &NodeId) {
         let mut order = self.order();
         order.refusal = None;
+        order.refused_since = None;
         order.target = Some(node.clone());
     }
 
@@ -170,6 +180,7 @@ impl Place {
         if round == order.round {
             order.round += 1;
             order.refusal = Some(reason);
+            order.refused_since.get_or_insert_with(Instant::now);
         }
     }
 }

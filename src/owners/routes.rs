@@ -26,7 +26,7 @@ const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of farewells that are remembered. Each is needed only until its node has stopped.
 const MAX_FAREWELLS: usize = 1024;
 /// For how long after a node has gone it may be restarting, and about to serve a name that this node has never called.
-const RESTART_TIME: Duration = Duration::from_secs(60);
+pub(super) const RESTART_TIME: Duration = Duration::from_secs(60);
 /// The calls that this node has open at one owner. The rest of the owner's budget is for replies, and for calls that
 /// time out there a little later.
 const IN_FLIGHT_BYTES: usize = BUDGET_BYTES / 4 * 3;

@@ -313,7 +313,10 @@ async fn each_failure_is_typed_and_concerns_only_its_key() {
     let too_large = other.call("x".repeat(2 << 20).into()).await.unwrap_err();
     assert!(too_large.to_string().contains("max_payload_len") && !too_large.may_have_run());
     let unserved = a.actor::<List>("other", 1).timeout(SECOND).call(Command::Get).await;
-    assert_eq!(unserved, Err(CallError::NotServed { service: "other".into() }.into()));
+    let not_served = ActorError::from(CallError::NotServed { service: "other".into() });
+    assert_eq!(unserved, Err(not_served.clone()));
+    let misspelt = a.actor::<List>("other", 1).send(Command::Get).await.unwrap();
+    assert_eq!(tokio::time::timeout(61 * SECOND, misspelt).await, Ok(Err(not_served)));
 
     let undecodable = list(&a, "bystander").call(Command::Undecodable(())).await;
     assert_eq!(undecodable, Err(ActorError::BadMessage("serde panicked: as told".into())));
