@@ -107,7 +107,7 @@ struct State {
     tasks: JoinSet<()>,
     /// The running requests to the application's handlers, and to the library's own.
     application: Accepted,
-    library: Accepted,
+    reserved: Accepted,
     has_served_application: bool,
     /// True once the application's handlers get no further requests.
     is_refusing: bool,
@@ -161,7 +161,7 @@ impl Handlers {
         let state = self.state.lock();
         let entry = state.entries.get(handler).ok_or(Status::NoSuchHandler)?;
         let accepted = match is_reserved(handler) {
-            true => &state.library,
+            true => &state.reserved,
             false if state.is_refusing => return Err(Status::ShuttingDown),
             false => &state.application,
         };
@@ -244,7 +244,7 @@ impl Extension for Handlers {
     fn drain(&self, _driver: &Driver, _timeout: Duration) {
         let mut state = self.state.lock();
         state.application.handle_drain();
-        state.library.handle_drain();
+        state.reserved.handle_drain();
     }
 
     fn refuse_requests(&self, driver: &Arc<Driver>) {
@@ -266,7 +266,7 @@ impl Extension for Handlers {
         let state = self.state.lock();
         left.requests += match state.is_refusing {
             true => state.application.all(),
-            false => state.application.before_drain() + state.library.before_drain(),
+            false => state.application.before_drain() + state.reserved.before_drain(),
         };
         left.owes_farewells |= state.farewells.get() > 0;
     }
