@@ -8,37 +8,73 @@
 //!
 //! It has no authorization, and listens on loopback by default. `muster_router::guide::clients` has the settings.
 
+#[path = "support/origins.rs"]
+mod origins;
 #[path = "support/serving.rs"]
 mod serving;
 
 use std::convert::Infallible;
+use std::process::ExitCode;
 use std::time::Duration;
 
-use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::extract::{Path, RawQuery, State};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Router, body::Body, routing::get};
 use futures_util::{StreamExt, stream};
+use muster_router::Muster;
 use muster_router::history::{History, HistoryError, HistoryEvent, Position, Start};
+use origins::Origins;
+use serving::{Failure, environment, setting};
+
+const STREAM_HEADERS: [(&str, &str); 3] = [
+    ("content-type", "text/event-stream"),
+    // `no-transform` keeps a compressing proxy from collecting events until it has a block.
+    ("cache-control", "no-store, no-transform"),
+    // By default, nginx forwards a response only when a buffer is full.
+    ("x-accel-buffering", "no"),
+];
+
+/// The query parameters in which polyfills of `EventSource` send the last id, in place of the header.
+const ID_PARAMETERS: [&str; 2] = ["lastEventId", "evs_last_event_id"];
+
+/// The longest silence in a stream. Proxies and polyfills close a stream that stays silent for 45 to 60 s.
+const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 #[tokio::main]
-async fn main() -> Result<(), serving::Failure> {
+async fn main() -> ExitCode {
+    environment::exit_code(run().await)
+}
+
+async fn run() -> Result<(), Failure> {
+    let origins = Origins::parse(&setting::<String>("ORIGINS", "")?);
     let (muster, listener) = serving::start("sse", "127.0.0.1:8001").await?;
-    let history = muster.history("rooms").await?;
-    muster.until_ready(Duration::from_secs(60)).await?;
-    let node = muster.clone();
-    let started = async move || match node.health().started {
+    let serve = async {
+        let history = muster.history("rooms").await?;
+        muster.until_ready(Duration::from_secs(60)).await?;
+        let app = origins.protect(routes(muster.clone(), history));
+        axum::serve(listener, app).await.map_err(Failure::from)
+    };
+    let served = tokio::select! {
+        served = serve => served,
+        signal = serving::stop_signal() => signal.map_err(Failure::from),
+    };
+    let stopped = muster.graceful_shutdown(Duration::from_secs(20)).await;
+    served?;
+    stopped?;
+    Ok(())
+}
+
+fn routes(muster: Muster, history: History) -> Router {
+    let started = async move || match muster.health().started {
         check if check.ok => (StatusCode::OK, check.to_string()),
         check => (StatusCode::SERVICE_UNAVAILABLE, check.to_string()),
     };
     // AUTHORIZATION: add your check as a layer of these routes.
-    let app = Router::new().route("/rooms/{room}", get(follow).post(publish)).route("/started", get(started));
-    tokio::select! {
-        served = axum::serve(listener, app.with_state(history)) => served?,
-        signal = serving::stop_signal() => signal?,
-    }
-    muster.graceful_shutdown(Duration::from_secs(20)).await?;
-    Ok(())
+    Router::new()
+        .route("/rooms/{room}", get(follow).post(publish))
+        .route("/started", get(started))
+        .with_state(history)
 }
 
 /// Stores the body, and answers with its position. axum answers 400 unless the body is UTF-8.
@@ -55,10 +91,14 @@ async fn publish(
     published.map_or_else(refusal, |position| position.to_string().into_response())
 }
 
-async fn follow(history: State<History>, Path(room): Path<String>, headers: HeaderMap) -> Response {
+async fn follow(
+    history: State<History>,
+    Path(room): Path<String>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Response {
     let subscribe = async |start| history.subscribe(room.as_str(), start).await;
-    let resumed = match headers.get("last-event-id").map(|id| String::from_utf8_lossy(id.as_bytes()).parse())
-    {
+    let resumed = match last_event_id(&headers, &query.unwrap_or_default()).map(|id| id.parse()) {
         None => subscribe(Start::Now).await,
         Some(Ok(position)) => subscribe(Start::After(position)).await,
         Some(Err(error)) => Err(HistoryError::MalformedPosition(error)),
@@ -69,27 +109,42 @@ async fn follow(history: State<History>, Path(room): Path<String>, headers: Head
         }
         resumed => (resumed, "subscribed", ""),
     };
-    let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
     let subscription = match subscribed {
         Ok(subscription) => subscription,
         Err(error @ HistoryError::Name(_)) => return refusal(error),
         // An `EventSource` gives up after an error status, but reconnects after a stream that ends.
-        Err(error) => return (headers, format!(": {:?}\n\n", error.to_string())).into_response(),
+        Err(error) => return (STREAM_HEADERS, format!(": {:?}\n\n", error.to_string())).into_response(),
     };
     // The first event has the start position, so that a client can resume before it has received any message.
     let first = format!("retry: 1000\n{}", event(subscription.position(), name, data));
     let rest = stream::unfold(subscription, async |mut subscription| {
-        let text = match tokio::time::timeout(Duration::from_secs(15), subscription.recv()).await {
-            Ok(Some(HistoryEvent::Message(it))) => {
-                event(it.position(), "message", &String::from_utf8_lossy(it.payload()))
+        let text = match tokio::time::timeout(KEEP_ALIVE, subscription.recv()).await {
+            Ok(Some(HistoryEvent::Message(message))) => {
+                event(message.position(), "message", &String::from_utf8_lossy(message.payload()))
             }
-            Ok(Some(HistoryEvent::Reset(it))) => event(it.position(), "reset", &it.cause().to_string()),
+            Ok(Some(HistoryEvent::Reset(reset))) => {
+                event(reset.position(), "reset", &reset.cause().to_string())
+            }
             Ok(None) => return None,
             Err(_idle) => ": keep-alive\n\n".into(),
         };
         Some((text, subscription))
     });
-    (headers, Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))).into_response()
+    let events = stream::iter([first]).chain(rest).map(Ok::<_, Infallible>);
+    (STREAM_HEADERS, Body::from_stream(events)).into_response()
+}
+
+/// Returns the id after which the client resumes. An empty id means that the client has received no event.
+///
+/// The header takes precedence: a browser that reconnects repeats its first URL, whose id is older by then. For the
+/// same reason the last parameter counts, since a polyfill may append its own to that URL.
+fn last_event_id(headers: &HeaderMap, query: &str) -> Option<String> {
+    if let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) {
+        return Some(String::from_utf8_lossy(id.as_bytes()).into_owned());
+    }
+    let parameters = form_urlencoded::parse(query.as_bytes());
+    let ids = parameters.filter(|(name, id)| ID_PARAMETERS.contains(&&**name) && !id.is_empty());
+    ids.last().map(|(_, id)| id.into_owned())
 }
 
 /// Formats one event, in which every line break becomes `\n`. axum's `Event` would double a `\r\n`, and omit empty

@@ -10,21 +10,35 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Sleep, sleep};
 
-/// A write to one of its connections fails once it has made no progress for the duration.
-pub(crate) struct Listener(pub(crate) TcpListener, pub(crate) Duration);
+/// A write to one of its connections fails once it has made no progress for the timeout.
+pub(crate) struct Listener {
+    socket: TcpListener,
+    timeout: Duration,
+}
+
+impl Listener {
+    /// Listens on `http`, the value of `HTTP`.
+    pub(crate) async fn bind(http: &str, timeout: Duration) -> std::result::Result<Self, String> {
+        match TcpListener::bind(http.trim()).await {
+            Ok(socket) => Ok(Self { socket, timeout }),
+            Err(error) => Err(format!("HTTP is {http:?}: cannot listen on this host:port: {error}")),
+        }
+    }
+}
 
 impl axum::serve::Listener for Listener {
     type Io = Connection;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let (stream, address) = axum::serve::Listener::accept(&mut self.0).await;
+        let (stream, address) = axum::serve::Listener::accept(&mut self.socket).await;
+        // Nagle's algorithm would hold a small write back until the client acknowledges the previous one, about 40 ms.
         let _ = stream.set_nodelay(true);
-        (Connection { stream, timeout: self.1, stall: None }, address)
+        (Connection { stream, timeout: self.timeout, stall: None }, address)
     }
 
     fn local_addr(&self) -> Result<SocketAddr> {
-        self.0.local_addr()
+        self.socket.local_addr()
     }
 }
 
