@@ -7,40 +7,44 @@
 //!
 //! Phoenix clients connect to `ws://127.0.0.1:4000/socket`, and Supabase clients to `/realtime/v1`.
 //!
-//! **It has no Postgres features and checks no tokens**: every client may use every topic, private ones included. So it
-//! listens on loopback by default. [`node::Node::authorize`] is the place for your checks, and
-//! `muster_router::guide::clients` has the settings and the limits.
+//! **It has no Postgres features, and checks no tokens unless `TOKENS_FILE` lists some**: every client may use every
+//! topic, private ones included. So it listens on loopback by default. [`Policy::authorize`] is the place for your checks,
+//! and `muster_router::guide::clients` has the settings and the limits.
 
-mod channel;
-mod frame;
-mod http;
-mod node;
-mod presence;
+mod app;
+#[path = "../support/origins.rs"]
+mod origins;
 #[path = "../support/serving.rs"]
 mod serving;
-mod socket;
 
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serving::{Failure, setting};
-use tokio::sync::watch;
+use app::authorization::Policy;
+use app::node::{Node, Settings};
+use origins::Origins;
+use serving::{Failure, environment, setting};
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let millis = |name, default| setting::<u32>(name, default).map(|it| Duration::from_millis(it.into()));
-    let (muster, listener) = serving::start("phoenix", "127.0.0.1:4000").await?;
-    let node = Arc::new(node::Node {
-        history: muster.history("replay").await?,
-        muster,
-        origins: setting::<String>("ORIGINS", "")?.split([',', ' ']).map(String::from).collect(),
+async fn main() -> ExitCode {
+    environment::exit_code(run().await)
+}
+
+async fn run() -> Result<(), Failure> {
+    let origins = Origins::parse(&setting::<String>("ORIGINS", "")?);
+    let settings = Settings {
+        policy: policy()?,
         leave_delay: millis("LEAVE_DELAY_MS", "2000")?,
         idle_timeout: millis("IDLE_TIMEOUT_MS", "90000")?,
-        stopping: watch::Sender::new(false),
-    });
+        rejoin_timeout: millis("REJOIN_TIMEOUT_MS", "30000")?,
+    };
+    let (muster, listener) = serving::start("phoenix", "127.0.0.1:4000").await?;
+    let node = Arc::new(Node::new(muster, settings).await?);
+    let router = origins.protect(app::http::router(node.clone()));
 
     tokio::select! {
-        served = axum::serve(listener, http::router(node.clone())) => served?,
+        served = axum::serve(listener, router) => served?,
         signal = serving::stop_signal() => signal?,
     }
 
@@ -49,4 +53,15 @@ async fn main() -> Result<(), Failure> {
     let _slow_clients = tokio::time::timeout(Duration::from_secs(5), node.stopping.closed()).await;
     node.muster.graceful_shutdown(Duration::from_secs(20)).await?;
     Ok(())
+}
+
+fn millis(name: &str, default: &str) -> Result<Duration, Failure> {
+    let millis: u32 = setting(name, default)?;
+    Ok(Duration::from_millis(millis.into()))
+}
+
+fn policy() -> Result<Policy, Failure> {
+    let Some(path) = environment::optional("TOKENS_FILE")? else { return Ok(Policy::default()) };
+    let load = || Policy::from_tokens(&std::fs::read_to_string(&path)?);
+    load().map_err(|error| format!("TOKENS_FILE is {path:?}: {error}").into())
 }

@@ -4,6 +4,7 @@ import { once } from 'node:events'
 import { isDeepStrictEqual } from 'node:util'
 import { Presence, Socket } from 'phoenix'
 import { WebSocket } from 'ws'
+import { checkBrowser } from './phoenix_browser.mjs'
 import {
   ERROR, WATCHDOG, checkBadFrames, failOver, range, rawSocket, run, startBalancer, startCluster, startServer,
   startTraffic, until, untilStarted,
@@ -114,7 +115,7 @@ async function limits([a]) {
     const [error] = await once(new WebSocket(`ws://${a.http}/socket/websocket?vsn=${vsn}`, { origin }), 'error')
     return error.message
   }
-  assert.match(await refusal('1.0.0'), /400/)
+  assert.match(await refusal('3.0.0'), /400/)
   assert.match(await refusal('2.0.0', 'https://elsewhere.invalid'), /403/)
   return closed
 }
@@ -143,6 +144,7 @@ async function closes(survivor) {
 }
 
 run('phoenix', async () => {
+  await checkBrowser()
   const nodes = await startCluster({ SEND_TIMEOUT_MS: '1000', LEAVE_DELAY_MS: '300' })
   await pushesAndPresence(nodes)
   await leaves()
@@ -155,9 +157,11 @@ run('phoenix', async () => {
   await join(deadEnd, 'room:1', 'ghost')
   deadEnd.route(null)
   await untilOnline(members, ['ada', 'bob', 'cy', 'ghost'])
+  assert.equal((await members[0].push('presence', { event: 'track', payload: { mood: 'calm' } })).status, 'ok')
   const traffics = members.map(member => startTraffic(member, async it => (await member.push('say', it)).status === 'ok'))
   const counts = await failOver({ members, traffics, doomed: c, balancer, survivor: a })
   await untilOnline(members, ['ada', 'bob', 'cy'])
+  for (const { presence } of members) assert.equal(presence.state.ada.metas[0].mood, 'calm')
   const online = members[0].online().length
 
   for (const member of members) member.socket.disconnect()

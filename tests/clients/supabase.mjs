@@ -3,6 +3,7 @@ import assert from 'node:assert/strict'
 import { isDeepStrictEqual } from 'node:util'
 import { RealtimeClient } from '@supabase/realtime-js'
 import { WebSocket } from 'ws'
+import { checkSupabaseJs } from './supabase_js.mjs'
 import {
   ERROR, WATCHDOG, checkBadFrames, failOver, range, request, run, startBalancer, startCluster, startTraffic, until,
   untilStarted, whileFrozen,
@@ -149,6 +150,7 @@ async function replay([a, b, c]) {
 }
 
 run('supabase', async () => {
+  await checkSupabaseJs()
   const nodes = await startCluster({ LEAVE_DELAY_MS: '300' })
   const badFrames = await broadcasts(nodes)
   await presence(nodes)

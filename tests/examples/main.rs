@@ -1,4 +1,4 @@
-//! Runs the checks of the chat, game, owners and regions examples, and tests the chat page in a browser.
+//! Runs the checks of the chat, game, owners and regions examples, and tests the Phoenix server and the chat page.
 
 mod browser;
 mod chat_check;
@@ -8,6 +8,7 @@ mod dashboard;
 mod game;
 mod oracle;
 mod owners;
+mod phoenix;
 mod regions;
 
 // The examples' modules refer to each other from the crate root, as in their own `main.rs`.

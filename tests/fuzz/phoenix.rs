@@ -1,62 +1,107 @@
-//! The fuzz targets for the frames of `examples/phoenix`.
+//! The fuzz targets for the formats of `examples/phoenix`.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a target panics if a check fails")]
 
-#[allow(dead_code, reason = "parts are used only by the example")]
-#[path = "../../examples/phoenix/frame.rs"]
-mod frame;
+#[allow(dead_code, unused_imports, reason = "parts are used only by the example")]
+#[path = "../../examples/phoenix/app/wire/mod.rs"]
+mod wire;
 
-use axum::extract::ws::Message;
+use base64::prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD, Engine};
+use bytes::Bytes;
 use serde_json::{json, value::RawValue};
 
-use self::frame::{Broadcast, Payload, Push, REALTIME};
+use self::wire::handshake::Offer;
+use self::wire::{Broadcast, JoinParams, Outgoing, Payload, PresencePush, Push, Serializer, is_supabase};
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
-
+/// A text frame of serializer 2.0.0.
 pub(crate) fn text(input: &[u8]) -> bool {
-    std::str::from_utf8(input).is_ok_and(|text| Push::from_text(text).map(check).is_ok())
+    std::str::from_utf8(input).is_ok_and(|text| Push::from_text(text, Serializer::V2).map(check).is_ok())
+}
+
+/// A text frame of serializer 1.0.0.
+pub(crate) fn object(input: &[u8]) -> bool {
+    std::str::from_utf8(input).is_ok_and(|text| Push::from_text(text, Serializer::V1).map(check).is_ok())
 }
 
 pub(crate) fn binary(input: &[u8]) -> bool {
-    Push::from_binary(input).map(check).is_ok()
+    Push::from_binary(input, Serializer::V2).map(check).is_ok()
+}
+
+/// A message in a topic's group, which is rewritten for a client of serializer 1.0.0.
+pub(crate) fn relayed(input: &[u8]) -> bool {
+    let Ok(frame) = Broadcast::for_client(Bytes::copy_from_slice(input), Serializer::V1) else {
+        return false;
+    };
+    assert!(text_of(frame).starts_with(r#"{"ref":null,"topic":""#));
+    true
+}
+
+/// The header `Sec-WebSocket-Protocol`.
+pub(crate) fn subprotocols(input: &[u8]) -> bool {
+    let Ok(Offer { token: Some(token), .. }) = Offer::parse([input]) else { return false };
+    let header = format!("base64url.bearer.phx.{}", BASE64_STANDARD_NO_PAD.encode(&token));
+    assert_eq!(Offer::parse([header.as_bytes()]).unwrap().token, Some(token));
+    true
 }
 
 /// Checks that the reply to a push and its broadcast are well-formed, and carry its fields unchanged.
-fn check(Push { address, event, user_event, payload }: Push) {
-    let reply = Push::from_text(address.reply(Ok(())).to_text().unwrap()).unwrap().address;
-    assert_eq!(
-        (&reply.join_ref, &reply.push_ref, &reply.topic),
-        (&address.join_ref, &address.push_ref, &address.topic)
-    );
+fn check(push: Push) {
+    let reply = text_of(push.address.reply(Ok(())));
+    assert_eq!(Push::from_text(&reply, push.address.serializer).unwrap().address, push.address);
 
-    let broadcast =
-        Broadcast { topic: address.topic, event: user_event.map_or(event, |it| it.name), payload };
-    let Broadcast { topic, event, payload } = &broadcast;
-    let Ok(encoded) = broadcast.encode(Some(json!(7))) else {
-        assert!(topic.len() > 255 || event.len() > 255, "only a long name may be refused");
-        return;
-    };
-    match (frame::message(encoded).unwrap(), payload) {
-        (Message::Text(text), Payload::Json(json)) => {
-            let (_, _, its_topic, its_event, body): ((), (), String, String, &RawValue) =
-                serde_json::from_str(&text).unwrap();
-            let sent = match topic.starts_with(REALTIME) {
-                true => serde_json::from_str::<Envelope<'_>>(body.get()).unwrap(),
-                false => Envelope { event: its_event, payload: body },
-            };
-            assert_eq!((&its_topic, &sent.event, sent.payload.get()), (topic, event, json.as_str()));
-        }
-        (Message::Binary(bytes), Payload::Binary(payload)) => {
-            let (rest, meta) = match (&bytes[..], topic.starts_with(REALTIME)) {
-                ([2, _, _, rest @ ..], false) => (rest, ""),
-                ([4, _, _, 1, 0, rest @ ..], true) => (rest, "7"),
-                _ => panic!("wrong header in {bytes:?}"),
-            };
-            assert_eq!([bytes[1], bytes[2]].map(usize::from), [topic.len(), event.len()]);
-            assert_eq!(rest, [topic.as_bytes(), event.as_bytes(), meta.as_bytes(), payload].concat());
-        }
-        (other, _) => panic!("{other:?} is of the wrong kind"),
+    if let Ok(params) = JoinParams::parse(&push.payload) {
+        assert_ne!(params.presence_key.as_deref(), Some(""));
     }
+    let _must_not_panic = PresencePush::parse(&push.payload);
+
+    let Ok((broadcast, _)) = Broadcast::from_push(push) else { return };
+    if broadcast.check().is_err() {
+        return;
+    }
+    let encoded = broadcast.encode(Some(json!(7))).unwrap();
+    for serializer in [Serializer::V1, Serializer::V2] {
+        let frame = Broadcast::for_client(encoded.clone(), serializer).unwrap();
+        match (&broadcast.payload, serializer) {
+            (Payload::Binary(payload), Serializer::V2) => check_binary(&broadcast, frame, payload),
+            _ => check_text(&broadcast, Push::from_text(&text_of(frame), serializer).unwrap()),
+        }
+    }
+}
+
+fn check_text(sent: &Broadcast, received: Push) {
+    assert_eq!(received.address.topic, sent.topic);
+    assert_eq!(received.event, if is_supabase(&sent.topic) { "broadcast" } else { &sent.event });
+    let Payload::Json(body) = &received.payload else { panic!("a text frame has no JSON") };
+    let expected = match &sent.payload {
+        Payload::Envelope(json) => return assert_eq!(body, json),
+        Payload::Json(json) => json.clone(),
+        Payload::Binary(bytes) => json!({ "base64": BASE64_STANDARD.encode(bytes) }).to_string(),
+    };
+    if is_supabase(&sent.topic) {
+        let envelope: Envelope<'_> = serde_json::from_str(body).unwrap();
+        assert_eq!(envelope.event, sent.event);
+        assert_eq!(envelope.payload.get(), expected);
+    } else {
+        // The decoder of serializer 1.0.0 reads `null` as an empty payload.
+        assert!(*body == expected || expected == "null", "{body} was sent as {expected}");
+    }
+}
+
+fn check_binary(sent: &Broadcast, mut frame: Outgoing, payload: &[u8]) {
+    assert!(!frame.is_text());
+    let bytes = frame.take(usize::MAX);
+    let (rest, meta) = match (&bytes[..], is_supabase(&sent.topic)) {
+        ([2, _, _, rest @ ..], false) => (rest, ""),
+        ([4, _, _, 1, 0, rest @ ..], true) => (rest, "7"),
+        _ => panic!("wrong header in {bytes:?}"),
+    };
+    assert_eq!([bytes[1], bytes[2]].map(usize::from), [sent.topic.len(), sent.event.len()]);
+    assert_eq!(rest, [sent.topic.as_bytes(), sent.event.as_bytes(), meta.as_bytes(), payload].concat());
+}
+
+fn text_of(mut frame: Outgoing) -> String {
+    assert!(frame.is_text());
+    String::from_utf8(frame.take(usize::MAX).into()).unwrap()
 }
 
 /// The payload of Supabase's `broadcast` event.

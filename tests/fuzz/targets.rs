@@ -15,6 +15,9 @@ targets! {
     };
     phoenix_text, 20_000, phoenix::text;
     phoenix_binary, 20_000, phoenix::binary;
+    phoenix_object, 20_000, phoenix::object;
+    phoenix_relayed, 10_000, phoenix::relayed;
+    phoenix_subprotocols, 10_000, phoenix::subprotocols;
     // It needs socketioxide's types, so the tests of `examples/socketio` run its mutations.
     #[cfg(false)] socketio_wire, 0, socketio::messages;
     #[cfg(feature = "cache")] cache_term, 60_000, fuzz::cache_term;
