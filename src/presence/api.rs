@@ -215,6 +215,10 @@ impl Presence {
 
     /// Starts watching the group. The watcher yields a snapshot, and then the changes to it.
     ///
+    /// A node's watchers of a group share a replica. So when this returns, the older ones too can read the changes
+    /// that finished before the call. A server that encodes one watcher's events for many clients can start and drop a
+    /// watcher to bring that one up to date for a new client; an unread watcher copies no entries.
+    ///
     /// # Errors
     /// Returns a [`PresenceError`] if the group name is invalid, if this node is superseded or stopped, or if
     /// its initial discovery takes longer than `join_timeout`.
