@@ -48,6 +48,9 @@
 //! full mailbox. Orderly restarts cause none. [`guide::gaps`] shows how to resynchronize, and
 //! [`guide::protocol`] has the exact conditions.
 //!
+//! Calls and streams take part in Tokio's cooperative budget, so a loop of them yields to other tasks even if this node
+//! answers each at once. A single poll with a no-op waker, as by `now_or_never`, does not yield for that reason.
+//!
 //! # Overview
 //!
 //! * [`Muster`] is the handle of one node in one *scope* (a named cluster). [`inbox`](Muster::inbox)
@@ -101,6 +104,7 @@ mod builder;
 #[cfg(feature = "cache")]
 pub mod cache;
 mod config;
+mod coop;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
 mod delivery;

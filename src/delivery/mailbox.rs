@@ -24,12 +24,13 @@ mod memory;
 mod queue;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Poll, Waker};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::task::{Context, Poll, Waker};
 
 use smallvec::SmallVec;
 
 use super::{ClosedReason, Gap, MailboxOptions, Message, OVERHEAD, Overflow, Received};
+use crate::coop;
 use crate::node::Time;
 use crate::panics::catch;
 use crate::sync::{Mutex, MutexGuard};
@@ -42,6 +43,9 @@ pub(super) const YIELDS: u32 = 8;
 /// A reader that takes this many messages is running, and may have yielded only because Tokio made it. The count of
 /// yields then starts again.
 const READS_PER_TURN: u8 = 128;
+/// The receives for one unit of the reader's cooperative budget. With a unit for each, a reader that also awaits something
+/// else would take fewer messages in a turn, and could count as slow.
+const RECEIVES_PER_UNIT: u8 = 8;
 /// How long a burst buffer may last, from the timer tick that first sees it.
 pub(super) const BURST_TIME: Time = Time::from_millis(250);
 /// While the node has no memory left for burst buffers, the time that a woken reader has to get a processor.
@@ -92,6 +96,8 @@ pub(crate) struct Mailbox {
     borrows: bool,
     /// True once it has had a burst buffer.
     has_burst: AtomicBool,
+    /// The completed asynchronous receives. It wraps around, and only the reader changes it.
+    receives: AtomicU8,
     overflow: Overflow,
     memory: Arc<SharedMemory>,
 }
@@ -163,6 +169,7 @@ impl Mailbox {
             max_bytes: options.byte_limit(),
             borrows: options.has_default_byte_limit(),
             has_burst: AtomicBool::new(false),
+            receives: AtomicU8::new(0),
             overflow: options.overflow,
             memory,
         }
@@ -338,6 +345,22 @@ impl Drop for Mailbox {
 
 // The reading side.
 impl Mailbox {
+    /// Calls [`Mailbox::poll_message`] or [`Mailbox::poll_item`] within the task's cooperative budget.
+    #[inline]
+    pub(crate) fn poll_in_budget<T>(
+        &self,
+        context: &mut Context<'_>,
+        poll: impl FnOnce(&Self, Option<&Waker>) -> Poll<T>,
+    ) -> Poll<T> {
+        let receives = self.receives.load(Ordering::Relaxed);
+        let item = match receives % RECEIVES_PER_UNIT {
+            0 => coop::poll_next(context, |context| poll(self, Some(context.waker()))),
+            _ => poll(self, Some(context.waker())),
+        };
+        self.receives.store(receives.wrapping_add(item.is_ready().into()), Ordering::Relaxed);
+        item
+    }
+
     /// Takes the next message, which reports the gap before it. Registers `waker` if there is no message.
     #[inline]
     pub(crate) fn poll_message(&self, waker: Option<&Waker>) -> Poll<Option<Message>> {

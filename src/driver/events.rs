@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use futures_core::Stream;
 
+use crate::coop;
 use crate::node::{NodeEvent, Status};
 use crate::sync::Mutex;
 use crate::types::{Group, MemberId, NodeId, Peer};
@@ -151,6 +152,12 @@ impl Stream for Events {
     type Item = Event;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Event>> {
+        coop::poll_next(context, |context| self.poll_event(context))
+    }
+}
+
+impl Events {
+    fn poll_event(&self, context: &mut Context<'_>) -> Poll<Option<Event>> {
         let mut state = self.0.lock();
         if let Some(event) = state.take() {
             return Poll::Ready(Some(event));

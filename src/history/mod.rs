@@ -58,6 +58,7 @@ use bytes::Bytes;
 
 use crate::cache::operation::log::Edit;
 use crate::cache::{CacheError, CacheNotReady, CacheStats};
+use crate::coop;
 use crate::driver::random_seed;
 use crate::muster::Muster;
 use crate::types::Group;
@@ -212,6 +213,7 @@ impl History {
             Start::After(position) if follower.is_following() => Cursor::after(position, self.0.config.rules),
             _ => Cursor::new(start, tag, &*follower.extent().await?, self.0.config.rules),
         };
+        coop::spend().await;
         Ok(HistorySubscription::new(follower, cursor))
     }
 

@@ -12,6 +12,7 @@ use super::cursor::Cursor;
 use super::feed::Next;
 use super::follower::Follower;
 use super::{HistoryEvent, Position};
+use crate::coop;
 use crate::types::Group;
 
 /// A [`Stream`] of one group's messages in order, without a hole or a duplicate between resets.
@@ -55,8 +56,14 @@ impl HistorySubscription {
 impl Stream for HistorySubscription {
     type Item = HistoryEvent;
 
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<HistoryEvent>> {
-        let Self { follower, id, cursor } = self.get_mut();
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<HistoryEvent>> {
+        coop::poll_next(context, |context| self.poll_event(context))
+    }
+}
+
+impl HistorySubscription {
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<HistoryEvent>> {
+        let Self { follower, id, cursor } = self;
         loop {
             let event = match follower.poll(*id, cursor.mark(), context.waker()) {
                 Next::Message(mark, content) => cursor.advance(mark, content),

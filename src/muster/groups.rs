@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Muster;
+use crate::coop;
 use crate::driver::groups::{GroupPage, GroupsError};
 use crate::types::Group;
 
@@ -50,6 +51,7 @@ impl Muster {
     /// ```
     pub async fn groups(&self, after: Option<Group>) -> Result<GroupPage, GroupsError> {
         let driver = self.driver();
+        coop::spend().await;
         after.iter().try_for_each(|after| after.check(driver.config.max_group_len))?;
         driver.until_discovered().await.map_err(|waited| GroupsError::NotSettled { waited })?;
         let page = driver.groups(after.as_ref().map_or(&[], Group::as_bytes)).await;

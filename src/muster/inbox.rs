@@ -132,7 +132,7 @@ impl Inbox {
     /// # Cancel safety
     /// This method is cancel safe. If the future is dropped before it completes, nothing was removed from the mailbox.
     pub async fn recv(&mut self) -> Option<Received> {
-        poll_fn(|context| self.0.0.mailbox.poll_item(Some(context.waker()))).await
+        poll_fn(|context| self.0.0.mailbox.poll_in_budget(context, Mailbox::poll_item)).await
     }
 
     /// Receives the next message or gap without waiting. Returns `None` if there is neither.
@@ -305,7 +305,7 @@ impl Stream for Inbox {
     type Item = Received;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Received>> {
-        self.0.0.mailbox.poll_item(Some(context.waker()))
+        self.0.0.mailbox.poll_in_budget(context, Mailbox::poll_item)
     }
 }
 

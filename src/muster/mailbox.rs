@@ -66,7 +66,7 @@ impl Subscription {
     /// This method is cancel safe. If it is used in `tokio::select!` and another branch completes first, no
     /// message was removed from the mailbox.
     pub async fn recv(&mut self) -> Option<Message> {
-        poll_fn(|context| self.mailbox.poll_message(Some(context.waker()))).await
+        poll_fn(|context| self.mailbox.poll_in_budget(context, Mailbox::poll_message)).await
     }
 
     /// Receives the next message or gap, in order of arrival.
@@ -93,7 +93,7 @@ impl Subscription {
     /// # }
     /// ```
     pub async fn recv_or_gap(&mut self) -> Option<Received> {
-        poll_fn(|context| self.mailbox.poll_item(Some(context.waker()))).await
+        poll_fn(|context| self.mailbox.poll_in_budget(context, Mailbox::poll_item)).await
     }
 
     /// Receives the next message without waiting. Returns `None` if the mailbox is empty.
@@ -170,7 +170,7 @@ impl Stream for Subscription {
     type Item = Message;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Message>> {
-        self.mailbox.poll_message(Some(context.waker()))
+        self.mailbox.poll_in_budget(context, Mailbox::poll_message)
     }
 }
 

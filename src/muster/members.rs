@@ -1,6 +1,7 @@
 //! Joining groups, and looking up their members.
 
 use super::{LocalMembers, Membership, Muster, Subscription, membership};
+use crate::coop;
 use crate::delivery::{MailboxOptions, Message};
 use crate::driver::counting::MemberCount;
 use crate::driver::member::Target;
@@ -266,6 +267,7 @@ impl Muster {
         if driver.is_stopped() {
             return Err(CountError::Stopped);
         }
+        coop::spend().await;
         Ok(driver.member_count(group).await)
     }
 

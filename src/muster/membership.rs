@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::time::{Instant, timeout_at};
 
+use crate::coop;
 use crate::driver::Driver;
 use crate::driver::member::{Member, Target};
 use crate::driver::registry::Begin;
@@ -135,6 +136,18 @@ impl Drop for UnusedTarget<'_> {
 
 /// Adds a member to `group`. `number` names a member that may already be in it; `None` allocates a new one.
 pub(crate) async fn join(
+    driver: &Arc<Driver>,
+    group: Group,
+    number: Option<u64>,
+    target: Target,
+) -> Result<Membership, JoinError> {
+    let result = add_member(driver, group, number, target).await;
+    // If the caller is cancelled here, the guard leaves the group.
+    coop::spend().await;
+    result
+}
+
+async fn add_member(
     driver: &Arc<Driver>,
     group: Group,
     number: Option<u64>,

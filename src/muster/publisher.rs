@@ -10,6 +10,7 @@ use futures_sink::Sink;
 
 use super::Muster;
 use super::broadcast::{BroadcastOptions, prepare_broadcast};
+use crate::coop;
 use crate::driver::pipeline::Pipeline;
 use crate::error::BroadcastError;
 use crate::types::{Group, NodeId};
@@ -109,6 +110,7 @@ impl Publisher {
     /// This method is cancel safe: the next flush waits for the same broadcasts.
     pub async fn flush(&mut self) -> Result<Flushed, BroadcastError> {
         poll_fn(|cx| self.pipeline.poll_flush(cx)).await?;
+        coop::spend().await;
         Ok(Flushed { skipped: self.pipeline.take_skipped() })
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::Muster;
+use crate::coop;
 use crate::driver::ScopeState;
 use crate::driver::readiness::Reason;
 use crate::node::Status;
@@ -91,6 +92,7 @@ impl Muster {
         timeout: Duration,
         mut wanted: impl FnMut(&ScopeState) -> bool,
     ) -> Result<(), NotReady> {
+        coop::spend().await;
         let mut changes = self.changes();
         let reached = self::timeout(timeout, async {
             loop {

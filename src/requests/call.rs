@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use super::wire::{self, Address, Status, Timed};
 use super::{Handlers, MAX_NAME_LEN, Request, RequestError, is_reserved};
 use crate::Muster;
+use crate::coop;
 use crate::driver::Driver;
 use crate::driver::calls::CallError;
 use crate::driver::session::Session;
@@ -81,6 +82,8 @@ impl Outgoing {
                 Err(error) => handlers.outcomes.count_failure(error.may_have_run()),
             }
         }
+        // A request that fails at once has not waited for anything.
+        coop::spend().await;
         answer
     }
 

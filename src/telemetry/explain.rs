@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
+use crate::coop;
 use crate::driver::Driver;
 use crate::driver::counting::FloodCause;
 use crate::error::CountError;
@@ -72,6 +73,7 @@ pub(crate) async fn explain(driver: &Arc<Driver>, group: Group) -> Result<Explan
     if driver.is_stopped() {
         return Err(CountError::Stopped);
     }
+    coop::spend().await;
     let (router, holders) = driver.holders(&group).await;
     let flood = holders.as_ref().err().copied();
     let mut holders = holders.unwrap_or_default();

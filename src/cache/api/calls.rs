@@ -14,6 +14,7 @@ use crate::cache::{
     Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, PatternError, Record,
     RecordPattern, Reply, Term, Version,
 };
+use crate::coop;
 
 /// Maximum number of operations that one call has in flight.
 const MAX_IN_FLIGHT: usize = 4096;
@@ -65,6 +66,7 @@ impl Cache {
         if let Command::Read(read) = &operation
             && let Some(answer) = self.try_read_local(partition, read)
         {
+            coop::spend().await;
             return answer;
         }
         self.call_and_wait(partition, operation).await
@@ -108,6 +110,7 @@ impl Cache {
     pub(super) async fn lookup(&self, key: EncodedTerm) -> Result<Vec<Record>, CacheError> {
         let partition = PartitionId::of_hash(key.stable_hash(), self.config().partitions);
         if let Some(found) = self.try_get_local(partition, &key) {
+            coop::spend().await;
             return Ok(found);
         }
         self.records(self.call_and_wait(partition, ReadCommand::Lookup(key).into()).await?)

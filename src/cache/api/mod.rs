@@ -29,6 +29,7 @@ use crate::cache::driver::{CacheEvents, CacheStats, Caches, HostedCache, report_
 use crate::cache::node::{PartitionStatus, Readiness};
 use crate::cache::store::Loser;
 use crate::cache::{CacheConfig, CacheError, PartitionId, Term};
+use crate::coop;
 use crate::driver::Driver;
 use crate::error::DrainTimeout;
 use crate::muster::{FOREVER, Muster};
@@ -286,6 +287,7 @@ impl Cache {
         mut wanted: impl FnMut(&Readiness) -> bool,
     ) -> Result<(), CacheNotReady> {
         let deadline = Instant::now() + timeout.min(FOREVER);
+        coop::spend().await;
         loop {
             let changed = self.hosted.events.changed.notified();
             tokio::pin!(changed);

@@ -9,6 +9,7 @@ use futures_core::Stream;
 use super::{Cache, Partition};
 use crate::cache::operation::{Page, ReadCommand};
 use crate::cache::{CacheError, Outcome, PartitionId, Record, RecordPattern, Term};
+use crate::coop;
 
 type Row = Vec<Term>;
 type Fetch = Pin<Box<dyn Future<Output = Result<(Vec<Row>, Option<Position>), CacheError>> + Send>>;
@@ -90,6 +91,12 @@ impl<T> Stream for CacheStream<T> {
     type Item = Result<T, CacheError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        coop::poll_next(context, |context| self.poll_row(context))
+    }
+}
+
+impl<T> CacheStream<T> {
+    fn poll_row(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<T, CacheError>>> {
         loop {
             if let Some(row) = self.rows.next() {
                 return Poll::Ready(Some((self.convert)(row)));

@@ -13,6 +13,7 @@ use super::stats::Stats;
 use crate::cache::PartitionId;
 use crate::cache::replica::CacheEvent;
 use crate::cache::store::Loser;
+use crate::coop;
 use crate::panics::catch;
 use crate::sync::Mutex;
 
@@ -48,6 +49,12 @@ impl Stream for CacheEvents {
     type Item = CacheEvent;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<CacheEvent>> {
+        coop::poll_next(context, |context| self.poll_event(context))
+    }
+}
+
+impl CacheEvents {
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<CacheEvent>> {
         // Register first, so that an event or the end that follows the check below wakes the task.
         let waker = context.waker().clone();
         let replaced = self.waker.lock().replace(waker);
@@ -61,9 +68,7 @@ impl Stream for CacheEvents {
             }
         }
     }
-}
 
-impl CacheEvents {
     /// Receives the next event. Returns `None` once the cache has closed and all events have been read.
     ///
     /// # Cancel safety

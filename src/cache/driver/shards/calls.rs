@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use super::{Answer, Effects, HostedCache, ShardState};
 use crate::cache::operation::Command;
 use crate::cache::{CacheError, Options, PartitionId};
+use crate::coop;
 use crate::driver::Driver;
 use crate::sync::MutexGuard;
 
@@ -64,7 +65,10 @@ impl Drop for PendingAnswer {
 impl Started {
     pub(crate) async fn answer(self) -> Answer {
         match self {
-            Started::Done(answer) => *answer,
+            Started::Done(answer) => {
+                coop::spend().await;
+                *answer
+            }
             Started::Pending(mut pending) => {
                 let Some(receiver) = &mut pending.receiver else { return Err(CacheError::Stopped) };
                 let answer = receiver.await.unwrap_or(Err(CacheError::Stopped));
