@@ -1,7 +1,9 @@
 //! [`Inbox`]: one member with one mailbox, in any number of groups.
 
+mod joining;
+
 use std::borrow::Borrow;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::future::poll_fn;
 use std::hash::{Hash, Hasher};
@@ -12,6 +14,7 @@ use std::task::{Context, Poll};
 
 use futures_core::Stream;
 
+use self::joining::{Joining, Ticket};
 use super::Muster;
 use super::mailbox::{inspect, ready};
 use super::membership::{self, Membership};
@@ -66,7 +69,7 @@ struct Shared {
     driver: Weak<Driver>,
     id: MemberId,
     mailbox: Arc<Mailbox>,
-    /// This lock comes before a call's, the registry's and the mailbox's.
+    /// This lock comes before the registry's and the mailbox's.
     groups: Mutex<Groups>,
 }
 
@@ -74,11 +77,30 @@ struct Shared {
 struct Groups {
     /// Each entry stands for one guard of its membership.
     joined: HashSet<Joined>,
-    calls: Vec<Weak<Call>>,
+    joining: Joining<Membership>,
 }
 
-/// The groups of a join in progress that have not been left since, with the guards that it has so far.
-type Call = Mutex<HashMap<Group, Option<Membership>>>;
+/// A call that joins groups. Dropping it undoes the joins that it has not committed.
+struct Call<'a> {
+    groups: &'a Mutex<Groups>,
+    tickets: Vec<Ticket>,
+}
+
+impl<'a> Call<'a> {
+    fn begin(groups: &'a Mutex<Groups>, names: Vec<Group>) -> Self {
+        let joining = &mut groups.lock().joining;
+        Self { groups, tickets: names.into_iter().map(|name| joining.begin(name)).collect() }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        for ticket in &self.tickets {
+            let unused = self.groups.lock().joining.end(ticket);
+            drop(unused);
+        }
+    }
+}
 
 /// A membership, keyed by its group. The handle takes a third of the space of a name.
 struct Joined(Member);
@@ -179,17 +201,20 @@ impl InboxHandle {
     ///
     /// This also undoes a join of `group` that is still in progress, whose call goes on with its other groups.
     pub fn leave(&self, group: impl AsRef<[u8]>) -> bool {
-        let (left, calls) = {
-            let Groups { joined, calls } = &mut *self.0.groups.lock();
-            if joined.len() < joined.capacity() / 8 {
-                joined.shrink_to_fit();
-            }
-            let calls = calls.iter().filter_map(Weak::upgrade);
-            let calls: Vec<_> =
-                calls.map(|call| (call.clone(), call.lock().remove(group.as_ref()))).collect();
-            (joined.take(group.as_ref()), calls)
-        };
-        left.map(|left| self.release(&left)).is_some() || calls.iter().any(|(_, guard)| guard.is_some())
+        let group = group.as_ref();
+        let mut groups = self.0.groups.lock();
+        if groups.joined.len() < groups.joined.capacity() / 8 {
+            groups.joined.shrink_to_fit();
+        }
+        let was_joining = groups.joining.contains(group);
+        let unused = groups.joining.cancel(group);
+        let left = groups.joined.take(group);
+        drop(groups);
+        drop(unused);
+        if let Some(left) = &left {
+            self.release(left);
+        }
+        left.is_some() || was_joining
     }
 
     /// Leaves each of `groups`, like [`InboxHandle::leave`].
@@ -237,51 +262,55 @@ impl InboxHandle {
             self.0.driver.upgrade().filter(|driver| !driver.is_stopped()).ok_or(JoinError::Stopped)?;
         groups.iter().try_for_each(|group| group.check(driver.config.max_group_len))?;
         self.check_open(&driver)?;
-        let call = Arc::new(Call::new(groups.iter().map(|group| (group.clone(), None)).collect()));
-        {
-            let calls = &mut self.0.groups.lock().calls;
-            calls.retain(|call| call.strong_count() > 0);
-            calls.push(Arc::downgrade(&call));
-        }
-        // Returns a guard that is not needed, so that it is dropped outside the lock.
-        let keep = |guard: Membership| match call.lock().get_mut(guard.group()) {
-            Some(slot) => slot.replace(guard),
-            None => Some(guard),
-        };
-        for chunk in groups.chunks(CONCURRENT_JOINS) {
-            let mut joins: Vec<_> = chunk.iter().map(|group| Box::pin(self.guard(&driver, group))).collect();
+        let call = Call::begin(&self.0.groups, groups);
+        for chunk in call.tickets.chunks(CONCURRENT_JOINS) {
+            let mut joins: Vec<_> =
+                chunk.iter().map(|ticket| Box::pin(self.join_one(&driver, ticket))).collect();
             poll_fn(|context| {
                 let mut outcome = Ok(());
-                joins.retain_mut(|join| match join.as_mut().poll(context) {
-                    Poll::Ready(Ok(guard)) => (drop(keep(guard)), false).1,
-                    Poll::Ready(Err(error)) => (outcome = Err(error), false).1,
-                    Poll::Pending => true,
+                joins.retain_mut(|join| {
+                    let Poll::Ready(result) = join.as_mut().poll(context) else { return true };
+                    if result.is_err() {
+                        outcome = result;
+                    }
+                    false
                 });
                 if outcome.is_ok() && !joins.is_empty() { Poll::Pending } else { Poll::Ready(outcome) }
             })
             .await?;
         }
-        // Under the lock, so that `close` either finds these entries or has closed the mailbox before.
-        let Groups { joined, calls } = &mut *self.0.groups.lock();
-        calls.retain(|other| other.strong_count() > 0 && other.as_ptr() != Arc::as_ptr(&call));
-        calls.shrink_to_fit();
-        self.check_open(&driver)?;
-        for guard in call.lock().values_mut().flatten() {
-            let member = driver.registry.member(guard.group(), self.0.id.number);
-            if member.is_some_and(|member| joined.insert(Joined(member))) {
-                guard.forget();
-            }
-        }
+        self.commit(&driver, &call)
+    }
+
+    async fn join_one(&self, driver: &Arc<Driver>, ticket: &Ticket) -> Result<(), JoinError> {
+        // Shares the allocation of a long name with the group's other members.
+        let members = driver.node.local_members(ticket.group().as_bytes());
+        let group = members.iter().next().map_or(ticket.group(), |member| member.handle.group()).clone();
+        drop(members);
+        let target = Target::Mailbox(self.0.mailbox.clone());
+        let guard = membership::join(driver, group, Some(self.0.id.number), target).await?;
+        let unused = self.0.groups.lock().joining.keep(ticket, guard);
+        drop(unused);
         Ok(())
     }
 
-    async fn guard(&self, driver: &Arc<Driver>, group: &Group) -> Result<Membership, JoinError> {
-        // Shares the allocation of a long name with the group's other members.
-        let known =
-            driver.node.local_members(group.as_bytes()).iter().next().map(|it| it.handle.group().clone());
-        let (group, target) =
-            (known.unwrap_or_else(|| group.clone()), Target::Mailbox(self.0.mailbox.clone()));
-        membership::join(driver, group, Some(self.0.id.number), target).await
+    /// Adds the groups of a call whose joins have all succeeded, except for those that were left meanwhile.
+    fn commit(&self, driver: &Driver, call: &Call<'_>) -> Result<(), JoinError> {
+        // Declared first, so that these guards are dropped after the lock.
+        let mut unused = Vec::new();
+        // Under the lock, so that `close` either finds these entries or has closed the mailbox before.
+        let mut groups = self.0.groups.lock();
+        self.check_open(driver)?;
+        for ticket in &call.tickets {
+            let Some(mut guard) = groups.joining.commit(ticket) else { continue };
+            let member = driver.registry.member(guard.group(), self.0.id.number);
+            if member.is_some_and(|member| groups.joined.insert(Joined(member))) {
+                guard.forget();
+            } else {
+                unused.push(guard);
+            }
+        }
+        Ok(())
     }
 
     fn check_open(&self, driver: &Driver) -> Result<(), JoinError> {
