@@ -20,6 +20,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use group::Group;
+pub(crate) use group::VisitGroups;
 pub use lane::Lane;
 pub(crate) use node_map::NodeMap;
 

@@ -14,7 +14,7 @@ use super::Driver;
 use super::readiness::Reason;
 use super::session::Session;
 use crate::transport::Frame;
-use crate::types::{Group, Peer};
+use crate::types::{Peer, VisitGroups};
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capabilities;
 
@@ -103,8 +103,8 @@ pub(crate) trait Extension: Any + Send + Sync {
         None
     }
 
-    /// Visits the groups in which this node has presence entries. `visit` may run under a lock.
-    fn visit_groups(&self, _visit: &mut dyn FnMut(&Group)) {}
+    /// Passes the groups that this node uses without members to `visit`, in order from the name after `after`.
+    fn visit_groups(&self, _after: &[u8], _visit: &mut VisitGroups<'_>) {}
 
     /// Starts handing this node's data over to other nodes, for a caller that waits for `timeout`. Notifies
     /// [`Driver::pulse`] on progress.

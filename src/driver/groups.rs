@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use super::Driver;
 use super::calls::CallError;
-use crate::types::{Group, NameError, NodeId};
+use crate::types::{Group, NameError, NodeId, VisitGroups};
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capability;
 
@@ -87,6 +87,37 @@ impl Names {
     }
 }
 
+/// Collects the first [`PAGE_BYTES`] of names from sorted runs.
+#[derive(Default)]
+struct PageBuilder {
+    names: Names,
+    bytes: usize,
+}
+
+impl PageBuilder {
+    /// Reads `run` up to the first name beyond the page.
+    fn add_run(&mut self, run: &mut dyn Iterator<Item = &Group>) {
+        for group in run {
+            if self.names.more && self.names.groups.last().is_some_and(|last| group > last) {
+                return;
+            }
+            self.add(group);
+        }
+    }
+
+    fn add(&mut self, group: &Group) {
+        let len = |group: &Group| group.as_bytes().len() + LENGTH_BYTES;
+        if self.names.groups.insert(group.clone()) {
+            self.bytes += len(group);
+        }
+        while let Some(last) = self.names.groups.last().filter(|last| self.bytes - len(last) >= PAGE_BYTES) {
+            self.bytes -= len(last);
+            self.names.more = true;
+            self.names.groups.pop_last();
+        }
+    }
+}
+
 impl Driver {
     /// Waits for the initial discovery, before which an empty list would look complete. Returns the timeout if it
     /// passes first.
@@ -99,30 +130,20 @@ impl Driver {
         tokio::time::timeout(waited, settled).await.map(drop).map_err(|_| waited)
     }
 
-    /// Visits this node's groups, some of them twice. `visit` runs under a lock.
-    pub(crate) fn visit_groups(&self, visit: &mut dyn FnMut(&Group)) {
-        self.node.visit_groups(&mut |group| {
-            if !group.as_bytes().starts_with(HISTORY_PREFIX) {
-                visit(group);
-            }
+    /// Visits this node's groups after the name `after`, some of them twice. `visit` runs under a lock.
+    pub(crate) fn visit_groups(&self, after: &[u8], visit: &mut VisitGroups<'_>) {
+        self.node.visit_groups(after, self.now(), &mut |run| {
+            visit(&mut run.filter(|group| !group.as_bytes().starts_with(HISTORY_PREFIX)));
         });
-        self.extensions().for_each(|extension| extension.visit_groups(visit));
+        for extension in self.extensions() {
+            extension.visit_groups(after, visit);
+        }
     }
 
     fn names_after(&self, after: &[u8]) -> Names {
-        let (mut names, mut bytes) = (Names::default(), 0);
-        let len = |group: &Group| group.as_bytes().len() + LENGTH_BYTES;
-        self.visit_groups(&mut |group| {
-            let is_beyond = names.more && names.groups.last().is_some_and(|last| group > last);
-            if group.as_bytes() > after && !is_beyond && names.groups.insert(group.clone()) {
-                bytes += len(group);
-                while let Some(last) = names.groups.last().filter(|last| bytes - len(last) >= PAGE_BYTES) {
-                    (bytes, names.more) = (bytes - len(last), true);
-                    names.groups.pop_last();
-                }
-            }
-        });
-        names
+        let mut page = PageBuilder::default();
+        self.visit_groups(after, &mut |run| page.add_run(run));
+        page.names
     }
 
     pub(super) fn serve_groups(&self, after: &[u8]) -> Result<Bytes, Declined> {
@@ -166,5 +187,39 @@ impl Driver {
             next,
             missing: missing.into_iter().collect(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Muster;
+    use crate::transport::memory::Network;
+
+    /// Returns the names that a node reads for each of `count` groups in a walk.
+    async fn reads_per_group(count: usize) -> usize {
+        let muster = Muster::builder("s").transport(Network::new().node("a")).start().await.unwrap();
+        let inbox = muster.inbox();
+        // Long names, so that few groups fill many pages.
+        inbox.join_all((0..count).map(|number| format!("{number:<1000}"))).await.unwrap();
+        let mut reads = 0;
+        let mut walked = Vec::<Group>::new();
+        while walked.len() < count {
+            let mut page = PageBuilder::default();
+            let after = walked.last().map_or(&[][..], Group::as_bytes);
+            muster.driver().visit_groups(after, &mut |run| page.add_run(&mut run.inspect(|_| reads += 1)));
+            walked.extend(page.names.groups);
+        }
+        assert_eq!(walked, inbox.groups());
+        reads / count
+    }
+
+    // Catches: a page that scans all groups, which takes 41 reads for each of these.
+    #[tokio::test(start_paused = true)]
+    async fn a_walk_reads_each_name_a_few_times() {
+        let count = if crate::test_size::is_full() { 200_000 } else { 2_000 };
+        let reads = reads_per_group(count).await;
+        println!("{reads} reads for each of {count} groups");
+        assert!(reads <= 8);
     }
 }

@@ -12,7 +12,7 @@ impl Muster {
     pub fn local_groups(&self) -> Vec<Group> {
         let mut groups = BTreeSet::new();
         if let Some(driver) = self.running() {
-            driver.visit_groups(&mut |group| _ = groups.insert(group.clone()));
+            driver.visit_groups(&[], &mut |run| groups.extend(run.cloned()));
         }
         groups.into_iter().collect()
     }
@@ -23,8 +23,8 @@ impl Muster {
     /// any node and at any time. A walk yields each group once, in order, and omits none that is in use throughout,
     /// unless a page names its nodes as missing.
     ///
-    /// For each page, every node scans all its groups and sends about 48 KiB of names at most. Use this for
-    /// administration, not once per client.
+    /// For each page, every node sends about 48 KiB of names at most. It sorts its groups for the first page, and keeps
+    /// that index, of about 30 bytes a group, until 30 s after the last. Use this for administration, not once per client.
     ///
     /// # Errors
     /// Returns a [`GroupsError`] if a peer runs an older release, if `after` is not a valid name, if the scope has

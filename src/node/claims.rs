@@ -56,6 +56,7 @@ use crate::types::{Group, Peer};
 
 use super::effect::{JoinRefused, NodeEvent, Ticket};
 use super::hashing::{SeededState, reserve_one, shrink_queue, shrink_table};
+use super::held::HeldGroups;
 use super::members::{LocalMembers, Members};
 use super::outbox::groups_per_message;
 use super::published::Published;
@@ -182,8 +183,8 @@ pub(crate) struct ClaimShard<M> {
     deadlines: VecDeque<(Time, Group)>,
     /// Total number of members in all entries.
     members: usize,
-    /// Number of entries with at least one member.
-    occupied: usize,
+    /// The entries with at least one member.
+    held: HeldGroups,
 }
 
 impl<M: PartialEq> PartialEq for ClaimShard<M> {
@@ -233,7 +234,7 @@ impl<M: Clone> ClaimShard<M> {
             batches: BTreeMap::new(),
             deadlines: VecDeque::new(),
             members: 0,
-            occupied: 0,
+            held: HeldGroups::default(),
         }
     }
 
@@ -254,7 +255,7 @@ impl<M: Clone> ClaimShard<M> {
 
     /// Returns `(groups with members, entries, members)`.
     pub(crate) fn counts(&self) -> (usize, usize, usize) {
-        (self.occupied, self.entries.len(), self.members)
+        (self.held.count(), self.entries.len(), self.members)
     }
 
     /// Total length of all collections, for leak checks.
@@ -267,9 +268,10 @@ impl<M: Clone> ClaimShard<M> {
             + self.gathered.len()
     }
 
-    /// Returns the groups with members.
-    pub(crate) fn held(&self) -> impl Iterator<Item = &Group> {
-        self.entries.iter().filter(|(_, entry)| !entry.members.is_empty()).map(|(group, _)| group)
+    /// Returns the groups with members whose names follow `after`, in order.
+    pub(crate) fn held_after(&mut self, after: &[u8], now: Time) -> impl Iterator<Item = &Group> {
+        let all = self.entries.iter().filter(|(_, entry)| !entry.members.is_empty());
+        self.held.sorted_after(after, all.map(|(group, _)| group), now)
     }
 
     /// Lists the entries as `(group, state name, member count)`.
@@ -298,8 +300,11 @@ impl<M: Clone> ClaimShard<M> {
     /// Checks the shard's invariants.
     pub(crate) fn check(&self, published: &Published) -> Result<(), String> {
         let occupied = self.entries.values().filter(|entry| !entry.members.is_empty()).count();
-        if occupied != self.occupied {
-            return Err(format!("{occupied} groups have members, but the cached count is {}", self.occupied));
+        if occupied != self.held.count() || self.held.indexed().is_some_and(|count| count != occupied) {
+            return Err(format!(
+                "{occupied} groups have members, but the shard has recorded {:?}",
+                self.held
+            ));
         }
         for (group, entry) in &self.entries {
             let held = matches!(entry.state, State::Held);
@@ -355,7 +360,7 @@ impl<M: Clone> ClaimShard<M> {
             if own || ctx.settings.rules.breaks(Mutation::AnswerBeforeAck) {
                 entry.members.insert(number, handle);
                 self.members += 1;
-                self.occupied += 1;
+                self.held.insert(&group);
                 output.events.push(NodeEvent::Occupied(group.clone()));
                 if !own {
                     output.claims.push((router.clone(), group.clone(), ctx.versions.next()));
@@ -387,7 +392,7 @@ impl<M: Clone> ClaimShard<M> {
                 entry.state = State::Held;
                 entry.members.insert(number, handle);
                 self.members += 1;
-                self.occupied += 1;
+                self.held.insert(&group);
                 output.events.push(NodeEvent::Occupied(group));
                 Admission::Joined
             }
@@ -398,7 +403,7 @@ impl<M: Clone> ClaimShard<M> {
                     entry.state = State::Held;
                     entry.members.insert(number, handle);
                     self.members += 1;
-                    self.occupied += 1;
+                    self.held.insert(&group);
                     output.events.push(NodeEvent::Occupied(group));
                     return Admission::Joined;
                 }
@@ -432,7 +437,7 @@ impl<M: Clone> ClaimShard<M> {
         let handle = entry.members.remove(number)?;
         self.members -= 1;
         if entry.members.is_empty() {
-            self.occupied -= 1;
+            self.held.remove(key);
             output.events.push(NodeEvent::Vacant(key.clone()));
             let group = key.clone();
             if *ctx.published.router(group.as_bytes()) == ctx.published.me {
@@ -480,7 +485,7 @@ impl<M: Clone> ClaimShard<M> {
                 self.remove_at(index);
             } else if mutated && matches!(entry.state, State::Held) {
                 self.members -= entry.members.len();
-                self.occupied -= 1;
+                self.held.remove(&group);
                 self.remove_at(index);
             }
         }
@@ -555,6 +560,7 @@ impl<M: Clone> ClaimShard<M> {
         shrink_table(&mut self.entries);
         shrink_queue(&mut self.cooling);
         shrink_queue(&mut self.deadlines);
+        self.held.handle_timeout(ctx.now);
     }
 
     /// Sends the queued retractions to their current routers. Those for a disconnected router stay queued.
@@ -676,7 +682,7 @@ impl<M: Clone> ClaimShard<M> {
         }
         if !entry.members.is_empty() {
             entry.state = State::Held;
-            self.occupied += 1;
+            self.held.insert(group);
             output.events.push(NodeEvent::Occupied(group.clone()));
         } else if *ctx.published.router(group.as_bytes()) == ctx.published.me {
             self.remove_at(index);

@@ -2,9 +2,9 @@
 //!
 //! Shards are locked one at a time, so no result is an atomic snapshot.
 
-use super::Node;
 use super::outbox::Outbox;
-use crate::types::{Group, NodeId, Peer};
+use super::{Node, Time};
+use crate::types::{Group, NodeId, Peer, VisitGroups};
 
 /// The sizes of a node's membership and routing tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -66,9 +66,12 @@ impl<M: Clone> Node<M> {
         all
     }
 
-    /// Visits the groups with local members, in no particular order. `visit` runs under a shard's lock.
-    pub(crate) fn visit_groups(&self, visit: &mut dyn FnMut(&Group)) {
-        self.claims.iter().for_each(|shard| shard.with(|shard| shard.held().for_each(&mut *visit)));
+    /// Passes each shard's groups with local members to `visit`, in order from the name after `after`. `visit` runs under
+    /// the shard's lock.
+    pub(crate) fn visit_groups(&self, after: &[u8], now: Time, visit: &mut VisitGroups<'_>) {
+        for shard in &self.claims {
+            shard.with(|shard| visit(&mut shard.held_after(after, now)));
+        }
     }
 
     /// Lists the routing table as `(group, source, version, present)`, sorted. `present` is `false` for a

@@ -58,6 +58,7 @@ mod effect;
 mod golden;
 pub(crate) mod group_list;
 pub(crate) mod hashing;
+mod held;
 mod inputs;
 mod inspect;
 mod invariants;

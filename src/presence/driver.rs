@@ -22,7 +22,7 @@ use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::driver::session::Session;
 use crate::sync::Mutex;
-use crate::types::{Group, Lane, Peer};
+use crate::types::{Lane, Peer, VisitGroups};
 use crate::wire::WireError;
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::{Capabilities, Capability};
@@ -318,8 +318,10 @@ impl Extension for Presences {
         })
     }
 
-    fn visit_groups(&self, visit: &mut dyn FnMut(&Group)) {
-        self.state.lock().iter().flat_map(|state| state.node.groups()).for_each(visit);
+    fn visit_groups(&self, after: &[u8], visit: &mut VisitGroups<'_>) {
+        if let Some(state) = &*self.state.lock() {
+            visit(&mut state.node.groups_after(after));
+        }
     }
 
     fn close(&self, _driver: &Driver) {

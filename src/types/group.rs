@@ -23,6 +23,9 @@ use super::NameError;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Group(Name);
 
+/// A visitor of several sorted runs of groups. It reads each run only as far as it needs.
+pub(crate) type VisitGroups<'a> = dyn FnMut(&mut dyn Iterator<Item = &Group>) + 'a;
+
 /// The longest name that is stored inline. A `Group` then takes 24 bytes.
 const MAX_INLINE: usize = 22;
 

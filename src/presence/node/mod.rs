@@ -189,7 +189,7 @@ impl Node {
     }
 
     pub(crate) fn untrack_all(&mut self) {
-        self.owner.groups(false).for_each(|group| self.tenures.end(&mut self.links, group));
+        self.owner.groups().for_each(|group| self.tenures.end(&mut self.links, group));
         self.owner.remove_all(&mut self.links);
     }
 

@@ -4,6 +4,7 @@
 //! have changed. A snapshot and a burst of joins are the same walk, and neither is copied into a queue.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use super::link_map::LinkMap;
@@ -53,10 +54,15 @@ impl Owner {
         self.groups.get(group).is_some_and(|owned| owned.visible)
     }
 
-    /// Returns the groups with entries, and with `watched` also those that only have feeds.
-    pub(super) fn groups(&self, watched: bool) -> impl Iterator<Item = &Group> {
+    /// Returns the groups with entries.
+    pub(super) fn groups(&self) -> impl Iterator<Item = &Group> {
+        self.groups_after(&[], false)
+    }
+
+    /// Returns the groups with entries whose names follow `after`, and with `watched` also those that only have feeds.
+    pub(super) fn groups_after(&self, after: &[u8], watched: bool) -> impl Iterator<Item = &Group> {
         self.groups
-            .iter()
+            .range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded))
             .filter(move |(_, owned)| watched || !owned.entries.is_empty())
             .map(|(group, _)| group)
     }

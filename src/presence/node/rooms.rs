@@ -106,8 +106,8 @@ impl Node {
 // Group events.
 impl Node {
     /// Returns the groups in which this node has entries.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = &Group> {
-        self.owner.groups(self.links.breaks(Mutation::WatchedGroupListed))
+    pub(crate) fn groups_after(&self, after: &[u8]) -> impl Iterator<Item = &Group> {
+        self.owner.groups_after(after, self.links.breaks(Mutation::WatchedGroupListed))
     }
 
     /// Opens the stream of group events, unless it is open. Returns its number, and a query that ends when the peers
@@ -173,7 +173,7 @@ impl Node {
         if rank != before {
             self.links.epoch += 1;
             self.tenures.handle_listeners(&mut self.links);
-            self.owner.groups(false).for_each(|group| self.tenures.begin(&mut self.links, group, false));
+            self.owner.groups().for_each(|group| self.tenures.begin(&mut self.links, group, false));
         }
     }
 

@@ -369,7 +369,7 @@ impl Cluster {
         let (new, group) = (self.rooms.old..self.hosts.len(), group(0));
         for node in new.clone() {
             let own = self.truth.values().filter(|live| live.node == node).map(|live| &live.group);
-            let is_exact = self.hosts[node].node.groups().eq(own.collect::<BTreeSet<_>>());
+            let is_exact = self.hosts[node].node.groups_after(&[]).eq(own.collect::<BTreeSet<_>>());
             require(is_exact, "local groups", || {
                 format!("n{node} lists other groups than its entries have")
             })?;
