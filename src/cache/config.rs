@@ -251,7 +251,7 @@ pub struct CacheConfig {
     #[serde(with = "input::duration")]
     pub loss_grace: Duration,
     /// The time for which a tombstone records a delete. A tombstone is also kept until all owners have it. A partition
-    /// that is short of space [purges earlier](crate::guide::cache#tombstones).
+    /// that is short of space, or has many that no owner needs, [purges earlier](crate::guide::cache#tombstones).
     ///
     /// A delete on the losing side of a network split is undone if its tombstone expires before the heal, so choose
     /// a value longer than the longest split that should be merged.

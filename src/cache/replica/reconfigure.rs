@@ -239,8 +239,7 @@ impl Replica {
 
     pub(super) fn purge_through(&mut self, all_have: &Version, ctx: Context<'_>) {
         let early = ctx.rules.breaks(Mutation::TombstoneDroppedEarly);
-        let ttl = if early { Duration::ZERO } else { ctx.config.tombstone_ttl };
-        let purged = self.store.purge(ctx.now, ttl, all_have, PURGE_BATCH);
+        let purged = self.store.purge_older(ctx.now, self.tombstone_lifetime(ctx), all_have, PURGE_BATCH);
         if purged >= PURGE_BATCH {
             // More may be due. Continue soon, or tombstones could accumulate faster than they are purged.
             let soon = ctx.now.saturating_add(PURGE_INTERVAL.0);

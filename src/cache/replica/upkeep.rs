@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::split::has_outlasted;
 use super::stream::Phase;
 use super::{Context, Mutation, Replica, Role};
-use crate::cache::store::{Store, TOMBSTONE_DIVISOR};
+use crate::cache::store::{Store, TOMBSTONE_DIVISOR, TombstoneLifetime};
 use crate::cache::term::Term;
 use crate::cache::version::Version;
 
@@ -56,12 +56,27 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if a node is missing, or has returned and may still offer its writes.
+    fn may_merge(&self, ctx: Context<'_>) -> bool {
+        self.store.remembers_purges() || !ctx.members.missing.is_empty()
+    }
+
+    pub(super) fn tombstone_lifetime(&self, ctx: Context<'_>) -> TombstoneLifetime {
+        if ctx.rules.breaks(Mutation::TombstoneDroppedEarly) {
+            TombstoneLifetime::fixed(Duration::ZERO)
+        } else if self.may_merge(ctx) {
+            TombstoneLifetime::fixed(ctx.config.tombstone_ttl)
+        } else {
+            TombstoneLifetime::without_merge(ctx.config)
+        }
+    }
+
     /// Purges tombstones before `tombstone_ttl` if they crowd the partition, or leave no room to grow by `growth` bytes.
     ///
     /// While a merge may be due, only a majority that has given the absent nodes up does so. Its deletes win the merge
     /// without their tombstones; those of a minority would be undone.
     pub(super) fn make_room(&mut self, growth: u64, ctx: Context<'_>) {
-        let may_merge = self.store.remembers_purges() || !ctx.members.missing.is_empty();
+        let may_merge = self.may_merge(ctx);
         let divisor = if may_merge { GIVEN_UP_DIVISOR } else { TOMBSTONE_DIVISOR };
         let max = ctx.config.max_partition_bytes;
         let Some(budget) = self.store.exceeded_tombstone_budget(max, divisor, growth) else { return };

@@ -9,6 +9,7 @@ use super::Store;
 use super::index::{Renumbering, SlotId, Slots};
 use super::slot::Slot;
 use super::stamp::Stamp;
+use crate::cache::config::CacheConfig;
 use crate::cache::term::Record;
 use crate::cache::version::Version;
 
@@ -20,6 +21,42 @@ const EVICTED: u64 = u64::MAX;
 
 /// Tombstones that no owner needs may take a partition's size limit divided by this.
 pub(crate) const TOMBSTONE_DIVISOR: u64 = 8;
+
+/// The bytes of tombstones that a cache keeps for `tombstone_ttl` although no owner needs them, over all partitions.
+const SPARE_BYTES: u64 = 4 << 20;
+/// Further ones are kept for `tombstone_ttl` divided by this.
+const SURPLUS_TTL_DIVISOR: u32 = 20;
+
+/// How long a store keeps the tombstones that all owners have.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TombstoneLifetime {
+    ttl: Duration,
+    /// While the tombstones take more than `spare_bytes`, `surplus_ttl` applies in place of `ttl`.
+    spare_bytes: u64,
+    surplus_ttl: Duration,
+}
+
+impl TombstoneLifetime {
+    /// Keeps every tombstone for `ttl`.
+    pub(crate) fn fixed(ttl: Duration) -> Self {
+        Self { ttl, spare_bytes: u64::MAX, surplus_ttl: ttl }
+    }
+
+    /// The lifetime while no merge is due. A tombstone can then serve only a merge with a node that is not known yet.
+    pub(crate) fn without_merge(config: &CacheConfig) -> Self {
+        // Below the limit at which a write purges, so that this gentler rule comes first.
+        let at_most = config.max_partition_bytes / TOMBSTONE_DIVISOR / 2;
+        Self {
+            ttl: config.tombstone_ttl,
+            spare_bytes: (SPARE_BYTES / u64::from(config.partitions.max(1))).min(at_most),
+            surplus_ttl: config.tombstone_ttl / SURPLUS_TTL_DIVISOR,
+        }
+    }
+
+    fn ttl_at(self, tombstone_bytes: u64) -> Duration {
+        if tombstone_bytes > self.spare_bytes { self.surplus_ttl } else { self.ttl }
+    }
+}
 
 /// An entry of the purge queue. It becomes stale if its tombstone is overwritten.
 #[derive(Clone, Debug)]
@@ -115,11 +152,23 @@ impl Store {
     /// to the first that is not yet due. At most `max` queue entries are removed, which bounds the duration
     /// of a call.
     pub fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
+        self.purge_older(now, TombstoneLifetime::fixed(ttl), all_have, max)
+    }
+
+    /// Like [`Store::purge`], with a lifetime that can depend on the size of the tombstones.
+    pub(crate) fn purge_older(
+        &mut self,
+        now: Duration,
+        lifetime: TombstoneLifetime,
+        all_have: &Version,
+        max: usize,
+    ) -> usize {
         let (mut purged, mut removed) = (0, 0);
         for _ in 0..self.purge_queue.queue.len() {
             let Some(queued) = self.purge_queue.queue.front().filter(|_| removed < max) else { break };
             let held = queued.is_held(&self.slots);
             let since = Duration::from_nanos(queued.since_nanos);
+            let ttl = lifetime.ttl_at(self.ledger.tombstone_bytes);
             let is_old = queued.since_nanos == EVICTED || now.saturating_sub(since) >= ttl;
             let due = is_old && queued.arrived <= *all_have;
             if held && !due {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
-use crate::cache::store::{Entry, SnapshotHeader, Step, Store, TOMBSTONE_DIVISOR, Write};
+use crate::cache::store::{Entry, SnapshotHeader, Step, Store, TOMBSTONE_DIVISOR, TombstoneLifetime, Write};
 use crate::cache::version::{Epoch, Version};
 
 /// The maximum number of tombstones examined for purging with each applied write.
@@ -216,7 +216,8 @@ impl ReplicaData {
             return;
         }
         let all_have = self.store.applied().filter(|_| self.whole).cloned();
-        let purged = all_have.map_or(0, |all| self.store.purge(now, config.tombstone_ttl, &all, PURGE_BATCH));
+        let lifetime = TombstoneLifetime::without_merge(config);
+        let purged = all_have.map_or(0, |all| self.store.purge_older(now, lifetime, &all, PURGE_BATCH));
         if purged >= PURGE_BATCH {
             self.purge_at = Some(now.saturating_add(PURGE_INTERVAL.0));
         }
