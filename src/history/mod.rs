@@ -24,7 +24,7 @@
 // `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
 // one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
 // `sweeper` starts the merges. `checker` finds the feeds that have missed something, `edits` removes
-// messages, and `pages` reads backwards.
+// messages, `pages` reads backwards, and `groups` lists the groups.
 mod checker;
 mod config;
 mod cursor;
@@ -38,6 +38,7 @@ mod follower;
 pub(crate) mod fuzz;
 #[cfg(test)]
 mod golden;
+mod groups;
 mod notice;
 mod pages;
 mod position;
@@ -68,6 +69,7 @@ use cursor::Cursor;
 pub use error::HistoryError;
 pub use event::{HistoryEvent, HistoryMessage, HistoryPage, Reset, ResetCause, Start};
 pub(crate) use extension::Histories;
+pub use groups::HistoryGroups;
 pub use position::{ParsePositionError, Position};
 use shared::Shared;
 pub use subscription::HistorySubscription;
@@ -278,6 +280,31 @@ impl History {
         let group = group.into();
         self.0.check(&group, Start::After(position))?;
         Ok(pages::read_before(&self.0, &group, position, limit).await?)
+    }
+
+    /// Returns a stream of the groups that have been published to, on any node.
+    ///
+    /// A group stays listed after its messages have expired, for as long as its positions resume: until it is
+    /// [cleared](History::clear) or evicted as a whole, or has had no message for `max_age` plus 7 days. Subscribing to a
+    /// group or reading it does not list it. The stream reads about 256 KiB at a time, and no messages.
+    ///
+    /// # Examples
+    /// ```
+    /// # use muster_router::{Muster, transport::memory::Network};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let muster = Muster::builder("chat").transport(Network::new().node("a")).start().await?;
+    /// let history = muster.history("rooms").await?;
+    /// history.publish("lobby", "hello").await?;
+    /// let mut groups = history.groups();
+    /// while let Some(group) = groups.recv().await {
+    ///     assert_eq!(group?.as_bytes(), b"lobby");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn groups(&self) -> HistoryGroups {
+        HistoryGroups::new(self.0.clone())
     }
 
     /// Removes the message at `position` from the replicas and from the buffers of all subscribers.

@@ -12,8 +12,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Cache;
 use crate::cache::driver::Answer;
 use crate::cache::node::CacheNode;
-use crate::cache::operation::log::{Appended, LogCommand, LogResult, Mark, forked_logs, head_identity};
-use crate::cache::operation::{Outcome, WriteCommand};
+use crate::cache::operation::log::{
+    Appended, Listing, LogCommand, LogResult, Mark, forked_logs, head_identity,
+};
+use crate::cache::operation::{Outcome, ReadCommand, WriteCommand};
 use crate::cache::{Applied, CacheError, Options, PartitionId, Reply, Version};
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
@@ -71,6 +73,21 @@ impl Cache {
         match reply.outcome {
             Outcome::Nothing => Ok(None),
             outcome => LogCommand::result(&outcome).map(Some).ok_or_else(|| self.unexpected_response()),
+        }
+    }
+
+    /// Reads the next page of a listing of `partition`. Returns its logs, or `None` after the last page.
+    pub(crate) async fn list_logs(
+        &self,
+        partition: PartitionId,
+        listing: &mut Listing,
+        deadline: Duration,
+    ) -> Result<Option<Vec<Bytes>>, CacheError> {
+        let Some(page) = listing.next_page() else { return Ok(None) };
+        let reply = self.until_deadline(deadline)?.call(partition, ReadCommand::Page(Box::new(page))).await?;
+        match reply.outcome {
+            Outcome::Bindings(rows) if !rows.is_empty() => Ok(Some(listing.handle_page(rows))),
+            _ => Err(self.unexpected_response()),
         }
     }
 

@@ -38,6 +38,8 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod golden;
 mod head;
+#[cfg(feature = "history")]
+mod listing;
 mod merge;
 mod read;
 mod rules;
@@ -66,6 +68,8 @@ pub(crate) use edit::Edits;
 use extent::Segment;
 pub(crate) use extent::{Extent, Mark};
 use head::Head;
+#[cfg(feature = "history")]
+pub(crate) use listing::Listing;
 pub(crate) use merge::rescue;
 #[cfg(any(feature = "history", test))]
 pub(crate) use read::LogPage;
@@ -315,9 +319,16 @@ fn put_at(key: &[u8], value: &impl Serialize, deadline: Duration) -> Write {
     Write::Put(record.with_deadline(Some(deadline)))
 }
 
+/// Returns the name of the log, if `key` is that of a head or a prefix of one that includes the name.
+pub(crate) fn log_of_head(key: &[u8]) -> Option<&[u8]> {
+    let (is_head, log) = postcard::from_bytes::<(bool, &[u8])>(key).ok()?;
+    is_head.then_some(log)
+}
+
 /// Returns the names of the logs that have several heads. Visits every head of the partition.
 pub(crate) fn forked_logs(store: &Store) -> Vec<Bytes> {
-    let log_of = |record: Record| decode::<(bool, Bytes)>(&*record.decode_field(0)?).map(|(_, log)| log);
+    let log_of =
+        |record: Record| log_of_head(bytes_of(&*record.decode_field(0)?)).map(Bytes::copy_from_slice);
     let (mut forked, mut previous) = (Vec::new(), None);
     for log in store.records_from(Some(&encode(&true))).filter_map(log_of) {
         if previous.as_ref() == Some(&log) && forked.last() != Some(&log) {

@@ -47,6 +47,18 @@ pub struct Cursor {
     version: Option<Version>,
 }
 
+#[cfg(feature = "history")]
+impl Cursor {
+    /// Returns the position that precedes all keys above `key`.
+    pub(crate) fn at(key: Term) -> Self {
+        Self { key, record: None, version: None }
+    }
+
+    pub(crate) fn into_key(self) -> Term {
+        self.key
+    }
+}
+
 /// One part of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {

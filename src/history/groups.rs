@@ -1,0 +1,103 @@
+//! [`HistoryGroups`], the stream of a history's groups, which reads one page of one partition at a time.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_core::Stream;
+
+use super::HistoryError;
+use super::shared::Shared;
+use crate::cache::operation::log::Listing;
+use crate::cache::{CacheError, PartitionId};
+use crate::coop;
+use crate::types::Group;
+
+type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Bytes>, Walk)>, CacheError>> + Send>>;
+
+/// A [`Stream`] of the groups of a history.
+///
+/// Created by [`History::groups`](super::History::groups). The groups come in no useful order, and are not a snapshot: a
+/// group that exists throughout is returned once, also while nodes come and go, and one that begins or is cleared
+/// meanwhile may or may not be.
+///
+/// # Errors
+/// The stream yields [`HistoryError::Cache`] and ends if some groups are unavailable for
+/// [`HistoryConfig::timeout`](super::HistoryConfig::timeout), or if the scope stops.
+#[must_use = "a stream reads nothing until it is polled"]
+pub struct HistoryGroups {
+    names: std::vec::IntoIter<Bytes>,
+    /// The read of the next page, which starts when `names` is exhausted.
+    fetch: Option<Fetch>,
+}
+
+/// The next page of a stream.
+struct Walk {
+    shared: Arc<Shared>,
+    partition: u32,
+    listing: Listing,
+}
+
+impl Walk {
+    /// Returns the names of the next page, or `None` after the last partition.
+    async fn fetch(mut self) -> Result<Option<(Vec<Bytes>, Self)>, CacheError> {
+        let Shared { driver, cache, config, .. } = &*self.shared;
+        while self.partition < cache.config().partitions {
+            let partition = PartitionId::new(self.partition);
+            let deadline = driver.now() + config.timeout;
+            if let Some(names) = cache.list_logs(partition, &mut self.listing, deadline).await? {
+                return Ok(Some((names, self)));
+            }
+            self.partition += 1;
+            self.listing = Listing::new();
+        }
+        Ok(None)
+    }
+}
+
+impl HistoryGroups {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        let walk = Walk { shared, partition: 0, listing: Listing::new() };
+        Self { names: Vec::new().into_iter(), fetch: Some(Box::pin(walk.fetch())) }
+    }
+
+    /// Receives the next group. Returns `None` after the last one.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: no group is lost if the future is dropped.
+    pub async fn recv(&mut self) -> Option<Result<Group, HistoryError>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    fn poll_group(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Group, HistoryError>>> {
+        loop {
+            if let Some(name) = self.names.next() {
+                return Poll::Ready(Some(Ok(name.into())));
+            }
+            let Some(fetch) = &mut self.fetch else { return Poll::Ready(None) };
+            let page = ready!(fetch.as_mut().poll(context));
+            self.fetch = None;
+            if let Some((names, walk)) = page? {
+                self.names = names.into_iter();
+                self.fetch = Some(Box::pin(walk.fetch()));
+            }
+        }
+    }
+}
+
+impl Stream for HistoryGroups {
+    type Item = Result<Group, HistoryError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        coop::poll_next(context, |context| self.poll_group(context))
+    }
+}
+
+impl fmt::Debug for HistoryGroups {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HistoryGroups").field("buffered", &self.names.len()).finish_non_exhaustive()
+    }
+}
