@@ -62,6 +62,7 @@ mod eviction;
 mod exchange;
 mod expiry;
 mod index;
+mod journal;
 mod ledger;
 mod loaded;
 mod pairs;
@@ -277,6 +278,8 @@ pub struct Store {
     deadlines: Deadlines,
     /// `None` while nothing is evicted.
     policy: Option<Box<Policy>>,
+    /// `None` unless a reader has asked for changes in this epoch.
+    journal: Option<Box<journal::Journal>>,
     /// The number of records that applied writes have removed.
     removals: u64,
 }
@@ -299,6 +302,7 @@ impl Store {
             spared: None,
             deadlines: Deadlines::default(),
             policy: config.max_memory.map(|_| Box::default()),
+            journal: None,
             removals: 0,
         }
     }
@@ -538,6 +542,7 @@ impl Store {
             std::cmp::Ordering::Greater => Err(EpochError::Ahead),
             std::cmp::Ordering::Equal => {
                 self.lineage.push(epoch.clone(), base.cloned());
+                self.journal = None;
                 Ok(())
             }
         }

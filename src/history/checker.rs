@@ -2,48 +2,30 @@
 //!
 //! An answer comes from the primary's store, without confirmation by the replicas. It only decides which feeds read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::Notify;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::sleep_until;
 
 use super::follower::Followed;
-use super::rounds::{Partitions, Query, Rounds, Served};
+use super::rounds::{Changes, Checkpoints, Comparison, Query, Rounds, Served, log_hash};
 use super::shared::Shared;
-use crate::cache::{Cache, PartitionId};
+use crate::cache::{Cache, PartitionId, Version};
 use crate::requests;
 use crate::types::NodeId;
+use crate::wire::capabilities::Capability;
 
 /// The most logs in one request. The primary holds a shard's lock while it compares them.
 const LOGS_PER_QUERY: usize = 512;
 /// The most bytes of names in one request, unless it has only one.
 const BYTES_PER_QUERY: usize = 256 << 10;
 
-type Feeds = BTreeMap<PartitionId, Vec<Arc<Followed>>>;
-
-/// The followers' inputs to the task.
-#[derive(Default)]
-pub(super) struct Signals {
-    disturbed: Notify,
-    changed: AtomicU64,
-}
-
-impl Signals {
-    pub(super) fn disturb(&self) {
-        self.disturbed.notify_one();
-    }
-
-    /// Call it after a feed of `partition` has taken a notice or a page.
-    pub(super) fn note_change(&self, partition: PartitionId) {
-        self.changed.fetch_or(Partitions::of(partition).0, Ordering::AcqRel);
-    }
-}
+/// By partition, each feed with `true` if it was unverified when the round began.
+type Feeds = BTreeMap<PartitionId, Vec<(Arc<Followed>, bool)>>;
 
 /// Ends the task when dropped.
 pub(super) struct Checker(#[allow(dead_code, reason = "dropping it aborts the task")] JoinSet<()>);
@@ -61,8 +43,20 @@ pub(super) fn answer(cache: &Cache, query: &[u8]) -> Vec<u8> {
     match postcard::from_bytes(query) {
         Ok(Query::Versions) => encode(&cache.served_versions()),
         Ok(Query::Compare(partition, logs)) => encode(&cache.differing_logs(partition, &logs)),
+        Ok(Query::Changes(since)) => encode(&changes(cache, &since)),
         Err(_) => Vec::new(),
     }
+}
+
+fn changes(cache: &Cache, since: &BTreeMap<PartitionId, Option<Version>>) -> BTreeMap<PartitionId, Changes> {
+    let mut changes = BTreeMap::new();
+    for (partition, since) in since {
+        if let Some((version, logs)) = cache.changed_logs(*partition, since.as_ref()) {
+            let logs = logs.map(|logs| logs.iter().map(|log| log_hash(log)).collect());
+            changes.insert(*partition, Changes { version, logs });
+        }
+    }
+    changes
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -79,42 +73,49 @@ async fn run(shared: Arc<Shared>) {
         tokio::select! {
             biased;
             () = sleep_until(driver.started_at() + rounds.due()) => {
-                let changed = Partitions(shared.signals.changed.swap(0, Ordering::AcqRel));
-                let (verified, is_complete) = round(&shared, rounds.begin(changed, driver.now())).await;
-                rounds.end(verified, is_complete, driver.now());
+                let (checkpoints, is_complete) = round(&shared, rounds.begin(driver.now())).await;
+                rounds.end(checkpoints, is_complete, driver.now());
             }
             Ok(()) = scope.changed() => {
                 if std::mem::replace(&mut view, scope.borrow_and_update().view_hash) != view {
                     rounds.disturb(driver.now());
                 }
             }
-            () = shared.signals.disturbed.notified() => rounds.disturb(driver.now()),
+            () = shared.disturbed.notified() => rounds.disturb(driver.now()),
         }
     }
 }
 
-/// Checks all feeds. Returns the versions that are verified now, and whether the round is complete.
-async fn round(shared: &Arc<Shared>, verified: BTreeSet<Served>) -> (BTreeSet<Served>, bool) {
-    let known = Arc::new((feeds(shared).await, verified));
+/// Checks all feeds. Returns the new checkpoints, and whether the round is complete.
+async fn round(
+    shared: &Arc<Shared>,
+    mut checkpoints: BTreeMap<NodeId, Checkpoints>,
+) -> (BTreeMap<NodeId, Checkpoints>, bool) {
+    let feeds = Arc::new(feeds(shared).await);
     let mut nodes = JoinSet::new();
     let peers = shared.driver.sessions().into_iter().map(|session| session.peer.node.clone());
     for node in peers.chain([shared.driver.node.me().node.clone()]) {
-        let (shared, known) = (shared.clone(), known.clone());
-        nodes.spawn(async move { check_node(&shared, node, &known.0, &known.1).await });
+        let shared = shared.clone();
+        let feeds = feeds.clone();
+        let last = checkpoints.remove(&node).unwrap_or_default();
+        nodes.spawn(async move { (node.clone(), check_node(&shared, &node, &feeds, last).await) });
     }
-    let answers: Vec<(Served, bool)> = nodes.join_all().await.into_iter().flatten().collect();
+    let checkpoints: BTreeMap<NodeId, Checkpoints> = nodes.join_all().await.into_iter().collect();
     let mut is_complete = true;
-    for (partition, feeds) in &known.0 {
-        if answers.iter().any(|((answered, _), _)| answered == partition) {
+    for (partition, feeds) in &*feeds {
+        if checkpoints.values().any(|answered| answered.contains_key(partition)) {
             continue;
         }
-        match shared.cache.lacking_edits(*partition).is_empty() {
-            true => is_complete = false,
-            // The primary may run release 0.1.1, which has no handler.
-            false => feeds.iter().for_each(|feed| feed.check()),
+        if shared.cache.lacking_edits(*partition).is_empty() {
+            is_complete = false;
+            continue;
+        }
+        // The primary may run release 0.1.1, which has no handler.
+        for (feed, _) in feeds {
+            feed.check();
         }
     }
-    (answers.into_iter().filter(|(_, equal)| *equal).map(|(served, _)| served).collect(), is_complete)
+    (checkpoints, is_complete)
 }
 
 /// Returns the feeds by partition, and drops their old messages on the way.
@@ -124,55 +125,63 @@ async fn feeds(shared: &Shared) -> Feeds {
     for chunk in followers.chunks(4 * LOGS_PER_QUERY) {
         let now = shared.driver.now();
         for feed in chunk.iter().filter_map(|follower| Some(follower.upgrade()?.followed())) {
-            feed.expire(now);
-            feeds.entry(feed.partition).or_default().push(feed);
+            let is_unverified = feed.begin_round(now);
+            feeds.entry(feed.partition).or_default().push((feed, is_unverified));
         }
         yield_now().await;
     }
     feeds
 }
 
-/// Returns the partitions for which `node` has answered, each with `true` if all its feeds are equal to their logs.
-async fn check_node(
-    shared: &Shared,
-    node: NodeId,
-    feeds: &Feeds,
-    verified: &BTreeSet<Served>,
-) -> Vec<(Served, bool)> {
-    let mut answers = Vec::new();
-    let versions: BTreeMap<PartitionId, u64> = ask(shared, &node, &Query::Versions).await.unwrap_or_default();
-    for served in versions {
-        let equal = match feeds.get(&served.0) {
-            Some(_) if verified.contains(&served) => Some(true),
-            Some(feeds) => compare(shared, &node, served.0, feeds).await,
-            None => None,
-        };
-        answers.extend(equal.map(|equal| (served, equal)));
+/// Compares the feeds of the partitions that `node` serves. Returns the checkpoints of those for which it has answered.
+async fn check_node(shared: &Shared, node: &NodeId, feeds: &Feeds, mut last: Checkpoints) -> Checkpoints {
+    let mut served: Vec<Served> = ask(shared, node, &Query::Versions).await.unwrap_or_default();
+    served.retain(|(partition, _)| feeds.contains_key(partition));
+    let mut changes: BTreeMap<PartitionId, Changes> = match Comparison::query(&served, &last) {
+        Some(query) if tells_changes(shared, node) => ask(shared, node, &query).await.unwrap_or_default(),
+        Some(_) | None => BTreeMap::new(),
+    };
+    let mut checkpoints = Checkpoints::new();
+    for (partition, hash) in served {
+        let comparison = Comparison::new(hash, last.remove(&partition), changes.remove(&partition));
+        let mut included = Vec::new();
+        for (feed, is_unverified) in feeds.get(&partition).into_iter().flatten() {
+            if comparison.includes(feed.group.as_bytes(), *is_unverified) {
+                included.push(&**feed);
+            }
+        }
+        if compare(shared, node, partition, &included).await.is_some() {
+            checkpoints.insert(partition, comparison.into_checkpoint());
+        }
     }
-    answers
+    checkpoints
 }
 
-/// Makes the feeds read that differ from their logs on `node`. Returns whether there is none, if the node has answered.
-async fn compare(
-    shared: &Shared,
-    node: &NodeId,
-    partition: PartitionId,
-    feeds: &[Arc<Followed>],
-) -> Option<bool> {
+fn tells_changes(shared: &Shared, node: &NodeId) -> bool {
+    let capabilities = || shared.driver.session_with(node)?.capabilities();
+    *node == shared.driver.node.me().node
+        || capabilities().is_some_and(|all| all.has(Capability::HistoryChanges))
+}
+
+/// Makes the feeds read that differ from their logs on `node`. Returns `None` unless the node has answered.
+async fn compare(shared: &Shared, node: &NodeId, partition: PartitionId, feeds: &[&Followed]) -> Option<()> {
     let longest = feeds.iter().map(|feed| feed.group.as_bytes().len()).max().unwrap_or(0);
-    let mut equal = true;
     for chunk in feeds.chunks((BYTES_PER_QUERY / longest.max(1)).clamp(1, LOGS_PER_QUERY)) {
-        // A feed without an identity is about to read anyway.
-        let with_log =
-            |feed: &Arc<Followed>| Some((Bytes::copy_from_slice(feed.group.as_bytes()), feed.identity()?));
-        let (asked, logs): (Vec<_>, Vec<_>) = chunk.iter().filter_map(|it| Some((it, with_log(it)?))).unzip();
+        let mut asked = Vec::new();
+        let mut logs = Vec::new();
+        for feed in chunk {
+            // A feed without an identity is about to read anyway.
+            if let Some(identity) = feed.identity() {
+                asked.push(feed);
+                logs.push((Bytes::copy_from_slice(feed.group.as_bytes()), identity));
+            }
+        }
         let differing: Option<Vec<usize>> = ask(shared, node, &Query::Compare(partition, logs)).await?;
         for feed in differing?.into_iter().filter_map(|index| asked.get(index)) {
             feed.check();
-            equal = false;
         }
     }
-    Some(equal)
+    Some(())
 }
 
 async fn ask<T: DeserializeOwned>(shared: &Shared, node: &NodeId, query: &Query) -> Option<T> {

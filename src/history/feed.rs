@@ -95,6 +95,8 @@ pub(super) struct Feed {
     max_age: Duration,
     rules: Rules,
     closed: bool,
+    /// True if there has been no notice, page or reason for a check since the last round began.
+    is_verified: bool,
 }
 
 fn batch_cost(batch: &Batch) -> usize {
@@ -187,9 +189,16 @@ impl Feed {
     /// Schedules one check.
     pub(super) fn check(&mut self, now: Duration) {
         self.check_at = self.check_at.min(now);
+        self.is_verified = false;
+    }
+
+    /// Returns `true` if the round that begins must compare this feed with its log.
+    pub(super) fn take_unverified(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_verified, true)
     }
 
     pub(super) fn handle_notice(&mut self, notice: Notice, now: Duration) {
+        self.is_verified = false;
         let batch = match notice {
             Notice::Batch(batch) if self.early_bytes < WINDOW_BYTES && !batch.payloads.is_empty() => batch,
             Notice::Batch(batch) if self.end() == Some(batch.previous) => batch,
@@ -316,6 +325,7 @@ impl Feed {
 
     pub(super) fn handle_page(&mut self, page: &Arc<LogPage>, now: Duration) {
         let before = self.end();
+        self.is_verified = false;
         self.drop_edited(page, now);
         self.extend_window(page, now);
         if self.head.replace(page.extent.end()) != self.head {

@@ -147,8 +147,11 @@ impl Followed {
         self.state.lock().feed.identity()
     }
 
-    pub(super) fn expire(&self, now: Duration) {
-        self.state.lock().feed.expire(now);
+    /// Drops the feed's old messages. Returns `true` if the round must compare it whether or not its log has changed.
+    pub(super) fn begin_round(&self, now: Duration) -> bool {
+        let feed = &mut self.state.lock().feed;
+        feed.expire(now);
+        feed.take_unverified()
     }
 
     /// Makes the feed read its log once.
@@ -164,7 +167,6 @@ impl Followed {
         let needs_task = state.feed.poll_timeout(false) < due || state.feed.waker_count() > MAX_WOKEN_INLINE;
         let wakers = (!needs_task).then(|| state.feed.take_wakers());
         drop(state);
-        self.shared.signals.note_change(self.partition);
         match wakers {
             Some(wakers) => wakers.into_iter().for_each(Waker::wake),
             None => self.work.notify_one(),
@@ -197,7 +199,11 @@ impl Subscriber for Listener {
     }
 
     fn on_gap(&self, gap: &Gap) {
-        if gap.is_known() { self.0.handle_notice(Notice::Check) } else { self.0.shared.signals.disturb() }
+        if gap.is_known() {
+            self.0.handle_notice(Notice::Check)
+        } else {
+            self.0.shared.disturbed.notify_one()
+        }
     }
 
     fn is_prompt(&self) -> bool {
@@ -274,7 +280,6 @@ impl Task {
                     feed.expire(now);
                     feed.handle_page(&page, now);
                 });
-                self.inner.shared.signals.note_change(self.inner.partition);
                 Ok(page)
             }
             Err(CacheError::Stopped | CacheError::Interrupted) => return Err(CacheError::Stopped.into()),

@@ -1,14 +1,15 @@
 //! Golden bytes of notices, queries, a position, and the names on which all nodes must agree. See [`crate::golden`].
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::notice::{Batch, Notice};
-use super::rounds::{Query, Served};
+use super::rounds::{Changes, Query, Served, log_hash};
 use super::{Position, Start};
 use crate::cache::operation::log::Mark;
-use crate::cache::{PartitionId, Term};
+use crate::cache::{Epoch, PartitionId, Term, Version};
 use crate::golden::{assert_covers, check, check_postcard, peer};
 use crate::transport::memory::Network;
 use crate::{Muster, requests};
@@ -24,10 +25,16 @@ fn notices() {
 #[test]
 fn queries() {
     let compare = Query::Compare(PartitionId::new(7), vec![("g".into(), Mark { epoch: 300, offset: 2 })]);
-    let queries = [Query::Versions, compare];
+    let version = Version::new(Epoch::new(5, peer("a")), 3);
+    let since = [(PartitionId::new(7), Some(version.clone())), (PartitionId::new(8), None)];
+    let queries = [Query::Versions, compare, Query::Changes(since.into())];
     assert_covers::<Query>(&queries, &[]);
     check_postcard("history-query", &queries);
     check_postcard::<Vec<Served>>("history-versions", &[vec![(PartitionId::new(7), 300)]]);
+    let known = Changes { version: version.clone(), logs: Some([log_hash(b"g")].into()) };
+    let unknown = Changes { version, logs: None };
+    let changes = BTreeMap::from([(PartitionId::new(7), known), (PartitionId::new(8), unknown)]);
+    check_postcard("history-changes", &[changes]);
 }
 
 /// The handler has the name of the history's cache. It replies `None` for a partition that it does not serve.

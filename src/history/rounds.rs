@@ -1,20 +1,24 @@
-//! Decides when a node checks the groups that it follows, and which partitions it compares. Sans-IO.
+//! Decides when a node checks the groups that it follows, and which of them it compares. Sans-IO.
 //!
-//! A *round* asks every node for the versions of the partitions that it serves, and compares the feeds of a partition
-//! with their logs' heads unless that version is verified. So a cluster at rest costs one small request per node.
+//! A *round* asks every node for the versions of the partitions that it serves. For those that have moved on from their
+//! [`Checkpoint`], it asks which logs have changed. It compares only the feeds of those logs with their heads, and the
+//! feeds that are *unverified*: new, found to differ, or changed by a notice or a page. So a cluster at rest costs one
+//! small request per node, and a busy one costs the names of its busy groups.
 //!
-//! Invariant: a version is *verified* only if all feeds of its partition were equal to its heads, and no feed has taken
-//! a notice or a page since.
+//! Invariant: a feed that is not unverified was equal to its head at its partition's checkpoint or later, on each node for
+//! which there is one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::feed::{MAX_INTERVAL, MIN_INTERVAL};
-use crate::cache::PartitionId;
 use crate::cache::operation::log::Mark;
+use crate::cache::{PartitionId, Version};
+use crate::types::NodeId;
 
 /// The shortest pause between two rounds. A lost peer disturbs each group separately.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
@@ -30,19 +34,77 @@ pub(super) enum Query {
     /// Each log comes with the identity of the head that its feed has reached. The reply is an `Option<Vec<usize>>`: the
     /// indices of those that differ, if the node serves the partition.
     Compare(PartitionId, Vec<(Bytes, Mark)>),
+    /// Each partition comes with the version of its checkpoint, if it has one. The reply is a `BTreeMap<PartitionId, Changes>`
+    /// of those that the node serves. Needs the capability `HistoryChanges`.
+    Changes(BTreeMap<PartitionId, Option<Version>>),
 }
 
-/// A set of partitions. It may hold more than were inserted, if a history has over 64.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Partitions(pub(super) u64);
+/// The changes of a partition since a version.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Changes {
+    /// The last write of the partition.
+    pub(super) version: Version,
+    /// The [hashes](log_hash) of the logs whose heads may have changed, or `None` if any may have.
+    pub(super) logs: Option<BTreeSet<u32>>,
+}
 
-impl Partitions {
-    pub(super) fn of(partition: PartitionId) -> Self {
-        Self(1 << (partition.get() % u64::BITS))
+/// Abbreviates the name of a log. A collision only adds a comparison.
+pub(super) fn log_hash(log: &[u8]) -> u32 {
+    xxh3_64(log) as u32
+}
+
+/// The state of a partition on a node, from before a comparison that the node has answered.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Checkpoint {
+    /// See [`Served`].
+    hash: u64,
+    /// Unknown if the node cannot tell its changes.
+    version: Option<Version>,
+}
+
+/// The checkpoints of the partitions that one node serves.
+pub(super) type Checkpoints = BTreeMap<PartitionId, Checkpoint>;
+
+/// The comparison of one partition with one node.
+#[derive(Debug)]
+pub(super) struct Comparison {
+    /// The checkpoint that holds once the node has answered.
+    next: Checkpoint,
+    /// See [`Changes::logs`].
+    changed: Option<BTreeSet<u32>>,
+}
+
+impl Comparison {
+    /// Returns the query for the partitions that have moved on from their checkpoints, if any have.
+    pub(super) fn query(served: &[Served], checkpoints: &Checkpoints) -> Option<Query> {
+        let mut moved = BTreeMap::new();
+        for (partition, hash) in served {
+            match checkpoints.get(partition) {
+                Some(checkpoint) if checkpoint.hash == *hash => {}
+                last => _ = moved.insert(*partition, last.and_then(|last| last.version.clone())),
+            }
+        }
+        (!moved.is_empty()).then_some(Query::Changes(moved))
     }
 
-    fn contains(self, partition: PartitionId) -> bool {
-        self.0 & Self::of(partition).0 != 0
+    /// `changes` is the node's reply to [`Comparison::query`], if it has given one for this partition.
+    pub(super) fn new(hash: u64, last: Option<Checkpoint>, changes: Option<Changes>) -> Self {
+        match (last, changes) {
+            (Some(last), _) if last.hash == hash => Self { next: last, changed: Some(BTreeSet::new()) },
+            (last, Some(Changes { version, logs })) => {
+                Self { next: Checkpoint { hash, version: Some(version) }, changed: last.and(logs) }
+            }
+            (_, None) => Self { next: Checkpoint { hash, version: None }, changed: None },
+        }
+    }
+
+    /// Returns `true` if the feed of `log` must be compared with its head.
+    pub(super) fn includes(&self, log: &[u8], is_unverified: bool) -> bool {
+        is_unverified || self.changed.as_ref().is_none_or(|changed| changed.contains(&log_hash(log)))
+    }
+
+    pub(super) fn into_checkpoint(self) -> Checkpoint {
+        self.next
     }
 }
 
@@ -51,12 +113,17 @@ pub(super) struct Rounds {
     due: Duration,
     interval: Duration,
     not_before: Duration,
-    verified: BTreeSet<Served>,
+    checkpoints: BTreeMap<NodeId, Checkpoints>,
 }
 
 impl Rounds {
     pub(super) fn new(now: Duration) -> Self {
-        Self { due: now + MAX_INTERVAL, interval: MAX_INTERVAL, not_before: now, verified: BTreeSet::new() }
+        Self {
+            due: now + MAX_INTERVAL,
+            interval: MAX_INTERVAL,
+            not_before: now,
+            checkpoints: BTreeMap::new(),
+        }
     }
 
     /// Returns when the next round begins.
@@ -70,21 +137,56 @@ impl Rounds {
         (self.due, self.interval) = (self.due.min(now), MIN_INTERVAL);
     }
 
-    /// Begins a round, and returns the versions that it need not compare. Feeds of `changed` have taken a notice or a
-    /// page since the last round began.
-    pub(super) fn begin(&mut self, changed: Partitions, now: Duration) -> BTreeSet<Served> {
+    /// Begins a round, and hands it the checkpoints. Only those that it renews remain.
+    pub(super) fn begin(&mut self, now: Duration) -> BTreeMap<NodeId, Checkpoints> {
         self.due = now + self.interval;
         self.interval = (self.interval * 4).min(MAX_INTERVAL);
-        self.verified.retain(|(partition, _)| !changed.contains(*partition));
-        std::mem::take(&mut self.verified)
+        std::mem::take(&mut self.checkpoints)
     }
 
     /// Ends a round. It is complete if some node has answered for each partition that has feeds.
-    pub(super) fn end(&mut self, verified: BTreeSet<Served>, is_complete: bool, now: Duration) {
-        (self.verified, self.not_before) =
-            (verified, now + if is_complete { MIN_PAUSE } else { MIN_INTERVAL });
+    pub(super) fn end(
+        &mut self,
+        checkpoints: BTreeMap<NodeId, Checkpoints>,
+        is_complete: bool,
+        now: Duration,
+    ) {
+        self.checkpoints = checkpoints;
+        self.not_before = now + if is_complete { MIN_PAUSE } else { MIN_INTERVAL };
         if !is_complete {
             self.disturb(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::Epoch;
+    use crate::golden::peer;
+
+    // Catches: a quiet feed that is compared after a write to another log, and one that is skipped without a checkpoint or
+    // beside a node that cannot tell its changes.
+    #[test]
+    fn a_comparison_includes_the_changed_logs_or_else_all() {
+        let version = Version::new(Epoch::new(1, peer("a")), 1);
+        let last = Some(Checkpoint { hash: 1, version: Some(version.clone()) });
+        let one = Some(Changes { version: version.clone(), logs: Some([log_hash(b"busy")].into()) });
+        let unknown = Some(Changes { version, logs: None });
+        for (hash, last, changes, expected) in [
+            (1, &last, &None, [false, false]),
+            (2, &last, &one, [true, false]),
+            (2, &last, &unknown, [true, true]),
+            (2, &last, &None, [true, true]),
+            (2, &None, &one, [true, true]),
+        ] {
+            let comparison = Comparison::new(hash, last.clone(), changes.clone());
+            assert_eq!(
+                [b"busy", b"idle"].map(|log| comparison.includes(log, false)),
+                expected,
+                "{comparison:?}"
+            );
+            assert!(comparison.includes(b"idle", true));
         }
     }
 }

@@ -8,8 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
+use tokio::sync::Notify;
 
-use super::checker::{Checker, Signals};
+use super::checker::Checker;
 use super::follower::Follower;
 use super::notice::{Notice, broadcast};
 use super::position::Tag;
@@ -33,7 +34,8 @@ pub(super) struct Shared {
     pub(super) config: HistoryConfig,
     pub(super) queues: Mutex<Queues>,
     pub(super) followers: Mutex<HashMap<Group, Weak<Follower>>>,
-    pub(super) signals: Signals,
+    /// Tells the checker that notices of any group may be missing.
+    pub(super) disturbed: Notify,
     checker: Mutex<Weak<Checker>>,
     writer: u64,
     numbers: AtomicU64,
@@ -41,10 +43,17 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn new(driver: Arc<Driver>, cache: Cache, config: HistoryConfig) -> Self {
-        let (queues, followers) = (Mutex::new(Queues::new(random_seed())), Mutex::new(HashMap::new()));
-        let (signals, checker) = (Signals::default(), Mutex::default());
-        let (writer, numbers) = (random_seed(), AtomicU64::new(1));
-        Self { driver, cache, config, queues, followers, signals, checker, writer, numbers }
+        Self {
+            driver,
+            cache,
+            config,
+            queues: Mutex::new(Queues::new(random_seed())),
+            followers: Mutex::new(HashMap::new()),
+            disturbed: Notify::new(),
+            checker: Mutex::default(),
+            writer: random_seed(),
+            numbers: AtomicU64::new(1),
+        }
     }
 
     /// Returns the checker, and starts one if there is none.

@@ -64,10 +64,12 @@ pub(crate) enum Capability {
     VoterTerms = 21,
     /// The node accepts requests with a timeout. Its services answer probes, and queue all calls within a caller's budget.
     Deadlines = 22,
+    /// The node tells which groups of a history have changed since a version.
+    HistoryChanges = 23,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 20] = [
+const ALL: [(Capability, &str); 21] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -88,6 +90,7 @@ const ALL: [(Capability, &str); 20] = [
     (Capability::NumberedGaps, "numbered-gaps"),
     (Capability::VoterTerms, "voter-terms"),
     (Capability::Deadlines, "deadlines"),
+    (Capability::HistoryChanges, "history-changes"),
 ];
 
 impl Capability {
@@ -160,10 +163,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 127, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 0, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes"]"#
         );
     }
 

@@ -13,7 +13,7 @@ use super::Cache;
 use crate::cache::driver::Answer;
 use crate::cache::node::CacheNode;
 use crate::cache::operation::log::{
-    Appended, Listing, LogCommand, LogResult, Mark, forked_logs, head_identity,
+    Appended, Listing, LogCommand, LogResult, Mark, changed_logs, forked_logs, head_identity, is_forked,
 };
 use crate::cache::operation::{Outcome, ReadCommand, WriteCommand};
 use crate::cache::{Applied, CacheError, Options, PartitionId, Reply, Version};
@@ -106,16 +106,33 @@ impl Cache {
     }
 
     /// Returns the last write of a partition and its logs that have several heads. Returns `None` if this node
-    /// does not serve the partition, or if the last write is `unless_at`.
+    /// does not serve the partition, or if the last write is `clean_at`, at which it had no such log.
     pub(crate) fn forked_logs(
         &self,
         partition: PartitionId,
-        unless_at: Option<&Version>,
+        clean_at: Option<&Version>,
     ) -> Option<(Version, Vec<Bytes>)> {
-        self.hosted.inspect(partition, |node| {
-            let store = node.served_store(partition)?;
-            let version = store.applied().filter(|version| Some(*version) != unless_at)?;
-            Some((version.clone(), forked_logs(store)))
+        self.hosted.inspect_served(partition, |store| {
+            let version = store.applied().filter(|version| Some(*version) != clean_at)?.clone();
+            let forked = match changed_logs(store, clean_at) {
+                Some(changed) => changed.into_iter().filter(|log| is_forked(store, log)).collect(),
+                None => forked_logs(store),
+            };
+            Some((version, forked))
+        })
+    }
+
+    /// Returns the last write of a partition that this node serves, and the logs whose heads may have changed since the
+    /// write `since`, if it can tell.
+    pub(crate) fn changed_logs(
+        &self,
+        partition: PartitionId,
+        since: Option<&Version>,
+    ) -> Option<(Version, Option<Vec<Bytes>>)> {
+        self.check_partition(partition).ok()?;
+        self.hosted.inspect_served(partition, |store| {
+            let version = store.applied()?.clone();
+            Some((version, changed_logs(store, since)))
         })
     }
 

@@ -587,6 +587,16 @@ impl HostedCache {
         read(&self.lock_to_read(partition).node)
     }
 
+    /// Calls `read` on the store of a partition that this node serves. `read` must change no record.
+    #[cfg(feature = "history")]
+    pub(crate) fn inspect_served<R>(
+        &self,
+        partition: PartitionId,
+        read: impl FnOnce(&mut crate::cache::store::Store) -> Option<R>,
+    ) -> Option<R> {
+        read(self.lock_to_read(partition).node.served_store_mut(partition)?)
+    }
+
     /// Returns the status of all partitions, as this node sees them.
     pub(crate) fn status(&self) -> Vec<PartitionStatus> {
         let all = PartitionId::all(self.config.partitions);

@@ -148,6 +148,16 @@ impl CacheNode {
         self.replica(partition).filter(|replica| replica.serving().is_some()).map(|replica| replica.store())
     }
 
+    /// Like [`CacheNode::served_store`], for a question about its changes.
+    #[cfg(feature = "history")]
+    pub(crate) fn served_store_mut(
+        &mut self,
+        partition: PartitionId,
+    ) -> Option<&mut crate::cache::store::Store> {
+        let index = self.index_of(partition)?;
+        self.replicas.get_mut(index).filter(|replica| replica.serving().is_some())?.store_mut()
+    }
+
     /// Checks the result of a write that the local primary has committed.
     ///
     /// A log command that waited through a change of owners may have waited through a split, and would then

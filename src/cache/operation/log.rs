@@ -62,6 +62,8 @@ use crate::cache::partition::PartitionId;
 use crate::cache::store::{Store, Write};
 use crate::cache::term::{Record, ScratchBuffer, Term, TermError, write_postcard};
 use crate::cache::version::Epoch;
+#[cfg(feature = "history")]
+use crate::cache::version::Version;
 
 use append::Tail;
 pub(crate) use edit::Edits;
@@ -320,9 +322,27 @@ fn put_at(key: &[u8], value: &impl Serialize, deadline: Duration) -> Write {
 }
 
 /// Returns the name of the log, if `key` is that of a head or a prefix of one that includes the name.
-pub(crate) fn log_of_head(key: &[u8]) -> Option<&[u8]> {
+fn log_of_head(key: &[u8]) -> Option<&[u8]> {
     let (is_head, log) = postcard::from_bytes::<(bool, &[u8])>(key).ok()?;
     is_head.then_some(log)
+}
+
+/// Returns the logs whose heads may have changed since the store applied `since`, or `None` if it cannot tell.
+#[cfg(feature = "history")]
+pub(crate) fn changed_logs(store: &mut Store, since: Option<&Version>) -> Option<Vec<Bytes>> {
+    /// The encoding of the `true` with which the key of a head begins.
+    const HEADS: &[u8] = &[1];
+    let mut logs: Vec<&[u8]> = store.changed_keys(HEADS, since)?.filter_map(log_of_head).collect();
+    logs.dedup();
+    Some(logs.into_iter().map(Bytes::copy_from_slice).collect())
+}
+
+/// Returns `true` if a log has several heads.
+#[cfg(feature = "history")]
+pub(crate) fn is_forked(store: &Store, log: &Bytes) -> bool {
+    let command = LogCommand::new(log.clone(), 0, Action::Read(0));
+    let planner = Planner::new(&command, store, MergeRules::default(), Duration::ZERO);
+    planner.records_with_prefix(encode(&(true, log))).nth(1).is_some()
 }
 
 /// Returns the names of the logs that have several heads. Visits every head of the partition.

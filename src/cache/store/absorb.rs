@@ -121,6 +121,7 @@ impl Store {
             return 0;
         }
         self.floor = Some(version.clone());
+        self.journal = None;
         let mut removed = 0;
         self.slots.retain(|slot| match slot {
             Slot::Bag(bag) => {
@@ -147,6 +148,7 @@ impl Store {
             return None;
         }
         let deadline = slot.deadline();
+        let is_put = matches!(slot, Slot::Live { .. });
         let (id, previous, replaced) = match self.slots.find(key) {
             Some(id) => {
                 let held = self.slots.at(id)?;
@@ -160,6 +162,9 @@ impl Store {
         };
         if deadline < previous {
             self.schedule_in_set(id, deadline);
+        }
+        if is_put || replaced > 0 {
+            self.note_change(key);
         }
         Some((id, replaced))
     }

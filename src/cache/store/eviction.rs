@@ -231,6 +231,7 @@ impl Store {
             + self.tombstone_heap_bytes()
             + self.purged_keys.as_ref().map_or(0, |keys| keys.heap_bytes())
             + self.spared.as_ref().map_or(0, |spared| spared.heap_bytes())
+            + self.journal.as_ref().map_or(0, |journal| journal.heap_bytes())
             + bags
             + indexes as u64
     }

@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Store;
@@ -66,7 +67,9 @@ impl Store {
         while let Some(id) = pop_due(&mut self.deadlines.in_set, now) {
             let Some(Slot::Live { stamp, deadline, .. }) = self.slots.at(id) else { continue };
             if deadline.has_passed(now) {
-                let (key, stamp) = (self.slots.key(id).into(), stamp.clone());
+                let key = Arc::<[u8]>::from(self.slots.key(id));
+                let stamp = stamp.clone();
+                self.note_change(&key);
                 self.replace(id, Slot::Deleted { key, stamp, serial: self.purge_queue.next_serial() });
                 self.queue_tombstone(id, None, now);
             } else if *deadline != Deadline::NEVER {

@@ -226,6 +226,8 @@ impl Store {
     /// Marks the next write as an eviction.
     pub(crate) fn expect_eviction(&mut self) {
         self.purge_queue.eviction_seq = self.next_seq();
+        // The readers that follow keys then read them all again, which protects those keys from later evictions.
+        self.journal = None;
     }
 
     /// Purges the tombstones of this store's own evictions that every owner has, and spares all others.

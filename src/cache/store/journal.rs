@@ -1,0 +1,167 @@
+//! The keys of a set that have changed recently, so that a reader of many keys need not compare them all.
+//!
+//! A journal covers the byte-string keys with one prefix. It starts with the first question about it, and ends with the
+//! epoch, an eviction or a delete of everything. Within an epoch, a sequence number names the same write on every node.
+//!
+//! Invariant: each covered key whose record was put, deleted or expired at or after the sequence number `first` has an
+//! entry with the number of its last change.
+
+#![cfg_attr(not(feature = "history"), allow(dead_code, reason = "only histories ask for changes"))]
+
+use std::collections::BTreeMap;
+
+use super::Store;
+use crate::cache::term::split_byte_string;
+use crate::cache::version::Version;
+
+/// Above this size, a journal forgets the older half of its keys.
+const MAX_BYTES: usize = 32 << 10;
+/// The estimated heap memory of an entry in addition to its key, in bytes.
+const ENTRY_BYTES: usize = 56;
+
+#[derive(Clone, Debug)]
+pub(super) struct Journal {
+    prefix: &'static [u8],
+    first: u64,
+    /// The last applied sequence number at the last change of each key.
+    changed: BTreeMap<Box<[u8]>, u64>,
+    bytes: usize,
+}
+
+impl Journal {
+    pub(super) fn heap_bytes(&self) -> u64 {
+        self.bytes as u64
+    }
+
+    fn record(&mut self, key: &[u8], seq: u64) {
+        if !key.starts_with(self.prefix) {
+            return;
+        }
+        if let Some(last) = self.changed.get_mut(key) {
+            *last = seq;
+            return;
+        }
+        self.changed.insert(key.into(), seq);
+        self.bytes += key.len() + ENTRY_BYTES;
+        while self.bytes > MAX_BYTES {
+            self.forget_older_half();
+        }
+    }
+
+    fn forget_older_half(&mut self) {
+        let mut seqs: Vec<u64> = self.changed.values().copied().collect();
+        seqs.sort_unstable();
+        let median = seqs.get(seqs.len() / 2).copied().unwrap_or(self.first);
+        self.first = median.saturating_add(1);
+        self.changed.retain(|_, seq| *seq > median);
+        self.bytes = self.changed.keys().map(|key| key.len() + ENTRY_BYTES).sum();
+    }
+}
+
+impl Store {
+    /// Returns the keys with `prefix` that may have changed since the store applied `since`, or `None` if it cannot tell.
+    /// The store records their changes from now on.
+    pub(crate) fn changed_keys(
+        &mut self,
+        prefix: &'static [u8],
+        since: Option<&Version>,
+    ) -> Option<impl Iterator<Item = &[u8]> + use<'_>> {
+        let applied = self.applied.as_ref()?;
+        self.journal.take_if(|journal| journal.prefix != prefix);
+        let start = || Box::new(Journal { prefix, first: applied.seq, changed: BTreeMap::new(), bytes: 0 });
+        let journal = self.journal.get_or_insert_with(start);
+        let since = since.filter(|since| since.epoch == applied.epoch)?.seq;
+        // An expiry has the number of the write before it, so the changes at `since` count too.
+        let changed = journal.changed.iter().filter(move |(_, seq)| **seq >= since);
+        (journal.first..=applied.seq).contains(&since).then_some(changed.map(|(key, _)| &**key))
+    }
+
+    /// Must follow each change to the record of a set's encoded `key`.
+    #[inline]
+    pub(super) fn note_change(&mut self, key: &[u8]) {
+        if let Some(journal) = &mut self.journal
+            && let Some(applied) = &self.applied
+            && let Some((key, _)) = split_byte_string(key)
+        {
+            journal.record(key, applied.seq);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::cache::store::Write;
+    use crate::cache::version::Epoch;
+    use crate::cache::{CacheConfig, Record, Term};
+    use crate::golden::peer;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn put(key: &str) -> Write {
+        Write::Put(Record::of_byte_strings(key.as_bytes(), b"").with_deadline(Some(SECOND)))
+    }
+
+    fn delete(key: &'static str) -> Write {
+        Write::DeleteKeys(vec![Term::Bytes(key.into())])
+    }
+
+    fn apply(store: &mut Store, write: Write) -> Version {
+        let version = store.next_version().unwrap();
+        store.apply(&write, &version, Duration::ZERO).unwrap();
+        version
+    }
+
+    fn changed(store: &mut Store, since: &Version) -> Option<String> {
+        let keys = store.changed_keys(b"h", Some(since))?;
+        Some(keys.map(String::from_utf8_lossy).collect::<Vec<_>>().join(" "))
+    }
+
+    /// Returns a store with the keys `h1` and `h2`, and the version at which its journal starts.
+    fn store() -> (Store, Version) {
+        let mut store = Store::new(&CacheConfig::default());
+        store.open_epoch(&Epoch::new(1, peer("a")), None).unwrap();
+        let early = apply(&mut store, put("h1"));
+        let start = apply(&mut store, put("h2"));
+        assert_eq!(changed(&mut store, &early), None);
+        (store, start)
+    }
+
+    // Catches: a kind of change that is not recorded, and an entry for another prefix or for the delete of an absent key.
+    #[test]
+    fn puts_deletes_and_expiries_are_recorded() {
+        let (mut store, start) = store();
+        for write in [put("h3"), put("other"), delete("h1"), delete("h9")] {
+            apply(&mut store, write);
+        }
+        assert_eq!(changed(&mut store, &start).unwrap(), "h1 h3");
+        let last = apply(&mut store, Write::Nothing);
+        assert_eq!(changed(&mut store, &last).unwrap(), "");
+        store.expire(SECOND);
+        assert_eq!(changed(&mut store, &last).unwrap(), "h2 h3");
+    }
+
+    // Catches: an incomplete list that looks complete, and a journal without a bound.
+    #[test]
+    fn the_store_cannot_tell_after_it_has_forgotten_a_change() {
+        let overflow = |store: &mut Store| {
+            for number in 0..40 {
+                apply(store, put(&format!("h{number:1000}")));
+                assert!(store.journal.as_ref().unwrap().bytes <= MAX_BYTES);
+            }
+        };
+        let delete_all = |store: &mut Store| _ = apply(store, Write::DeleteAll);
+        let next_epoch = |store: &mut Store| {
+            let base = store.applied().cloned();
+            store.open_epoch(&Epoch::new(2, peer("a")), base.as_ref()).unwrap();
+        };
+        for forget in [overflow, delete_all, next_epoch, Store::expect_eviction] {
+            let (mut store, start) = store();
+            forget(&mut store);
+            apply(&mut store, Write::Nothing);
+            assert_eq!(changed(&mut store, &start), None);
+        }
+    }
+}
