@@ -23,7 +23,7 @@
 //!
 //! # Deletes
 //! A tombstone is kept until all owners have it and `tombstone_ttl` has elapsed ([`Store::purge`]), or its
-//! space is needed. While no merge is due, only a few MiB of them are kept for that long.
+//! space is needed. While no merge is due, only 2 MiB of them are kept for that long.
 //! [`Store::purged_through`] records how far tombstones have been purged. A replica that was last in sync
 //! before that version may still hold deleted records. The store therefore remembers the keys of the tombstones
 //! that it purges while a node is missing, and a merge does not adopt those.

@@ -99,6 +99,29 @@ fn the_heap_falls_after_deletes_and_expiry() {
     }
 }
 
+// Catches: tombstones that no owner needs, and that stay for `tombstone_ttl` however many they are.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_lone_cache_that_removes_500_keys_a_second_stays_under_20_mb() {
+    let mut nodes = Nodes::new(1);
+    nodes.open(&CacheConfig::new("c"));
+    let cache = &nodes.caches[0];
+    let info = measure(|| {
+        nodes.runtime.block_on(async {
+            for second in 0..900 {
+                for key in (0..500).map(|key| format!("session:{second}:{key}")) {
+                    cache.put(record![key.as_str(), 1]).await.unwrap();
+                    cache.delete_key(key).await.unwrap();
+                }
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+    });
+    let peak = info.bytes_max + 16 * info.count_max;
+    println!("heap at 500 removals a second: {:.1} MB", peak as f64 / 1e6);
+    assert!(peak < 20_000_000);
+}
+
 // Catches: FIFO or LRU eviction.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

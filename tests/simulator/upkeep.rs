@@ -124,6 +124,8 @@ pub(crate) fn run_full_split(seed: u64, rules: Rules) -> Result<u64, Violation> 
             call(&mut cluster, place, 100 * (key + 1) + absent, KeyOp::Delete)?;
         }
     }
+    // Up to beyond the time at which surplus tombstones would go if no merge were due.
+    cluster.run_for(ms(random.between(0, 90_000)))?;
     cluster.set_cut(|_, _| false);
     cluster.run_for(ms(10_000))?;
     for key in &deleted {

@@ -23,7 +23,7 @@ const EVICTED: u64 = u64::MAX;
 pub(crate) const TOMBSTONE_DIVISOR: u64 = 8;
 
 /// The bytes of tombstones that a cache keeps for `tombstone_ttl` although no owner needs them, over all partitions.
-const SPARE_BYTES: u64 = 4 << 20;
+const SPARE_BYTES: u64 = 2 << 20;
 /// Further ones are kept for `tombstone_ttl` divided by this.
 const SURPLUS_TTL_DIVISOR: u32 = 20;
 
@@ -273,5 +273,39 @@ impl Store {
         // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own version is
         // lower.
         self.purged_through = self.purged_through.take().max(version).max(Some(queued.arrived.version()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::Term;
+    use crate::cache::store::Write;
+    use crate::cache::version::Epoch;
+
+    /// Returns the most tombstones in one of the default partitions, while it deletes two keys a second.
+    fn most_tombstones(lifetime: fn(&CacheConfig) -> TombstoneLifetime) -> u64 {
+        let config = CacheConfig::default();
+        let mut store = Store::new(&config);
+        store.open_epoch(&Epoch::new(1, crate::golden::peer("a")), None).unwrap();
+        let mut most = 0;
+        for second in 0..700 {
+            let now = Duration::from_secs(second as u64);
+            let version = store.next_version().unwrap();
+            let keys = vec![Term::from(2 * second), Term::from(2 * second + 1)];
+            store.apply(&Write::DeleteKeys(keys), &version, now).unwrap();
+            most = most.max(store.tombstones());
+            if second % 30 == 0 {
+                store.purge_older(now, lifetime(&config), &version, usize::MAX);
+            }
+        }
+        most
+    }
+
+    // Catches: 500 deletes a second over the default partitions that all stay for `tombstone_ttl`.
+    #[test]
+    fn surplus_tombstones_go_early_unless_a_merge_is_due() {
+        assert!((60..=150).contains(&most_tombstones(TombstoneLifetime::without_merge)));
+        assert!(most_tombstones(|config| TombstoneLifetime::fixed(config.tombstone_ttl)) >= 1_200);
     }
 }
