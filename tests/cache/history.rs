@@ -2,6 +2,7 @@
 
 mod edits;
 mod faults;
+mod groups;
 #[cfg(feature = "testing")]
 mod old_node;
 mod quiet;

@@ -54,8 +54,8 @@ impl Cursor {
         Self { key, record: None, version: None }
     }
 
-    pub(crate) fn into_key(self) -> Term {
-        self.key
+    pub(crate) fn key(&self) -> &Term {
+        &self.key
     }
 }
 

@@ -64,6 +64,7 @@ async fn an_old_node_blocks_edits_and_reads_no_tombstone() {
     }
     assert_eq!(replay(&old, "g", Start::Last(9)).await, "0 [trimmed] 2");
     old.publish("g", "3").await.unwrap();
+    assert_eq!(new.groups().collect::<Vec<_>>().await, [Ok("g".into())]);
     node.graceful_shutdown(20 * SECOND).await.unwrap();
     sleep(3 * SECOND).await;
     assert_eq!(new.remove("g", positions[2]).await, Ok(true));

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use super::head::Head;
-use super::{decode, encode, log_of_head};
+use super::{bytes_of, decode, encode, log_of_head};
 use crate::cache::operation::Page;
 use crate::cache::pattern::{RecordPattern, var};
 use crate::cache::store::Cursor;
@@ -22,8 +22,7 @@ pub(crate) struct Listing {
 
 /// Returns the log at which a cursor points.
 fn log_at(cursor: &Term) -> Option<Bytes> {
-    let Term::Bytes(key) = decode::<Cursor>(cursor)?.into_key() else { return None };
-    log_of_head(&key).map(Bytes::copy_from_slice)
+    log_of_head(bytes_of(decode::<Cursor>(cursor)?.key())).map(Bytes::copy_from_slice)
 }
 
 impl Listing {
