@@ -4,9 +4,13 @@
 
 #[cfg(feature = "cache")]
 mod actors;
+mod budget;
 #[cfg(feature = "cache")]
 mod cache;
+#[cfg(feature = "history")]
+mod history;
 mod instructions;
+mod joins;
 mod memory;
 #[cfg(feature = "presence")]
 mod presence;
