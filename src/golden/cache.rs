@@ -52,6 +52,7 @@ fn check_messages(samples: &[Message]) {
         Message::Command(_) => "command",
         Message::Clock(_) => "clock",
         Message::Evict(_) => "evict",
+        Message::Shrink(_) => "shrink",
         Message::Uses(_) => "uses",
         Message::Briefing(_) => "briefing",
         Message::Ballot(_) => "cache-ballot",
@@ -67,6 +68,7 @@ fn departures_clock_readings_and_evictions() {
     let clocks = [json!({ "Ask": { "asked": 300 } }), json!({ "Tell": { "asked": 300, "time": -2 } })];
     check_messages(&clocks.map(|clock| Message::Clock(from_json(clock))));
     check_messages(&[Message::Evict(from_json(json!({ "partition": 3, "bytes": 300 })))]);
+    check_messages(&[Message::Shrink(from_json(json!({ "partition": 3, "records": 300 })))]);
 }
 
 #[test]

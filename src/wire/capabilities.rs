@@ -66,10 +66,12 @@ pub(crate) enum Capability {
     Deadlines = 22,
     /// The node tells which groups of a history have changed since a version.
     HistoryChanges = 23,
+    /// As a primary, the node evicts down to the number of records that a backup names.
+    CacheShrinks = 24,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 21] = [
+const ALL: [(Capability, &str); 22] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -91,6 +93,7 @@ const ALL: [(Capability, &str); 21] = [
     (Capability::VoterTerms, "voter-terms"),
     (Capability::Deadlines, "deadlines"),
     (Capability::HistoryChanges, "history-changes"),
+    (Capability::CacheShrinks, "cache-shrinks"),
 ];
 
 impl Capability {
@@ -163,10 +166,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 0, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 1, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks"]"#
         );
     }
 

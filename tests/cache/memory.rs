@@ -97,6 +97,50 @@ async fn the_keys_in_use_outlast_a_change_of_primary() {
     assert!(kept.iter().all(|(_, kept)| *kept >= 450 / SCALE), "{kept:?}");
 }
 
+// Catches: owners that each have a partition shrink by the same amount, which together empties it.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_keys_in_use_outlast_a_restart_with_default_options() {
+    let config = CacheConfig::new("users").max_memory(Some(16 << 20));
+    let (network, mut nodes, mut all) = three_nodes(&config).await;
+    let map: KeyValue<usize, String> = with_timeout(&all[0], MS * 100).keyvalue("n").unwrap();
+    let value = "x".repeat(100);
+    let hot = Vec::from_iter(0..500);
+    let count = async || map.get_many(&hot).await.map(|found| found.iter().flatten().count());
+    let next = Cell::new(hot.len());
+    let put = async |count: usize| {
+        let keys = Vec::from_iter(next.get()..next.get() + count);
+        next.set(next.get() + count);
+        _ = map.put_many(keys.iter().map(|key| (key, &value))).await;
+    };
+    map.put_many(hot.iter().map(|key| (key, &value))).await.unwrap();
+    while all.iter().map(|cache| cache.stats().evictions).sum::<u64>() < 2_000 {
+        put(2_000).await;
+        assert_eq!(count().await, Ok(500));
+        sleep(MS * 100).await;
+    }
+    add_latency(&network);
+    let is_over = Cell::new(false);
+    let restart = async {
+        sleep(MS * 1150).await;
+        nodes[1].graceful_shutdown(WATCHDOG).await.unwrap();
+        nodes[1] = start(&network, "b").await;
+        all[1] = open(&nodes[1], &config).await;
+        ready(&all).await;
+        sleep(MS * 1000).await;
+        is_over.set(true);
+    };
+    tokio::join!(restart, async {
+        while !is_over.get() {
+            _ = count().await;
+            tokio::join!(put(200), sleep(MS * 100));
+        }
+    });
+    let kept = count().await.unwrap();
+    println!("{kept} of 500 keys in use have stayed");
+    assert!(kept >= 450);
+}
+
 // Catches: a primary that evicts the keys which only its backup serves, also if only one of them has a limit.
 #[tokio::test(start_paused = true)]
 async fn local_reads_on_a_backup_protect_their_keys() {
@@ -133,6 +177,18 @@ async fn an_idle_cache_frees_its_logs() {
         let each = (memory() - empty) / (200 * replicas as u64);
         assert!(each <= 288, "{each} bytes for each of {replicas} replicas");
     }
+}
+
+// Catches: tombstones that no owner needs, and that stay for `tombstone_ttl` however many they are.
+#[tokio::test(start_paused = true)]
+async fn a_cache_with_default_options_keeps_2_mib_of_spare_tombstones() {
+    let nodes = cluster(&Network::new(), ["a"]).await;
+    let all = open_all(&nodes, &CacheConfig::new("users")).await;
+    // Long keys, so that few of them take 6 MB.
+    all[0].delete_keys((0..1_500).map(|key| format!("{key:4000}"))).await.unwrap();
+    sleep(MS * 65_000).await;
+    let bytes: u64 = partitions(&all[0]).map(|status| status.bytes).sum();
+    assert!((1 << 19..=2 << 20).contains(&bytes), "{bytes}");
 }
 
 const PARTITION_BYTES: u64 = 16 << 10;

@@ -5,6 +5,8 @@
 //! size, so partitions that receive more data keep more.
 //!
 //! * **Only a primary evicts**, by an ordinary delete, so replicas stay equal. A backup asks its primary.
+//! * **A backup names the size to keep**, not the amount to evict. Its replica lags, so an amount would add to the evictions
+//!   that are on their way to it.
 //! * **No replica shrinks below a floor**, a part of its equal share of the limit. While some partitions cannot evict,
 //!   as during a transfer or a takeover, the others would otherwise give up even their keys in use.
 //! * **Tombstones and logs go first.** For [`PRESSURE`] after an eviction, the shard purges each tombstone as
@@ -35,7 +37,7 @@ const MIN_FRACTION: f64 = 1.0 / 64.0;
 const MAX_EVICTION_BYTES: u64 = 4 << 20;
 
 /// A backup's request to its primary to evict records of about `bytes`. With 0 bytes, the primary's answer
-/// that it has spared them all.
+/// that it has spared them all. A primary that knows [`Shrink`] gets that instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Evict {
     pub(crate) partition: PartitionId,
@@ -44,6 +46,22 @@ pub(crate) struct Evict {
 
 impl Evict {
     pub(super) const TAG: u8 = 81;
+}
+
+/// A backup's request to its primary to evict all but this many records. Needs the capability `CacheShrinks`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Shrink {
+    partition: PartitionId,
+    records: u64,
+}
+
+impl Shrink {
+    pub(super) const TAG: u8 = 84;
+}
+
+/// Returns the bytes to ask of a primary, which rounds up, so that it evicts `count` records of `mean` bytes.
+fn bytes_for(count: u64, mean: u64) -> u64 {
+    count.saturating_mul(mean).saturating_sub(mean / 2)
 }
 
 /// An eviction that has been requested or logged, but not applied here.
@@ -180,26 +198,27 @@ impl CacheNode {
         };
         let account = self.memory.accounts.get_mut(index).filter(|it| can_evict && it.requested.is_none())?;
         let least = replica.store().mean_record_bytes()?;
-        let above_floor =
-            replica.store().record_heap_bytes().checked_sub(floor).filter(|bytes| *bytes > 0)?;
+        let above_floor = Some(replica.store().records_above(floor)).filter(|count| *count > 0)?;
         account.debt +=
             account.demand.saturating_sub(before.saturating_sub((before as f64 * fraction) as u64));
         if account.debt < least {
             return Some(());
         }
-        // Whole records, because the primary rounds up.
-        let bytes = (account.debt.min(above_floor).min(MAX_EVICTION_BYTES) / least).max(1) * least;
+        let count = (account.debt.min(MAX_EVICTION_BYTES) / least).clamp(1, above_floor);
+        let records = replica.store().len().saturating_sub(count);
+        let bytes = bytes_for(count, least);
         account.debt %= least;
-        let (removals, until) = (replica.store().removals(), now.saturating_add(PRESSURE));
-        account.requested = Some(Requested { bytes, removals, until });
-        match primary == self.me {
-            true if self.evict_from(index, bytes - least / 2, now) => {}
-            true => self.withdraw_request(index),
-            false => self.send(
-                primary,
-                Lane::Control,
-                Message::Evict(Evict { partition, bytes: bytes - least / 2 }),
-            ),
+        let removals = replica.store().removals();
+        account.requested =
+            Some(Requested { bytes: count * least, removals, until: now.saturating_add(PRESSURE) });
+        if primary == self.me {
+            if !self.evict_from(index, bytes, now) {
+                self.withdraw_request(index);
+            }
+        } else if self.peers.has(&primary, Capability::CacheShrinks) == Some(true) {
+            self.send(primary, Lane::Control, Message::Shrink(Shrink { partition, records }));
+        } else {
+            self.send(primary, Lane::Control, Message::Evict(Evict { partition, bytes }));
         }
         self.account_memory(index, now);
         Some(())
@@ -229,6 +248,21 @@ impl CacheNode {
         }
     }
 
+    /// Does nothing if the partition is small enough already. The backup then has yet to apply the removals.
+    pub(super) fn handle_shrink(&mut self, from: &Peer, request: &Shrink, now: Duration) {
+        let Some(store) = self.replica(request.partition).map(|replica| replica.store()) else { return };
+        let count = store.len().saturating_sub(request.records);
+        if let Some(mean) = store.mean_record_bytes()
+            && count > 0
+        {
+            self.handle_evict(
+                from,
+                &Evict { partition: request.partition, bytes: bytes_for(count, mean) },
+                now,
+            );
+        }
+    }
+
     /// Deletes the least valuable keys of a partition that this node serves. No caller waits for the result.
     /// Returns `false` if the policy has spared every key.
     fn evict_from(&mut self, index: usize, bytes: u64, now: Duration) -> bool {
@@ -251,6 +285,87 @@ impl CacheNode {
         self.memory.wake = self.memory.pressure_until.map(|_| now.saturating_add(SWEEP_INTERVAL));
         for index in 0..self.replicas.len() {
             self.with_replica(index, now, |replica, context| replica.share_watermark(context));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::super::{Output, Shard};
+    use super::*;
+    use crate::cache::{CacheConfig, Operation, Options, ReadMode};
+    use crate::golden::peer;
+    use crate::record;
+    use crate::wire::capabilities::Capabilities;
+
+    const NOW: Duration = Duration::ZERO;
+
+    fn exchange(nodes: &mut [CacheNode; 2]) {
+        for sender in [0, 1].repeat(16) {
+            let from = nodes[sender].me.clone();
+            while let Some(output) = nodes[sender].poll_output() {
+                if let Output::Send { message, .. } = output {
+                    nodes[1 - sender].receive(&from, message, NOW);
+                }
+            }
+        }
+    }
+
+    /// Returns the two owners of a partition with 300 records, the primary first.
+    fn owners(capabilities: Capabilities) -> [CacheNode; 2] {
+        let peers = [peer("a"), peer("b")];
+        let config = Arc::new(CacheConfig::default().partitions(1).max_memory(Some(16 << 20)));
+        let mut nodes = peers.clone().map(|me| CacheNode::new(me, config.clone(), Shard::ALL, 1, NOW));
+        for (node, other) in nodes.iter_mut().zip(peers.iter().rev()) {
+            node.handle_peer_up(other, NOW);
+            node.handle_capabilities(other, capabilities, NOW);
+            node.handle_view(&peers, true, NOW);
+        }
+        exchange(&mut nodes);
+        nodes.sort_by_key(|node| node.replica(PartitionId::new(0)).unwrap().serving().is_none());
+        let put = Operation::Write(WriteOp::Put((100..400).map(|key| record![key, "value"]).collect()));
+        let options = Options {
+            write_mode: WriteMode::Sync,
+            read_mode: ReadMode::Primary,
+            at_least: Vec::new(),
+            deadline: PRESSURE,
+        };
+        nodes[0].execute_command(1, PartitionId::new(0), put.into(), options, NOW);
+        exchange(&mut nodes);
+        assert_eq!(lens(&nodes), [300, 300]);
+        nodes
+    }
+
+    fn lens(nodes: &[CacheNode; 2]) -> [u64; 2] {
+        nodes.each_ref().map(|node| node.replica(PartitionId::new(0)).unwrap().store().len())
+    }
+
+    /// Lets the nodes from `first` on shrink at the same time, with a floor of 200 records.
+    fn shrink(mut nodes: [CacheNode; 2], first: usize) -> [u64; 2] {
+        let floor = nodes[0].replica(PartitionId::new(0)).unwrap().store().record_heap_bytes() * 2 / 3;
+        for node in &mut nodes[first..] {
+            node.evict(0.9, floor, NOW);
+        }
+        exchange(&mut nodes);
+        lens(&nodes)
+    }
+
+    // Catches: a backup's request that adds to the primary's own eviction, and a floor that is measured in other bytes.
+    #[test]
+    fn owners_that_shrink_together_keep_the_floor() {
+        let [primary, backup] = shrink(owners(Capabilities::current()), 0);
+        assert!((199..=201).contains(&primary) && backup == primary, "{primary} and {backup}");
+    }
+
+    #[test]
+    fn a_primary_of_any_release_evicts_for_its_backup() {
+        let mut earlier = Capabilities::current().encode().to_vec();
+        earlier[Capability::CacheShrinks as usize / 8] &= !(1 << (Capability::CacheShrinks as usize % 8));
+        for capabilities in [Capabilities::current(), Capabilities::decode(&earlier)] {
+            let [primary, _] = shrink(owners(capabilities), 1);
+            assert!((199..=201).contains(&primary), "{primary}");
         }
     }
 }

@@ -14,7 +14,7 @@ use super::briefings::Briefing;
 use super::clocks::ClockMessage;
 use super::codec::{self, CodecError, compact};
 use super::commands::ForwardCommand;
-use super::memory::Evict;
+use super::memory::{Evict, Shrink};
 use super::uses::Uses;
 use super::{CacheEffect, CacheMessage, CacheNode};
 use crate::cache::term::Reader;
@@ -52,6 +52,7 @@ pub(crate) enum Message {
     Command(ForwardCommand),
     Clock(ClockMessage),
     Evict(Evict),
+    Shrink(Shrink),
     Uses(Uses),
 }
 
@@ -75,6 +76,7 @@ impl Message {
             Message::Briefing(briefing) => codec::write_tagged(Briefing::TAG, briefing, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
+            Message::Shrink(request) => codec::write_tagged(Shrink::TAG, request, out),
             Message::Uses(report) => codec::write_tagged(Uses::TAG, report, out),
             Message::Command(forward) if compact::write_lookup(forward, out) => Ok(()),
             Message::Command(forward @ ForwardCommand { expires_us: Some(expires), .. }) => {
@@ -96,6 +98,7 @@ impl Message {
             }
             Some((&Briefing::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Briefing(it), rest)),
             Some((&Evict::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Evict(it), rest)),
+            Some((&Shrink::TAG, rest)) => codec::read(rest).map(|(body, rest)| (Message::Shrink(body), rest)),
             Some((&Uses::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Uses(it), rest)),
             Some((&ForwardCommand::TAG, rest)) => {
                 codec::read(rest).map(|(forward, rest)| (Message::Command(forward), rest))
@@ -132,7 +135,7 @@ impl Message {
             #[cfg(feature = "consensus")]
             Message::Inheritance(_) | Message::Defunct(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
-            Message::Clock(_) | Message::Evict(_) => 0,
+            Message::Clock(_) | Message::Evict(_) | Message::Shrink(_) => 0,
             Message::Uses(report) => report.keys.iter().map(|(key, _)| key.encoded_len()).sum(),
         }
     }
@@ -214,6 +217,7 @@ impl CacheNode {
             Message::Briefing(briefing) => self.handle_briefing(from, *briefing, now),
             Message::Clock(clock) => self.handle_clock(from, clock, now),
             Message::Evict(request) => self.handle_evict(from, &request, now),
+            Message::Shrink(request) => self.handle_shrink(from, &request, now),
             Message::Uses(report) => self.handle_uses(from, &report, now),
             Message::Command(forward) => self.handle_command(from, forward, now),
         }

@@ -244,6 +244,13 @@ impl Store {
         self.entries_heap_bytes(records, self.ledger.bytes) + keys * per_key
     }
 
+    /// Returns the number of records to evict, so that [`Store::record_heap_bytes`] is about `floor`.
+    pub(crate) fn records_above(&self, floor: u64) -> u64 {
+        let bytes = self.record_heap_bytes();
+        let each = bytes.checked_div(self.ledger.records).unwrap_or(0).max(1);
+        bytes.saturating_sub(floor).div_ceil(each)
+    }
+
     /// Returns the part of [`Store::heap_bytes`] that purging all tombstones certainly frees.
     pub(crate) fn tombstone_heap_bytes(&self) -> u64 {
         self.entries_heap_bytes(self.ledger.tombstones, self.ledger.tombstone_bytes)
