@@ -391,9 +391,10 @@ pub struct DrainTimeout {
     pub requests: usize,
     /// The number of states of partitions and actors that were lost, wholly or in part, because the application's code
     /// failed or was cancelled, or other nodes took over during a split. The log names them. Only one result reports each
-    /// loss. The states that [`caches`](Self::caches) stands for are not counted; they are lost when this node stops.
+    /// loss. A graceful shutdown that fails also counts the states that were still on the node when it stopped.
     pub lost_states: usize,
-    /// Likewise, the number of one-way messages to actors that have failed while nobody awaited their delivery.
+    /// The number of one-way messages to actors that have failed during the drain, and whose delivery nobody awaited. Only
+    /// one result reports each.
     pub lost_messages: usize,
 }
 

@@ -1,6 +1,7 @@
 //! The part that actors and one-way messages take in a scope's life cycle.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -13,7 +14,10 @@ use crate::sync::Mutex;
 /// The state that all kinds of actors on a node share.
 #[derive(Default)]
 pub(crate) struct Actors {
+    /// The actors that run here, and those that will once their predecessors' states arrive.
     running: Gauge,
+    /// The number of actors that `running` has ever counted.
+    begun: AtomicU64,
     sends: Mutex<Sends>,
     is_closed: watch::Sender<bool>,
 }
@@ -32,7 +36,13 @@ struct Sends {
 impl Actors {
     /// Counts an actor until the guard is dropped.
     pub(super) fn begin_actor(&self) -> Held {
-        self.running.hold()
+        let held = self.running.hold();
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        held
+    }
+
+    pub(super) fn begun(&self) -> u64 {
+        self.begun.load(Ordering::SeqCst)
     }
 
     /// Counts a one-way message until the guard is dropped. Returns `None` at the end of a graceful shutdown.

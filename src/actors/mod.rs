@@ -14,6 +14,7 @@ mod extension;
 mod handle;
 mod mailbox;
 mod program;
+mod rest;
 mod task;
 mod tenant;
 
@@ -82,10 +83,10 @@ pub enum StopReason {
     Idle,
     /// Its key moves, and the successor gets the state that it returns.
     Moving,
-    /// This node is cut off, and the others are about to take over. It has a second or two to end. The successor gets the
+    /// This node is cut off, and the others are about to take over. It has 1 to 4 s to end. The successor gets the
     /// state if this node is back in time.
     MajorityLost,
-    /// This node is the last that serves its kind, and drains. The state is lost unless another node comes first.
+    /// All nodes that serve its kind drain. The state is lost unless another node comes first.
     Shutdown,
 }
 

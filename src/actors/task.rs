@@ -17,11 +17,12 @@ use super::Actors;
 use super::mailbox::{Mailbox, Run};
 use super::program::Failure;
 use super::tenant::ActorTenant;
+use crate::driver::accepted::Held;
 use crate::driver::member::report_panic;
-use crate::owners::Inherited;
 use crate::owners::deadlines::Step;
 use crate::owners::leaving::LeavingActor;
 use crate::owners::wire::{Answer, CHUNK_LEN, Control, Kind, Outcome, Resume};
+use crate::owners::{Blame, Inherited};
 use crate::panics::catch_future;
 use crate::types::Peer;
 
@@ -47,7 +48,7 @@ struct FailedStarts {
     delay: Duration,
 }
 
-/// What must happen before the next actor starts.
+/// The event that the task waits for before it starts the key's next actor.
 enum Pause {
     None,
     /// A call, or the end of this time.
@@ -59,15 +60,18 @@ enum Pause {
 pub(super) struct Task {
     tenant: Arc<ActorTenant>,
     mailbox: Arc<Mailbox>,
-    /// What the next actor begins with.
+    /// The state with which the next actor begins.
     state: Inherited,
     failed_starts: Option<FailedStarts>,
+    _counted: Held,
 }
 
 impl Task {
     pub(super) fn spawn(tenant: &Arc<ActorTenant>, mailbox: &Arc<Mailbox>, state: Inherited) {
         let driver = &mailbox.host.driver;
-        let task = Self { tenant: tenant.clone(), mailbox: mailbox.clone(), state, failed_starts: None };
+        let _counted = mailbox.host.stats.states.hold();
+        let task =
+            Self { tenant: tenant.clone(), mailbox: mailbox.clone(), state, failed_starts: None, _counted };
         if let Some(actors) = driver.extension::<Actors>() {
             actors.spawn(driver, task.run());
         }
@@ -135,26 +139,34 @@ impl Task {
         let now = host.driver.now();
         let has_state = self.state.bytes().is_some();
         let has_stand_in = host.has_stand_in(*partition);
-        let is_declined =
-            (has_stand_in || has_state) && host.failures.lock().handle_failed_start(*partition, now);
-        if is_declined && has_stand_in {
+        let blame = host.handle_failed_start(*partition, key.stable_hash());
+        let earlier = self.failed_starts.take();
+
+        let mut failures = host.failures.lock();
+        if blame == Blame::Node && (has_stand_in || has_state) {
+            failures.decline(*partition, now);
+        } else if has_state && (failure.is_unreadable || earlier.is_some()) {
+            failures.decline_for_state(*partition, now);
+        }
+        let actor_starts = failures.actor_starts();
+        drop(failures);
+
+        let since = earlier.as_ref().map_or(now, |earlier| earlier.since);
+        // Another actor has started between two failures of this one, so an outage does not explain them.
+        let is_singled_out = earlier.as_ref().is_some_and(|earlier| earlier.actor_starts < starts_before);
+        let delay = earlier.map_or(MIN_RESTART_DELAY, |earlier| MAX_RESTART_DELAY.min(2 * earlier.delay));
+        self.failed_starts = Some(FailedStarts { since, actor_starts, delay });
+
+        if has_stand_in && (blame == Blame::Node || has_state) {
             return Pause::ForStandIn(MIN_RESTART_DELAY);
         }
-
-        let actor_starts = host.failures.lock().actor_starts();
-        let earlier = self.failed_starts.take();
-        // Another actor has started between two failures of this one, so an outage does not explain them.
-        let is_singled_out = earlier.as_ref().is_some_and(|earlier| {
-            earlier.actor_starts < starts_before && earlier.since + SUSPECT_STATE_AFTER <= now
-        });
-        if has_state && (failure.is_unreadable || is_singled_out) {
-            self.lose("it cannot start with its predecessor's state");
+        let is_state_the_cause =
+            failure.is_unreadable || (is_singled_out && since + SUSPECT_STATE_AFTER <= now);
+        if has_state && is_state_the_cause {
+            self.lose("no node can start it with its predecessor's state");
             return Pause::None;
         }
         queue.refuse_all(&(Outcome::NotStarted, failure.encoded.clone()));
-        let since = earlier.as_ref().map_or(now, |earlier| earlier.since);
-        let delay = earlier.map_or(MIN_RESTART_DELAY, |earlier| MAX_RESTART_DELAY.min(2 * earlier.delay));
-        self.failed_starts = Some(FailedStarts { since, actor_starts, delay });
         Pause::UntilCall(delay)
     }
 

@@ -15,9 +15,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::directory::{Directory, Losses, Predecessor};
 use super::mailbox::Mailbox;
 use super::program::Program;
+use super::rest::{self, Rest};
 use super::task::Task;
 use super::{Actors, StopReason};
 use crate::cache::{PartitionId, Term};
+use crate::driver::Driver;
+use crate::driver::accepted::Held;
 use crate::owners::host::Host;
 use crate::owners::leaving::{has_nothing_left, is_any_left};
 use crate::owners::rules::Mutation;
@@ -34,8 +37,8 @@ use crate::types::Peer;
 const HOLDER_CHECK: Duration = Duration::from_millis(500);
 /// The longest time for which the keys of a partition whose owner has crashed wait for states.
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
-/// The interval of the checks in that time, and at which the last node checks whether its actors have stopped.
-const REST_CHECK: Duration = Duration::from_millis(10);
+/// The interval at which such a partition checks whether the states have all arrived.
+const RECOVERY_CHECK: Duration = Duration::from_millis(10);
 /// The bytes of states that a node has on their way. They share a budget with the messages that renew its lease.
 const OFFER_BYTES: usize = BUDGET_BYTES / 8;
 
@@ -44,6 +47,8 @@ struct Awaited {
     predecessor: Predecessor,
     /// The chunks of the state so far.
     bytes: Vec<u8>,
+    /// Counts the successor as running, so that a shutdown waits for it.
+    _counted: Option<Held>,
 }
 
 /// One ownership of a partition.
@@ -53,7 +58,7 @@ struct Owned {
     mailboxes: BTreeMap<Term, Arc<Mailbox>>,
     awaited: BTreeMap<Term, Awaited>,
     losses: Losses,
-    /// True while the last node stops its actors. Only their own calls are admitted then.
+    /// True while all serving nodes stop their actors. Only those actors' calls are admitted then.
     is_closing: bool,
     /// True while states may arrive whose list has crashed with the previous owner. No other key starts then.
     is_recovering: bool,
@@ -93,7 +98,8 @@ impl Owned {
 
     fn await_predecessor(&mut self, host: &Arc<Host>, key: Term, predecessor: Predecessor) {
         self.add_mailbox(host, &key);
-        self.awaited.insert(key, Awaited { predecessor, bytes: Vec::new() });
+        let _counted = host.driver.extension().map(Actors::begin_actor);
+        self.awaited.insert(key, Awaited { predecessor, bytes: Vec::new(), _counted });
     }
 
     fn add_mailbox(&mut self, host: &Arc<Host>, key: &Term) -> Arc<Mailbox> {
@@ -149,12 +155,13 @@ pub(super) struct ActorTenant {
     /// By partition; `None` unless this node owns it.
     partitions: Vec<Mutex<Option<Owned>>>,
     offers: Semaphore,
+    rest: Rest,
 }
 
 impl ActorTenant {
     pub(super) fn new(host: Arc<Host>, program: Program) -> Self {
         let partitions = (0..host.config.partitions).map(|_| Mutex::default()).collect();
-        Self { host, program, partitions, offers: Semaphore::new(OFFER_BYTES) }
+        Self { host, program, partitions, offers: Semaphore::new(OFFER_BYTES), rest: Rest::default() }
     }
 
     /// Runs `act` on the partition, if this node owns it.
@@ -196,7 +203,7 @@ impl ActorTenant {
     async fn recover(self: &Arc<Self>, partition: u32) {
         let have_arrived = async {
             while is_any_left(&self.host, partition).await {
-                sleep(REST_CHECK).await;
+                sleep(RECOVERY_CHECK).await;
             }
         };
         let _is_elapsed = timeout(RECOVERY_TIME, have_arrived).await;
@@ -238,7 +245,7 @@ impl ActorTenant {
         }
     }
 
-    /// Stops the actors of the last node while they can still call each other, since no successor would answer.
+    /// Stops the actors of the last nodes while they can still call each other, since no successor would answer.
     async fn close(&self, partition: u32) {
         self.with_owned(partition, |owned| {
             owned.is_closing = true;
@@ -246,23 +253,14 @@ impl ActorTenant {
                 mailbox.request_stop(StopReason::Shutdown);
             }
         });
-        let at_rest = async {
-            loop {
-                // The first pause lets an actor start whose task has only been spawned.
-                sleep(REST_CHECK).await;
-                if self.host.driver.extension().is_none_or(Actors::are_at_rest) {
-                    return;
-                }
-            }
-        };
         tokio::select! {
-            () = at_rest => {}
+            () = self.rest.reached(&self.host) => {}
             () = self.host.overdue(partition) => {}
         }
     }
 
     fn admits(&self, owned: &Owned, envelope: &Envelope) -> bool {
-        !owned.is_closing || (envelope.is_from_actor && envelope.from == *self.host.driver.node.me())
+        !owned.is_closing || (envelope.is_from_actor && self.host.is_member(&envelope.from))
     }
 
     fn probe(&self, owned: &Owned, envelope: &Envelope) -> Outcome {
@@ -358,5 +356,9 @@ impl Tenant for ActorTenant {
             Answer::Done
         });
         answer.unwrap_or(Answer::Refused)
+    }
+
+    fn answer_rest(driver: &Driver) -> Answer {
+        rest::answer(driver)
     }
 }

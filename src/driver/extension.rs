@@ -33,11 +33,13 @@ pub(crate) struct HandOver {
     /// The number of requests to this node's handlers, and of its messages to actors, that began before the drain and
     /// have not finished.
     pub(crate) requests: usize,
+    /// The number of states of partitions and actors that would be lost if this node stopped now.
+    pub(crate) states: usize,
     /// True until the peers know that this node refuses their requests.
     pub(crate) owes_farewells: bool,
 }
 
-/// What a drain has failed to hand over or deliver, and no longer waits for.
+/// The numbers of states and one-way messages that a drain has lost, and no longer waits for.
 #[derive(Debug, Default)]
 pub(crate) struct Losses {
     pub(crate) states: usize,
@@ -110,7 +112,7 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// [`Driver::pulse`] on progress.
     fn drain(&self, _driver: &Driver, _timeout: Duration) {}
 
-    /// Adds what was lost during a drain, since the last call.
+    /// Adds the states and messages that a drain has lost since the last call, and resets their counts.
     fn take_losses(&self, _losses: &mut Losses) {}
 
     /// A graceful shutdown has drained. Refuses further requests; [`HandOver::requests`] then counts all accepted ones.

@@ -156,10 +156,8 @@ pub enum Reason {
         /// The name of the service.
         service: String,
     },
-    /// Actors have failed to start on this node, and none of their kind has succeeded.
-    #[error(
-        "no actor of {service:?} has started on this node, and some have failed in {partitions} partitions"
-    )]
+    /// Actors [fail to start](crate::guide::actors#failing-code), and this node is the likely cause.
+    #[error("actors of {service:?} fail to start on this node, in {partitions} partitions")]
     ActorsFail {
         /// The name of the kind of actor.
         service: String,

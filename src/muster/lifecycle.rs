@@ -153,6 +153,7 @@ impl Muster {
         let handed_over = self.hand_over(timeout).await;
         let unfinished = self.finish_requests(deadline).await;
         let drained = self.add_losses(amend(handed_over, unfinished, |left| &mut left.requests));
+        let unmoved = self.driver().hand_over(true).states;
         self.shutdown().await;
         match drained {
             Ok(()) => Ok(ShutdownReport::default()),
@@ -165,7 +166,8 @@ impl Muster {
                 );
                 Ok(ShutdownReport { discarded_caches: caches })
             }
-            Err(left) => {
+            Err(mut left) => {
+                left.lost_states += unmoved;
                 let error = left.with_stopped();
                 tracing::warn!(scope = self.scope(), %error, "stopped before the end of the drain");
                 Err(error)

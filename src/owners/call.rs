@@ -31,6 +31,8 @@ const MIN_BACK_OFF: Duration = Duration::from_millis(2);
 const MAX_BACK_OFF: Duration = Duration::from_millis(100);
 /// The time that an owner gets to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which a stopping actor waits for a partition to be claimed back, once all serving nodes drain.
+const RECLAIM_TIME: Duration = Duration::from_secs(2);
 /// The memory that a one-way message takes beside its payload, until it is delivered.
 const ONE_WAY_OVERHEAD: usize = 2 << 10;
 
@@ -79,7 +81,7 @@ pub(super) async fn forward(
     encode(&outcome, b"")
 }
 
-/// What is called, and what the caller waits for.
+/// The kind of a call, named by the event that completes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// The reply of a partition's handler.
@@ -158,7 +160,7 @@ impl Outgoing {
         self,
         timeout: Duration,
     ) -> Result<impl Future<Output = Result<Answered, CallError>>, CallError> {
-        self.check_hope()?;
+        self.check_shutdown(Duration::ZERO)?;
         let lane = self.lane();
         let bytes = self.payload.len() + ONE_WAY_OVERHEAD;
         let reserve = self.client.outbox.reserve(lane.outbox(), bytes, usize::MAX);
@@ -247,7 +249,7 @@ impl Outgoing {
             place.turn().await;
             let was_refused = place.is_refused();
             if was_refused {
-                self.check_hope()?;
+                self.check_shutdown(place.refused_for())?;
                 sleep(*back_off).await;
                 *back_off = MAX_BACK_OFF.min(2 * *back_off);
             }
@@ -281,17 +283,20 @@ impl Outgoing {
         Ok((location, reserved))
     }
 
-    /// Fails a call to an actor if this node drains as the last to serve it. Waiting would block the calls behind it,
-    /// which stopping actors make and which can still run.
-    fn check_hope(&self) -> Result<(), CallError> {
-        let is_last = |host: Arc<Host>| host.is_last_to_drain();
-        if self.purpose != Purpose::Run && self.host().is_some_and(is_last) && !self.is_from_actor {
+    /// Fails a call to an actor if all serving nodes drain, and an owner has refused the call's lane for `refused_for`.
+    ///
+    /// Only the calls of stopping actors can still run then. Any other would block those behind it in the lane.
+    fn check_shutdown(&self, refused_for: Duration) -> Result<(), CallError> {
+        let may_still_run =
+            self.purpose == Purpose::Run || (self.is_from_actor && refused_for < RECLAIM_TIME);
+        if !may_still_run && self.host().is_some_and(|host| host.is_last_to_drain()) {
             return Err(self.not_served());
         }
         Ok(())
     }
 
-    /// Returns `true` if a name that nobody serves is more likely to be between two servers than misspelt.
+    /// Returns `true` if the call should wait although no node serves its name. The server may be restarting; if not, the
+    /// name is probably misspelt.
     fn expects_server(&self, place: &Place) -> bool {
         let may_be_restarting =
             self.services().is_some_and(|services| services.routes.lock().may_be_restarting());

@@ -54,6 +54,11 @@ impl Services {
         self.state.lock().hosts.get(name).cloned()
     }
 
+    /// Returns `true` if a draining node may still claim a partition of actors back.
+    pub(crate) fn await_takers(&self) -> bool {
+        self.state.lock().hosts.values().any(|host| host.table.lock().awaits_any_taker())
+    }
+
     pub(super) fn next_call_number(&self) -> u64 {
         self.last_call_number.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -169,6 +174,10 @@ impl Extension for Services {
             state.empty_caches.push(name.control());
             let is_needed = host.roster.lock().is_needed_for_majority();
             let (table, is_retired) = (host.table.lock(), host.retired.load(Ordering::Acquire));
+            state.states += host.stats.states.get();
+            if name.flavor == Flavor::Partitions {
+                state.states += table.unfetched();
+            }
             if !is_retired || is_needed || table.has_parked() || table.is_needed_as_relay() {
                 let name = format!("service {}", name.text);
                 let is_last = is_retired && table.facts().complete && !table.facts().has_taker;

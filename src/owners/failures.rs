@@ -2,6 +2,9 @@
 //!
 //! The node *declines* them, so that [placement](super::placement) moves them to nodes that work. It asks for one of them
 //! back at a time, since each try interrupts that partition, and for all once a try succeeds.
+//!
+//! The start of an actor can also fail because of its key, or because of an outage that concerns all nodes. A move would
+//! then stop the partition's running actors in vain, so it needs evidence against this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,6 +12,31 @@ use std::time::Duration;
 /// The range of the pause between two tries, which doubles each time.
 const MIN_BACK_OFF: Duration = Duration::from_secs(5);
 const MAX_BACK_OFF: Duration = Duration::from_secs(60);
+/// For how long the starts of several keys must have failed, with no success, before a node that has worked is blamed.
+const BLAME_NODE_AFTER: Duration = Duration::from_secs(5);
+/// For how long a partition is declined after an actor could not start with its state. All other nodes try it meanwhile.
+const STATE_DECLINED_FOR: Duration = Duration::from_secs(60);
+
+/// The likely cause of an actor's failed start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Blame {
+    Node,
+    /// The key, its state, or an outage on all nodes.
+    Other,
+}
+
+/// The starts that have failed since an actor last started on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Streak {
+    #[default]
+    None,
+    OneKey {
+        hash: u64,
+    },
+    SeveralKeys {
+        since: Duration,
+    },
+}
 
 /// See the [module documentation](self). Methods are getters and inputs.
 #[derive(Debug, Default)]
@@ -21,16 +49,26 @@ pub(crate) struct Failures {
     try_at: Duration,
     back_off: Duration,
     actor_starts: u64,
+    streak: Streak,
+    /// The time until which each partition is declined for the state of an actor. Other actors' starts do not end it.
+    declined_states: BTreeMap<u32, Duration>,
 }
 
 // Getters.
 impl Failures {
-    pub(super) fn declined(&self) -> &BTreeSet<u32> {
-        &self.declined
+    pub(super) fn declined(&self) -> BTreeSet<u32> {
+        self.declined.iter().chain(self.declined_states.keys()).copied().collect()
+    }
+
+    /// Returns `true` if the latest start of an actor has failed.
+    pub(super) fn fails_starts(&self) -> bool {
+        self.streak != Streak::None
     }
 
     pub(super) fn is_failing(&self, partition: u32) -> bool {
-        self.declined.contains(&partition) || self.failing.contains_key(&partition)
+        self.declined.contains(&partition)
+            || self.declined_states.contains_key(&partition)
+            || self.failing.contains_key(&partition)
     }
 
     pub(super) fn failing_since(&self, partition: u32) -> Option<Duration> {
@@ -56,22 +94,33 @@ impl Failures {
         }
     }
 
-    /// Declines the partition, unless an actor has started on this node: then the key is more likely to be the cause.
-    /// Returns `true` if it did.
-    pub(crate) fn handle_failed_start(&mut self, partition: u32, now: Duration) -> bool {
-        if self.actor_starts == 0 {
-            self.decline(partition, now);
-        }
-        self.actor_starts == 0
+    /// Records the failed start of an actor. The node is blamed if no actor has ever started on it, or if none has for
+    /// some time although they start on another node.
+    pub(super) fn handle_failed_start(&mut self, key_hash: u64, others_work: bool, now: Duration) -> Blame {
+        self.streak = match self.streak {
+            Streak::None => Streak::OneKey { hash: key_hash },
+            Streak::OneKey { hash } if hash != key_hash => Streak::SeveralKeys { since: now },
+            streak @ (Streak::OneKey { .. } | Streak::SeveralKeys { .. }) => streak,
+        };
+        let has_lasted =
+            matches!(self.streak, Streak::SeveralKeys { since } if since + BLAME_NODE_AFTER <= now);
+        if self.actor_starts == 0 || (has_lasted && others_work) { Blame::Node } else { Blame::Other }
+    }
+
+    /// Declines a partition in which an actor cannot start with the state that its predecessor has left.
+    pub(crate) fn decline_for_state(&mut self, partition: u32, now: Duration) {
+        self.declined_states.insert(partition, now + STATE_DECLINED_FOR);
     }
 
     pub(crate) fn handle_start(&mut self) {
+        self.streak = Streak::None;
         self.actor_starts += 1;
         self.accept_all();
     }
 
     /// Asks for the next partition back, if that is due.
     pub(super) fn handle_timeout(&mut self, now: Duration) {
+        self.declined_states.retain(|_, until| now < *until);
         if now < self.try_at {
             return;
         }
@@ -83,7 +132,7 @@ impl Failures {
         self.try_at = now + self.back_off;
     }
 
-    fn decline(&mut self, partition: u32, now: Duration) {
+    pub(crate) fn decline(&mut self, partition: u32, now: Duration) {
         self.back_off = self.back_off.max(MIN_BACK_OFF);
         if self.declined.insert(partition) {
             self.try_at = now + self.back_off;

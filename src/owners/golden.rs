@@ -59,6 +59,7 @@ fn control_messages() {
             offset: 4,
         })),
         Control::Leaving { partition: 3 },
+        Control::Rest,
     ];
     assert_covers::<Control>(&messages, &[]);
     assert_covers::<Kind>(&messages, &[]);
@@ -76,6 +77,7 @@ fn answers() {
         Answer::Located { partitions: 6, owner: Some(peer("a")), relay: Some(peer("b")) },
         Answer::Status(status()),
         Answer::Unexpected,
+        Answer::AtRest { begun: 5 },
     ];
     assert_covers::<Answer>(&answers, &[]);
     check_heads("owners-answer", &answers);
@@ -140,7 +142,7 @@ fn the_hash_of_the_members() {
 #[test]
 fn the_payload_of_a_status() {
     let mut roster = Roster::new(peer("a"), &ServiceConfig::new("s"));
-    roster.handle_tenancy(Tenancy { declined: [3, 300].into(), has_actors: true });
+    roster.handle_tenancy(Tenancy { declined: [3, 300].into(), has_actors: true, fails_starts: false });
     check_postcard("owners-status-payload", &[roster.status_payload(Duration::ZERO)]);
 }
 

@@ -46,6 +46,7 @@ impl<S: Service> Tenant for Hooks<S> {
         let partition = acquired.partition.get();
         let queue = Queue::new(&self.host.stats);
         self.queues.lock().insert(partition, queue.clone());
+        let _counted = self.host.stats.states.hold();
         let ownership = Ownership { host: &self.host, service: &self.service, partition, queue: &queue };
         // Dropping a cancelled hook can panic too.
         let result = tokio::select! {
@@ -85,6 +86,15 @@ enum NotAcquired {
     Interrupted,
 }
 
+/// What the calls of an ownership have left of its state.
+enum Condition {
+    Intact,
+    /// A handler has panicked. Its caller was told, so a drain that began later does not report it.
+    PanickedEarlier,
+    /// A call was cancelled, or has panicked during a drain.
+    Interrupted,
+}
+
 /// One ownership of a partition.
 struct Ownership<'a, S> {
     host: &'a Arc<Host>,
@@ -100,12 +110,15 @@ impl<S: Service> Ownership<'_, S> {
             Ok(state) => state,
             Err(left) => return left,
         };
-        let is_intact = self.run_calls(&mut state).await;
+        let condition = self.run_calls(&mut state).await;
         self.queue.close();
-        match self.hook("release", || self.service.release(state)).await {
-            Some(bytes) if is_intact => Inherited::HandedOver(bytes),
-            Some(bytes) => self.lose("a call was cancelled halfway", Inherited::Partial(bytes)),
-            None => self.lose("the release has failed", Inherited::Lost),
+        let Some(bytes) = self.hook("release", || self.service.release(state)).await else {
+            return self.lose("the release has failed", Inherited::Lost);
+        };
+        match condition {
+            Condition::Intact => Inherited::HandedOver(bytes),
+            Condition::PanickedEarlier => Inherited::Partial(bytes),
+            Condition::Interrupted => self.lose("a call has ended halfway", Inherited::Partial(bytes)),
         }
     }
 
@@ -183,9 +196,10 @@ impl<S: Service> Ownership<'_, S> {
         }
     }
 
-    /// Runs calls until the partition must be released. Returns `false` if the last one was cancelled.
-    async fn run_calls(&self, state: &mut S::Partition) -> bool {
+    /// Runs calls until the partition must be released.
+    async fn run_calls(&self, state: &mut S::Partition) -> Condition {
         let driver = &self.host.driver;
+        let mut condition = Condition::Intact;
         while self.host.table.lock().must_release(self.partition).is_none() {
             // The peers of a stopping scope may already have been told, and do not wait to take over.
             let Some(Job { call, respond, .. }) = self.queue.pop().filter(|_| !driver.is_stopped()) else {
@@ -200,20 +214,22 @@ impl<S: Service> Ownership<'_, S> {
             let result = tokio::select! {
                 biased;
                 result = catch_future(move || Box::pin(self.service.handle(state, call))) => result,
-                () = self.delays_release() => return false,
+                () = self.delays_release() => return Condition::Interrupted,
             };
             let response = match result {
                 Ok(bytes) if bytes.len() <= driver.config.max_payload_len => (Outcome::Replied, bytes),
                 Ok(_) => (Outcome::ReplyTooLarge, Bytes::new()),
                 Err(panicked) => {
                     report_panic(Some(driver), "partition handler", panicked);
+                    let is_draining = self.host.table.lock().facts().draining;
+                    condition = if is_draining { Condition::Interrupted } else { Condition::PanickedEarlier };
                     (Outcome::Panicked, Bytes::new())
                 }
             };
             drop(respond.send(response));
             tokio::task::coop::consume_budget().await;
         }
-        true
+        condition
     }
 
     /// Completes when the running code has delayed a release for too long.

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::deadlines::{Deadlines, Step};
-use super::failures::Failures;
+use super::failures::{Blame, Failures};
 use super::name::{Flavor, ServiceName};
 use super::roster::{Members, Roster};
 use super::routes::Location;
@@ -73,7 +73,7 @@ pub(super) async fn ask(
     decode(&reply).ok_or_else(|| RequestError::BadReply { node: node.clone() })
 }
 
-// What the partitions' tasks and the tenant wait for and report.
+// The waits and reports of the partitions' tasks and of the tenant.
 impl Host {
     pub(super) fn new(
         driver: &Arc<Driver>,
@@ -109,6 +109,11 @@ impl Host {
     /// See [`Roster::has_stand_in`].
     pub(crate) fn has_stand_in(&self, partition: u32) -> bool {
         self.roster.lock().has_stand_in(partition)
+    }
+
+    /// Returns `true` if `peer` is this node, or another that serves or drains.
+    pub(crate) fn is_member(&self, peer: &Peer) -> bool {
+        peer == self.driver.node.me() || self.table.lock().facts().members.contains_key(peer)
     }
 
     /// Returns `true` if the whole node drains, and no other serves, not even across a split.
@@ -203,6 +208,12 @@ impl Host {
         self.roster_changed.notify_one();
     }
 
+    /// See [`Failures::handle_failed_start`].
+    pub(crate) fn handle_failed_start(&self, partition: u32, key_hash: u64) -> Blame {
+        let has_working_stand_in = self.roster.lock().has_working_stand_in(partition);
+        self.failures.lock().handle_failed_start(key_hash, has_working_stand_in, self.driver.now())
+    }
+
     /// Logs and counts a partition that begins without all of its state.
     pub(crate) fn handle_inherited(&self, partition: u32, state: &Inherited) {
         if matches!(state, Inherited::Lost | Inherited::Partial(_)) {
@@ -269,8 +280,14 @@ impl Host {
         answers
     }
 
+    /// Sends a control message to all current members.
+    pub(crate) async fn ask_members(self: &Arc<Self>, control: Control) -> Vec<Answer> {
+        let members = self.table.lock().facts().members.clone();
+        self.ask_all(&members, control).await
+    }
+
     /// Answers a control message.
-    pub(super) async fn answer(self: Arc<Self>, tenant: Weak<impl Tenant>, request: Request) -> Bytes {
+    pub(super) async fn answer<T: Tenant>(self: Arc<Self>, tenant: Weak<T>, request: Request) -> Bytes {
         let (refused, now) = (|| encode(&Answer::Refused, b""), self.driver.now());
         let Some((control, payload)) = decode(&request.payload) else { return refused() };
         let (answer, changed) = match control {
@@ -316,6 +333,7 @@ impl Host {
                 let has_leaving = self.table.lock().has_leaving(partition);
                 return encode(if has_leaving { &Answer::Owned } else { &Answer::Done }, b"");
             }
+            Control::Rest => return encode(&T::answer_rest(&self.driver), b""),
         };
         let draining = self.table.lock().facts().draining;
         for partition in changed {

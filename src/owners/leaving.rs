@@ -66,7 +66,6 @@ pub(crate) async fn has_nothing_left(host: &Arc<Host>, partition: u32, holder: &
 
 /// Returns `true` if a member or this node has actors of the partition that it has yet to hand over.
 pub(crate) async fn is_any_left(host: &Arc<Host>, partition: u32) -> bool {
-    let members = host.table.lock().facts().members.clone();
-    let answers = host.ask_all(&members, Control::Leaving { partition }).await;
+    let answers = host.ask_members(Control::Leaving { partition }).await;
     answers.contains(&Answer::Owned) || host.table.lock().has_leaving(partition)
 }

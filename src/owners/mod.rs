@@ -48,6 +48,7 @@ use crate::{Muster, NodeId};
 pub use config::ServiceConfig;
 pub use error::{CallError, ServiceError};
 pub(crate) use extension::Services;
+pub(crate) use failures::Blame;
 use hooks::Hooks;
 use host::Host;
 
@@ -67,8 +68,8 @@ pub trait Service: Send + Sync + 'static {
 
     /// Runs a call and returns its reply. A panic fails only this call.
     ///
-    /// A call that delays a release is cancelled after its [time limit](crate::guide::owners#slow-code). The next owner
-    /// then gets [`Inherited::Partial`].
+    /// A call that delays a release is cancelled after its [time limit](crate::guide::owners#slow-code). After a
+    /// cancellation or a panic, the next owner gets [`Inherited::Partial`].
     fn handle(&self, partition: &mut Self::Partition, call: Call) -> impl Future<Output = Bytes> + Send;
 
     /// Ends the ownership, and returns the state for the next owner. It may be empty, and has no size limit.
@@ -99,8 +100,8 @@ pub enum Inherited {
     HandedOver(Bytes),
     /// The previous owner has crashed or is cut off, or its release has failed.
     Lost,
-    /// An owner released this, but changes are lost: the rest of a call that was cancelled, those of a later owner that has
-    /// crashed, or those of the smaller side of a long network split.
+    /// An owner released this, but changes are lost: the rest of a call that has panicked or was cancelled, those of a
+    /// later owner that has crashed, or those of the smaller side of a long network split.
     Partial(Bytes),
 }
 

@@ -19,7 +19,7 @@ const MAX_BACK_OFF: Duration = Duration::from_millis(250);
 /// The pause before a partition that has failed to start is claimed again.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 
-/// Owns the partition whenever the table says so. Returns once this node is draining and does not own it.
+/// Owns the partition whenever the table says so. Returns once a draining node is done with it.
 pub(super) async fn run<T: Tenant>(host: Arc<Host>, tenant: Arc<T>, partition: u32) {
     let mut back_off = MIN_BACK_OFF;
     while let Some(claim) = Claim::next(&host, partition).await {
@@ -48,9 +48,9 @@ struct Claim<'a> {
 }
 
 impl<'a> Claim<'a> {
-    /// Waits until the partition is wanted here. Returns `None` once this node is draining.
+    /// Waits until the partition is wanted here. Returns `None` once a draining node is done with it.
     async fn next(host: &'a Arc<Host>, partition: u32) -> Option<Self> {
-        let begun = host.until(partition, |table| match table.facts().draining {
+        let begun = host.until(partition, |table| match table.is_done_with(partition) {
             true => Some(None),
             false => table.begin_claim(partition).map(Some),
         });

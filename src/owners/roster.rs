@@ -132,10 +132,18 @@ impl Roster {
 
     /// Returns `true` if another node would take the partition if this one declined it.
     pub(super) fn has_stand_in(&self, partition: u32) -> bool {
+        self.stand_ins(partition).next().is_some()
+    }
+
+    /// Returns `true` if a node on which actors still start would take the partition.
+    pub(super) fn has_working_stand_in(&self, partition: u32) -> bool {
+        self.stand_ins(partition).any(|tenancy| !tenancy.fails_starts)
+    }
+
+    fn stand_ins(&self, partition: u32) -> impl Iterator<Item = &Tenancy> {
         let staying = self.members.values().filter(|member| !member.draining);
-        staying
-            .filter_map(|member| member.tenancy.as_ref())
-            .any(|tenancy| !tenancy.declined.contains(&partition))
+        let tenancies = staying.filter_map(|member| member.tenancy.as_ref());
+        tenancies.filter(move |tenancy| !tenancy.declined.contains(&partition))
     }
 
     pub(super) fn has_actors(&self, peer: &Peer) -> bool {

@@ -57,7 +57,9 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    /// Returns the client of a service. Clients of names that nobody has served are dropped once unused.
+    /// Returns the state that this node's calls to the service share, and creates it on first use.
+    ///
+    /// It also drops the unused state of names that no node has served, so that misspelt names take no memory.
     pub(super) fn client(&mut self, name: &ServiceName) -> Arc<Client> {
         if let Some(client) = self.clients.get(name) {
             return client.clone();

@@ -31,6 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::lease::{Granted, Terms};
+use super::name::Flavor;
 use super::placement::Share;
 use super::roster::Members;
 use super::rules::Mutation;
@@ -111,6 +112,8 @@ struct Slot {
     fetched: Option<u64>,
     /// By the token of their ownership.
     leaving: BTreeMap<u64, Leaving>,
+    /// True once this node has released the partition while every member drained.
+    is_closed: bool,
 }
 
 impl Slot {
@@ -128,6 +131,13 @@ impl Slot {
     /// lack the list of those actors.
     fn has_unlisted_actors(&self, grant: &Grant) -> bool {
         self.leaving.range(..grant.origin).any(|(_, leaving)| leaving.stopping > 0)
+    }
+
+    /// Returns the grant of a released state that is not empty, and that no claimant has fetched.
+    fn unfetched(&self) -> Option<&Grant> {
+        let (grant, _, bytes) = self.parked.as_ref()?;
+        let is_unfetched = !bytes.is_empty() && self.fetched != Some(grant.token);
+        is_unfetched.then_some(grant)
     }
 
     fn learn(&mut self, grant: Option<Grant>) {
@@ -227,10 +237,13 @@ impl Table {
 
     /// Returns `true` if `grant` will make this node drop a state that no claimant has fetched.
     pub(super) fn is_discarded_by(&self, partition: u32, grant: &Grant) -> bool {
-        let Some(Slot { parked: Some((parked, _, bytes)), fetched, .. }) = self.slots.get(&partition) else {
-            return false;
-        };
-        parked < grant && !bytes.is_empty() && *fetched != Some(parked.token)
+        let unfetched = self.slots.get(&partition).and_then(Slot::unfetched);
+        unfetched.is_some_and(|parked| parked < grant)
+    }
+
+    /// Returns the number of released states that are not empty, and that no claimant has fetched.
+    pub(super) fn unfetched(&self) -> usize {
+        self.slots.values().filter_map(Slot::unfetched).count()
     }
 
     /// Returns `true` if stopping would lose a released state. An empty one counts only if a node can take it.
@@ -323,7 +336,32 @@ impl Table {
     }
 
     fn may_claim(&self, partition: u32) -> bool {
-        self.settled && !self.facts.draining && self.facts.share.wanted.contains(&partition)
+        let is_wanted = match self.facts.draining {
+            true => self.is_last() && self.awaits_taker(partition),
+            false => self.facts.share.wanted.contains(&partition),
+        };
+        self.settled && is_wanted
+    }
+
+    /// Returns `true` while this node is the latest owner of a partition of actors, which it has released for another.
+    ///
+    /// If all nodes drain before one takes it, this node claims it back. Its actors are then told of the shutdown, and
+    /// the other stopping actors can call them.
+    fn awaits_taker(&self, partition: u32) -> bool {
+        let Some(slot) = self.slots.get(&partition) else { return false };
+        let is_latest_owner = slot.latest.as_ref().is_some_and(|grant| grant.owner == self.me);
+        let is_released = !matches!(slot.phase, Phase::Owning { .. }) && !slot.is_closed;
+        self.config.name.flavor == Flavor::Actors && is_latest_owner && is_released && !self.is_cut_off()
+    }
+
+    /// Returns `true` if this node drains, and may have to claim a partition back.
+    pub(super) fn awaits_any_taker(&self) -> bool {
+        self.facts.draining && self.slots.keys().any(|partition| self.awaits_taker(*partition))
+    }
+
+    /// Returns `true` if this node will not claim the idle partition again.
+    pub(super) fn is_done_with(&self, partition: u32) -> bool {
+        self.facts.draining && !self.awaits_taker(partition)
     }
 }
 
@@ -444,8 +482,10 @@ impl Table {
 
     /// Ends a claim, or an ownership that leaves `state` to the next owner.
     pub(super) fn handle_end(&mut self, partition: u32, state: Inherited) {
+        let is_last = self.is_last();
         let Some(slot) = self.slots.get_mut(&partition) else { return };
         if let Phase::Owning { grant, .. } = std::mem::take(&mut slot.phase) {
+            slot.is_closed = is_last;
             let (kind, bytes) = Kind::split(state);
             slot.parked = Some((grant, kind, bytes));
         }
@@ -530,11 +570,12 @@ impl Table {
     pub(super) fn acquire(&mut self, partition: u32, asked: &Members) -> Option<(u64, Inherited)> {
         let grant = self.slots.get(&partition)?.latest.as_ref()?;
         let may = self.may_continue(partition, asked) && !self.must_await_actors(partition, grant);
+        let must_yield = self.is_last();
         let slot = self.slots.get_mut(&partition).filter(|_| may)?;
         let (grant, kind, bytes) =
             slot.parked.take_if(|(grant, ..)| Some(&*grant) == slot.latest.as_ref())?;
         let token = if self.config.rules.breaks(Mutation::KeepToken) { grant.origin } else { grant.token };
-        slot.phase = Phase::Owning { grant, must_yield: false };
+        slot.phase = Phase::Owning { grant, must_yield };
         Some((token, kind.with(bytes)))
     }
 }

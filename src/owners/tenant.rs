@@ -11,10 +11,11 @@ use super::host::Host;
 use super::queue::Queued;
 use super::wire::{Answer, CallHead, Outcome, Resume};
 use super::{Acquired, Inherited};
+use crate::driver::Driver;
 use crate::requests::Request;
 use crate::requests::wire::{decode, encode};
 
-/// What a tenant does with a call.
+/// A tenant's decision on a call that has arrived.
 pub(crate) enum Admission {
     Queued(Queued),
     /// The response, at once. A probe that would be admitted gets [`Outcome::Replied`].
@@ -37,6 +38,11 @@ pub(crate) trait Tenant: Send + Sync + 'static {
 
     /// Handles a chunk of the state of an actor that has stopped under an earlier owner.
     fn resume(self: &Arc<Self>, _resume: Resume, _chunk: Bytes) -> Answer {
+        Answer::Refused
+    }
+
+    /// Answers [`Control::Rest`](super::wire::Control::Rest), also after the tenant has been dropped.
+    fn answer_rest(_driver: &Driver) -> Answer {
         Answer::Refused
     }
 }

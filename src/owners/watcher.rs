@@ -108,7 +108,7 @@ impl Watcher {
         let has_actors = host.config.name.flavor == Flavor::Actors && holds_any(&host.table.lock());
         let mut failures = host.failures.lock();
         failures.handle_timeout(now);
-        Tenancy { declined: failures.declined().clone(), has_actors }
+        Tenancy { declined: failures.declined(), has_actors, fails_starts: failures.fails_starts() }
     }
 
     /// Feeds the roster from the cache, and returns the facts and the end of this node's lease.

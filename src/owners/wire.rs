@@ -93,13 +93,15 @@ pub(crate) struct StatusPayload {
     pub(crate) tenancy: Tenancy,
 }
 
-/// What the other nodes must know of the application's code on a node.
+/// The condition of the application's code on a node, as the other nodes must know it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tenancy {
     /// The partitions that it fails to start.
     pub(crate) declined: BTreeSet<u32>,
     /// True while it may have actors, which can outlast its ownership of their partitions.
     pub(crate) has_actors: bool,
+    /// True if the latest start of an actor there has failed.
+    pub(crate) fails_starts: bool,
 }
 
 /// Precedes a chunk of the state of an actor that has stopped. A chunk shorter than [`CHUNK_LEN`] is the last.
@@ -130,10 +132,12 @@ pub(crate) enum Control {
     Status(Box<Status>),
     /// The payload is a control message for a node that the sender has no link to.
     Forward { to: Peer },
-    /// For the owner of the key's partition. Only nodes that serve actors send this and the next.
+    /// For the owner of the key's partition. Only nodes that serve actors send this and the later ones.
     Resume(Box<Resume>),
     /// Asks whether the receiver has actors of the partition that it has yet to hand over: `Owned` or `Done`.
     Leaving { partition: u32 },
+    /// Asks whether the receiver's actors, of all kinds, have finished stopping: `AtRest` or `Refused`.
+    Rest,
 }
 
 /// The reply to a [`Control`].
@@ -158,6 +162,10 @@ pub(crate) enum Answer {
     Status(Box<Status>),
     /// The owner does not wait for this actor's state, and never will.
     Unexpected,
+    /// No actor is stopping on the node. `begun` counts the actors that have ever run there.
+    AtRest {
+        begun: u64,
+    },
 }
 
 /// The key of a call, and its place among the calls of its node.

@@ -1,5 +1,7 @@
-//! Actors in virtual time: their life cycle and errors here, moves and faults in `moves`, and their numbers in `scale`.
+//! Actors in virtual time: their life cycle and errors.
 
+mod closing;
+mod failing_nodes;
 mod moves;
 mod scale;
 
@@ -183,6 +185,10 @@ fn list(from: &Muster, key: &str) -> ActorRef<List> {
     from.actor("lists", key)
 }
 
+async fn leave(node: &Muster) {
+    assert!(node.graceful_shutdown(LIMIT).await.unwrap().discarded_caches.is_empty());
+}
+
 struct World {
     network: Network,
     config: ServiceConfig,
@@ -349,30 +355,6 @@ async fn an_idle_actor_stops_and_a_call_during_its_stop_reaches_the_next() {
     let stops: Vec<_> = world.lives("room").iter().map(|life| life.stop).collect();
     assert_eq!(stops, [Some(StopReason::Idle); 2]);
     assert_eq!((metric(&a, "muster_service_actors"), world.overlaps()), (0, 0));
-}
-
-// Catches: a last node whose actors wait for each other's successors, which never come.
-#[tokio::test(start_paused = true)]
-async fn actors_call_each_other_as_the_last_node_shuts_down() {
-    let world = World::new(config(2), &["a"]).await;
-    let a = world.node("a");
-    list(&a, "lobby").call(Command::Get).await.unwrap();
-    for (room, takes) in [("x", 0), ("y", 1), ("z", 2)] {
-        list(&a, room)
-            .call(Command::OnStop { takes: takes * SECOND, calls: Some("lobby".into()) })
-            .await
-            .unwrap();
-    }
-    let began = Instant::now();
-    let from_outside = async {
-        sleep(SECOND / 2).await;
-        list(&a, "lobby").call(Command::Get).await.unwrap_err()
-    };
-    let (report, refused) = tokio::join!(a.graceful_shutdown(LIMIT), from_outside);
-    assert_eq!(report.unwrap().discarded_caches, ["service lists"]);
-    assert!(began.elapsed() < 3 * SECOND && !refused.may_have_run());
-    assert!(world.record.lock().lives.iter().all(|life| life.stop == Some(StopReason::Shutdown)));
-    assert_eq!(world.starts("lobby").last(), Some(&Start::Moved(())));
 }
 
 // Catches: one-way messages that a shutdown drops although it returns `Ok`.

@@ -2,10 +2,6 @@
 
 use super::*;
 
-async fn leave(node: &Muster) {
-    assert!(node.graceful_shutdown(LIMIT).await.unwrap().discarded_caches.is_empty());
-}
-
 // Catches: a partition that waits for its slowest actor, and an actor that waits for one which has stopped before it.
 #[tokio::test(start_paused = true)]
 async fn each_actor_moves_by_itself_and_may_call_others_as_it_stops() {
@@ -161,53 +157,6 @@ async fn a_takeover_waits_for_the_actors_that_still_stop_on_a_third_node() {
     assert_eq!((world.starts("room"), world.overlaps()), (vec![Start::Fresh, Start::Partial(())], 0));
 }
 
-// Catches: states and messages that are lost on a node where no actor can start.
-#[tokio::test(start_paused = true)]
-async fn actors_leave_a_new_node_on_which_none_starts() {
-    let mut world = World::new(config(4), &["a"]).await;
-    let a = world.node("a");
-    let keys = ["p", "q", "r", "s", "t", "u", "v", "w"];
-    for key in keys {
-        list(&a, key).call(Command::Push(0)).await.unwrap();
-    }
-    let is_broken = world.join("b").await;
-    is_broken.store(true, Ordering::Relaxed);
-    for number in 1..8 {
-        sleep(SECOND).await;
-        for key in keys {
-            assert_eq!(list(&a, key).call(Command::Push(number)).await, Ok(Vec::from_iter(0..=number)));
-            list(&a, &format!("{key}{number}")).call(Command::Get).await.unwrap();
-        }
-        assert!(!world.node("b").health().started.ok);
-    }
-    is_broken.store(false, Ordering::Relaxed);
-    sleep(11 * SECOND).await;
-    assert!(world.node("b").health().started.ok && keys.iter().any(|key| world.place_of(key) == "b"));
-    assert_eq!(list(&a, "p").call(Command::Get).await, Ok(Vec::from_iter(0..8)));
-}
-
-// Catches: a state that a failed start drops, on a node that has worked before.
-#[tokio::test(start_paused = true)]
-async fn a_moved_state_outlasts_an_outage_on_its_new_node() {
-    let mut world = World::new(config(2), &["a"]).await;
-    let is_broken = world.join("b").await;
-    let b = world.node("b");
-    sleep(SECOND).await;
-    let keys = ["p", "q", "r", "s", "t", "u"];
-    for key in keys {
-        list(&b, key).call(Command::Push(1)).await.unwrap();
-    }
-    let moving = keys.into_iter().find(|key| world.place_of(key) == "a").unwrap();
-    is_broken.store(true, Ordering::Relaxed);
-    leave(&world.node("a")).await;
-    sleep(12 * SECOND).await;
-    assert!(matches!(list(&b, moving).call(Command::Get).await, Err(ActorError::NotStarted { .. })));
-    is_broken.store(false, Ordering::Relaxed);
-    for key in keys {
-        assert_eq!(list(&b, key).call(Command::Get).await, Ok(vec![1]));
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_drain_reports_an_actor_that_does_not_stop_in_time() {
     let mut world = World::new(config(1).hook_timeout(SECOND), &["a"]).await;
@@ -220,4 +169,15 @@ async fn a_drain_reports_an_actor_that_does_not_stop_in_time() {
     list(&world.node("b"), "room").call(Command::Get).await.unwrap();
     assert_eq!(world.starts("room"), [Start::Fresh, Start::Lost]);
     assert_eq!(a.drain(LIMIT).await.unwrap_err().lost_states, 1);
+}
+
+// Catches: a shutdown that times out and counts no lost state.
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_counts_the_actors_that_it_cancels() {
+    let mut world = World::new(config(1), &["a"]).await;
+    let a = world.node("a");
+    list(&a, "quick").call(Command::Get).await.unwrap();
+    list(&a, "room").call(Command::OnStop { takes: LIMIT, calls: None }).await.unwrap();
+    world.join("b").await;
+    assert_eq!(a.graceful_shutdown(2 * SECOND).await.unwrap_err().lost_states, 1);
 }

@@ -59,7 +59,7 @@ async fn each_of_many_nodes_has_nearly_an_equal_share() {
     }
 }
 
-// Catches: busy keys that each take half of what is left, until nothing is.
+// Catches: a few busy keys whose waiting calls use up the caller's whole budget, so that no other key can be called.
 #[tokio::test(start_paused = true)]
 async fn busy_keys_leave_capacity_for_the_others() {
     let world = World::new(config(1), &["a"]).await;

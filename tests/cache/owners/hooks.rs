@@ -132,7 +132,7 @@ async fn a_drain_reports_each_state_that_it_does_not_hand_over_intact() {
     let (cancelled, error) = tokio::join!(call(&a, hung, "sleep 100"), stop);
     assert!(matches!(cancelled, Err(CallError::Cancelled { .. })), "{cancelled:?}");
     let DrainTimeout { lost_states, caches, .. } = &error;
-    assert_eq!((*lost_states, &caches[..]), (2, &["service logs".to_owned()][..]), "{error}");
+    assert_eq!((*lost_states, &caches[..]), (3, &["service logs".to_owned()][..]), "{error}");
     sleep(SECOND).await;
     assert_eq!((world.partial(), world.lost().len()), (1, 2));
     assert_eq!(metric(&world.node("b"), "muster_service_states_lost_total"), 3);
@@ -173,6 +173,19 @@ async fn a_join_waits_for_long_calls_and_marks_the_state_of_one_that_it_cancels(
         assert!(moved > 0);
         assert_eq!([failed, world.partial()], [if is_cancelled { moved } else { 0 }; 2]);
     }
+}
+
+// Catches: a state that a handler has changed halfway, and that is passed on as intact.
+#[tokio::test(start_paused = true)]
+async fn the_state_of_a_handler_that_has_panicked_is_passed_on_as_partial() {
+    let (world, _) = World::slow(&["a", "b"]).await;
+    let a = world.node("a");
+    let partition = world.owned_by("a")[0];
+    call(&a, partition, "panic in handle").await.unwrap_err();
+    assert_eq!(call(&a, partition, "y").await, Ok(2));
+    a.graceful_shutdown(LIMIT).await.unwrap();
+    assert_eq!(call(&world.node("b"), partition, "").await, Ok(2));
+    assert_eq!(world.partial(), 1);
 }
 
 // Catches: a release that is cancelled although the other side must still wait for this node's lease.
