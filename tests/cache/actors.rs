@@ -319,15 +319,29 @@ async fn each_failure_is_typed_and_concerns_only_its_key() {
     let too_large = other.call("x".repeat(2 << 20).into()).await.unwrap_err();
     assert!(too_large.to_string().contains("max_payload_len") && !too_large.may_have_run());
     let unserved = a.actor::<List>("other", 1).timeout(SECOND).call(Command::Get).await;
-    let not_served = ActorError::from(CallError::NotServed { service: "other".into() });
-    assert_eq!(unserved, Err(not_served.clone()));
-    let misspelt = a.actor::<List>("other", 1).send(Command::Get).await.unwrap();
-    assert_eq!(tokio::time::timeout(61 * SECOND, misspelt).await, Ok(Err(not_served)));
-
-    let undecodable = list(&a, "bystander").call(Command::Undecodable(())).await;
-    assert_eq!(undecodable, Err(ActorError::BadMessage("serde panicked: as told".into())));
+    assert_eq!(unserved, Err(CallError::NotServed { service: "other".into() }.into()));
     assert_eq!(list(&a, "bystander").call(Command::Get).await, Ok(vec![1]));
     assert!(a.health().started.ok);
+}
+
+// Catches: a one-way message to a misspelt kind, which would wait for good.
+#[tokio::test(start_paused = true)]
+async fn a_one_way_message_fails_if_nobody_serves_its_kind_for_a_minute() {
+    let a = start(&Network::new(), "a").await;
+    let delivery = a.actor::<List>("other", 1).send(Command::Get).await.unwrap();
+    let not_served = CallError::NotServed { service: "other".into() };
+    assert_eq!(tokio::time::timeout(61 * SECOND, delivery).await, Ok(Err(not_served.into())));
+}
+
+// Catches: a message whose decoding ends the actor, and with it the state.
+#[tokio::test(start_paused = true)]
+async fn a_panic_in_serde_fails_only_its_message() {
+    let world = World::new(config(1), &["a"]).await;
+    let room = list(&world.node("a"), "room");
+    room.call(Command::Push(1)).await.unwrap();
+    let undecodable = room.call(Command::Undecodable(())).await;
+    assert_eq!(undecodable, Err(ActorError::BadMessage("serde panicked: as told".into())));
+    assert_eq!(room.call(Command::Get).await, Ok(vec![1]));
 }
 
 // Catches: a key that stays dead because its start hangs.
