@@ -391,7 +391,7 @@ pub struct DrainTimeout {
     pub requests: usize,
     /// The number of states of partitions and actors that were lost, wholly or in part, because the application's code
     /// failed or was cancelled, or other nodes took over during a split. The log names them. Only one result reports each
-    /// loss. A graceful shutdown that fails also counts the states that were still on the node when it stopped.
+    /// loss. A graceful shutdown that fails also counts the states that it had yet to release or to hand over.
     pub lost_states: usize,
     /// The number of one-way messages to actors that have failed during the drain, and whose delivery nobody awaited. Only
     /// one result reports each.

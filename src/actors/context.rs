@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
-use super::mailbox::{Mailbox, Run};
+use super::mailbox::{Attempt, Mailbox, Run};
 use super::program::{decode, encode};
 use super::{Actor, StopReason};
 use crate::cache::Term;
@@ -69,6 +69,10 @@ impl<A: Actor> Context<A> {
             }
             if !run.handle_poll() {
                 return Event::Stop(StopReason::Shutdown);
+            }
+            if run.attempt == Attempt::Trial {
+                // The task cancels the actor now. A stop request would make it save, without its state.
+                return std::future::pending().await;
             }
             while let Some(job) = mailbox.queue.pop() {
                 if let Some(event) = open(mailbox, job) {

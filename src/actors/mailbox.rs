@@ -1,4 +1,4 @@
-//! What the owner, the task and the actors of one key share: the calls, their order, and the request to stop.
+//! The state that a key's owner, task and actors share: the calls, their order, and the request to stop.
 //!
 //! # Order
 //! A node sends its calls to a key one after another, and each names the latest earlier one that has not ended. A mailbox
@@ -164,15 +164,26 @@ impl Mailbox {
     }
 }
 
+/// Why an actor is started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Attempt {
+    First,
+    /// The previous start has failed.
+    Retry,
+    /// To learn whether it starts without the state. It gets no message.
+    Trial,
+}
+
 /// One actor: a single call of the application's function.
 pub(super) struct Run {
     pub(super) mailbox: Arc<Mailbox>,
+    pub(super) attempt: Attempt,
     progress: Mutex<Progress>,
 }
 
 #[derive(Default)]
 pub(super) struct Progress {
-    /// What the actor was started with, until it asks for its first event. A failed start leaves it for the next.
+    /// The state that the actor was started with, until it asks for its first event. A failed start leaves it for the next.
     pub(super) unused: Option<Inherited>,
     /// True once it has been given a reason to stop for which its state is kept.
     pub(super) was_asked_to_move: bool,
@@ -181,9 +192,9 @@ pub(super) struct Progress {
 }
 
 impl Run {
-    pub(super) fn new(mailbox: &Arc<Mailbox>, inherited: Inherited) -> Arc<Self> {
+    pub(super) fn new(mailbox: &Arc<Mailbox>, inherited: Inherited, attempt: Attempt) -> Arc<Self> {
         let progress = Progress { unused: Some(inherited), ..Progress::default() };
-        Arc::new(Self { mailbox: mailbox.clone(), progress: Mutex::new(progress) })
+        Arc::new(Self { mailbox: mailbox.clone(), attempt, progress: Mutex::new(progress) })
     }
 
     pub(super) fn has_started(&self) -> bool {
@@ -197,7 +208,7 @@ impl Run {
         let has_started = progress.unused.take().is_some();
         drop(progress);
         if has_started {
-            self.mailbox.host.failures.lock().handle_start();
+            self.mailbox.host.failures.lock().handle_start(self.attempt == Attempt::Retry);
             self.mailbox.changed.notify_waiters();
         }
         !has_ended

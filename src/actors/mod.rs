@@ -15,6 +15,7 @@ mod handle;
 mod mailbox;
 mod program;
 mod rest;
+mod restarts;
 mod task;
 mod tenant;
 

@@ -34,20 +34,26 @@ pub(super) struct Failure {
     pub(super) cause: String,
     /// The actor's error for its callers, or nothing.
     pub(super) encoded: Bytes,
-    /// True if the actor has not run, because its inherited state cannot be decoded.
-    pub(super) is_unreadable: bool,
+    pub(super) has_timed_out: bool,
 }
 
 impl Failure {
     pub(super) fn new(cause: impl Into<String>) -> Self {
-        Self { cause: cause.into(), encoded: Bytes::new(), is_unreadable: false }
+        Self { cause: cause.into(), encoded: Bytes::new(), has_timed_out: false }
+    }
+
+    pub(super) fn timed_out(cause: &str) -> Self {
+        Self { has_timed_out: true, ..Self::new(cause) }
     }
 }
 
 type Running = Pin<Box<dyn Future<Output = Result<Bytes, Failure>> + Send>>;
 type Function = dyn Fn(Arc<Run>, Inherited) -> Result<Running, String> + Send + Sync;
 
-pub(super) struct Program(Box<Function>);
+pub(super) struct Program {
+    function: Box<Function>,
+    decode_state: fn(&[u8]) -> Result<(), String>,
+}
 
 impl Program {
     pub(super) fn new<A, F>(actor: impl Fn(Context<A>, Start<A::State>) -> F + Send + Sync + 'static) -> Self
@@ -55,7 +61,7 @@ impl Program {
         A: Actor,
         F: Future<Output = Result<A::State, A::Error>> + Send + 'static,
     {
-        Self(Box::new(move |run, inherited| {
+        let function: Box<Function> = Box::new(move |run, inherited| {
             let start = match inherited {
                 Inherited::First => Start::Fresh,
                 Inherited::HandedOver(bytes) => Start::Moved(decode(&bytes)?),
@@ -65,14 +71,20 @@ impl Program {
             // Boxed, because the future below would otherwise have room for two copies.
             let running = Box::pin(actor(Context::new(run), start));
             Ok(Box::pin(async move { encode_result::<A>(running.await) }))
-        }))
+        });
+        Self { function, decode_state: |bytes| decode::<A::State>(bytes).map(drop) }
+    }
+
+    /// Returns the reason why this release of the application cannot decode a state.
+    pub(super) fn check_state(&self, state: &Inherited) -> Result<(), String> {
+        state.bytes().map_or(Ok(()), |bytes| (self.decode_state)(bytes))
     }
 
     /// Calls the application's function, which may panic.
     pub(super) fn start(&self, run: Arc<Run>, inherited: Inherited) -> Running {
-        (self.0)(run, inherited).unwrap_or_else(|error| {
+        (self.function)(run, inherited).unwrap_or_else(|error| {
             let failure = Failure::new(format!("its state cannot be decoded: {error}"));
-            Box::pin(std::future::ready(Err(Failure { is_unreadable: true, ..failure })))
+            Box::pin(std::future::ready(Err(failure)))
         })
     }
 }

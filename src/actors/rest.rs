@@ -46,8 +46,8 @@ pub(super) fn answer(driver: &Driver) -> Answer {
     let (true, Some(actors)) = (is_draining, driver.extension::<Actors>()) else {
         return Answer::AtRest { begun: 0 };
     };
-    let may_reclaim = driver.extension().is_some_and(Services::await_takers);
-    if may_reclaim || !actors.are_at_rest() {
+    let must_reclaim = driver.extension().is_some_and(Services::must_reclaim);
+    if must_reclaim || !actors.are_at_rest() {
         return Answer::Refused;
     }
     Answer::AtRest { begun: actors.begun() }

@@ -14,8 +14,9 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::Actors;
-use super::mailbox::{Mailbox, Run};
+use super::mailbox::{Attempt, Mailbox, Progress, Run};
 use super::program::Failure;
+use super::restarts::{Evidence, FailedStarts, Next};
 use super::tenant::ActorTenant;
 use crate::driver::accepted::Held;
 use crate::driver::member::report_panic;
@@ -26,11 +27,8 @@ use crate::owners::{Blame, Inherited};
 use crate::panics::catch_future;
 use crate::types::Peer;
 
-/// The range of the pause before a failed start is repeated without a call, which doubles each time.
-const MIN_RESTART_DELAY: Duration = Duration::from_secs(1);
-const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
-/// For how long a key's starts must have failed before its state is suspected as the cause.
-const SUSPECT_STATE_AFTER: Duration = Duration::from_secs(10);
+/// The pause in which a partition should go to another node, before the start is repeated here.
+const STAND_IN_TIME: Duration = Duration::from_secs(1);
 /// The range of the pause after the next owner has refused a state, which doubles each time.
 const MIN_BACK_OFF: Duration = Duration::from_millis(2);
 const MAX_BACK_OFF: Duration = Duration::from_millis(250);
@@ -40,21 +38,13 @@ tokio::task_local! {
     pub(super) static CURRENT: Arc<Mailbox>;
 }
 
-/// The starts that have failed in a row.
-struct FailedStarts {
-    since: Duration,
-    /// The number of actors that had started on this node at the last failure.
-    actor_starts: u64,
-    delay: Duration,
-}
-
 /// The event that the task waits for before it starts the key's next actor.
 enum Pause {
     None,
     /// A call, or the end of this time.
     UntilCall(Duration),
-    /// The end of this time, in which the partition should go to another node.
-    ForStandIn(Duration),
+    /// The move of the partition to another node, or the end of [`STAND_IN_TIME`].
+    ForStandIn,
 }
 
 pub(super) struct Task {
@@ -92,29 +82,13 @@ impl Task {
     }
 
     async fn run_actor(&mut self) -> Pause {
-        let mailbox = &self.mailbox;
-        let host = &mailbox.host;
+        let attempt = if self.failed_starts.is_some() { Attempt::Retry } else { Attempt::First };
         let inherited = std::mem::replace(&mut self.state, Inherited::Lost);
-        let run = Run::new(mailbox, inherited.clone());
-        let _counted = (host.stats.actors.hold(), host.driver.extension().map(Actors::begin_actor));
-        let starts_before = host.failures.lock().actor_starts();
-        let actor = catch_future(|| self.tenant.program.start(run.clone(), inherited));
-        let mut actor = Box::pin(CURRENT.scope(mailbox.clone(), actor));
-        let result = tokio::select! {
-            biased;
-            cause = time_is_up(&run) => Err(Failure::new(cause)),
-            result = &mut actor => result.unwrap_or_else(|panicked| {
-                report_panic(Some(&host.driver), "actor", panicked);
-                Err(Failure::new("it has panicked"))
-            }),
-            never = mailbox.queue.watch(&host.config.name) => match never {},
-        };
-        host.driver.contain("drop", || drop(actor));
-        let progress = run.end();
+        let (result, progress) = self.call_program(inherited, attempt).await;
         if let Some(unused) = progress.unused {
             self.state = unused;
             let failure = result.err().unwrap_or_else(|| Failure::new("it has returned"));
-            return self.handle_failed_start(&failure, starts_before);
+            return Box::pin(self.handle_failed_start(failure)).await;
         }
         self.failed_starts = None;
         match result {
@@ -128,8 +102,32 @@ impl Task {
         Pause::None
     }
 
-    /// `starts_before` is the number of actors that had started on this node when this start began.
-    fn handle_failed_start(&mut self, failure: &Failure, starts_before: u64) -> Pause {
+    /// Runs the application's function until it ends or must be cancelled.
+    async fn call_program(
+        &self,
+        inherited: Inherited,
+        attempt: Attempt,
+    ) -> (Result<Bytes, Failure>, Progress) {
+        let mailbox = &self.mailbox;
+        let host = &mailbox.host;
+        let run = Run::new(mailbox, inherited.clone(), attempt);
+        let _counted = (host.stats.actors.hold(), host.driver.extension().map(Actors::begin_actor));
+        let actor = catch_future(|| self.tenant.program.start(run.clone(), inherited));
+        let mut actor = Box::pin(CURRENT.scope(mailbox.clone(), actor));
+        let result = tokio::select! {
+            biased;
+            cause = time_is_up(&run) => Err(Failure::timed_out(cause)),
+            result = &mut actor => result.unwrap_or_else(|panicked| {
+                report_panic(Some(&host.driver), "actor", panicked);
+                Err(Failure::new("it has panicked"))
+            }),
+            never = mailbox.queue.watch(&host.config.name) => match never {},
+        };
+        host.driver.contain("drop", || drop(actor));
+        (result, run.end())
+    }
+
+    async fn handle_failed_start(&mut self, failure: Failure) -> Pause {
         let Mailbox { host, key, partition, queue, .. } = &*self.mailbox.clone();
         let service = host.config.name.text.as_str();
         tracing::warn!(service, ?key, cause = ?failure.cause, "an actor has failed to start");
@@ -137,37 +135,41 @@ impl Task {
             return Pause::None;
         }
         let now = host.driver.now();
-        let has_state = self.state.bytes().is_some();
-        let has_stand_in = host.has_stand_in(*partition);
-        let blame = host.handle_failed_start(*partition, key.stable_hash());
-        let earlier = self.failed_starts.take();
-
-        let mut failures = host.failures.lock();
-        if blame == Blame::Node && (has_stand_in || has_state) {
-            failures.decline(*partition, now);
-        } else if has_state && (failure.is_unreadable || earlier.is_some()) {
-            failures.decline_for_state(*partition, now);
+        let evidence = Evidence {
+            blame: host.handle_failed_start(*partition, key.stable_hash()),
+            has_state: self.state.bytes().is_some(),
+            has_stand_in: host.has_stand_in(*partition),
+            has_timed_out: failure.has_timed_out,
+        };
+        let mut failed_starts = self.failed_starts.take().unwrap_or_else(|| FailedStarts::new(now));
+        let verdict = failed_starts.handle_failure(evidence, now);
+        match verdict.declines {
+            Some(Blame::Node) => host.failures.lock().decline(*partition, now),
+            Some(Blame::Other) => host.failures.lock().decline_for_state(*partition, now),
+            None => {}
         }
-        let actor_starts = failures.actor_starts();
-        drop(failures);
+        let pause = match verdict.next {
+            Next::AwaitStandIn => Pause::ForStandIn,
+            Next::DropState => {
+                self.lose("it starts only without its predecessor's state");
+                return Pause::None;
+            }
+            Next::Examine if self.starts_without_state().await => {
+                failed_starts.handle_start_without_state();
+                Pause::None
+            }
+            Next::Examine | Next::FailCalls => {
+                queue.refuse_all(&(Outcome::NotStarted, failure.encoded));
+                Pause::UntilCall(failed_starts.delay())
+            }
+        };
+        self.failed_starts = Some(failed_starts);
+        pause
+    }
 
-        let since = earlier.as_ref().map_or(now, |earlier| earlier.since);
-        // Another actor has started between two failures of this one, so an outage does not explain them.
-        let is_singled_out = earlier.as_ref().is_some_and(|earlier| earlier.actor_starts < starts_before);
-        let delay = earlier.map_or(MIN_RESTART_DELAY, |earlier| MAX_RESTART_DELAY.min(2 * earlier.delay));
-        self.failed_starts = Some(FailedStarts { since, actor_starts, delay });
-
-        if has_stand_in && (blame == Blame::Node || has_state) {
-            return Pause::ForStandIn(MIN_RESTART_DELAY);
-        }
-        let is_state_the_cause =
-            failure.is_unreadable || (is_singled_out && since + SUSPECT_STATE_AFTER <= now);
-        if has_state && is_state_the_cause {
-            self.lose("no node can start it with its predecessor's state");
-            return Pause::None;
-        }
-        queue.refuse_all(&(Outcome::NotStarted, failure.encoded.clone()));
-        Pause::UntilCall(delay)
+    async fn starts_without_state(&self) -> bool {
+        let (_, progress) = self.call_program(Inherited::Lost, Attempt::Trial).await;
+        progress.unused.is_none()
     }
 
     fn lose(&mut self, cause: &str) {
@@ -190,7 +192,7 @@ impl Task {
             match pause {
                 Pause::None => {}
                 Pause::UntilCall(time) => drop(tokio::time::timeout(time, has_call).await),
-                Pause::ForStandIn(time) => sleep(time).await,
+                Pause::ForStandIn => sleep(STAND_IN_TIME).await,
             }
         };
         tokio::select! {
@@ -246,6 +248,9 @@ async fn time_is_up(run: &Run) -> &'static str {
     });
     if !starts_in_time.await {
         return "its time to start is up";
+    }
+    if run.attempt == Attempt::Trial {
+        return "its trial has ended";
     }
     mailbox.until(Mailbox::is_leaving).await;
     Box::pin(mailbox.host.expired(Step::Hook)).await;

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,6 +112,33 @@ impl Owned {
         mailbox
     }
 
+    /// Returns the key of a state that is arriving, if this owner waits for that state.
+    fn awaiting(&mut self, resume: &Resume) -> Option<&mut Awaited> {
+        self.awaited.get_mut(&resume.key).filter(|awaited| awaited.predecessor.token == resume.token)
+    }
+
+    /// Adds a chunk to a state, and returns the state once it is whole. Until then, it returns the answer to the chunk.
+    fn receive(&mut self, host: &Arc<Host>, resume: &Resume, chunk: &[u8]) -> ControlFlow<Answer, Inherited> {
+        if self.is_recovering && !self.mailboxes.contains_key(&resume.key) {
+            // The owner that has crashed may have got this state too, and run its actor.
+            let predecessor =
+                Predecessor { holder: resume.from.clone(), token: resume.token, is_partial: true };
+            self.await_predecessor(host, resume.key.clone(), predecessor);
+        }
+        let Some(awaited) = self.awaiting(resume) else { return ControlFlow::Break(Answer::Unexpected) };
+        if resume.offset == 0 {
+            awaited.bytes.clear();
+        }
+        if resume.offset != awaited.bytes.len() as u64 {
+            return ControlFlow::Break(Answer::Refused);
+        }
+        awaited.bytes.extend_from_slice(chunk);
+        if chunk.len() >= CHUNK_LEN {
+            return ControlFlow::Break(Answer::Done);
+        }
+        ControlFlow::Continue(resume.kind.with(std::mem::take(&mut awaited.bytes).into()))
+    }
+
     /// Forgets a key that has no state to keep, unless calls wait for it. Returns `true` if it did.
     fn remove_if_unused(&mut self, mailbox: &Mailbox, state: &Inherited) -> bool {
         let is_unused = mailbox.queue.is_empty();
@@ -198,6 +226,16 @@ impl ActorTenant {
         }
     }
 
+    /// Starts the successor with `state`, and returns `answer`, unless the wait for `resume` has ended meanwhile.
+    fn conclude(self: &Arc<Self>, resume: &Resume, state: Inherited, answer: Answer) -> Answer {
+        let concluded = self.with_owned(self.partition_of(&resume.key), |owned| {
+            owned.awaiting(resume)?;
+            self.succeed(owned, &resume.key, state);
+            Some(answer)
+        });
+        concluded.flatten().unwrap_or(Answer::Refused)
+    }
+
     /// Waits for the states that were on their way to an owner that has crashed. Their actors have all stopped, or the
     /// claim would have failed.
     async fn recover(self: &Arc<Self>, partition: u32) {
@@ -255,6 +293,7 @@ impl ActorTenant {
         });
         tokio::select! {
             () = self.rest.reached(&self.host) => {}
+            () = self.host.until(partition, |table| table.has_taker().then_some(())) => {}
             () = self.host.overdue(partition) => {}
         }
     }
@@ -332,30 +371,24 @@ impl Tenant for ActorTenant {
     }
 
     fn resume(self: &Arc<Self>, resume: Resume, chunk: Bytes) -> Answer {
-        let answer = self.with_owned(self.partition_of(&resume.key), |owned| {
-            if owned.is_recovering && !owned.mailboxes.contains_key(&resume.key) {
-                // The owner that has crashed may have got this state too, and run its actor.
-                let predecessor = Predecessor { holder: resume.from, token: resume.token, is_partial: true };
-                owned.await_predecessor(&self.host, resume.key.clone(), predecessor);
-            }
-            let awaited = owned.awaited.get_mut(&resume.key);
-            let Some(awaited) = awaited.filter(|awaited| awaited.predecessor.token == resume.token) else {
-                return Answer::Unexpected;
-            };
-            if resume.offset == 0 {
-                awaited.bytes.clear();
-            }
-            if resume.offset != awaited.bytes.len() as u64 {
-                return Answer::Refused;
-            }
-            awaited.bytes.extend_from_slice(&chunk);
-            if chunk.len() < CHUNK_LEN {
-                let state = resume.kind.with(std::mem::take(&mut awaited.bytes).into());
-                self.succeed(owned, &resume.key, state);
-            }
-            Answer::Done
-        });
-        answer.unwrap_or(Answer::Refused)
+        let partition = self.partition_of(&resume.key);
+        let state = match self.with_owned(partition, |owned| owned.receive(&self.host, &resume, &chunk)) {
+            Some(ControlFlow::Continue(state)) => state,
+            Some(ControlFlow::Break(answer)) => return answer,
+            None => return Answer::Refused,
+        };
+        // Outside the lock, because it runs the application's serde code.
+        let Err(cause) = self.program.check_state(&state) else {
+            return self.conclude(&resume, state, Answer::Done);
+        };
+        let service = self.host.config.name.text.as_str();
+        tracing::warn!(service, key = ?resume.key, ?cause, "the state of a moving actor cannot be decoded");
+        self.host.failures.lock().decline_for_state(partition, self.host.driver.now());
+        // The sender keeps the state, and offers it to the partition's next owner.
+        if self.host.has_stand_in(partition) {
+            return Answer::Refused;
+        }
+        self.conclude(&resume, Inherited::Lost, Answer::Unexpected)
     }
 
     fn answer_rest(driver: &Driver) -> Answer {

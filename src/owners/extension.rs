@@ -54,9 +54,9 @@ impl Services {
         self.state.lock().hosts.get(name).cloned()
     }
 
-    /// Returns `true` if a draining node may still claim a partition of actors back.
-    pub(crate) fn await_takers(&self) -> bool {
-        self.state.lock().hosts.values().any(|host| host.table.lock().awaits_any_taker())
+    /// Returns `true` if this node has yet to claim a partition of actors back, in order to stop them.
+    pub(crate) fn must_reclaim(&self) -> bool {
+        self.state.lock().hosts.values().any(|host| host.table.lock().must_reclaim())
     }
 
     pub(super) fn next_call_number(&self) -> u64 {
@@ -174,10 +174,13 @@ impl Extension for Services {
             state.empty_caches.push(name.control());
             let is_needed = host.roster.lock().is_needed_for_majority();
             let (table, is_retired) = (host.table.lock(), host.retired.load(Ordering::Acquire));
-            state.states += host.stats.states.get();
-            if name.flavor == Flavor::Partitions {
-                state.states += table.unfetched();
-            }
+            // The last node discards the states that were returned in time, as it would after a complete drain.
+            let discards = table.is_last() && !table.is_cut_off();
+            state.states += match (name.flavor, discards) {
+                (Flavor::Partitions, true) | (Flavor::Actors, false) => host.stats.states.get(),
+                (Flavor::Partitions, false) => host.stats.states.get() + table.unfetched(),
+                (Flavor::Actors, true) => host.stats.actors.get(),
+            };
             if !is_retired || is_needed || table.has_parked() || table.is_needed_as_relay() {
                 let name = format!("service {}", name.text);
                 let is_last = is_retired && table.facts().complete && !table.facts().has_taker;
@@ -193,9 +196,8 @@ impl Extension for Services {
 
     fn check_started(&self, _driver: &Driver, reasons: &mut Vec<Reason>) {
         for (name, host) in &self.state.lock().hosts {
-            let placed = host.table.lock().facts().share.placed.clone();
-            let failures = host.failures.lock();
-            let failing = placed.iter().filter(|partition| failures.is_failing(**partition)).count();
+            let share = host.table.lock().facts().share.clone();
+            let failing = host.failures.lock().count_failing(&share);
             if failing > 0 {
                 let partitions = u32::try_from(failing).unwrap_or(u32::MAX);
                 let service = name.text.to_string();

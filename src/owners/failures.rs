@@ -9,6 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::placement::Share;
+
 /// The range of the pause between two tries, which doubles each time.
 const MIN_BACK_OFF: Duration = Duration::from_secs(5);
 const MAX_BACK_OFF: Duration = Duration::from_secs(60);
@@ -48,9 +50,9 @@ pub(crate) struct Failures {
     tried: u32,
     try_at: Duration,
     back_off: Duration,
-    actor_starts: u64,
+    has_started_actor: bool,
     streak: Streak,
-    /// The time until which each partition is declined for the state of an actor. Other actors' starts do not end it.
+    /// The time until which each partition is declined for the state of an actor. The start of a new key does not end it.
     declined_states: BTreeMap<u32, Duration>,
 }
 
@@ -66,18 +68,21 @@ impl Failures {
     }
 
     pub(super) fn is_failing(&self, partition: u32) -> bool {
-        self.declined.contains(&partition)
-            || self.declined_states.contains_key(&partition)
-            || self.failing.contains_key(&partition)
+        self.declined.contains(&partition) || self.failing.contains_key(&partition)
+    }
+
+    /// Returns the number of this node's own partitions that it fails to start. A state that fails on every node does
+    /// not count against this one.
+    pub(super) fn count_failing(&self, share: &Share) -> usize {
+        let is_stood_in_for = |partition: u32| {
+            self.declined_states.contains_key(&partition) && !share.wanted.contains(&partition)
+        };
+        let placed = share.placed.iter().copied();
+        placed.filter(|partition| self.is_failing(*partition) || is_stood_in_for(*partition)).count()
     }
 
     pub(super) fn failing_since(&self, partition: u32) -> Option<Duration> {
         self.failing.get(&partition).copied()
-    }
-
-    /// Returns the number of actors that have started on this node.
-    pub(crate) fn actor_starts(&self) -> u64 {
-        self.actor_starts
     }
 }
 
@@ -104,7 +109,7 @@ impl Failures {
         };
         let has_lasted =
             matches!(self.streak, Streak::SeveralKeys { since } if since + BLAME_NODE_AFTER <= now);
-        if self.actor_starts == 0 || (has_lasted && others_work) { Blame::Node } else { Blame::Other }
+        if !self.has_started_actor || (has_lasted && others_work) { Blame::Node } else { Blame::Other }
     }
 
     /// Declines a partition in which an actor cannot start with the state that its predecessor has left.
@@ -112,9 +117,13 @@ impl Failures {
         self.declined_states.insert(partition, now + STATE_DECLINED_FOR);
     }
 
-    pub(crate) fn handle_start(&mut self) {
+    /// Records the start of an actor. If it `has_failed_before` with the same state, an outage has ended.
+    pub(crate) fn handle_start(&mut self, has_failed_before: bool) {
         self.streak = Streak::None;
-        self.actor_starts += 1;
+        self.has_started_actor = true;
+        if has_failed_before {
+            self.declined_states.clear();
+        }
         self.accept_all();
     }
 

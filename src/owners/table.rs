@@ -321,6 +321,11 @@ impl Table {
         must_yield.then_some(if self.is_last() { Release::Last } else { Release::Moving })
     }
 
+    /// Returns `true` if another member is not draining.
+    pub(crate) fn has_taker(&self) -> bool {
+        self.facts.has_taker
+    }
+
     /// Returns `true` if this node drains, and no other can take its partitions.
     pub(super) fn is_last(&self) -> bool {
         self.facts.draining && self.facts.complete && !self.facts.has_taker
@@ -354,9 +359,9 @@ impl Table {
         self.config.name.flavor == Flavor::Actors && is_latest_owner && is_released && !self.is_cut_off()
     }
 
-    /// Returns `true` if this node drains, and may have to claim a partition back.
-    pub(super) fn awaits_any_taker(&self) -> bool {
-        self.facts.draining && self.slots.keys().any(|partition| self.awaits_taker(*partition))
+    /// Returns `true` if all nodes drain, and this one has yet to claim a partition back.
+    pub(super) fn must_reclaim(&self) -> bool {
+        self.is_last() && self.slots.keys().any(|partition| self.awaits_taker(*partition))
     }
 
     /// Returns `true` if this node will not claim the idle partition again.

@@ -160,7 +160,7 @@ pub(crate) enum Answer {
         relay: Option<Peer>,
     },
     Status(Box<Status>),
-    /// The owner does not wait for this actor's state, and never will.
+    /// The owner continues without this actor's state: it has not waited for it, or no node can decode it.
     Unexpected,
     /// No actor is stopping on the node. `begun` counts the actors that have ever run there.
     AtRest {

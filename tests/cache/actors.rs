@@ -118,11 +118,14 @@ impl Node {
         Alive(self.record.clone(), record.lives.len() - 1)
     }
 
-    /// Keys that begin with `slow` take 3 s to start, and those with `bad` never do.
+    /// Keys that begin with `slow` take 3 s to start, those with `bad` never do, and those with `poisoned` only without a state.
     async fn run(self, mut context: Context<List>, start: Start<State>) -> Result<State, String> {
         let key = context.key().as_str().unwrap().to_owned();
         if key.starts_with("bad") || self.is_broken.load(Ordering::Relaxed) {
             return Err("no database".into());
+        }
+        if key.starts_with("poisoned") && matches!(start, Start::Moved(_)) {
+            return Err("invalid state".into());
         }
         let alive = self.begin(&context, &start);
         if key.starts_with("slow") {

@@ -77,3 +77,31 @@ async fn a_stopping_actor_does_not_wait_for_a_key_whose_owner_has_crashed() {
     };
     assert!(tokio::join!(shutdowns, has_ended).1);
 }
+
+// Catches: partitions that wait for each other, or for the slowest actor, although a successor has come.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_joins_during_the_last_shutdown_takes_over_at_once() {
+    let mut world = World::new(config(8), &["a"]).await;
+    let a = world.node("a");
+    list(&a, "room").call(Command::OnStop { takes: 3 * SECOND, calls: None }).await.unwrap();
+    list(&a, "lobby").call(Command::Push(1)).await.unwrap();
+    let began = Instant::now();
+    let restart = async {
+        sleep(SECOND).await;
+        world.join("b").await;
+        assert_eq!(list(&world.node("b"), "lobby").call(Command::Get).await, Ok(vec![1]));
+        assert!(began.elapsed() < 2 * SECOND);
+    };
+    tokio::join!(leave(&a), restart);
+    assert!(began.elapsed() < 4 * SECOND);
+}
+
+// Catches: a count that includes the actors which have stopped in time.
+#[tokio::test(start_paused = true)]
+async fn a_last_shutdown_that_times_out_counts_only_the_actors_that_it_cancels() {
+    let world = World::new(config(1), &["a"]).await;
+    let a = world.node("a");
+    list(&a, "quick").call(Command::Get).await.unwrap();
+    list(&a, "room").call(Command::OnStop { takes: LIMIT, calls: None }).await.unwrap();
+    assert_eq!(a.graceful_shutdown(2 * SECOND).await.unwrap_err().lost_states, 1);
+}

@@ -122,6 +122,42 @@ async fn neither_a_bad_key_nor_an_outage_of_all_nodes_moves_an_actor() {
     assert_states_are_kept(&a).await;
 }
 
+// Catches: a node that has recovered from an outage on all nodes, and still turns down the states of a broken one.
+#[tokio::test(start_paused = true)]
+async fn states_go_to_the_node_that_recovers_from_an_outage() {
+    let world = with_states(6, &["a", "b", "c"]).await;
+    let c = world.node("c");
+    assert_eq!(start_keys(&c, "new").await, 0);
+    break_node(&world, "b");
+    break_node(&world, "c");
+    leave(&world.node("a")).await;
+    sleep(6 * SECOND).await;
+    world.nodes["c"].0.is_broken.store(false, Ordering::Relaxed);
+    assert!(start_keys(&c, "new").await > 0);
+    sleep(2 * SECOND).await;
+    assert_eq!(start_keys(&c, "new").await, 0);
+    assert_states_are_kept(&c).await;
+}
+
+// Catches: a state that keeps its key down, and its nodes' `started` checks failing, because no other actor starts.
+#[tokio::test(start_paused = true)]
+async fn a_state_with_which_no_node_can_start_is_dropped() {
+    let mut world = World::new(config(1), &["a"]).await;
+    let a = world.node("a");
+    list(&a, "poisoned").call(Command::Push(1)).await.unwrap();
+    list(&a, "other").call(Command::Push(1)).await.unwrap();
+    world.join("b").await;
+    world.join("c").await;
+    leave(&a).await;
+    sleep(5 * SECOND).await;
+    assert!(world.node("b").health().started.ok && world.node("c").health().started.ok);
+    sleep(11 * SECOND).await;
+    let b = world.node("b");
+    assert_eq!(list(&b, "poisoned").call(Command::Get).await, Ok(vec![]));
+    assert_eq!(world.starts("poisoned"), [Start::Fresh, Start::Lost, Start::Lost]);
+    assert_eq!(list(&b, "other").call(Command::Get).await, Ok(vec![1]));
+}
+
 /// A release of [`List`] that cannot decode the states of the earlier one.
 struct Incompatible;
 
@@ -164,7 +200,8 @@ async fn states_that_a_new_release_cannot_decode_survive_its_rollback() {
     leave(&a).await;
     sleep(3 * SECOND).await;
     assert!(!b.health().started.ok);
-    leave(&b).await;
+    let unreadable_for_c = b.graceful_shutdown(LIMIT).await.unwrap_err().lost_states;
+    assert_eq!(unreadable_for_c, 24 - kept.len());
     for key in &kept {
         assert_eq!(list(&world.node("c"), key).call(Command::Get).await, Ok(vec![1]), "{key}");
     }
@@ -178,7 +215,7 @@ async fn a_state_that_no_node_can_decode_is_dropped_and_its_actor_is_told() {
     let _c = join_incompatible(&world, "c").await;
     sleep(SECOND).await;
     assert_states_are_kept(&b).await;
-    leave(&world.node("a")).await;
+    assert_eq!(world.node("a").graceful_shutdown(LIMIT).await.unwrap_err().lost_states, KEYS.len());
     for key in KEYS {
         assert_eq!(list(&b, key).call(Command::Get).await, Ok(vec![7]), "{key}");
     }

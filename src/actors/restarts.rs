@@ -1,0 +1,92 @@
+//! Decides what follows when the actor of one key fails to start. This core does no I/O.
+//!
+//! A moved state has worked on another node, so it first goes to the other nodes in turn. If it fails on all, the last one
+//! examines it as a `Service` does. The state is the cause only if a start without it succeeds between two failures with it;
+//! an outage that ends explains less.
+
+use std::time::Duration;
+
+use crate::owners::Blame;
+
+/// The range of the pause before a failed start is repeated without a call, which doubles each time.
+const MIN_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(30);
+/// For how long a key's starts must have failed before its state is examined.
+const SUSPECT_STATE_AFTER: Duration = Duration::from_secs(10);
+
+/// The circumstances of a failed start.
+#[derive(Clone, Copy)]
+pub(super) struct Evidence {
+    pub(super) blame: Blame,
+    pub(super) has_state: bool,
+    /// True if another node would take the key's partition.
+    pub(super) has_stand_in: bool,
+    pub(super) has_timed_out: bool,
+}
+
+pub(super) struct Verdict {
+    /// The reason for which this node must decline the key's partition.
+    pub(super) declines: Option<Blame>,
+    pub(super) next: Next,
+}
+
+/// The task's next step.
+pub(super) enum Next {
+    /// Keep the calls waiting, because the partition may move.
+    AwaitStandIn,
+    FailCalls,
+    /// Try a start without the state, and fail the calls unless it succeeds.
+    Examine,
+    DropState,
+}
+
+/// The starts of one key that have failed in a row on this node.
+pub(super) struct FailedStarts {
+    since: Duration,
+    count: u32,
+    /// True once no other node was left to try the state. It stays here from then on, or its partition would never rest.
+    has_tried_all_nodes: bool,
+    starts_without_state: bool,
+}
+
+impl FailedStarts {
+    pub(super) fn new(now: Duration) -> Self {
+        Self { since: now, count: 0, has_tried_all_nodes: false, starts_without_state: false }
+    }
+
+    /// Returns the pause before the next start, unless a call comes first.
+    pub(super) fn delay(&self) -> Duration {
+        let factor = 2_u32.saturating_pow(self.count.saturating_sub(1));
+        MAX_DELAY.min(MIN_DELAY.saturating_mul(factor))
+    }
+
+    pub(super) fn handle_failure(&mut self, evidence: Evidence, now: Duration) -> Verdict {
+        let Evidence { blame, has_state, has_stand_in, has_timed_out } = evidence;
+        self.count = self.count.saturating_add(1);
+        let may_move_state = has_state && !self.has_tried_all_nodes;
+        // One quick failure may be an accident, which is not worth the move of a whole partition.
+        let is_persistent = self.count > 1 || has_timed_out;
+
+        let declines = match blame {
+            Blame::Node if has_stand_in || has_state => Some(Blame::Node),
+            Blame::Other if may_move_state && is_persistent => Some(Blame::Other),
+            Blame::Node | Blame::Other => None,
+        };
+        self.has_tried_all_nodes |= declines.is_some() && !has_stand_in;
+
+        let next = if self.starts_without_state {
+            Next::DropState
+        } else if has_stand_in && (blame == Blame::Node || may_move_state) {
+            Next::AwaitStandIn
+        } else if has_state && self.since + SUSPECT_STATE_AFTER <= now {
+            Next::Examine
+        } else {
+            Next::FailCalls
+        };
+        Verdict { declines, next }
+    }
+
+    pub(super) fn handle_start_without_state(&mut self) {
+        self.starts_without_state = true;
+    }
+}
