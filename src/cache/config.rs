@@ -338,6 +338,7 @@ pub struct CacheConfig {
     /// for other nodes, or for [`Muster::accept_loss`](crate::Muster::accept_loss).
     ///
     /// Default: `false`.
+    #[serde(deserialize_with = "input::switch")]
     pub require_majority: bool,
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,

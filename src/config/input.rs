@@ -68,6 +68,15 @@ pub(crate) fn optional_bytes<'de, D: Deserializer<'de>, T: Unsigned>(
     Quantity::new(parse_bytes, "a size such as \"64MiB\", or none").read_optional(deserializer)
 }
 
+/// Deserializes a switch: `true`, or a string such as `"true"`, `"on"` or `"0"`.
+#[cfg(feature = "cache")]
+pub(crate) fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    match deserializer.is_human_readable() {
+        true => deserializer.deserialize_any(Switch),
+        false => bool::deserialize(deserializer),
+    }
+}
+
 /// The integer type of an option.
 pub(crate) trait Unsigned: TryFrom<u64> + de::DeserializeOwned {}
 impl<T: TryFrom<u64> + de::DeserializeOwned> Unsigned for T {}
@@ -140,14 +149,58 @@ impl<'de, T: Unsigned> Visitor<'de> for Quantity<T> {
         self.convert((self.parse)(trim(text)), Unexpected::Str(text))
     }
 
-    /// Accepts a scalar that the format wraps in a map, as XML does with `$text`.
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<T, A::Error> {
-        match map.next_entry::<String, String>() {
-            Ok(Some((key, text))) if key.starts_with('$') && map.next_key::<String>()?.is_none() => {
-                self.visit_str(&text)
-            }
-            _ => Err(de::Error::invalid_type(Unexpected::Map, &self)),
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<T, A::Error> {
+        visit_wrapped_text(self, map)
+    }
+}
+
+/// Accepts a scalar that the format wraps in a map, as XML does with `$text`.
+fn visit_wrapped_text<'de, V: Visitor<'de>, A: MapAccess<'de>>(
+    visitor: V,
+    mut map: A,
+) -> Result<V::Value, A::Error> {
+    match map.next_entry::<String, String>() {
+        Ok(Some((key, text))) if key.starts_with('$') && map.next_key::<String>()?.is_none() => {
+            visitor.visit_str(&text)
         }
+        _ => Err(de::Error::invalid_type(Unexpected::Map, &visitor)),
+    }
+}
+
+/// Reads a `bool`, also from the words and digits that YAML, INI files and shells use for one.
+#[cfg(feature = "cache")]
+struct Switch;
+
+#[cfg(feature = "cache")]
+impl<'de> Visitor<'de> for Switch {
+    type Value = bool;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("true or false")
+    }
+
+    fn visit_bool<E: de::Error>(self, value: bool) -> Result<bool, E> {
+        Ok(value)
+    }
+
+    fn visit_u64<E: de::Error>(self, value: u64) -> Result<bool, E> {
+        self.visit_str(&value.to_string())
+    }
+
+    fn visit_i64<E: de::Error>(self, value: i64) -> Result<bool, E> {
+        self.visit_str(&value.to_string())
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<bool, E> {
+        match trim(text).to_ascii_lowercase().as_str() {
+            "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
+            "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
+            _ => Err(E::invalid_value(Unexpected::Str(text), &self)),
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<bool, A::Error> {
+        visit_wrapped_text(self, map)
     }
 }
 

@@ -63,6 +63,7 @@ pub struct HistoryConfig {
     pub timeout: Duration,
     /// Whether a node outside the [majority](crate::guide::operations#network-splits) refuses to publish and to read.
     /// No position then changes at a heal. Default: `false`.
+    #[serde(deserialize_with = "input::switch")]
     pub require_majority: bool,
     #[serde(skip)]
     pub(crate) rules: Rules,

@@ -23,6 +23,7 @@ where
     for (name, value) in fields {
         let text = match &value {
             Value::Number(number) => json!(format!("\u{feff} {number}\r\n")),
+            Value::Bool(switch) => json!(format!("\u{feff} {switch}\r\n")),
             other => other.clone(),
         };
         for value in [value, text] {
@@ -33,13 +34,15 @@ where
     assert!(from_value::<T>(json!({ "typo": 1 })).unwrap_err().to_string().contains("typo"));
 }
 
-// Catches: an option type without serde, and a new numeric field without the lenient adapter.
+// Catches: an option type without serde, and a new number or switch without the lenient adapter.
 #[test]
 fn every_option_type_reads_from_a_file() {
     assert_reads_from_files::<Config>();
     assert_reads_from_files::<LinkConfig>();
     #[cfg(feature = "cache")]
     assert_reads_from_files::<muster_router::cache::CacheConfig>();
+    #[cfg(feature = "history")]
+    assert_reads_from_files::<muster_router::history::HistoryConfig>();
     #[cfg(feature = "tcp")]
     assert_reads_from_files::<muster_router::transport::tcp::TcpLimits>();
     #[cfg(feature = "tcp")]
@@ -86,6 +89,28 @@ fn numbers_sizes_and_durations_are_read_in_their_usual_forms() {
     for time in ["90s", "1m 30s", "90S", " 90 Seconds\n", "1.5m", "90000MS"] {
         assert_eq!(config(json!({ "join_timeout": time })).join_timeout, Duration::from_secs(90), "{time}");
     }
+}
+
+// Catches: refusing `require_majority = "true"`, and reading a typo or an unset variable as false.
+#[cfg(feature = "cache")]
+#[test]
+fn a_switch_is_read_in_its_usual_forms() {
+    use muster_router::cache::CacheConfig;
+    let read = |value: &Value| from_value::<CacheConfig>(json!({ "require_majority": value }));
+    let on = json!([true, "true", "True\n", "YES", "on", "1", 1, { "$text": "true" }]);
+    let off = json!([false, "false", " FALSE", "no", "Off", "0", 0, { "$text": "false" }]);
+    for (forms, expected) in [(on, true), (off, false)] {
+        for form in forms.as_array().unwrap() {
+            assert_eq!(read(form).unwrap().require_majority, expected, "{form}");
+        }
+    }
+    for wrong in [json!(""), json!("ture"), json!(2), json!(-1), Value::Null] {
+        let error = read(&wrong).unwrap_err().to_string();
+        assert!(error.contains("expected true or false"), "{wrong}: {error}");
+    }
+    let config = CacheConfig::default().require_majority(true);
+    assert_eq!(toml::from_str::<CacheConfig>("require_majority = \"true\"").unwrap(), config);
+    assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&config).unwrap()), Ok(config));
 }
 
 // Catches: guessing at an ambiguous value, and rounding or truncating one.
