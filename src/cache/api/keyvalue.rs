@@ -9,6 +9,7 @@ pub(crate) mod encoding;
 mod golden;
 mod shape;
 mod ttl;
+mod wrapper_limit;
 
 use std::collections::BTreeMap;
 use std::fmt;

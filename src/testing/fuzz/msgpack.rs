@@ -20,6 +20,9 @@ pub fn cache_msgpack(input: &[u8]) -> bool {
     ANNOUNCED.set(0);
     drop(decode_value::<Announced>(&term));
     assert!(ANNOUNCED.get() <= input.len(), "{} elements were announced", ANNOUNCED.get());
+    if decode_value::<Endless>(&term).is_ok() {
+        assert_eq!(input.first(), Some(&0xc0), "only nil ends the recursion");
+    }
     round_trip::<Typed>(&term) | round_trip::<Untagged>(&term)
 }
 
@@ -37,6 +40,10 @@ fn round_trip<T: Serialize + DeserializeOwned + Debug>(term: &Term) -> bool {
     }
     true
 }
+
+/// A type that recurses without consuming input.
+#[derive(Deserialize)]
+struct Endless(#[allow(dead_code, reason = "only decoded")] Option<Box<Endless>>);
 
 /// A type that tells the deserializer what to expect.
 #[derive(Debug, Serialize, Deserialize)]

@@ -18,6 +18,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use super::shape::{MAX_DEPTH, shape};
+use super::wrapper_limit::Limited;
 use crate::cache::term::de::Reading;
 use crate::cache::term::{to_compact_term, to_term_within};
 use crate::cache::{MAX_TERM_DEPTH, Term, TermError, from_term, to_term};
@@ -69,7 +70,8 @@ pub(crate) fn from_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermE
     // variant with fields takes two levels.
     let mut untyped = reader();
     untyped.set_max_depth(2 * MAX_DEPTH + 2);
-    let value = IgnoredAny::deserialize(&mut untyped).and_then(|_| T::deserialize(&mut reader()));
+    let checked = IgnoredAny::deserialize(&mut untyped);
+    let value = checked.and_then(|_| T::deserialize(Limited::new(&mut reader())));
     value.map_err(|error| TermError::Custom(error.to_string()))
 }
 

@@ -233,6 +233,58 @@ fn deeply_nested_bytes_are_an_error() {
     assert!(from_msgpack::<Chain>(&b"\x81\xa1A".repeat(100_000)).is_err());
 }
 
+/// Reading anything but nil as this type recurses without consuming input.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Endless(Option<Box<Endless>>);
+
+// Catches: a stack overflow in options and newtypes, at the top or inside any kind of container.
+#[test]
+fn recursion_that_consumes_no_input_is_an_error() {
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(transparent)]
+    struct OnlyOptions(Option<Box<OnlyOptions>>);
+    #[derive(Debug, Serialize, Deserialize)]
+    struct OnlyNewtypes(Box<OnlyNewtypes>);
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Holder<T> {
+        Newtype(T),
+        Tuple(u8, T),
+        Struct { field: T },
+    }
+    #[track_caller]
+    fn check<T: Serialize + DeserializeOwned + Debug>(value: impl Serialize) {
+        for term in [to_term(&value).unwrap(), packed(to_msgpack(&value).unwrap())] {
+            for error in [decode_value::<T>(&term).unwrap_err(), decode_key::<T>(&term).unwrap_err()] {
+                assert!(error.to_string().contains("nested more than"), "{error}");
+            }
+        }
+    }
+    check::<Endless>(1);
+    check::<OnlyOptions>(1);
+    check::<OnlyNewtypes>(1);
+    check::<Vec<Endless>>(vec![1]);
+    check::<(u8, Endless)>((1, 1));
+    check::<BTreeMap<Endless, u8>>(BTreeMap::from([(1, 1)]));
+    check::<BTreeMap<u8, Endless>>(BTreeMap::from([(1, 1)]));
+    for holder in [Holder::Newtype(1), Holder::Tuple(1, 1), Holder::Struct { field: 1 }] {
+        check::<Holder<Endless>>(holder);
+    }
+    stored(&Endless(Some(Box::new(Endless(None)))));
+}
+
+// Catches: one budget for wrappers and containers, which would refuse an actor's state that release 0.1.2 read.
+#[test]
+fn wrappers_do_not_count_towards_the_depth_of_containers() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Link(Option<Box<Node>>);
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Node {
+        next: Link,
+    }
+    let list = (0..2 * MAX_DEPTH).fold(Link(None), |next, _| Link(Some(Box::new(Node { next }))));
+    assert_eq!(from_msgpack(&to_msgpack(&list).unwrap()), Ok(list));
+}
+
 // Catches: a term that fits the depth limit by itself, but not inside the record and the namespaced key.
 #[test]
 fn a_key_or_value_too_deep_for_its_record_is_packed() {
