@@ -12,8 +12,7 @@ use super::driver::{command, poll, release, wait};
 use super::node::Removal;
 use super::queries::until_answered;
 use super::types::{
-    Count, EntryId, MAX_KEY_LEN, MAX_LEAVE_DELAY, MAX_META_LEN, PresenceError, PresenceEvent, Record,
-    Snapshot, WatchOptions,
+    Count, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Record, Snapshot, WatchOptions,
 };
 use crate::driver::Driver;
 use crate::muster::Muster;
@@ -237,10 +236,8 @@ impl Presence {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn watch_with(&self, options: WatchOptions) -> Result<Watcher, PresenceError> {
-        let (group, delay) = (&self.group, options.leave_delay);
-        if delay > MAX_LEAVE_DELAY {
-            return Err(PresenceError::LeaveDelay { given: delay });
-        }
+        let group = &self.group;
+        let delay = options.checked_delay()?;
         let driver = self.settled_driver().await?;
         let number = command(&driver, |node| node.watch(group, delay))?;
         let watcher = Watcher { driver: self.driver.clone(), group: group.clone(), number };

@@ -12,7 +12,7 @@ use super::api::{Presence, checked_key, until_settled};
 use super::driver::{command, poll, release, wait};
 use super::node::message::Question;
 use super::node::{Node, Outcome};
-use super::types::{Entry, EntryCount, GroupEvent, PresenceError, Snapshot};
+use super::types::{Entry, EntryCount, GroupEvent, PresenceError, Snapshot, WatchOptions};
 use crate::driver::Driver;
 use crate::muster::Muster;
 
@@ -96,6 +96,9 @@ impl Muster {
     /// The nodes that have a stream share the groups, and each change is reported on one of them, at least once.
     /// Open one on every node. The [guide](crate::guide::presence#group-events) has the guarantees.
     ///
+    /// A group is vacated as soon as it is empty, as during a page refresh. To close rooms, give
+    /// [`Muster::watch_groups_with`] a leave delay.
+    ///
     /// # Errors
     /// Returns a [`PresenceError`] if this node already has a stream, if a peer runs release 0.1.1, if this node
     /// is superseded or stopped, or if its initial discovery takes longer than `join_timeout`.
@@ -103,9 +106,25 @@ impl Muster {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn watch_groups(&self) -> Result<GroupWatcher, PresenceError> {
+        self.watch_groups_with(WatchOptions::default()).await
+    }
+
+    /// Opens the stream of [`Muster::watch_groups`], which reports a group as vacated only once it has been empty
+    /// for the [leave delay](WatchOptions::leave_delay). A group that fills again sooner reports neither change.
+    ///
+    /// Use the same delay on all nodes: a group gets that of the node that reports it.
+    ///
+    /// # Errors
+    /// The same as [`Muster::watch_groups`], and [`PresenceError::LeaveDelay`] if the delay is too long.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn watch_groups_with(&self, options: WatchOptions) -> Result<GroupWatcher, PresenceError> {
+        let delay = options.checked_delay()?;
         let driver = self.driver();
         until_settled(driver).await?;
-        let (number, query) = command(driver, Node::listen)?.ok_or(PresenceError::AlreadyWatching)?;
+        let opened = command(driver, |node| node.listen(delay))?;
+        let (number, query) = opened.ok_or(PresenceError::AlreadyWatching)?;
         let watcher = GroupWatcher { driver: Arc::downgrade(driver), number };
         OpenQuery(driver, query).outcome().await?;
         Ok(watcher)

@@ -169,22 +169,31 @@ pub struct EntryCount {
     pub missing: Vec<NodeId>,
 }
 
-/// The options of [`Presence::watch_with`](super::Presence::watch_with).
+/// The options of [`Presence::watch_with`](super::Presence::watch_with) and
+/// [`Muster::watch_groups_with`](crate::Muster::watch_groups_with).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct WatchOptions {
-    pub(super) leave_delay: Duration,
+    leave_delay: Duration,
 }
 
 impl WatchOptions {
     /// Keeps a key's last entry for this long after it has left, so that a user who reconnects stays online.
     ///
-    /// [`Tracked::leave_now`](super::Tracked::leave_now) skips the delay.
+    /// [`Tracked::leave_now`](super::Tracked::leave_now) skips the delay. A stream of group events waits this
+    /// long after a group's last entry has left, however it left.
     ///
     /// Choose a little more than a client needs to reconnect. Range: up to [`MAX_LEAVE_DELAY`]. Default: zero.
     pub fn leave_delay(mut self, delay: Duration) -> Self {
         self.leave_delay = delay;
         self
+    }
+
+    pub(super) fn checked_delay(self) -> Result<Duration, PresenceError> {
+        if self.leave_delay > MAX_LEAVE_DELAY {
+            return Err(PresenceError::LeaveDelay { given: self.leave_delay });
+        }
+        Ok(self.leave_delay)
     }
 }
 

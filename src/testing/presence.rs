@@ -240,7 +240,8 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
         let draw = if room_queries && random.one_in(3) { draw_room_step } else { draw };
         schedule.push(draw(&mut random, nodes, groups));
     }
-    let build = || Cluster::new(nodes, old, settings);
+    let delays_vacancies = seed % 4 == 3;
+    let build = || Cluster::new(nodes, old, settings).with_delayed_vacancies(delays_vacancies);
     let mut cluster = build();
     let Some((applied, mut violation)) = kit::replay(&mut cluster, &schedule, seed) else {
         return Ok(cluster.report());

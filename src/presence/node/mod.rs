@@ -275,6 +275,10 @@ impl Node {
             self.replica(&group, Replica::handle_timeout);
             self.drop_if_unused(&group);
         }
+        if self.reporter.next_deadline().is_some_and(|until| until <= now) {
+            self.reporter.handle_time(&mut self.links, &mut self.queries);
+            self.pass_on();
+        }
     }
 
     pub(crate) fn handle_peer_down(&mut self, id: LinkId) {
@@ -399,7 +403,8 @@ impl Node {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
-        self.links.timers.first().map(|(due, _)| *due)
+        let of_watchers = self.links.timers.first().map(|(due, _)| *due);
+        of_watchers.into_iter().chain(self.reporter.next_deadline()).min()
     }
 
     /// Returns a watcher's next event. After `None`, an [`Effect::Wake`] announces the next one.

@@ -8,6 +8,9 @@
 //!      │ from any state            Due ─┴────────────┘
 //! ```
 //!
+//! With a leave delay, the stage `Delayed` precedes the count. Each change of the ended tenures restarts the delay.
+//! Their owners keep them meanwhile, so the next reporter waits and counts in its turn if this one fails.
+//!
 //! Tenures move between reporters one by one, so their absence proves nothing. A group is therefore reported as
 //! vacated only after a count that every node has answered. Events are derived from the state when they are read.
 //!
@@ -21,6 +24,7 @@
 //!   learns that another's has risen. The new reporter hears of either afterwards, and repeats `Occupied`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::link_map::LinkMap;
 use super::links::{LinkId, Links, Topic};
@@ -37,6 +41,9 @@ const VACANCY_BYTES: usize = 512;
 enum Stage {
     #[default]
     Occupied,
+    Delayed {
+        until: Duration,
+    },
     Due,
     Counting {
         query: u64,
@@ -65,6 +72,8 @@ struct Status {
 pub(super) struct Reporter {
     /// The number of the open stream.
     pub(super) stream: Option<u64>,
+    /// The time for which that stream lets a group stay empty before the count.
+    pub(super) leave_delay: Duration,
     /// True once this node has reported a group as vacated.
     pub(super) has_vacated: bool,
     groups: BTreeMap<Group, Status>,
@@ -73,6 +82,8 @@ pub(super) struct Reporter {
     /// The groups that may have an event, oldest first.
     unread: BTreeMap<u64, Group>,
     due: BTreeSet<Group>,
+    /// The groups in the stage `Delayed`, by the end of their delay.
+    delayed: BTreeSet<(Duration, Group)>,
     /// The group that the stream has just reported as vacated.
     reported: Option<Group>,
     vacancy_bytes: usize,
@@ -87,7 +98,12 @@ fn may_vacate(links: &Links, group: &Group) -> bool {
 // Inputs.
 impl Reporter {
     pub(super) fn len(&self) -> usize {
-        self.groups.len() + self.witnessed.len() + self.unread.len() + self.due.len() + self.vacancy_bytes
+        let queued = self.unread.len() + self.due.len() + self.delayed.len();
+        self.groups.len() + self.witnessed.len() + queued + self.vacancy_bytes
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Duration> {
+        self.delayed.first().map(|(until, _)| *until)
     }
 
     pub(super) fn needs_tick(&self) -> bool {
@@ -152,6 +168,15 @@ impl Reporter {
         }
     }
 
+    /// Counts the groups whose leave delay has ended.
+    pub(super) fn handle_time(&mut self, links: &mut Links, queries: &mut Queries) {
+        while self.next_deadline().is_some_and(|until| until <= links.now) {
+            if let Some((_, group)) = self.delayed.pop_first() {
+                self.count(links, queries, &group);
+            }
+        }
+    }
+
     /// Repeats `Occupied` for the groups that another node may have reported as vacated, once they have entries.
     pub(super) fn repeat(&mut self, links: &mut Links, is_contested: impl Fn(&Links, &Group) -> bool) {
         let mut occupied = Vec::new();
@@ -172,8 +197,11 @@ impl Reporter {
             self.missed += 1;
             links.effects.extend(self.stream.map(Effect::Wake));
             self.settle(links, group);
-        } else {
+        } else if self.leave_delay.is_zero() {
             self.count(links, queries, group);
+        } else {
+            let until = links.now.saturating_add(self.leave_delay);
+            self.set_stage(links, group, Stage::Delayed { until });
         }
     }
 
@@ -207,7 +235,13 @@ impl Reporter {
         let Some(status) = self.groups.get_mut(group) else { return };
         let bytes = |stage| if stage == Stage::Occupied { 0 } else { VACANCY_BYTES + group.as_bytes().len() };
         self.vacancy_bytes = self.vacancy_bytes + bytes(stage) - bytes(status.stage);
-        status.stage = stage;
+        if let Stage::Delayed { until } = std::mem::replace(&mut status.stage, stage) {
+            self.delayed.remove(&(until, group.clone()));
+        }
+        if let Stage::Delayed { until } = stage {
+            self.delayed.insert((until, group.clone()));
+            links.effects.push(Effect::Deadline);
+        }
         status.announced &= !(status.contested && stage == Stage::Occupied);
         if stage == Stage::Due {
             self.due.insert(group.clone());
@@ -254,7 +288,14 @@ impl Reporter {
                     return Some(GroupEvent::Vacated(group));
                 }
                 (true, Stage::Empty { .. }) => self.count(links, queries, &group),
-                (true, Stage::Occupied | Stage::Due | Stage::Counting { .. } | Stage::Reported) => {}
+                (
+                    true,
+                    Stage::Occupied
+                    | Stage::Delayed { .. }
+                    | Stage::Due
+                    | Stage::Counting { .. }
+                    | Stage::Reported,
+                ) => {}
             }
         }
     }

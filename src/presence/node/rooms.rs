@@ -112,10 +112,11 @@ impl Node {
 
     /// Opens the stream of group events, unless it is open. Returns its number, and a query that ends when the peers
     /// know of it.
-    pub(crate) fn listen(&mut self) -> Option<(u64, u64)> {
+    pub(crate) fn listen(&mut self, leave_delay: Duration) -> Option<(u64, u64)> {
         if self.reporter.stream.is_some() {
             return None;
         }
+        self.reporter.leave_delay = leave_delay;
         let stream = *self.reporter.stream.insert(self.links.next_number());
         self.pass_on();
         // A link keeps the order of its topics.

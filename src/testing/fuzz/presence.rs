@@ -102,7 +102,8 @@ impl Harness {
                 let delayed = node.watch(&group, DELAY);
                 node.recall(&group, DELAY);
                 let query = node.query(&group, Question::Key { key: "k".into(), after: 0 });
-                node.listen().and_then(|(_, query)| node.take_outcome(query));
+                let leave_delay = if command & 16 == 0 { Duration::ZERO } else { DELAY };
+                node.listen(leave_delay).and_then(|(_, query)| node.take_outcome(query));
                 self.watchers.push(Watcher { group, number, delayed, query, entries: BTreeMap::new() });
             }
             13 => {

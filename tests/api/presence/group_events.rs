@@ -125,6 +125,50 @@ async fn the_events_follow_the_entries_while_one_link_stays_down() {
     }
 }
 
+const LEAVE_DELAY: Duration = Duration::from_secs(5);
+
+async fn listen_with_delay(nodes: &[&Muster], delay: Duration) -> Vec<GroupWatcher> {
+    let options = WatchOptions::default().leave_delay(delay);
+    futures_util::future::try_join_all(nodes.iter().map(|node| node.watch_groups_with(options)))
+        .await
+        .unwrap()
+}
+
+// Catches: a `Vacated` for each page refresh, and a delay that runs from the first leave instead of the last.
+#[tokio::test(start_paused = true)]
+async fn a_leave_delay_hides_page_refreshes() {
+    let nodes = cluster(&Network::new(), ["a", "b", "c"]).await;
+    let mut streams = listen_with_delay(&[&nodes[0], &nodes[1]], LEAVE_DELAY).await;
+    drop(nodes[2].track("room", "ada", "").await.unwrap());
+    assert_eq!(events(&mut streams, MOMENT).await["room"], "+");
+    for node in nodes.iter().cycle().take(100) {
+        drop(node.track("room", "ada", "").await.unwrap());
+        assert_eq!(events(&mut streams, MOMENT * 2).await, BTreeMap::new());
+    }
+    let staying = nodes[0].track("room", "ada", "").await.unwrap();
+    assert_eq!(events(&mut streams, LEAVE_DELAY * 2).await, BTreeMap::new());
+    drop(staying);
+    assert_eq!(events(&mut streams, LEAVE_DELAY - MOMENT).await, BTreeMap::new());
+    assert_eq!(events(&mut streams, MOMENT * 2).await["room"], "-");
+
+    let too_long = WatchOptions::default().leave_delay(Duration::MAX);
+    assert!(matches!(nodes[2].watch_groups_with(too_long).await, Err(PresenceError::LeaveDelay { .. })));
+}
+
+// Catches: a delayed report that is lost with its reporter or its owner, or that the next reporter makes at once.
+#[tokio::test(start_paused = true)]
+async fn a_crash_during_the_leave_delay_loses_no_report() {
+    let network = network_with_pings(1);
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let mut streams = listen_with_delay(&[&a, &b, &c], DETECTION).await;
+    drop(track_in_all(&a, "ada").await);
+    assert_eq!(events(&mut streams, MOMENT).await, in_all_rooms("+"));
+    network.crash("a");
+    let early = events(&mut streams[1..], DETECTION - MOMENT * 2).await;
+    assert!(!early.values().any(|signs| signs.contains('-')), "{early:?}");
+    assert_eq!(events(&mut streams[1..], DETECTION).await, in_all_rooms("-"));
+}
+
 // Catches: unbounded memory behind a stream that is not read, and reports that are dropped silently.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "hashes 64 MiB of names; run by `.ci/soak presence`")]

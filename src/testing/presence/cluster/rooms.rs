@@ -58,6 +58,8 @@ pub(super) struct Rooms {
     /// The open queries, each with its key unless it is a count.
     pub(super) queries: Vec<(Observer, Option<String>)>,
     pub(super) streams: BTreeMap<usize, Stream>,
+    /// The leave delay of those streams.
+    stream_delay: Duration,
     /// The nodes and groups that have had a watcher with a delay.
     delayed: BTreeSet<(usize, Group)>,
     /// The groups that are occupied according to the events.
@@ -100,6 +102,12 @@ impl Rooms {
 
 // Steps.
 impl Cluster {
+    /// Chooses whether the streams of group events have a leave delay.
+    pub(in super::super) fn with_delayed_vacancies(mut self, is_delayed: bool) -> Self {
+        self.rooms.stream_delay = if is_delayed { DELAY } else { Duration::ZERO };
+        self
+    }
+
     pub(super) fn apply_room_step(&mut self, step: RoomStep) -> Checked {
         match step {
             RoomStep::Watch { node, .. } | RoomStep::Query { node, .. } | RoomStep::Listen(node)
@@ -144,10 +152,11 @@ impl Cluster {
     fn toggle_stream(&mut self, node: usize) {
         self.rooms.period.streams_changed = true;
         self.rooms.period.listeners.remove(&node);
+        let delay = self.rooms.stream_delay;
         if let Some(stream) = self.rooms.streams.remove(&node) {
             self.input(node, |it| stream.opening.and_then(|query| it.take_outcome(query)));
             self.input(node, Node::unlisten);
-        } else if let Some((number, query)) = self.input(node, Node::listen) {
+        } else if let Some((number, query)) = self.input(node, |listener| listener.listen(delay)) {
             self.rooms.streams.insert(node, Stream { number, opening: Some(query), parked: false });
         }
     }
@@ -268,6 +277,7 @@ impl Cluster {
         let mut idle_rounds = 0;
         for _ in 0..1_000 {
             self.run()?;
+            self.wait(self.rooms.stream_delay);
             idle_rounds += 1;
             for node in 0..self.hosts.len() {
                 while self.read_group_event(node)? {
@@ -275,8 +285,8 @@ impl Cluster {
                 }
                 self.tick(node);
             }
-            // Two ticks change a rank, and the third repeats the counts.
-            if idle_rounds == 5 {
+            // Two ticks change a rank, and the third repeats the counts. A leave delay takes one more round.
+            if idle_rounds == 5 + usize::from(!self.rooms.stream_delay.is_zero()) {
                 return Ok(());
             }
         }
