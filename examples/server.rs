@@ -6,12 +6,24 @@
 //! ```
 //!
 //! A client connects to `/rooms/NAME`, and each text that it sends goes to everyone in that room. `SECRET_FILE`
-//! is required unless `MESH` is a loopback address. `MIN_NODES` delays serving until the cluster has that size.
+//! is required unless `MESH` is a loopback address. With `MESH=0.0.0.0:7001`, as in a container, set `ADVERTISE` to the
+//! `host:port` at which other nodes reach this one. `MIN_NODES` delays serving until the cluster has that size.
 //! After SIGTERM, the server fails `/serving` and accepts clients for another `STOP_DELAY_SECS` (5); Ctrl-C stops it
 //! without that delay. A client that takes no message for `SEND_TIMEOUT_SECS` (10) is disconnected. Prometheus can scrape
 //! `/metrics`.
+//!
+//! Copy it with the four files of `support/` that it includes.
 
-use std::env::var;
+#[path = "support/environment.rs"]
+mod environment;
+#[path = "support/mesh.rs"]
+mod mesh;
+#[path = "support/signal.rs"]
+mod signal;
+#[path = "support/write_timeout.rs"]
+mod write_timeout;
+
+use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
@@ -19,31 +31,30 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Router, routing::get};
-use muster_router::transport::tcp::{Secret, TcpTransport};
-use muster_router::{Check, Muster, Received};
-use serde_json::json;
-use tokio::sync::watch;
+use environment::{Failure, required, setting};
+use futures_util::stream::{SplitSink, SplitStream};
+use futures_util::{SinkExt, StreamExt};
+use muster_router::{Check, Inbox, Muster, Received};
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
+use write_timeout::Listener;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let sigterm = sigterm()?;
+async fn main() -> ExitCode {
+    environment::exit_code(run().await)
+}
 
-    let required = |name| var(name).map_err(|error| format!("{name}: {error}"));
-    let mut mesh = TcpTransport::builder(required("NODE")?).listen(required("MESH")?).seeds(var("SEEDS"));
-    if let Ok(file) = var("SECRET_FILE") {
-        mesh = mesh.secret(Secret::from_file(file)?);
-    }
-    let number = |name, default: u16| {
-        var(name).map_or(Ok(default), |text| text.trim().parse().map_err(|error| format!("{name}: {error}")))
-    };
-    let min_nodes = number("MIN_NODES", 1)?.into();
-    let stop_delay = Duration::from_secs(number("STOP_DELAY_SECS", 5)?.into());
-    let send_timeout = Duration::from_secs(number("SEND_TIMEOUT_SECS", 10)?.into());
-    let muster = Muster::builder("rooms").transport(mesh.build()?).min_nodes(min_nodes).start().await?;
+async fn run() -> Result<(), Failure> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let sigterm = signal::sigterm()?;
+    let stop_delay = Duration::from_secs(setting::<u16>("STOP_DELAY_SECS", "5")?.into());
+    let send_timeout = Duration::from_secs(setting::<u16>("SEND_TIMEOUT_SECS", "10")?.into());
+    // The listener sets `TCP_NODELAY`. It is bound first, because a node that joins and then exits causes a gap.
+    let listener = Listener::bind(&required("HTTP")?, send_timeout).await?;
+    let (muster, _) = mesh::start("rooms", &required("NODE")?, &required("MESH")?).await?;
 
     // Open caches and histories here: `/started` waits only for those that are open.
 
@@ -69,7 +80,6 @@ async fn main() -> Result<(), Failure> {
         set_terminating.send_replace(true);
         tokio::time::sleep(stop_delay).await;
     };
-    let listener = tokio::net::TcpListener::bind(required("HTTP")?).await?;
     tokio::select! {
         served = axum::serve(listener, app.with_state((muster.clone(), stopping.clone()))) => served?,
         () = terminated => {}
@@ -85,18 +95,6 @@ async fn main() -> Result<(), Failure> {
 
 /// The scope, and a flag that is set when the server stops.
 type App = State<(Muster, watch::Sender<bool>)>;
-
-/// Starts listening for SIGTERM, and returns a future that waits for it.
-#[cfg(unix)]
-fn sigterm() -> std::io::Result<impl Future<Output = ()>> {
-    let mut signal = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    Ok(async move { signal.recv().await.unwrap_or_default() })
-}
-
-#[cfg(not(unix))]
-fn sigterm() -> std::io::Result<impl Future<Output = ()>> {
-    Ok(std::future::pending())
-}
 
 fn probe(check: Check) -> Response {
     let status = if check.ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
@@ -114,42 +112,90 @@ async fn connect(
         return probe(serving);
     }
     let stopping = stopping.subscribe();
-    upgrade.max_message_size(64 << 10).on_upgrade(async move |mut socket| {
-        if let Err(error) = relay(&mut socket, &muster, &room, stopping, send_timeout).await {
+    let upgrade = upgrade.max_message_size(MAX_MESSAGE_BYTES).max_frame_size(MAX_MESSAGE_BYTES);
+    upgrade.on_upgrade(async move |socket| {
+        let (sink, stream) = socket.split();
+        let mut writer = Writer { sink, send_timeout };
+        if let Err(error) = relay(stream, &mut writer, &muster, &room, stopping.clone()).await {
             tracing::debug!(%error, "client disconnected");
         }
-        let _gone = timeout(send_timeout, socket.send(Message::Close(None))).await;
+        let _gone = writer.send(Message::Close(None)).await;
+        // The server waits for this before it stops.
+        drop(stopping);
     })
 }
 
 async fn relay(
-    socket: &mut WebSocket,
+    stream: SplitStream<WebSocket>,
+    writer: &mut Writer,
+    muster: &Muster,
+    room: &str,
+    stopping: watch::Receiver<bool>,
+) -> Result<(), Failure> {
+    // One inbox serves the connection, however many groups it joins.
+    let inbox = muster.inbox();
+    inbox.join(room).await?;
+    writer.send(Message::text(json!({ "joined": room }).to_string())).await?;
+    // The directions run side by side. In one loop, the inbox would overflow while a broadcast waits for a slow node.
+    let (reply_sender, replies) = mpsc::channel(1);
+    let reading = broadcast_texts(stream, reply_sender, muster, room, stopping);
+    let (read, written) = tokio::join!(reading, writer.forward(inbox, replies));
+    read.and(written)
+}
+
+/// Broadcasts the client's texts one by one, until the client leaves, the writer fails or the server stops.
+async fn broadcast_texts(
+    mut stream: SplitStream<WebSocket>,
+    replies: mpsc::Sender<Value>,
     muster: &Muster,
     room: &str,
     mut stopping: watch::Receiver<bool>,
-    send_timeout: Duration,
 ) -> Result<(), Failure> {
-    // One inbox serves the connection, however many groups it joins.
-    let mut inbox = muster.inbox();
-    inbox.join(room).await?;
-    socket.send(Message::text(json!({ "joined": room }).to_string())).await?;
-    while !*stopping.borrow() {
-        let event = tokio::select! {
-            received = inbox.recv() => match received.ok_or("the inbox closed")? {
-                Received::Message(message) => json!({ "text": String::from_utf8_lossy(message.payload()) }),
-                // After a known gap, a client should reload `gap.group()` from your database. After a possible one,
-                // it can first compare its last message with the room's.
-                Received::Gap(gap) => json!({ "gap": { "known": gap.is_known(), "missed": gap.missed() } }),
-            },
-            incoming = socket.recv() => match incoming.transpose()? {
-                Some(Message::Text(text)) => json!({ "sent": muster.broadcast(room, text).await?.id.seq }),
-                Some(Message::Close(_)) | None => break,
-                Some(_) => continue,
-            },
-            _ = stopping.changed() => break,
+    loop {
+        let incoming = tokio::select! {
+            biased;
+            _ = stopping.wait_for(|is_stopping| *is_stopping) => return Ok(()),
+            () = replies.closed() => return Ok(()),
+            incoming = stream.next() => incoming.transpose()?,
         };
-        // Without a timeout, a client that has stopped reading would keep its socket and its mailbox for good.
-        timeout(send_timeout, socket.send(Message::text(event.to_string()))).await??;
+        let reply = match incoming {
+            Some(Message::Text(text)) => json!({ "sent": muster.broadcast(room, text).await?.id.seq }),
+            Some(Message::Binary(_)) => json!({ "error": "a binary message was dropped; send text" }),
+            Some(Message::Ping(_) | Message::Pong(_)) => continue,
+            Some(Message::Close(_)) | None => return Ok(()),
+        };
+        let _writer_failed = replies.send(reply).await;
     }
-    Ok(())
+}
+
+/// The direction from the server to one client.
+struct Writer {
+    sink: SplitSink<WebSocket, Message>,
+    send_timeout: Duration,
+}
+
+impl Writer {
+    /// Sends the room's events and the replies to the client's texts, until the replies end.
+    async fn forward(&mut self, mut inbox: Inbox, mut replies: mpsc::Receiver<Value>) -> Result<(), Failure> {
+        loop {
+            let event = tokio::select! {
+                received = inbox.recv() => match received.ok_or("the inbox closed")? {
+                    Received::Message(message) => json!({ "text": String::from_utf8_lossy(message.payload()) }),
+                    // After a known gap, a client should reload `gap.group()` from your database. After a possible
+                    // one, it can first compare its last message with the room's.
+                    Received::Gap(gap) => json!({ "gap": { "known": gap.is_known(), "missed": gap.missed() } }),
+                },
+                reply = replies.recv() => match reply {
+                    Some(reply) => reply,
+                    None => return Ok(()),
+                },
+            };
+            self.send(Message::text(event.to_string())).await?;
+        }
+    }
+
+    async fn send(&mut self, message: Message) -> Result<(), Failure> {
+        // Without a timeout, a client that has stopped reading would keep its socket and its mailbox for good.
+        Ok(timeout(self.send_timeout, self.sink.send(message)).await??)
+    }
 }

@@ -40,13 +40,17 @@ impl Deployment {
 
     /// Starts a node with these further environment variables.
     fn start(&self, node: usize, variables: &[(&str, &str)]) -> Process {
+        Process::spawn(&format!("n{node}"), self.command(node, variables).stderr(Stdio::null())).unwrap()
+    }
+
+    fn command(&self, node: usize, variables: &[(&str, &str)]) -> Command {
         let seeds: Vec<&str> = self.addresses.iter().map(|[mesh, _]| mesh.as_str()).collect();
         let ([mesh, http], name) = (&self.addresses[node], format!("n{node}"));
         let mut command = Command::new(&self.binary);
         command.envs([("NODE", &name), ("MESH", mesh), ("HTTP", http), ("SEEDS", &seeds.join(","))]);
         command.envs([("MIN_NODES", "2"), ("STOP_DELAY_SECS", "0")]);
-        command.envs(variables.iter().copied()).stderr(Stdio::null());
-        Process::spawn(&name, &mut command).unwrap()
+        command.envs(variables.iter().copied());
+        command
     }
 
     /// Polls `path` until the response contains `expected`.
@@ -201,4 +205,101 @@ fn a_client_that_stops_reading_is_disconnected() {
     (0..200).for_each(|_| sender.say(&"x".repeat(60 << 10)));
     drop(sender);
     deployment.until(0, "/metrics", &members(0));
+}
+
+// Catches: Nagle's algorithm, which holds the second of two writes back for about 40 ms.
+#[test]
+fn a_sender_gets_its_own_message_and_the_reply_without_a_delay() {
+    let _permit = RunPermit::exclusive();
+    let deployment = Deployment::new(1);
+    let _node = deployment.start(0, &[("MIN_NODES", "1")]);
+    deployment.until(0, "/serving", "200 OK");
+    let mut client = deployment.join(0);
+    let round_trip = |_| {
+        let start = Instant::now();
+        client.0.send(Message::text("hello")).unwrap();
+        let events = [client.next().unwrap(), client.next().unwrap()];
+        assert!(events.iter().any(|event| event["text"] == "hello"), "{events:?}");
+        start.elapsed()
+    };
+    // Linux acknowledges a new connection's first segments at once. A busy machine does not slow all the others down.
+    let mut times: Vec<Duration> = (0..60).map(round_trip).skip(20).collect();
+    times.sort();
+    println!("own message: median {:?}", times[times.len() / 2]);
+    assert!(times[0] < Duration::from_millis(30), "{times:?}");
+
+    client.0.send(Message::binary(vec![1])).unwrap();
+    assert!(client.next().unwrap()["error"].as_str().unwrap().contains("binary"));
+}
+
+// Catches: an inbox that is not read while the client's own broadcast waits for a stalled node.
+#[test]
+fn a_client_receives_while_its_broadcast_waits() {
+    let _permit = RunPermit::exclusive();
+    let deployment = Deployment::new(2);
+    let mut nodes = [0, 1].map(|node| deployment.start(node, &[]));
+    for node in [0, 1] {
+        deployment.until(node, "/started", "200 OK");
+    }
+    let _remote_member = deployment.join(1);
+    let mut sender = deployment.join(0);
+    nodes[1].signal("STOP").unwrap();
+    sender.0.send(Message::text("waiting")).unwrap();
+    assert_eq!(sender.next().unwrap()["text"], "waiting");
+    nodes[1].signal("CONT").unwrap();
+    while sender.next().unwrap().get("sent").is_none() {}
+}
+
+#[test]
+fn nodes_that_listen_on_all_interfaces_meet_at_their_advertised_addresses() {
+    let _permit = RunPermit::exclusive();
+    let deployment = Deployment::new(2);
+    let secret = std::env::temp_dir().join(format!("muster-advertise-secret-{}", std::process::id()));
+    std::fs::write(&secret, format!("a secret of this test, {:?}", Instant::now())).unwrap();
+    // The ports must be free on every interface.
+    let free = [0, 1].map(|_| TcpListener::bind("0.0.0.0:0").unwrap());
+    let ports = free.map(|listener| listener.local_addr().unwrap().port());
+    let _nodes = [0, 1].map(|node| {
+        let variables = [
+            ("MESH", &*format!("0.0.0.0:{}", ports[node])),
+            ("ADVERTISE", &*format!("127.0.0.1:{}", ports[node])),
+            ("SEEDS", &*format!("127.0.0.1:{}", ports[0])),
+            ("SECRET_FILE", secret.to_str().unwrap()),
+        ];
+        deployment.start(node, &variables)
+    });
+    for node in [0, 1] {
+        deployment.until(node, "/started", "200 OK");
+    }
+    std::fs::remove_file(secret).unwrap();
+    let mut reader = deployment.join(0);
+    deployment.join(1).say("across");
+    assert_eq!(reader.next().unwrap()["text"], "across");
+}
+
+// Catches: an error in its `Debug` form, and one that names a builder method instead of the variable.
+#[test]
+fn a_bad_setting_is_named() {
+    let deployment = Deployment::new(1);
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = taken.local_addr().unwrap().to_string();
+    let cases: [(&[(&str, &str)], &str); 11] = [
+        (&[("HTTP", "8080")], "HTTP is \"8080\""),
+        (&[("HTTP", &taken)], "HTTP is \"127.0.0.1:"),
+        (&[("MESH", "7001")], "MESH is \"7001\""),
+        (&[("MESH", &taken)], "cannot start with MIN_NODES=2, MESH=\"127.0.0.1:"),
+        (&[("MESH", "0.0.0.0:7001")], "ADVERTISE is not set"),
+        (&[("MESH", "0.0.0.0:7001"), ("ADVERTISE", "127.0.0.1:7001")], "SECRET_FILE is not set"),
+        (&[("ADVERTISE", "127.0.0.1")], "ADVERTISE is \"127.0.0.1\""),
+        (&[("SECRET_FILE", "/no/such/file")], "SECRET_FILE: "),
+        (&[("SEEDS", "nowhere")], "SEEDS is \"nowhere\""),
+        (&[("NODE", "")], "NODE: "),
+        (&[("STOP_DELAY_SECS", "5s")], "STOP_DELAY_SECS is \"5s\""),
+    ];
+    for (variables, expected) in cases {
+        let output = deployment.command(0, variables).output().unwrap();
+        let log = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{variables:?}: {log}");
+        assert!(log.contains(&format!("error: {expected}")), "{variables:?}: {log}");
+    }
 }
