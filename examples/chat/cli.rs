@@ -95,6 +95,7 @@ fn command() -> Command {
         .args([
             option("id", "NAME", "Name of the node"),
             option("listen", "HOST:PORT", "Address on which the node accepts its peers"),
+            option("advertise", "HOST:PORT", "Address announced to peers, if it differs from --listen"),
             option("seed", "HOST:PORT", "Address of a node to connect to; repeatable")
                 .action(ArgAction::Append),
             path("secret-file", "FILE", "Shared secret that authenticates peers"),
@@ -133,8 +134,8 @@ fn whole_cluster(matches: &ArgMatches) -> Result<Options, &'static str> {
     let nodes = matches.get_one("processes").or(matches.get_one("nodes")).copied().unwrap_or(DEFAULT_NODES);
     reject(&[
         (
-            ["seed", "secret-file", "tls-dir", "managed"].into_iter().any(has),
-            "--seed, --secret-file and --tls-dir require --id and --listen",
+            ["advertise", "seed", "secret-file", "tls-dir", "managed"].into_iter().any(has),
+            "--advertise, --seed, --secret-file and --tls-dir require --id and --listen",
         ),
         (has("nats") && transport != "nats", "--nats requires --transport nats"),
         (has("processes") && !(check && transport == "tcp"), "--processes requires --check --transport tcp"),
@@ -198,6 +199,7 @@ fn one_node(matches: &ArgMatches) -> Result<Options, &'static str> {
     let options = NodeOptions {
         id: matches.get_one("id").cloned().ok_or("--listen requires --id")?,
         listen: matches.get_one("listen").cloned().ok_or("--id requires --listen")?,
+        advertise: matches.get_one("advertise").cloned(),
         seeds: matches.get_many("seed").unwrap_or_default().cloned().collect(),
         credentials: Credentials {
             secret_file: matches.get_one("secret-file").cloned(),

@@ -231,9 +231,11 @@ fn tcp_options_select_one_node_or_several_processes() {
     let options = parse("--check --transport tcp --processes 4 --kill").unwrap();
     assert_eq!((options.nodes, options.placement), (4, Placement::Processes { kill: true }));
     let options =
-        parse("--id a --listen h:1 --seed h:2 --seed h:3 --tls-dir d --port 9000 --managed").unwrap();
+        parse("--id a --listen h:1 --advertise h:4 --seed h:2 --seed h:3 --tls-dir d --port 9000 --managed")
+            .unwrap();
     let Task::Node(node) = options.task else { panic!("{options:?}") };
     assert_eq!((&*node.id, &*node.listen, node.seeds.len()), ("a", "h:1", 2));
+    assert_eq!(node.advertise.as_deref(), Some("h:4"));
     assert_eq!((node.credentials.tls_dir, options.ports), (Some("d".into()), Ports::Exact(9000)));
     for line in
         ["--id a", "--listen h:1", "--id a --listen h:1 --check", "--id a --listen h:1 --transport memory"]

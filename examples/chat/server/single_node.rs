@@ -11,6 +11,7 @@ use super::tcp::{Credentials, Mesh};
 pub(crate) struct NodeOptions {
     pub(crate) id: String,
     pub(crate) listen: String,
+    pub(crate) advertise: Option<String>,
     pub(crate) seeds: Vec<String>,
     pub(crate) credentials: Credentials,
     /// Set when the check is the parent. The node then reports its state on standard output, and stops when
@@ -24,6 +25,7 @@ pub(crate) async fn run(options: &NodeOptions, ports: Ports) -> Result<(), Failu
     let mesh = Mesh::single(
         name.clone(),
         options.listen.clone(),
+        options.advertise.clone(),
         options.seeds.clone(),
         options.credentials.clone(),
     );

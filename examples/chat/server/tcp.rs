@@ -21,6 +21,8 @@ pub(crate) struct Credentials {
 pub(crate) struct Mesh {
     /// Name and address.
     nodes: Vec<(Arc<str>, String)>,
+    /// The address at which peers reach a single node, if that is not its listen address.
+    advertise: Option<String>,
     seeds: Vec<String>,
     credentials: Credentials,
 }
@@ -32,17 +34,18 @@ impl Mesh {
         let addresses = free_addresses(names.len())?;
         let nodes: Vec<_> = names.into_iter().zip(addresses.iter().map(SocketAddr::to_string)).collect();
         let seeds = nodes.iter().map(|(_, address)| address.clone()).collect();
-        Ok(Self { nodes, seeds, credentials: Credentials::default() })
+        Ok(Self { nodes, advertise: None, seeds, credentials: Credentials::default() })
     }
 
     /// Configures a single node whose peers run in other processes.
     pub(crate) fn single(
         name: Arc<str>,
         listen: String,
+        advertise: Option<String>,
         seeds: Vec<String>,
         credentials: Credentials,
     ) -> Self {
-        Self { nodes: vec![(name, listen)], seeds, credentials }
+        Self { nodes: vec![(name, listen)], advertise, seeds, credentials }
     }
 
     pub(crate) fn nodes(&self) -> &[(Arc<str>, String)] {
@@ -53,6 +56,9 @@ impl Mesh {
         let (_, listen) =
             self.nodes.iter().find(|(known, _)| **known == *name).ok_or("the node has no listen address")?;
         let mut builder = TcpTransport::builder(name).listen(listen).seeds(&self.seeds);
+        if let Some(address) = &self.advertise {
+            builder = builder.advertise(address);
+        }
         if let Some(file) = &self.credentials.secret_file {
             builder = builder.secret(Secret::from_file(file)?);
         }
