@@ -11,53 +11,91 @@
 //! | variable | default | meaning |
 //! |---|---|---|
 //! | `MESH`, `HTTP` | `127.0.0.1:7001`, `127.0.0.1:8001` | the addresses for other servers and for clients |
+//! | `ADVERTISE` | `MESH` | the address at which other servers reach this one; required with `MESH=0.0.0.0:7001` |
 //! | `MIN_NODES` | 1 | serve once the cluster has this size |
 //! | `TIMEOUT_SECS` | 5 | the timeout of requests and acknowledgements |
 //! | `GAP_EVENT` | none | announce a gap with this event instead of a reconnect |
 //! | `TICK_MILLIS` | 1000 | the interval of the numbered `tick` events |
 
-use std::env::var;
-use std::sync::Arc;
+#[path = "../../support/environment.rs"]
+mod environment;
+#[path = "../../support/mesh.rs"]
+mod mesh;
+#[path = "../../support/signal.rs"]
+mod signal;
+
+use std::net::SocketAddr;
+use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
+use environment::{Failure, optional, required, setting};
 use futures_util::StreamExt;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use muster_router::Muster;
-use muster_router::transport::tcp::{Secret, TcpTransport};
 use muster_socketio::{Ack, Cluster, MusterAdapter, OnGap, Options};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use socketioxide::SocketIo;
 use socketioxide::extract::{Data, SocketRef, TryData};
 use socketioxide::socket::Sid;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, lookup_host};
 
-type Failure = Box<dyn std::error::Error>;
 type Socket = SocketRef<MusterAdapter>;
 type Io = SocketIo<MusterAdapter>;
 
-#[tokio::main]
-async fn main() -> Result<(), Failure> {
-    let required = |name| var(name).map_err(|error| format!("{name}: {error}"));
-    let number = |name, default: u16| {
-        var(name).map_or(Ok(default), |text| text.parse().map_err(|error| format!("{name}: {error}")))
-    };
-    let timeout = Duration::from_secs(number("TIMEOUT_SECS", 5)?.into());
-    let tick = Duration::from_millis(number("TICK_MILLIS", 1000)?.into());
-    let mesh = TcpTransport::builder(required("NODE")?)
-        .listen(var("MESH").unwrap_or("127.0.0.1:7001".into()))
-        .seeds(var("SEEDS"))
-        .secret(Secret::from_file(required("SECRET_FILE")?)?);
-    let (mesh, min_nodes) = (Arc::new(mesh.build()?), number("MIN_NODES", 1)?.into());
-    let muster = Muster::builder("socket-io").transport(mesh.clone()).min_nodes(min_nodes).start().await?;
-    println!("mesh {}", mesh.local_addr().ok_or("the mesh has stopped")?);
-    muster.until_ready(Duration::from_secs(300)).await?;
+struct Settings {
+    http: Vec<SocketAddr>,
+    timeout: Duration,
+    tick: Duration,
+    on_gap: OnGap,
+}
 
-    let on_gap = var("GAP_EVENT").map(OnGap::Emit).unwrap_or_default();
+impl Settings {
+    async fn read() -> Result<Self, Failure> {
+        let http: String = setting("HTTP", "127.0.0.1:8001")?;
+        let addresses = lookup_host(&http).await.map_err(|error| format!("HTTP is {http:?}: {error}"))?;
+        Ok(Self {
+            http: addresses.collect(),
+            timeout: Duration::from_secs(setting::<u16>("TIMEOUT_SECS", "5")?.into()),
+            tick: Duration::from_millis(setting::<u16>("TICK_MILLIS", "1000")?.into()),
+            on_gap: optional("GAP_EVENT")?.map(OnGap::Emit).unwrap_or_default(),
+        })
+    }
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    environment::exit_code(run_node().await)
+}
+
+async fn run_node() -> Result<(), Failure> {
+    let settings = Settings::read().await?;
+    let listen: String = setting("MESH", "127.0.0.1:7001")?;
+    required("SECRET_FILE")?;
+    let (muster, mesh_address) = mesh::start("socket-io", &required("NODE")?, &listen).await?;
+    println!("mesh {mesh_address}");
+    let served = serve(&muster, settings).await;
+    // Also after an error. Without a shutdown, the other servers would have to tell their clients of a gap.
+    let stopped = muster.graceful_shutdown(Duration::from_secs(20)).await;
+    served?;
+    stopped?;
+    Ok(())
+}
+
+/// Serves clients until a signal stops the server, and then disconnects them.
+async fn serve(muster: &Muster, settings: Settings) -> Result<(), Failure> {
+    let Settings { http, timeout, tick, on_gap } = settings;
+    let mut stop = std::pin::pin!(signal::stop_signal());
+    tokio::select! {
+        biased;
+        stopped = &mut stop => return Ok(stopped?),
+        ready = muster.until_ready(Duration::from_secs(300)) => ready?,
+    };
+
     let options = Options::default().on_gap(on_gap).request_timeout(timeout);
-    let cluster = Cluster::with_options(&muster, options).await?;
+    let cluster = Cluster::with_options(muster, options).await?;
     let (service, io) =
         SocketIo::builder().with_adapter::<MusterAdapter>(cluster.clone()).ack_timeout(timeout).build_svc();
     let on_connect = move |socket: Socket| {
@@ -67,7 +105,8 @@ async fn main() -> Result<(), Failure> {
     io.ns("/", on_connect.clone()).await?;
     io.dyn_ns("/team/{name}", on_connect)?;
 
-    let listener = TcpListener::bind(var("HTTP").unwrap_or("127.0.0.1:8001".into())).await?;
+    let bound = TcpListener::bind(&*http).await;
+    let listener = bound.map_err(|error| format!("HTTP: cannot listen on {http:?}: {error}"))?;
     println!("http {}", listener.local_addr()?);
     let accept = async {
         loop {
@@ -88,26 +127,10 @@ async fn main() -> Result<(), Failure> {
     tokio::select! {
         () = accept => {}
         () = ticks(&io, muster.node().as_str(), tick) => {}
-        stopped = stop_signal() => stopped?,
+        stopped = stop => stopped?,
     }
-    // Without a shutdown, the other servers would have to tell their clients of a gap.
     let _slow_clients = tokio::time::timeout(Duration::from_secs(5), io.close()).await;
-    muster.graceful_shutdown(Duration::from_secs(20)).await?;
     Ok(())
-}
-
-async fn stop_signal() -> std::io::Result<()> {
-    #[cfg(unix)]
-    {
-        use tokio::signal::unix::{SignalKind, signal};
-        let mut terminate = signal(SignalKind::terminate())?;
-        tokio::select! {
-            _ = terminate.recv() => Ok(()),
-            interrupted = tokio::signal::ctrl_c() => interrupted,
-        }
-    }
-    #[cfg(not(unix))]
-    tokio::signal::ctrl_c().await
 }
 
 async fn ticks(io: &Io, node: &str, interval: Duration) {
@@ -160,7 +183,7 @@ async fn run(
     io: &Io,
     caller: &Socket,
     cluster: &Cluster,
-) -> Result<Value, Failure> {
+) -> Result<Value, Box<dyn std::error::Error>> {
     let Command { to, except, socket, room, data } = command;
     let all = io.of(caller.ns()).ok_or("the namespace has closed")?.to(to).except(except);
     let one = match socket {

@@ -167,7 +167,7 @@ impl CoreAdapter<Emitter> for MusterAdapter {
             own_group: group_of(local.path()),
             shard_group: Shard::of(local.path()).group(),
             last_sent: OnceLock::new(),
-            clients: Arc::new(Clients::new(local, &shared.options.on_gap, shared.runtime.clone())),
+            clients: Arc::new(Clients::new(local, shared)),
             membership: Mutex::new(Some(None)),
         }
     }

@@ -4,7 +4,7 @@
 //! to one socket at a time, and those that do not fit wait in that socket's *backlog*. A backlog that overflows
 //! is replaced by the gap notice.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
@@ -23,6 +23,8 @@ use tokio::sync::mpsc;
 use tokio::task::coop::{consume_budget, unconstrained};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::cluster::Shared;
+use crate::eviction::{self, Evictions};
 use crate::wire::{Answer, Failure, Payload, Query};
 use crate::{OnGap, unpoisoned};
 
@@ -42,6 +44,7 @@ pub(crate) struct Clients {
     /// True if the server's parser is MessagePack.
     binary: bool,
     gap_notice: Item,
+    evictions: Arc<Evictions>,
     runtime: Handle,
     backlogs: RwLock<Backlogs>,
     /// The packets since [`Clients::share_thread`] last yielded.
@@ -68,6 +71,8 @@ enum Item {
     Acknowledged(Arc<Payload>, Duration, mpsc::Sender<Sent>),
     /// The acknowledgement of the client's event with this id.
     Ack(Arc<Payload>, i64),
+    /// The notice of [`OnGap::Reconnect`].
+    Reconnect,
     Disconnect,
 }
 
@@ -82,7 +87,7 @@ impl Item {
             Self::Event(payload) | Self::Acknowledged(payload, ..) | Self::Ack(payload, _) => {
                 ITEM_BYTES + payload.size_bytes()
             }
-            Self::Disconnect => ITEM_BYTES,
+            Self::Reconnect | Self::Disconnect => ITEM_BYTES,
         }
     }
 }
@@ -110,21 +115,23 @@ impl Backlog {
 }
 
 impl Clients {
-    pub(crate) fn new(local: CoreLocalAdapter<Emitter>, on_gap: &OnGap, runtime: Handle) -> Self {
+    pub(crate) fn new(local: CoreLocalAdapter<Emitter>, shared: &Shared) -> Self {
         let binary = matches!(local.parser().encode_default(&()), Ok(Value::Bytes(_)));
-        let event = match on_gap {
-            // The payload of a valid event is an array.
-            OnGap::Reconnect => local.parser().encode_default("gap").ok(),
-            OnGap::Emit(name) => local.parser().encode_default(&[name]).ok(),
-            OnGap::Disconnect => None,
+        let gap_notice = match &shared.options.on_gap {
+            OnGap::Reconnect => Item::Reconnect,
+            OnGap::Emit(name) => match local.parser().encode_default(&[name]) {
+                Ok(event) => Item::Event(Arc::new(event.into())),
+                Err(_) => Item::Disconnect,
+            },
+            OnGap::Disconnect => Item::Disconnect,
         };
-        let gap_notice = event.map_or(Item::Disconnect, |value| Item::Event(Arc::new(value.into())));
         Self {
             local,
             dynamic: AtomicBool::new(false),
             binary,
             gap_notice,
-            runtime,
+            evictions: shared.evictions.clone(),
+            runtime: shared.runtime.clone(),
             backlogs: RwLock::default(),
             packets: AtomicUsize::new(0),
         }
@@ -174,6 +181,15 @@ impl Clients {
 
     pub(crate) fn disconnect(self: &Arc<Self>, options: BroadcastOptions) -> Result<(), Vec<SocketError>> {
         self.send_all(options, &Item::Disconnect)
+    }
+
+    /// Disconnects those of `sids` that are in this namespace.
+    pub(crate) fn evict(self: &Arc<Self>, sids: &HashSet<Sid>) {
+        for sid in self.local.sockets(everyone()) {
+            if sids.contains(&sid) {
+                let _closed = self.send(sid, &Item::Disconnect);
+            }
+        }
     }
 
     /// Tells every client that it may have missed events.
@@ -282,6 +298,10 @@ impl Clients {
             Item::Ack(payload, id) => {
                 let packet = Packet::ack(self.local.path().clone(), Payload::clone(payload).into(), *id);
                 self.local.broadcast(packet, socket)
+            }
+            Item::Reconnect => {
+                let notice = eviction::notice(self.local.path().clone(), self.binary);
+                self.local.broadcast(notice, socket).inspect(|()| self.evictions.schedule(sid))
             }
             Item::Disconnect => self.local.disconnect_socket(socket),
             Item::Acknowledged(payload, timeout, sender) => {

@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::call::Calls;
 use crate::clients::Clients;
+use crate::eviction::Evictions;
 use crate::opening::Senders;
 use crate::wire::{self, Answer, Frame, Operation, Query, Selector};
 use crate::{Error, Options, unpoisoned};
@@ -65,6 +66,7 @@ pub(crate) struct Shared {
     namespaces: [Namespaces; Shard::COUNT],
     pub(crate) calls: Calls,
     pub(crate) senders: Senders,
+    pub(crate) evictions: Arc<Evictions>,
     memberships: OnceLock<Vec<Membership>>,
 }
 
@@ -82,14 +84,16 @@ impl Cluster {
     /// # Errors
     /// Returns the errors of [`Cluster::new`].
     pub async fn with_options(muster: &Muster, options: Options) -> Result<Self, Error> {
-        let shared = Arc::new(Shared {
+        let calls = Calls::new(muster).await?;
+        let shared = Arc::new_cyclic(|shared| Shared {
             muster: muster.clone(),
             options,
             runtime: Handle::current(),
             opening: Mutex::default(),
             namespaces: std::array::from_fn(|_| RwLock::default()),
-            calls: Calls::new(muster).await?,
+            calls,
             senders: Senders::default(),
+            evictions: Arc::new(Evictions::new(shared.clone(), Handle::current())),
             memberships: OnceLock::new(),
         });
         let weak = Arc::downgrade(&shared);
@@ -163,6 +167,14 @@ impl Shared {
 
     pub(crate) fn namespace(&self, path: &str) -> Option<Arc<Clients>> {
         unpoisoned(self.shard(Shard::of(path)).read()).get(path).cloned()
+    }
+
+    pub(crate) fn all_namespaces(&self) -> Vec<Arc<Clients>> {
+        let mut all = Vec::new();
+        for shard in &self.namespaces {
+            all.extend(unpoisoned(shard.read()).values().cloned());
+        }
+        all
     }
 
     fn announce_gap(&self, shard: Shard, affected: impl Fn(&Clients) -> bool) {

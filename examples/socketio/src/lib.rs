@@ -7,6 +7,7 @@ mod call;
 mod clients;
 mod cluster;
 mod error;
+mod eviction;
 #[cfg(test)]
 mod fuzz;
 mod opening;

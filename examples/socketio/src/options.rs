@@ -6,10 +6,11 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnGap {
-    /// Makes the client close its transport and reconnect, in all namespaces that share the transport.
+    /// Ends the client's connection, in all namespaces that share its transport. `socket.io-client` reconnects.
     ///
     /// socketioxide does not let an adapter close a transport. So the adapter sends an invalid packet, on which
-    /// `socket.io-client` reports `disconnect` with the reason `parse error`, and reconnects.
+    /// `socket.io-client` reports `disconnect` with the reason `parse error`, and reconnects. It then disconnects the
+    /// old socket, so a client that ignores the packet, such as `python-socketio`, is told as by [`OnGap::Disconnect`].
     #[default]
     Reconnect,
     /// Emits this event, without arguments, in the place of the missing ones. The client stays connected.

@@ -17,7 +17,7 @@ use support::{Client, Server};
 use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
-const RECONNECT: &str = r#"42"gap""#;
+const RECONNECT: &str = r#"432147483647"gap""#;
 
 struct Node {
     muster: Muster,
@@ -175,7 +175,34 @@ async fn a_crash_is_announced_once_as_configured_and_a_shutdown_is_not() {
     network.crash("n4");
     for (client, notice) in clients.iter_mut().zip([RECONNECT, r#"42["stale"]"#, "41"]) {
         assert_eq!([text(client).await, text(client).await], [r#"42["n",1]"#, notice]);
+        if notice == RECONNECT {
+            assert_eq!(text(client).await, "41");
+        }
         assert!(timeout(SECOND, client.recv()).await.is_err());
+    }
+}
+
+// Catches: the socket of a client that leaves its old transport open, also in a namespace that had no gap.
+#[tokio::test(start_paused = true)]
+async fn the_notice_is_followed_by_a_disconnect_in_all_namespaces() {
+    let (_network, [a, b]) = start().await;
+    for node in [&a, &b] {
+        node.io.ns("/other", async || ()).await.unwrap();
+    }
+    let mut stale = b.client().await;
+    stale.send("40/other,").await.unwrap();
+    text(&mut stale).await;
+    let _bystander = b.server.connect("40/other,").await.unwrap();
+    // An operation that cannot be decoded is a gap in one namespace.
+    a.muster.broadcast("socket.io#/", &[2, 0][..]).await.unwrap();
+    assert_eq!(text(&mut stale).await, RECONNECT);
+    let _successor = b.client().await;
+
+    let mut disconnects = [text(&mut stale).await, text(&mut stale).await];
+    disconnects.sort();
+    assert_eq!(disconnects, ["41", "41/other,"]);
+    for path in ["/", "/other"] {
+        assert_eq!(a.io.of(path).unwrap().fetch_sockets().await.unwrap().len(), 1, "{path}");
     }
 }
 
@@ -240,7 +267,7 @@ async fn an_opening_namespace_gets_the_events_of_a_static_one_or_a_gap() {
         }
         let packet = text(&mut client).await;
         if packet != format!(r#"42{path},["n",0]"#) {
-            assert_eq!(packet, format!(r#"42{path},"gap""#));
+            assert_eq!(packet, format!(r#"43{path},2147483647"gap""#));
             gaps += 1;
         }
     }
@@ -269,7 +296,10 @@ async fn a_client_that_connects_to_a_namespace_as_it_is_replaced_is_told() {
         a.io.ns("/team", async || ()).await.unwrap();
     };
     let mut client = tokio::join!(a.server.connect("40/team,"), replace).0.unwrap();
-    assert_eq!([text(&mut client).await, text(&mut client).await], [r#"42/team,"gap""#, "41/team,"]);
+    assert_eq!(
+        [text(&mut client).await, text(&mut client).await],
+        [r#"43/team,2147483647"gap""#, "41/team,"]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -315,6 +345,7 @@ async fn msgpack_values_survive_and_another_parser_or_version_is_a_gap() {
     assert_eq!(acks.map(|(_, ack)| ack.unwrap()).collect::<Vec<_>>().await, [&[0xfe][..]; 2]);
     assert_eq!(text(&mut json).await, RECONNECT);
 
+    let mut json = c.client().await;
     a.muster.broadcast("socket.io#/", &[2, 0][..]).await.unwrap();
     assert_eq!(text(&mut json).await, RECONNECT);
     assert!(bytes(&mut there).await.windows(9).any(|window| window == b"\xa4data\xa3gap"));
