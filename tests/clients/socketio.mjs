@@ -1,6 +1,6 @@
 // Drives three processes of `examples/socketio` with the real `socket.io-client`, and kills one midway.
 //
-//     node tests/clients/socketio.mjs PATH_OF_SERVER_BINARY
+//     node tests/clients/socketio.mjs PATH_OF_SERVER_BINARY [CLIENT_PACKAGE]
 //
 // It runs once with the default notice of a gap, a reconnect, and once with an event. Only in the second run does a
 // client stay connected through the crash, so only there can it show that it misses nothing from the survivors.
@@ -12,7 +12,10 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
-import { io } from "socket.io-client";
+import { setTimeout as sleep } from "node:timers/promises";
+
+const clientPackage = process.argv[3] ?? "socket.io-client";
+const { io } = await import(clientPackage);
 
 const WATCHDOG_MS = 60_000;
 // Far above the watchdog, so a request that waits out its timeout fails the run.
@@ -20,7 +23,7 @@ const TIMEOUT_SECS = 600;
 const NODES = ["a", "b", "c"];
 
 const binary = process.argv[2];
-assert(binary, "usage: node socketio.mjs PATH_OF_SERVER_BINARY");
+assert(binary, "usage: node socketio.mjs PATH_OF_SERVER_BINARY [CLIENT_PACKAGE]");
 const directory = mkdtempSync(join(tmpdir(), "socketio-"));
 const children = new Set();
 process.on("exit", () => {
@@ -127,6 +130,15 @@ class Client {
 
 const ids = (clients) => clients.map((client) => client.id).sort();
 const fetched = async (caller, command) => (await caller.call("sockets", command)).sort();
+
+/** Waits until the cluster lists only `clients`. Release 4.7 leaves its old transport open when it reconnects. */
+async function untilNoStaleSocket(caller, clients) {
+  const deadline = Date.now() + WATCHDOG_MS;
+  while ((await fetched(caller)).length > clients.length) {
+    assert(Date.now() < deadline, "a socket is still listed after its client has reconnected");
+    await sleep(100);
+  }
+}
 
 /** Asserts that exactly `expected` of `clients` get an emit. A second emit to all shows that the others did not. */
 async function reaches(caller, command, clients, expected) {
@@ -246,6 +258,7 @@ async function run(env) {
   counts.moved += moved.length;
   await ticksFlow(now, ["a", "b"]);
   await reaches(moved[0], {}, now, now);
+  await untilNoStaleSocket(caller, now);
   await (await ask(caller, {}, now)).ended;
   for (const client of [caller, moved[0]]) {
     assert.deepEqual([await fetched(client), await client.call("servers")], [ids(now), 2]);
@@ -258,4 +271,4 @@ async function run(env) {
 await run({});
 await run({ GAP_EVENT: "gap" });
 const summary = Object.entries(counts).map(([name, count]) => `${count} ${name}`);
-process.stdout.write(`socket.io: passed (${summary.join(", ")})\n`, () => process.exit(0));
+process.stdout.write(`${clientPackage}: passed (${summary.join(", ")})\n`, () => process.exit(0));

@@ -1,19 +1,10 @@
 // Drives `examples/sse.rs` with Chromium's `EventSource`: node sse.mjs PATH_OF_SERVER_BINARY
 import assert from 'node:assert/strict'
-import { execSync } from 'node:child_process'
 import { once } from 'node:events'
 import net from 'node:net'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { chromium } from 'playwright-core'
+import { data, launch, openSource, post, publish, startPages } from './event_source.mjs'
 import { kill, range, request, run, startBalancer, startCluster, startServer, until, untilStarted } from './support.mjs'
-
-const post = ({ http }, room, body, headers) => request(`http://${http}/rooms/${room}`, { method: 'POST', body, headers })
-
-async function publish(...args) {
-  const { status, text } = await post(...args)
-  assert.equal(status, 200, text)
-  return text
-}
 
 /** One page for each origin. Chromium gives an origin at most six connections. */
 const pages = new Map()
@@ -26,23 +17,8 @@ async function follow(browser, { http }, room, lastEventId) {
   }
   const page = pages.get(http)
   await page.setExtraHTTPHeaders(lastEventId ? { 'Last-Event-ID': lastEventId } : {})
-  const log = await page.evaluateHandle(room => {
-    const [source, log] = [new EventSource(`/rooms/${room}`), []]
-    for (const name of ['subscribed', 'message', 'reset']) {
-      source.addEventListener(name, ({ type, data, lastEventId: id }) => log.push({ type, data: data.slice(0, 99), id }))
-    }
-    return log
-  }, room)
-  const events = (type, count = 0) =>
-    until(`${count} events in ${room} (${type ?? 'any type'})`, async () => {
-      const found = JSON.parse(await log.evaluate(log => JSON.stringify(log))).filter(it => !type || it.type === type)
-      return found.length >= count && found
-    })
-  await events(null, 1)
-  return events
+  return openSource(page, `/rooms/${room}`)
 }
-
-const data = events => events.map(event => event.data)
 
 async function payloads(browser, [a, b]) {
   const events = await follow(browser, b, 'text')
@@ -72,6 +48,42 @@ async function resets(browser, [a, b]) {
   return cases.length
 }
 
+/** Checks which pages may follow and publish. */
+async function origins(browser) {
+  const port = await startPages()
+  const node = await startServer('origins', { ORIGINS: `https://Other.test:443, http://listed.test:${port}/` })
+  await untilStarted([node])
+  const url = `http://${node.http}/rooms/origins`
+  const open = async host => {
+    const page = await browser.newPage()
+    await page.goto(`http://${host}:${port}/`)
+    return page
+  }
+  const send = (page, options) => page.evaluate(async ([url, options]) => (await fetch(url, options)).status, [url, { method: 'POST', ...options }])
+
+  // A browser sends this request without a preflight, so only the server can stop it.
+  const all = await openSource(await open('127.0.0.1'), url)
+  const foreign = await open('foreign.test')
+  await send(foreign, { body: 'foreign', mode: 'no-cors' })
+  await assert.rejects(foreign.evaluate(url => fetch(url), url))
+  const listed = await open('listed.test')
+  const withCookies = await openSource(listed, url, { withCredentials: true })
+  assert.equal(await send(listed, { body: 'listed', headers: { 'Idempotency-Key': '1' } }), 200)
+  for (const events of [all, withCookies]) assert.deepEqual(data(await events('message', 1)), ['listed'])
+
+  const cases = [
+    [{ Origin: 'https://other.test' }, 200],
+    // A page behind the same HTTPS proxy.
+    [{ Origin: 'https://app.test', 'Sec-Fetch-Site': 'same-origin' }, 200],
+    [{ Origin: 'https://app.test', 'Sec-Fetch-Site': 'same-site' }, 403],
+    [{ Origin: 'http://localhost.foreign.test' }, 403],
+    [{ Origin: 'null' }, 403],
+  ]
+  for (const [headers, status] of cases) assert.equal((await post(node, 'other', '', headers)).status, status, headers.Origin)
+  await kill(node)
+  return 3 + cases.length
+}
+
 /** Publishes until the server has dropped a reader that takes no data. */
 async function stalledReader() {
   const alone = await startServer('alone', { SEND_TIMEOUT_MS: '500' })
@@ -88,14 +100,10 @@ async function stalledReader() {
 }
 
 run('sse', async () => {
-  // Playwright kills the browser when this process exits.
-  const launch = chromium.launch({
-    executablePath: execSync('command -v chromium || command -v chromium-browser || command -v google-chrome').toString().trim(),
-    chromiumSandbox: process.getuid() !== 0,
-    args: ['--disable-background-networking', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'],
-  })
-  const [browser, nodes] = await Promise.all([launch.then(it => it.newContext()), startCluster()])
+  const launched = launch()
+  const [browser, nodes] = await Promise.all([launched.then(chromium => chromium.newContext()), startCluster()])
   const counts = { payloads: await payloads(browser, nodes), 'resets announced': await resets(browser, nodes) }
+  counts.origins = await origins(browser)
 
   const [a, b, c] = nodes
   const balancer = await startBalancer(c)
@@ -152,7 +160,7 @@ run('sse', async () => {
   await publish(a, 'quiet', '3')
   assert.deepEqual([data(await early('message', 4)), await early('reset')], [['0', '1', '2', '3'], []])
   const moved = (await readers[2]('subscribed')).length - 1 + (await early('subscribed')).length - 1
-  await (await launch).close()
+  await (await launched).close()
   await stalledReader()
   return { published, 'received in order': logs.flat().length, resumptions: moved, ...counts }
 })
