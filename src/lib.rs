@@ -42,7 +42,8 @@
 //!
 //! With the default [`Delivery`], when a broadcast returns `Ok`, each member that had joined receives it or is
 //! told of a [`Gap`]. A member never receives a broadcast twice. One caller's broadcasts to a group arrive in
-//! order, also while nodes join or drain.
+//! order, also while nodes join or drain. Broadcasts of different nodes have no causal order, so an answer can overtake
+//! its question; a history gives a group one order.
 //!
 //! Broadcasts are not stored, so a gap follows a crash, a link that is down for longer than the reconnect grace, or a
 //! full mailbox. Orderly restarts cause none. [`guide::gaps`] shows how to resynchronize, and

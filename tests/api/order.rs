@@ -118,3 +118,45 @@ async fn a_broadcast_to_one_node_may_overtake_its_group_and_be_overtaken() {
         assert_eq!(drain_texts(&mut inbox), if slow == "a" { ["1", "3", "2"] } else { ["2", "1", "3"] });
     }
 }
+
+// Shows the limit that the guides state, and their remedy.
+#[cfg(feature = "history")]
+#[tokio::test(start_paused = true)]
+async fn an_answer_can_overtake_its_question_except_in_a_history() {
+    use muster_router::history::{HistoryEvent, Start};
+
+    let network = Network::new();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let opened = futures_util::future::try_join_all([&a, &b, &c].map(|node| node.history("rooms"))).await;
+    let [on_a, on_b, on_c] = <[_; 3]>::try_from(opened.unwrap()).unwrap();
+    let mut b_follows = on_b.subscribe("log", Start::Now).await.unwrap();
+    let mut c_follows = on_c.subscribe("log", Start::Now).await.unwrap();
+    let questions = group_routed_by(&a, "a", "questions");
+    let answers = group_routed_by(&a, "b", "answers");
+    let mut b_inbox = b.subscribe(&questions).await.unwrap();
+    let mut c_inbox = c.inbox();
+    c_inbox.join_all([&questions, &answers]).await.unwrap();
+    network.delay("a", "c", 100 * MILLISECOND..101 * MILLISECOND);
+
+    let answer = async {
+        assert_eq!(next_text(&mut b_inbox).await, "question");
+        b.broadcast(&answers, "answer").await
+    };
+    tokio::try_join!(a.broadcast(&questions, "question"), answer).unwrap();
+    for expected in ["answer", "question"] {
+        assert!(
+            matches!(c_inbox.recv().await, Some(Received::Message(message)) if message.payload() == expected)
+        );
+    }
+
+    let answer = async {
+        assert!(matches!(b_follows.recv().await, Some(HistoryEvent::Message(_))));
+        on_b.publish("log", "answer").await
+    };
+    tokio::try_join!(on_a.publish("log", "question"), answer).unwrap();
+    for expected in ["question", "answer"] {
+        assert!(
+            matches!(c_follows.recv().await, Some(HistoryEvent::Message(message)) if message.payload() == expected)
+        );
+    }
+}
