@@ -14,6 +14,7 @@ use super::queries::until_answered;
 use super::types::{
     Count, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Record, Snapshot, WatchOptions,
 };
+use crate::coop;
 use crate::driver::Driver;
 use crate::muster::Muster;
 use crate::types::Group;
@@ -295,7 +296,9 @@ impl Stream for Watcher {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PresenceEvent>> {
         let Some(driver) = self.driver.upgrade() else { return Poll::Ready(None) };
-        let event = poll(&driver, self.number, context, |node| node.poll_event(&self.group, self.number));
+        let event = coop::poll_next(context, |context| {
+            poll(&driver, self.number, context, |node| node.poll_event(&self.group, self.number))
+        });
         event.map(|event| Some(with_absent_nodes(&driver, event.ok()?)))
     }
 }

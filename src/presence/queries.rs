@@ -13,6 +13,7 @@ use super::driver::{command, poll, release, wait};
 use super::node::message::Question;
 use super::node::{Node, Outcome};
 use super::types::{Entry, EntryCount, GroupEvent, PresenceError, Snapshot, WatchOptions};
+use crate::coop;
 use crate::driver::Driver;
 use crate::muster::Muster;
 
@@ -156,7 +157,9 @@ impl Stream for GroupWatcher {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<GroupEvent>> {
         let Some(driver) = self.driver.upgrade() else { return Poll::Ready(None) };
-        poll(&driver, self.number, context, Node::poll_group_event).map(Result::ok)
+        let event =
+            coop::poll_next(context, |context| poll(&driver, self.number, context, Node::poll_group_event));
+        event.map(Result::ok)
     }
 }
 

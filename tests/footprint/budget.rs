@@ -95,6 +95,23 @@ async fn loops_of_local_presence_calls_yield() {
     assert_all_yield!(muster.track("g", "ada", ""), presence.list(), presence.get("ada"));
 }
 
+#[cfg(feature = "presence")]
+#[tokio::test(start_paused = true)]
+async fn loops_over_presence_events_yield() {
+    let muster = lone_node().await;
+    let mut watcher = muster.presence("0").watch().await.unwrap();
+    let mut groups = muster.watch_groups().await.unwrap();
+    let mut entries = Vec::new();
+    for number in 0..=BUDGET {
+        entries.push(muster.track(number.to_string(), "ada", "").await.unwrap());
+    }
+    watcher.recv().await.unwrap();
+    for number in 0..=BUDGET {
+        entries.push(muster.track("0", &number.to_string(), "").await.unwrap());
+    }
+    assert_all_yield!(watcher.recv(), groups.recv());
+}
+
 #[cfg(feature = "history")]
 #[tokio::test(start_paused = true)]
 async fn loops_of_local_cache_and_history_calls_yield() {
