@@ -80,9 +80,24 @@ impl<'a> Claim<'a> {
             None => Bytes::new(),
         };
         host.table.lock().park(partition, &choice, bytes);
-        let answers = host.ask_all(members, Control::Announce { partition, grant: choice.grant }).await;
-        answers.iter().all(|answer| *answer == Answer::Done).then_some(())?;
+        if !self.announce(choice.grant).await {
+            return None;
+        }
         host.table.lock().acquire(partition, members)
+    }
+
+    /// Returns `true` if every member has accepted the grant. Relays hear of it last, because a draining one then stops.
+    async fn announce(&self, grant: Grant) -> bool {
+        let announce = Control::Announce { partition: self.partition, grant };
+        let members = self.members.clone().into_iter();
+        let (relayed, direct): (Members, Members) = members.partition(|(_, route)| route.via.is_some());
+        for members in [relayed, direct] {
+            let answers = self.host.ask_all(&members, announce.clone()).await;
+            if answers.iter().any(|answer| *answer != Answer::Done) {
+                return false;
+            }
+        }
+        true
     }
 
     async fn fetch(&self, source: &Grant, clock: u64) -> Option<Bytes> {

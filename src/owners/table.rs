@@ -70,6 +70,12 @@ pub(super) struct Facts {
     pub(super) share: Share,
 }
 
+impl Facts {
+    fn may_own(&self) -> bool {
+        !self.minority && !self.lease_expired && !self.excluded
+    }
+}
+
 /// The reason why an owner must release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Release {
@@ -341,11 +347,14 @@ impl Table {
     }
 
     fn may_claim(&self, partition: u32) -> bool {
-        let is_wanted = match self.facts.draining {
+        self.settled && self.is_wanted(partition)
+    }
+
+    fn is_wanted(&self, partition: u32) -> bool {
+        match self.facts.draining {
             true => self.is_last() && self.awaits_taker(partition),
             false => self.facts.share.wanted.contains(&partition),
-        };
-        self.settled && is_wanted
+        }
     }
 
     /// Returns `true` while this node is the latest owner of a partition of actors, which it has released for another.
@@ -385,8 +394,7 @@ impl Table {
             || self.slots.values().any(|slot| slot.latest.is_some())
             || (knows_view && !facts.misses_nodes)
             || self.has_waited(self.alone_since, now);
-        let may_own = !facts.minority && !facts.lease_expired && !facts.excluded;
-        let settled = self.has_met && facts.complete && may_own && self.granted.have_ended(now);
+        let settled = self.has_met && facts.complete && facts.may_own() && self.granted.have_ended(now);
         if (settled, &facts) == (self.settled, &self.facts) {
             return false;
         }
@@ -571,12 +579,17 @@ impl Table {
         }
     }
 
-    /// Acquires the partition, once the `asked` members have the grant. Returns `None` if the cluster has changed.
+    /// Acquires the partition, once the `asked` members have the grant. Returns `None` if a member has come or
+    /// reconnected since, or this node has lost the majority. A member that has gone had supported the claim.
     pub(super) fn acquire(&mut self, partition: u32, asked: &Members) -> Option<(u64, Inherited)> {
         let grant = self.slots.get(&partition)?.latest.as_ref()?;
-        let may = self.may_continue(partition, asked) && !self.must_await_actors(partition, grant);
+        let has_asked_all = self.facts.members.iter().all(|(peer, route)| asked.get(peer) == Some(route));
+        let may_own = self.is_wanted(partition) && self.facts.may_own();
+        if !has_asked_all || !may_own || self.must_await_actors(partition, grant) {
+            return None;
+        }
         let must_yield = self.is_last();
-        let slot = self.slots.get_mut(&partition).filter(|_| may)?;
+        let slot = self.slots.get_mut(&partition)?;
         let (grant, kind, bytes) =
             slot.parked.take_if(|(grant, ..)| Some(&*grant) == slot.latest.as_ref())?;
         let token = if self.config.rules.breaks(Mutation::KeepToken) { grant.origin } else { grant.token };

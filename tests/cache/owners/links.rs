@@ -69,6 +69,17 @@ async fn only_one_end_continues_without_the_node_between_them() {
     }
 }
 
+// Catches: a claim that the relay's stop interrupts, so that its partition waits for the lease of the other end.
+#[tokio::test(start_paused = true)]
+async fn no_call_waits_after_the_node_between_two_ends_has_drained() {
+    let world = broken(&["a", "b", "c"]).await;
+    world.network.delay("b", "c", SECOND / 25..SECOND / 20);
+    leave(&world.node("c")).await;
+    let began = Instant::now();
+    assert_eq!(lengths(&world.node("a")).await, [1; 8]);
+    assert!(began.elapsed() < SECOND);
+}
+
 // Catches: a caller that keeps the drained node as its relay
 #[tokio::test(start_paused = true)]
 async fn a_caller_finds_another_relay_after_a_drain() {
