@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Fails if the public API of the released commit is not a subset of today's.
+"""Fails if the public API of the released commit is not a subset of today's, or if today's docs have a warning.
 
 Usage: api.py RELEASED_DIR CURRENT_DIR TARGET_DIR
 
@@ -22,9 +22,9 @@ IGNORED = {"id", "impls", "implementations", "items", "provided_trait_methods", 
 UNSTABLE = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 
 
-def rustdoc(package: Path, target: Path) -> dict:
+def rustdoc(package: Path, target: Path, lints: str) -> dict:
     command = ["cargo", "rustdoc", "--quiet", "--lib", "--all-features", "--target-dir", str(target), "--"]
-    command += ["-Zunstable-options", "--output-format=json", "--document-hidden-items", "--cap-lints=allow"]
+    command += ["-Zunstable-options", "--output-format=json", "--document-hidden-items", lints]
     output = target / "doc" / "muster_router.json"
     output.unlink(missing_ok=True)
     # Limited to this crate, so that dependencies are not built as if by a nightly compiler.
@@ -127,16 +127,17 @@ class Listing:
                 self.visit(member, f"{path}::{member['name']}")
 
 
-def listing(package: Path, target: Path) -> set[str]:
+def listing(package: Path, target: Path, lints: str) -> set[str]:
     features = tomllib.loads((package / "Cargo.toml").read_text())["features"]
     lines = {f"feature {name}" for name in features}
     lines |= {f"feature {name} enables {other}" for name in features for other in features[name] if other in features}
-    return lines | Listing(rustdoc(package, target)).lines
+    return lines | Listing(rustdoc(package, target, lints)).lines
 
 
 def main() -> int:
     released_dir, current_dir, target = (Path(argument).resolve() for argument in sys.argv[1:])
-    released, current = listing(released_dir, target), listing(current_dir, target)
+    released = listing(released_dir, target, "--cap-lints=allow")
+    current = listing(current_dir, target, "--deny=warnings")
     lost = sorted(released - current)
     for line in lost:
         print(f"error: removed or changed: {line}")

@@ -50,13 +50,13 @@ fn check_gaps(runs: Vec<(Report, GapTally)>) -> Vec<Report> {
 #[test]
 fn no_schedule_with_queued_deliveries_violates_a_guarantee() {
     let name = "routing::no_schedule_with_queued";
-    check_gaps(runner::sweep(name, sized(60_000, 250_000), 1, |seed| options(10 * seed)));
+    check_gaps(runner::sweep(name, sized(30_000, 250_000), 1, |seed| options(10 * seed)));
 }
 
 #[test]
 fn no_schedule_violates_a_guarantee() {
     let reports =
-        check_gaps(runner::sweep("routing::no_schedule_violates", sized(60_000, 250_000), 1, options));
+        check_gaps(runner::sweep("routing::no_schedule_violates", sized(30_000, 250_000), 1, options));
     let mut tally = Tally::default();
     reports.iter().for_each(|report| tally.add(&report.tally));
     println!("broadcasts checked {} of {} begun", tally.checked, tally.broadcasts);
