@@ -113,8 +113,11 @@ impl Failures {
     }
 
     /// Declines a partition in which an actor cannot start with the state that its predecessor has left.
+    ///
+    /// A repeat does not extend the time. A partition that all nodes decline returns to its first node, and would leave
+    /// it again if another node's time ended sooner.
     pub(crate) fn decline_for_state(&mut self, partition: u32, now: Duration) {
-        self.declined_states.insert(partition, now + STATE_DECLINED_FOR);
+        self.declined_states.entry(partition).or_insert(now + STATE_DECLINED_FOR);
     }
 
     /// Records the start of an actor. If it `has_failed_before` with the same state, an outage has ended.
@@ -151,5 +154,22 @@ impl Failures {
     fn accept_all(&mut self) {
         self.declined.clear();
         self.back_off = MIN_BACK_OFF;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_is_declined_for_a_minute_from_its_first_failure() {
+        let mut failures = Failures::default();
+        failures.decline_for_state(3, Duration::ZERO);
+        failures.handle_start(false);
+        failures.decline_for_state(3, STATE_DECLINED_FOR / 2);
+        failures.handle_timeout(STATE_DECLINED_FOR / 2);
+        assert_eq!(failures.declined(), [3].into());
+        failures.handle_timeout(STATE_DECLINED_FOR);
+        assert_eq!(failures.declined(), [].into());
     }
 }
