@@ -11,9 +11,20 @@ use std::task::{Context, Poll, ready};
 
 use tokio::task::coop::{consume_budget, has_budget_remaining};
 
-/// Spends one unit of the task's budget, and yields first if none is left.
+/// Spends one unit of the task's budget, and yields once if none is left.
+///
+/// It wakes its caller itself, and then completes in any case. Tokio would wait for the task to yield, which never
+/// happens if the task blocks on the call with another executor.
 pub(crate) fn spend() -> impl Future<Output = ()> {
-    poll_fn(poll_spend)
+    let mut has_yielded = false;
+    poll_fn(move |context| {
+        if poll_spend(context).is_ready() || has_yielded {
+            return Poll::Ready(());
+        }
+        has_yielded = true;
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
 }
 
 /// Polls a stream for its next item if the task has budget left. Only a result spends a unit.

@@ -3,6 +3,9 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt};
@@ -154,6 +157,27 @@ async fn a_call_without_a_waker_completes_beyond_the_budget() {
     while tokio::task::coop::consume_budget().now_or_never().is_some() {}
     assert!(muster.subscribe("h").now_or_never().is_some());
     assert_eq!(std::iter::from_fn(|| subscription.recv().now_or_never()).count(), 16);
+}
+
+// Catches: a local call that never completes if a task blocks on it with another executor.
+#[tokio::test(start_paused = true)]
+async fn a_call_beyond_the_budget_completes_without_the_tasks_yield() {
+    struct Woken(AtomicBool);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    let muster = lone_node().await;
+    let woken = Arc::new(Woken(AtomicBool::new(false)));
+    let waker = Waker::from(woken.clone());
+    let mut context = Context::from_waker(&waker);
+    while tokio::task::coop::consume_budget().now_or_never().is_some() {}
+    let mut call = pin!(muster.subscribe("g"));
+    assert!(call.as_mut().poll(&mut context).is_pending() && woken.0.load(Ordering::Relaxed));
+    assert!(call.poll(&mut context).is_ready());
 }
 
 // Catches: a receive that spends budget without an item, so that a task with many empty mailboxes never sleeps.
