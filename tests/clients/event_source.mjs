@@ -1,9 +1,7 @@
-// What the drivers of `examples/sse.rs` share: publishing, a browser, and a log of an `EventSource`'s events.
+// Shared by the drivers of `examples/sse.rs`: publishing, a server of pages, and a log of an `EventSource`'s events.
 import assert from 'node:assert/strict'
-import { execSync } from 'node:child_process'
 import { once } from 'node:events'
 import { createServer } from 'node:http'
-import { chromium } from 'playwright-core'
 import { request, until } from './support.mjs'
 
 export const post = ({ http }, room, body, headers) => request(`http://${http}/rooms/${room}`, { method: 'POST', body, headers })
@@ -14,14 +12,6 @@ export async function publish(...args) {
   assert.equal(status, 200, text)
   return text
 }
-
-/** Starts a Chromium that reaches only loopback, also by the names `*.test`. Playwright kills it when this process exits. */
-export const launch = () =>
-  chromium.launch({
-    executablePath: execSync('command -v chromium || command -v chromium-browser || command -v google-chrome').toString().trim(),
-    chromiumSandbox: process.getuid() !== 0,
-    args: ['--disable-background-networking', '--host-resolver-rules=MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'],
-  })
 
 /** Starts a server of empty pages, and returns its port. */
 export async function startPages() {

@@ -6,7 +6,8 @@ import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import net from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { data, launch, openSource, publish } from './event_source.mjs'
+import { launch } from './browser.mjs'
+import { data, openSource, publish } from './event_source.mjs'
 import { kill, range, request, run, startCluster, until } from './support.mjs'
 
 async function freePort() {

@@ -1,12 +1,11 @@
 // Drives `examples/phoenix` with phoenix.js in Chromium, for `phoenix.mjs`. A browser checks the handshake more strictly
 // than the package `ws`.
 import assert from 'node:assert/strict'
-import { execSync } from 'node:child_process'
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { chromium } from 'playwright-core'
+import { launch } from './browser.mjs'
 import { kill, request, startServer, until, untilStarted } from './support.mjs'
 
 /** Its base64 has a plus sign and would have padding. */
@@ -39,12 +38,7 @@ function joinRoom([authToken, key]) {
 
 export async function checkBrowser() {
   const node = await startWithTokens({ [TOKEN]: { key: 'ada' }, backend: {} })
-  // Playwright kills the browser when this process exits.
-  const browser = await chromium.launch({
-    executablePath: execSync('command -v chromium || command -v chromium-browser || command -v google-chrome').toString().trim(),
-    chromiumSandbox: process.getuid() !== 0,
-    args: ['--disable-background-networking', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'],
-  })
+  const browser = await launch()
   await untilStarted([node])
   const page = await browser.newPage()
   await page.goto(`http://${node.http}/started`)

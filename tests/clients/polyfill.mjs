@@ -1,7 +1,8 @@
 // Drives `examples/sse.rs` with `event-source-polyfill`, in a page on another port: node polyfill.mjs PATH_OF_SERVER_BINARY
 import assert from 'node:assert/strict'
 import { createRequire } from 'node:module'
-import { data, launch, openSource, publish, startPages } from './event_source.mjs'
+import { launch } from './browser.mjs'
+import { data, openSource, publish, startPages } from './event_source.mjs'
 import { kill, range, run, startBalancer, startCluster } from './support.mjs'
 
 run('EventSource polyfill', async () => {

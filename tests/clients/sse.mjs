@@ -3,7 +3,8 @@ import assert from 'node:assert/strict'
 import { once } from 'node:events'
 import net from 'node:net'
 import { setTimeout as sleep } from 'node:timers/promises'
-import { data, launch, openSource, post, publish, startPages } from './event_source.mjs'
+import { launch } from './browser.mjs'
+import { data, openSource, post, publish, startPages } from './event_source.mjs'
 import { kill, range, request, run, startBalancer, startCluster, startServer, until, untilStarted } from './support.mjs'
 
 /** One page for each origin. Chromium gives an origin at most six connections. */

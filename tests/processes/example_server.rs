@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio_tungstenite::tungstenite::{self, Message, WebSocket};
 
+use crate::agent::cluster::check_time;
 use crate::example_node::example;
 use crate::process::{Process, WATCHDOG};
 use crate::run_permit::RunPermit;
@@ -222,11 +223,11 @@ fn a_sender_gets_its_own_message_and_the_reply_without_a_delay() {
         assert!(events.iter().any(|event| event["text"] == "hello"), "{events:?}");
         start.elapsed()
     };
-    // Linux acknowledges a new connection's first segments at once. A busy machine does not slow all the others down.
+    // Linux acknowledges a new connection's first segments at once.
     let mut times: Vec<Duration> = (0..60).map(round_trip).skip(20).collect();
     times.sort();
-    println!("own message: median {:?}", times[times.len() / 2]);
-    assert!(times[0] < Duration::from_millis(30), "{times:?}");
+    let median = times[times.len() / 2].as_micros().try_into().unwrap();
+    check_time("a sender's own message", median, 30_000, 0);
 
     client.0.send(Message::binary(vec![1])).unwrap();
     assert!(client.next().unwrap()["error"].as_str().unwrap().contains("binary"));
