@@ -14,6 +14,7 @@ use super::shared::Shared;
 use crate::cache::operation::log::Listing;
 use crate::cache::{CacheError, PartitionId};
 use crate::coop;
+use crate::driver::readiness::Reason;
 use crate::types::Group;
 
 type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Bytes>, Walk)>, CacheError>> + Send>>;
@@ -22,11 +23,12 @@ type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Bytes>, Walk)>, Cach
 ///
 /// Created by [`History::groups`](super::History::groups). The groups come in no useful order, and are not a snapshot: a
 /// group that exists throughout is returned once, also while nodes come and go, and one that begins or is cleared
-/// meanwhile may or may not be.
+/// meanwhile may or may not be. A group whose replicas are all lost or cut off is not listed.
 ///
 /// # Errors
 /// The stream yields [`HistoryError::Cache`] and ends if some groups are unavailable for
-/// [`HistoryConfig::timeout`](super::HistoryConfig::timeout), or if the scope stops.
+/// [`HistoryConfig::timeout`](super::HistoryConfig::timeout), if this node is outside the
+/// [majority](crate::guide::operations#network-splits), or if the scope stops.
 #[must_use = "a stream reads nothing until it is polled"]
 pub struct HistoryGroups {
     names: std::vec::IntoIter<Bytes>,
@@ -48,7 +50,12 @@ impl Walk {
         while self.partition < cache.config().partitions {
             let partition = PartitionId::new(self.partition);
             let deadline = driver.now() + config.timeout;
-            if let Some(names) = cache.list_logs(partition, &mut self.listing, deadline).await? {
+            let page = cache.list_logs(partition, &mut self.listing, deadline).await?;
+            // A minority starts the partitions that it lacks empty, so the list would look complete without their groups.
+            if let Some(Reason::Minority { present, needed, .. }) = driver.minority() {
+                return Err(CacheError::NoQuorum { got: present, need: needed });
+            }
+            if let Some(names) = page {
                 return Ok(Some((names, self)));
             }
             self.partition += 1;

@@ -30,6 +30,19 @@ async fn the_groups_that_were_published_to_are_listed_on_any_node() {
     assert_eq!(items, [Err(CacheError::Stopped.into())]);
 }
 
+// Catches: a list that looks complete, although this side has started some partitions empty.
+#[tokio::test(start_paused = true)]
+async fn a_node_outside_the_majority_lists_no_groups() {
+    let (network, _nodes, [a, b, _c]) = open("h").await;
+    a.publish("g", "").await.unwrap();
+    network.cut("a", "b");
+    network.cut("a", "c");
+    sleep(35 * SECOND).await;
+    let items: Vec<_> = a.groups().collect().await;
+    assert_eq!(items, [Err(CacheError::NoQuorum { got: 1, need: 2 }.into())]);
+    assert_eq!(sorted_groups(&b).await, ["g".into()]);
+}
+
 // Catches: a group that is skipped or repeated at the end of a page, or when its partition moves during the walk.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
