@@ -5,9 +5,13 @@
 //! NODE=b MESH=127.0.0.1:7002 HTTP=127.0.0.1:8002 SEEDS=127.0.0.1:7001 cargo run --features tcp --example server
 //! ```
 //!
-//! A client connects to `/rooms/NAME`, and each text that it sends goes to everyone in that room. `SECRET_FILE`
-//! is required unless `MESH` is a loopback address. With `MESH=0.0.0.0:7001`, as in a container, set `ADVERTISE` to the
-//! `host:port` at which other nodes reach this one. `MIN_NODES` delays serving until the cluster has that size.
+//! A client connects to `/rooms/NAME`, and each text that it sends goes to everyone in that room. It receives JSON objects
+//! with one field: `joined`, `text`, `sent` for its own confirmed text, `gap` if texts may be missing, or `error`.
+//!
+//! `SECRET_FILE` is required unless `MESH` is a loopback address. With `MESH=0.0.0.0:7001`, as in a container, set
+//! `ADVERTISE` to the `host:port` at which other nodes reach this one. `MIN_NODES` delays serving until the cluster has
+//! that size.
+//!
 //! After SIGTERM, the server fails `/serving` and accepts clients for another `STOP_DELAY_SECS` (5); Ctrl-C stops it
 //! without that delay. A client that takes no message for `SEND_TIMEOUT_SECS` (10) is disconnected. Prometheus can scrape
 //! `/metrics`.
@@ -26,7 +30,7 @@ mod write_timeout;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
+use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -119,7 +123,9 @@ async fn connect(
         if let Err(error) = relay(stream, &mut writer, &muster, &room, stopping.clone()).await {
             tracing::debug!(%error, "client disconnected");
         }
-        let _gone = writer.send(Message::Close(None)).await;
+        let restart = CloseFrame { code: close_code::RESTART, reason: "the server is stopping".into() };
+        let is_stopping = *stopping.borrow();
+        let _gone = writer.send(Message::Close(is_stopping.then_some(restart))).await;
         // The server waits for this before it stops.
         drop(stopping);
     })

@@ -15,7 +15,9 @@ use super::environment::{Failure, describe, optional, setting};
 pub(crate) async fn start(scope: &str, node: &str, listen: &str) -> Result<(Muster, SocketAddr), Failure> {
     let min_nodes = setting("MIN_NODES", "1")?;
     let mut addresses = format!("MESH={listen:?}");
-    let mut builder = TcpTransport::builder(node).listen(listen).seeds(optional("SEEDS")?);
+    // A container's template may set the variable to nothing for the first node.
+    let seeds = optional("SEEDS")?.filter(|seeds| !seeds.trim().is_empty());
+    let mut builder = TcpTransport::builder(node).listen(listen).seeds(seeds);
     let advertise: String = setting("ADVERTISE", "")?;
     if !advertise.is_empty() {
         addresses = format!("{addresses} and ADVERTISE={advertise:?}");

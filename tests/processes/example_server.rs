@@ -180,7 +180,7 @@ fn a_rollout_loses_nothing_and_a_crash_is_reported() {
 fn sigterm_fails_serving_before_it_closes_the_listener() {
     let _permit = RunPermit::exclusive();
     let deployment = Deployment::new(1);
-    let mut node = deployment.start(0, &[("MIN_NODES", "1"), ("STOP_DELAY_SECS", "600")]);
+    let mut node = deployment.start(0, &[("MIN_NODES", "1"), ("SEEDS", ""), ("STOP_DELAY_SECS", "600")]);
     deployment.until(0, "/serving", "200 OK");
     node.signal("TERM").unwrap();
     deployment.until(0, "/serving", "the server is stopping");
@@ -189,7 +189,12 @@ fn sigterm_fails_serving_before_it_closes_the_listener() {
     late.say("still served");
 
     node.signal("INT").unwrap();
-    while late.next().is_some() {}
+    let close = loop {
+        if let Message::Close(frame) = late.0.read().unwrap() {
+            break frame;
+        }
+    };
+    assert_eq!(close.map(|frame| u16::from(frame.code)), Some(1012));
     assert!(node.wait().unwrap().success());
 }
 

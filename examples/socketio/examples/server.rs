@@ -6,6 +6,8 @@
 //! NODE=b MESH=127.0.0.1:7002 HTTP=127.0.0.1:8002 SEEDS=127.0.0.1:7001 cargo run --example socketio-server
 //! ```
 //!
+//! The events are in `register`, and their argument is a `Command`.
+//!
 //! **Any client may use every event.** Check its credentials in a connect middleware before you leave loopback.
 //!
 //! | variable | default | meaning |
