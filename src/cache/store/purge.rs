@@ -44,11 +44,9 @@ impl TombstoneLifetime {
 
     /// The lifetime while no merge is due. A tombstone can then serve only a merge with a node that is not known yet.
     pub(crate) fn without_merge(config: &CacheConfig) -> Self {
-        // Below the limit at which a write purges, so that this gentler rule comes first.
-        let at_most = config.max_partition_bytes / TOMBSTONE_DIVISOR / 2;
         Self {
             ttl: config.tombstone_ttl,
-            spare_bytes: (SPARE_BYTES / u64::from(config.partitions.max(1))).min(at_most),
+            spare_bytes: SPARE_BYTES / u64::from(config.partitions.max(1)),
             surplus_ttl: config.tombstone_ttl / SURPLUS_TTL_DIVISOR,
         }
     }
