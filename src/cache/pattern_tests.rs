@@ -200,6 +200,7 @@ proptest! {
 
 // Catches: a recursive drop, which overflows the stack and aborts the process.
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn very_deep_nesting_is_refused_and_dropped_without_stack_overflow() {
     let deep = (0..1 << 20).fold(Pattern::Any, |pattern, level| match level % 3 {
         0 => Pattern::List(vec![pattern]),

@@ -159,6 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
         fn each_broadcast_keeps_its_options_in_a_batch_and_in_a_part_of_it(
             options in prop::collection::vec(
                 (prop::option::of(0u64..3), prop::collection::vec((".{0,2}", ".{0,2}"), 0..3)),

@@ -115,6 +115,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
         fn it_behaves_like_a_b_tree(steps in prop::collection::vec((0..40_u8, any::<Option<u8>>()), 0..200)) {
             let (mut map, mut model) = (NodeMap::default(), BTreeMap::new());
             let name = |number: u8| NodeId::new(format!("n{number}")).unwrap();

@@ -141,6 +141,7 @@ async fn holders_that_freeze_one_after_another_delay_their_group_once() {
 
 // Catches: a window that holds a group up for each stall, so that the stalls add up
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn stalls_of_holders_do_not_add_up() {
     for (router, frozen) in [("a", ["c", "c", "c"]), ("b", ["c", "c", "c"]), ("b", ["c", "d", "f"])] {
         let (network, names) = (Network::new(), ["a", "b", "c", "d", "e", "f"]);

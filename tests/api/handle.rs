@@ -341,6 +341,7 @@ async fn a_full_channel_drops_and_counts_and_stays_a_member() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn hazard_17_leave_and_join_again_around_the_cooldown() {
     let network = Network::new();
     let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;

@@ -89,6 +89,7 @@ async fn shutdowns_and_crashes_one_at_a_time_keep_the_majority() {
 
 // Catches: a node that drops an absent peer while it is itself cut off unnoticed, and the peer returns to the other side
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_second_split_while_a_node_is_dropped_leaves_one_majority() {
     let mut winners = Vec::new();
     for seconds in (18..34).step_by(2) {

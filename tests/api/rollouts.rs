@@ -140,6 +140,7 @@ async fn the_startup_probe_keeps_the_data_of_a_slow_rollout() {
 
 // Catches: a model in which any manifest passes, and a probe that lets a rollout continue with conflicting options
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_wrong_manifest_or_image_stops_at_its_first_pod() {
     let mut manifest = Manifest::from_guide();
     manifest.startup.failure_threshold = 20;

@@ -544,6 +544,7 @@ async fn a_drain_interrupted_by_shutdown_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_returning_node_regains_its_partitions() {
     const KEYS: usize = scaled(300);
     let (network, mut nodes, mut all) = three_nodes(&config()).await;
@@ -563,6 +564,7 @@ async fn a_returning_node_regains_its_partitions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn measured_many_tasks_on_several_threads_lose_nothing_while_a_node_drains() {
     let network = tolerant_network();
     let nodes = Vec::from(cluster(&network, ["a", "b", "c"]).await);

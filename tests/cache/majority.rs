@@ -441,6 +441,7 @@ async fn it_is_not_safe_to_restart_the_last_node_that_expected_nodes_needs() {
 // Catches: a returning node that counts by the stable view from before it was given up; a node that counts by the view
 // without a node that has just joined
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn require_majority_loses_nothing_when_one_split_follows_another() {
     for pause in [0, 40, 100] {
         let split = Split::prepare(config().partitions(8).require_majority(true), 0).await;
@@ -657,6 +658,7 @@ async fn restarted_counters_are_added_up_although_the_minority_has_reconfigured(
 
 // Catches: a minority that purges its tombstones by age, so that the merge restores the records; one that keeps them all
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_minoritys_deletes_outlast_a_split_that_is_longer_than_tombstone_ttl() {
     for table in [Table::Set, Table::Bag] {
         let config = config().partitions(8).table(table).tombstone_ttl(Duration::from_secs(2));

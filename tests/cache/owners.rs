@@ -206,6 +206,7 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn joins_a_late_handler_a_drain_and_a_dropped_guard_lose_nothing() {
     let mut world = World::new(config(), &["a"]).await;
     let gateway = start(&world.network, "gateway").await;
@@ -225,6 +226,7 @@ async fn joins_a_late_handler_a_drain_and_a_dropped_guard_lose_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_crash_is_announced_and_a_short_split_loses_nothing() {
     let mut world = World::new(config(), &["a", "b", "c"]).await;
     let (a, victim) = (world.node("a"), world.busiest());

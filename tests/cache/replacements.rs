@@ -106,6 +106,7 @@ impl Deployment {
 
 // Catches: voters that stand still while a node is absent, until the dead node is the only one.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_crash_and_then_a_rollout_never_end_the_majority() {
     for require_majority in [false, true] {
         let mut cluster = Deployment::start(require_majority).await;
@@ -133,6 +134,7 @@ async fn a_drain_right_after_a_crash_leaves_the_majority_behind() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn two_crashes_within_the_grace_period_never_end_the_majority() {
     for require_majority in [false, true] {
         let mut cluster = Deployment::start(require_majority).await;
@@ -166,6 +168,7 @@ async fn a_node_that_has_missed_a_rollout_adopts_the_new_voters() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_survivor_of_two_crashes_continues_a_minute_after_the_replacements() {
     let mut cluster = Deployment::start(false).await;
     cluster.crash("b");

@@ -22,6 +22,7 @@ fn config(partitions: u32) -> CacheConfig {
 
 // Catches: decoded fields that stay in the store or the log; a second copy of the key.
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn a_replica_of_100_bytes_takes_at_most_one_and_a_half_times_as_much_as_in_redis() {
     let string = bytes_per_replica(&config(1), ENTRIES, text).0;
     let structure = bytes_per_replica(&config(1), ENTRIES, user).0;

@@ -425,6 +425,7 @@ fn confirmed_writes_survive_the_tolerated_number_of_crashes() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn a_merge_after_a_split_keeps_the_writes_of_both_sides() {
     for seed in 0..scaled(80) {
         for (replicas, nodes) in [(2, 2), (2, 4), (3, 5), (4, 4)] {

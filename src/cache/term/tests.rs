@@ -222,6 +222,7 @@ const STACK_OVERFLOW_DEPTH: usize = 1 << 20;
 
 // Catches: a recursive drop, which overflows the stack and aborts the process.
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn very_deep_nesting_is_refused_and_dropped_without_stack_overflow() {
     let deep = TermError::TooDeep { max: MAX_TERM_DEPTH };
     let nest = nest(STACK_OVERFLOW_DEPTH);

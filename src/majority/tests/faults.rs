@@ -210,6 +210,7 @@ fn without_crashes_the_healed_cluster_is_the_majority() {
 
 // Catches: voters that stand still while a node is absent. No grace period ends in this test.
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn crashes_and_rollouts_under_new_names_never_end_the_majority() {
     for seed in seeds() {
         let mut run = Run::new(3 + seed as usize % 3, Voting::Ballots, false, seed);

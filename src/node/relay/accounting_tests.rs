@@ -95,6 +95,7 @@ fn an_ack_of_an_unsent_frame_is_rejected() {
 
 /// At-most-once frames must not accumulate for a peer that never acknowledges.
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn at_most_once_frames_are_not_retained() {
     let (mut relay, mut wire, world) = origin();
     for i in 0..20_000 {

@@ -671,6 +671,7 @@ fn run(seed: u64, rules: Rules) -> (u64, usize) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn random_faults_cause_no_loss_duplicate_or_leak() {
     let seeds = std::env::var("STORM_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(scaled(300));
     let from = std::env::var("STORM_FROM").ok().and_then(|n| n.parse().ok()).unwrap_or(0);

@@ -242,6 +242,7 @@ async fn run_seeded_faults(seed: u64) {
 
 // Catches: faults of the driver that the simulator cannot see, such as a sender that outlives its session.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn watchers_equal_the_truth_after_seeded_faults_on_the_driver() {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
     let first = number("SIM_SEED").unwrap_or(1);

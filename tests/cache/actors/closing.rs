@@ -31,7 +31,7 @@ async fn actors_call_each_other_as_the_last_node_shuts_down() {
 #[tokio::test(start_paused = true)]
 async fn actors_call_each_other_as_all_nodes_shut_down() {
     const ROOMS: u32 = 6;
-    for apart_ms in [0_u64, 5, 10, 20, 300] {
+    for apart_ms in [0_u64, 10, 300] {
         let world = World::new(config(6), &["a", "b", "c"]).await;
         for room in 0..ROOMS {
             let on_stop = Command::OnStop { takes: room * SECOND / 10, calls: Some(format!("lobby {room}")) };

@@ -27,6 +27,7 @@ fn isolate(network: &Network, node: &str) {
 
 // Catches: a read on the isolated node that wins the merge; serving its stale replica before the merge.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_subscriber_catches_up_after_a_cut_of_ten_seconds() {
     for cut in 0..if cfg!(debug_assertions) { 1 } else { 3 } {
         let (network, _nodes, histories) = open("h").await;
@@ -148,6 +149,7 @@ async fn the_last_node_shuts_down_gracefully() {
 
 // Catches: continuing silently in a new log, also from a position before the first message.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn losing_all_owners_is_reported() {
     let (network, [a, b, _c], [first, _, survivor]) = open("h").await;
     let starts: Vec<_> = subscribe_all(&survivor).await.iter().map(HistorySubscription::position).collect();
@@ -193,6 +195,7 @@ async fn with_expected_nodes_the_minority_refuses() {
 
 // Catches: groups that wait for ever for a majority of nodes whose names never return.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn all_groups_continue_after_most_nodes_are_replaced_under_new_names() {
     let (network, _nodes, [a, _b, _c]) = open("h").await;
     let mut subscriptions = subscribe_all(&a).await;

@@ -42,6 +42,7 @@ async fn an_owner_that_alone_sees_the_break_releases_before_the_takeover() {
 
 // Catches: an owner that relies on pings, and a takeover while the owner's lease still runs.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn an_owner_that_does_not_see_the_break_releases_before_the_takeover() {
     let without_pings = LinkConfig { ping_interval: None, ..links(60 * SECOND, 2 * SECOND) };
     for links in [without_pings, links(60 * SECOND, SECOND / 10)] {

@@ -54,6 +54,7 @@ async fn calls_a_join_drains_and_a_takeover_go_around_a_broken_link() {
 
 // Catches: states that stay on the side that loses its last route, and a takeover by both ends.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn only_one_end_continues_without_the_node_between_them() {
     for crashes in [false, true] {
         let mut world = broken(&["a", "b", "c"]).await;

@@ -65,6 +65,7 @@ async fn each_payload_moves_once_however_many_calls_wait() {
 
 // Catches: callers beyond the owner's budget, which poll it for as long as they wait.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn waiting_callers_send_nothing() {
     let (caller, _server, _serving) = pair(SECOND / 1000).await;
     let bytes_per_call = async |count: u64| {

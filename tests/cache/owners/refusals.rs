@@ -4,6 +4,7 @@ use super::*;
 
 // Catches: a node that takes its peers for dead, and claims every partition beside them
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_refused_node_that_begins_to_serve_owns_nothing() {
     let world = World::new(config().require_majority(true), &["a", "b"]).await;
     let c = start(&world.network, "c").await;

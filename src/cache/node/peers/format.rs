@@ -184,6 +184,7 @@ mod tests {
 
     // Catches: taking the answer to a `Hello` from before the switch for a refusal of the marker.
     #[test]
+    #[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
     fn equal_nodes_agree_wherever_the_switch_falls_in_their_handshakes() {
         let names = ["a", "b", "c"];
         for seed in 0..48 {
