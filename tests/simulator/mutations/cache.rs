@@ -23,12 +23,12 @@ const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::AckBeforeMajority, 10),
     (Mutation::BirthUnasked, 3),
     (Mutation::CopyNotOffered, 9),
-    (Mutation::OneCopyIsQuorum, 160),
+    (Mutation::OneCopyIsQuorum, 432),
     (Mutation::TokenIgnored, 1),
     (Mutation::HandOverUnflushed, 376),
-    (Mutation::AnswersForgotten, 6),
+    (Mutation::AnswersForgotten, 14),
     (Mutation::OwnersDroppedEarly, 3),
-    (Mutation::MinCopiesForgotten, 26),
+    (Mutation::MinCopiesForgotten, 19),
     (Mutation::ExpectedIgnored, 42),
 ];
 
