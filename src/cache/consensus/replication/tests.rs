@@ -317,7 +317,8 @@ fn accept_loss_takes_effect_immediately_or_never() {
 #[test]
 fn tombstones_expire() {
     let ttl = Duration::from_secs(20);
-    let config = CacheConfig::new("c").max_partition_bytes(100_000).tombstone_ttl(ttl);
+    // One partition has the cache's whole allowance of spare tombstones, so only its own size limits them.
+    let config = CacheConfig::new("c").partitions(1).max_partition_bytes(100_000).tombstone_ttl(ttl);
     let mut net = Net::new(2, 2, config);
     // These tombstones would fill the partition several times, so the oldest make way.
     for key in 0..5_000 {
