@@ -393,8 +393,8 @@ pub struct DrainTimeout {
     /// failed or was cancelled, or other nodes took over during a split. The log names them. Only one result reports each
     /// loss. A graceful shutdown that fails also counts the states that it had yet to release or to hand over.
     pub lost_states: usize,
-    /// The number of one-way messages to actors that have failed during the drain, and whose delivery nobody awaited. Only
-    /// one result reports each.
+    /// The number of one-way messages to actors that have failed during the drain, after their senders had dropped the
+    /// `Delivery`. Only one result reports each.
     pub lost_messages: usize,
 }
 

@@ -69,7 +69,7 @@ async fn loops_of_local_calls_yield() {
         muster.groups(None),
         muster.until_ready(SECOND),
         muster.broadcast("other", ""),
-        muster.request("nobody", "handler", "", SECOND),
+        muster.request("unknown-node", "handler", "", SECOND),
         publisher.flush(),
         ended.recv(),
     );

@@ -54,7 +54,7 @@ async fn actors_call_each_other_as_all_nodes_shut_down() {
     }
 }
 
-// Catches: a stopping actor that spends the drain's time on a call which nobody can answer, and so never saves.
+// Catches: a stopping actor that spends the drain's time on a call to a crashed node's key, and so never saves.
 #[tokio::test(start_paused = true)]
 async fn a_stopping_actor_does_not_wait_for_a_key_whose_owner_has_crashed() {
     let world = World::new(config(3), &["a", "b", "c"]).await;

@@ -13,7 +13,7 @@ use super::{
     take_field,
 };
 
-/// The events that Phoenix clients take for the server's, so that nobody may broadcast them.
+/// The prefixes of the server's own events. The server refuses such a broadcast, because clients would act on it.
 const RESERVED: [&str; 4] = ["phx_", "chan_reply_", "presence_state", "presence_diff"];
 /// The start of a broadcast's text frame, which has no refs.
 const TEXT_START: &str = "[null,null,";
