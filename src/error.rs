@@ -390,8 +390,9 @@ pub struct DrainTimeout {
     /// finished.
     pub requests: usize,
     /// The number of states of partitions and actors that were lost, wholly or in part, because the application's code
-    /// failed or was cancelled, or other nodes took over during a split. The log names them. Only one result reports each
-    /// loss. A graceful shutdown that fails also counts the states that it had yet to release or to hand over.
+    /// failed or was cancelled, their next owner crashed, or other nodes took over during a split. The log names them. Only
+    /// one result reports each loss. A graceful shutdown that fails also counts the states that it had yet to release or to
+    /// hand over.
     pub lost_states: usize,
     /// The number of one-way messages to actors that have failed during the drain, after their senders had dropped the
     /// `Delivery`. Only one result reports each.

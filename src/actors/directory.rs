@@ -2,7 +2,7 @@
 //!
 //! It has no actor's state. It names the node on which each actor is stopping, and from which its state will come.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -11,11 +11,14 @@ use crate::types::Peer;
 
 /// The most keys that [`Losses`] lists.
 const MAX_EXCEPTIONS: usize = 1024;
+/// The most ownerships that [`Drops`] lists.
+const MAX_OWNERSHIPS: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Directory {
     pub(crate) leaving: Vec<(Term, Predecessor)>,
     pub(crate) losses: Losses,
+    pub(crate) drops: Drops,
 }
 
 /// An actor whose successor must wait for it.
@@ -56,6 +59,27 @@ impl Losses {
     }
 }
 
+/// Counts the states that were lost on their way to a successor, for the nodes that ask for a receipt.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Drops {
+    /// By the token of the ownership that has continued without them. Only the latest are kept.
+    counts: BTreeMap<u64, u64>,
+}
+
+impl Drops {
+    pub(crate) fn since(&self, token: u64) -> u64 {
+        self.counts.range(token..).fold(0, |sum, (_, count)| sum.saturating_add(*count))
+    }
+
+    pub(crate) fn add(&mut self, token: u64) {
+        let count = self.counts.entry(token).or_default();
+        *count = count.saturating_add(1);
+        if self.counts.len() > MAX_OWNERSHIPS {
+            self.counts.pop_first();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,6 +102,8 @@ mod tests {
     fn golden_bytes() {
         let predecessor = Predecessor { holder: peer("a"), token: 9, is_partial: false };
         let losses = Losses { by_default: true, exceptions: [5].into() };
-        check_postcard("actors-directory", &[Directory { leaving: vec![("k".into(), predecessor)], losses }]);
+        let drops = Drops { counts: [(7, 2)].into() };
+        let directory = Directory { leaving: vec![("k".into(), predecessor)], losses, drops };
+        check_postcard("actors-directory", &[directory]);
     }
 }

@@ -41,6 +41,8 @@ struct State {
     callers: Vec<Caller>,
     stop: Option<StopReason>,
     leaving: Option<LeavingActor>,
+    /// True from the arrival of a predecessor's state until an actor starts with it, or it is dropped.
+    has_unused_state: bool,
 }
 
 impl State {
@@ -133,6 +135,14 @@ impl Mailbox {
         self.state.lock().leaving.is_some()
     }
 
+    pub(super) fn has_unused_state(&self) -> bool {
+        self.state.lock().has_unused_state
+    }
+
+    pub(super) fn set_has_unused_state(&self, has_unused_state: bool) {
+        self.state.lock().has_unused_state = has_unused_state;
+    }
+
     pub(super) fn take_leaving(&self) -> Option<LeavingActor> {
         self.state.lock().leaving.take()
     }
@@ -208,6 +218,9 @@ impl Run {
         let has_started = progress.unused.take().is_some();
         drop(progress);
         if has_started {
+            if self.attempt != Attempt::Trial {
+                self.mailbox.set_has_unused_state(false);
+            }
             self.mailbox.host.failures.lock().handle_start(self.attempt == Attempt::Retry);
             self.mailbox.changed.notify_waiters();
         }

@@ -151,7 +151,9 @@ impl Task {
         let pause = match verdict.next {
             Next::AwaitStandIn => Pause::ForStandIn,
             Next::DropState => {
-                self.lose("it starts only without its predecessor's state");
+                if self.tenant.drop_state(&self.mailbox) {
+                    self.lose("it starts only without its predecessor's state");
+                }
                 return Pause::None;
             }
             Next::Examine if self.starts_without_state().await => {
@@ -176,7 +178,7 @@ impl Task {
         let Mailbox { host, key, .. } = &*self.mailbox;
         tracing::error!(service = host.config.name.text.as_str(), ?key, ?cause, "an actor's state is lost");
         host.stats.states_lost.add(1);
-        host.handle_loss();
+        host.handle_losses(1);
         self.state = Inherited::Lost;
     }
 
@@ -208,7 +210,9 @@ impl Task {
         let (kind, bytes) = Kind::split(self.state.clone());
         let mut back_off = MIN_BACK_OFF;
         loop {
-            match self.offer(&leaving.successor().await, kind, &bytes).await {
+            let successor = leaving.successor().await;
+            match self.offer(&successor.owner, kind, &bytes).await {
+                Answer::Done if self.state.bytes().is_some() => return leaving.handle_taken(&successor),
                 Answer::Unexpected if self.state.bytes().is_some() => {
                     return self.lose("the key's owner has continued without it");
                 }

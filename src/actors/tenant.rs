@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::directory::{Directory, Losses, Predecessor};
+use super::directory::{Directory, Drops, Losses, Predecessor};
 use super::mailbox::Mailbox;
 use super::program::Program;
 use super::rest::{self, Rest};
@@ -59,6 +59,7 @@ struct Owned {
     mailboxes: BTreeMap<Term, Arc<Mailbox>>,
     awaited: BTreeMap<Term, Awaited>,
     losses: Losses,
+    drops: Drops,
     /// True while all serving nodes stop their actors. Only those actors' calls are admitted then.
     is_closing: bool,
     /// True while states may arrive whose list has crashed with the previous owner. No other key starts then.
@@ -73,7 +74,7 @@ impl Owned {
         };
         let is_intact =
             directory.is_some() && matches!(acquired.state, Inherited::First | Inherited::HandedOver(_));
-        let Directory { mut leaving, losses } = directory.unwrap_or_default();
+        let Directory { mut leaving, losses, drops } = directory.unwrap_or_default();
         if host.breaks(Mutation::SuccessorStartsEarly) {
             leaving.clear();
         }
@@ -87,6 +88,7 @@ impl Owned {
             } else {
                 Losses::of_all_keys()
             },
+            drops,
             is_closing: false,
             is_recovering: acquired.state == Inherited::Lost,
         };
@@ -149,9 +151,16 @@ impl Owned {
         is_unused
     }
 
+    /// Returns `true` while a moved state has yet to arrive, or its actor has yet to start.
+    fn has_unused_states(&self) -> bool {
+        self.is_recovering
+            || !self.awaited.is_empty()
+            || self.mailboxes.values().any(|mailbox| mailbox.has_unused_state())
+    }
+
     /// Asks the actors to stop, and returns the state of the partition.
     fn release(mut self, me: &Peer, reason: StopReason) -> Inherited {
-        let mut directory = Directory { leaving: Vec::new(), losses: self.losses };
+        let mut directory = Directory { leaving: Vec::new(), losses: self.losses, drops: self.drops };
         for (key, mailbox) in self.mailboxes {
             let predecessor = match self.awaited.remove(&key) {
                 Some(awaited) => {
@@ -201,10 +210,31 @@ impl ActorTenant {
         PartitionId::of(key, self.host.config.partitions).get()
     }
 
+    fn begin(&self, slot: &Mutex<Option<Owned>>, owned: Owned) {
+        if owned.awaited.is_empty() {
+            self.host.failures.lock().handle_idle_partition(owned.partition, self.host.driver.now());
+        }
+        *slot.lock() = Some(owned);
+    }
+
     /// Forgets a key whose actor has ended with `state`, unless calls wait or it must be handed over.
     pub(super) fn remove_if_unused(&self, mailbox: &Mailbox, state: &Inherited) -> bool {
         let remove = |owned: &mut Owned| !mailbox.is_leaving() && owned.remove_if_unused(mailbox, state);
         self.with_owned(mailbox.partition, remove).unwrap_or(false)
+    }
+
+    /// Records that a key continues without its predecessor's state. Returns `false` if the key must be handed over, so
+    /// that the next owner decides.
+    pub(super) fn drop_state(&self, mailbox: &Mailbox) -> bool {
+        let record = |owned: &mut Owned| {
+            if mailbox.is_leaving() {
+                return false;
+            }
+            owned.drops.add(owned.token);
+            mailbox.set_has_unused_state(false);
+            true
+        };
+        self.with_owned(mailbox.partition, record).unwrap_or(false)
     }
 
     /// Waits until `bytes` more of states may be on their way.
@@ -221,17 +251,25 @@ impl ActorTenant {
             Inherited::HandedOver(bytes) if awaited.predecessor.is_partial => Inherited::Partial(bytes),
             state => state,
         };
+        mailbox.set_has_unused_state(state.bytes().is_some());
         if state.bytes().is_some() || !owned.remove_if_unused(&mailbox, &state) {
             Task::spawn(self, &mailbox, state);
         }
     }
 
-    /// Starts the successor with `state`, and returns `answer`, unless the wait for `resume` has ended meanwhile.
-    fn conclude(self: &Arc<Self>, resume: &Resume, state: Inherited, answer: Answer) -> Answer {
+    /// Ends the wait for a key's predecessor without its state.
+    fn succeed_without_state(self: &Arc<Self>, owned: &mut Owned, key: &Term) {
+        owned.drops.add(owned.token);
+        self.host.stats.states_lost.add(1);
+        self.succeed(owned, key, Inherited::Lost);
+    }
+
+    /// Runs `act` and accepts the state, unless the wait for `resume` has ended meanwhile.
+    fn conclude(&self, resume: &Resume, act: impl FnOnce(&mut Owned)) -> Answer {
         let concluded = self.with_owned(self.partition_of(&resume.key), |owned| {
             owned.awaiting(resume)?;
-            self.succeed(owned, &resume.key, state);
-            Some(answer)
+            act(owned);
+            Some(Answer::Done)
         });
         concluded.flatten().unwrap_or(Answer::Refused)
     }
@@ -274,12 +312,11 @@ impl ActorTenant {
         let held = owned.awaited.iter().filter(|(_, awaited)| awaited.predecessor.holder == *holder);
         let keys: Vec<Term> = held.map(|(key, _)| key.clone()).collect();
         for key in &keys {
-            self.succeed(owned, key, Inherited::Lost);
+            self.succeed_without_state(owned, key);
         }
         if !keys.is_empty() {
             let service = self.host.config.name.text.as_str();
             tracing::warn!(service, %holder, actors = keys.len(), "continuing without the states of moving actors");
-            self.host.stats.states_lost.add(keys.len() as u64);
         }
     }
 
@@ -318,7 +355,7 @@ impl Tenant for ActorTenant {
         let partition = acquired.partition.get();
         let Some(slot) = self.partitions.get(partition as usize) else { return acquired.state };
         self.host.handle_inherited(partition, &acquired.state);
-        *slot.lock() = Some(Owned::new(&self.host, &acquired));
+        self.begin(slot, Owned::new(&self.host, &acquired));
         drop(acquired);
         let serve = async {
             let release = self.host.release_due(partition).await;
@@ -379,7 +416,7 @@ impl Tenant for ActorTenant {
         };
         // Outside the lock, because it runs the application's serde code.
         let Err(cause) = self.program.check_state(&state) else {
-            return self.conclude(&resume, state, Answer::Done);
+            return self.conclude(&resume, |owned| self.succeed(owned, &resume.key, state));
         };
         let service = self.host.config.name.text.as_str();
         tracing::warn!(service, key = ?resume.key, ?cause, "the state of a moving actor cannot be decoded");
@@ -388,7 +425,17 @@ impl Tenant for ActorTenant {
         if self.host.has_stand_in(partition) {
             return Answer::Refused;
         }
-        self.conclude(&resume, Inherited::Lost, Answer::Unexpected)
+        let answer = self.conclude(&resume, |owned| self.succeed_without_state(owned, &resume.key));
+        if answer == Answer::Done {
+            tracing::error!(service, key = ?resume.key, "dropping an actor's state that no node can decode");
+            self.host.handle_losses(1);
+        }
+        answer
+    }
+
+    fn dropped_states(&self, partition: u32, since: u64) -> Option<u64> {
+        let count = |owned: &mut Owned| (!owned.has_unused_states()).then(|| owned.drops.since(since));
+        self.with_owned(partition, count).flatten()
     }
 
     fn answer_rest(driver: &Driver) -> Answer {

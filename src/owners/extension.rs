@@ -16,7 +16,7 @@ use super::rules::Mutation;
 use super::stats::Sample;
 use super::tenant::{Tenant, serve_call};
 use super::watcher::Watcher;
-use super::{ServiceConfig, ServiceError, Serving, partition};
+use super::{ServiceConfig, ServiceError, Serving, partition, receipt};
 use crate::cache::CacheError;
 use crate::cache::driver::Caches;
 use crate::config::ConfigError;
@@ -110,6 +110,9 @@ impl Services {
         state.hosts.insert(name.clone(), host.clone());
         state.handlers.push(control);
         state.tasks.spawn_on(Watcher::new(host.clone()).run(), &driver.runtime);
+        for partition in 0..host.config.partitions {
+            state.tasks.spawn_on(receipt::collect(host.clone(), partition), &driver.runtime);
+        }
         state.tasks.spawn_on(run(host.clone(), tenant, calls), &driver.runtime);
         Ok(Serving { host: Arc::downgrade(&host), name: name.text.into() })
     }
@@ -181,7 +184,8 @@ impl Extension for Services {
                 (Flavor::Partitions, false) => host.stats.states.get() + table.unfetched(),
                 (Flavor::Actors, true) => host.stats.actors.get(),
             };
-            if !is_retired || is_needed || table.has_parked() || table.is_needed_as_relay() {
+            let has_states = table.has_parked() || table.lacks_receipt();
+            if !is_retired || is_needed || has_states || table.is_needed_as_relay() {
                 let name = format!("service {}", name.text);
                 let is_last = is_retired && table.facts().complete && !table.facts().has_taker;
                 state.without_taker.extend(is_last.then(|| name.clone()));

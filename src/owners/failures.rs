@@ -47,7 +47,7 @@ pub(crate) struct Failures {
     failing: BTreeMap<u32, Duration>,
     declined: BTreeSet<u32>,
     /// The partition of the last try. They take turns, in case one partition's state is the cause.
-    tried: u32,
+    tried: Option<u32>,
     try_at: Duration,
     back_off: Duration,
     has_started_actor: bool,
@@ -130,16 +130,25 @@ impl Failures {
         self.accept_all();
     }
 
+    /// Handles a partition that has arrived without a running actor. As a try it shows nothing and has interrupted nothing,
+    /// so the next one follows at once.
+    pub(crate) fn handle_idle_partition(&mut self, partition: u32, now: Duration) {
+        if self.tried == Some(partition) && !self.declined.is_empty() {
+            self.try_at = now;
+            self.back_off /= 2;
+        }
+    }
+
     /// Asks for the next partition back, if that is due.
     pub(super) fn handle_timeout(&mut self, now: Duration) {
         self.declined_states.retain(|_, until| now < *until);
         if now < self.try_at {
             return;
         }
-        let later = self.declined.range(self.tried.saturating_add(1)..).next();
+        let later = self.declined.iter().find(|partition| Some(**partition) > self.tried);
         let Some(next) = later.or(self.declined.first()).copied() else { return };
         self.declined.remove(&next);
-        self.tried = next;
+        self.tried = Some(next);
         self.back_off = MAX_BACK_OFF.min(2 * self.back_off);
         self.try_at = now + self.back_off;
     }

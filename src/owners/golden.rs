@@ -11,8 +11,8 @@ use crate::owners::name::{Flavor, ServiceName};
 use crate::owners::roster::Roster;
 use crate::owners::table::Table;
 use crate::owners::wire::{
-    Answer, CHUNK_LEN, CallHead, Control, Envelope, Grant, Kind, Link, Outcome, Report, Resume, Status,
-    Tenancy,
+    Answer, CHUNK_LEN, CallHead, Control, Envelope, Grant, Kind, Link, Outcome, Receipt, Report, Resume,
+    Status, Tenancy,
 };
 
 fn grant(token: u64) -> Grant {
@@ -60,6 +60,7 @@ fn control_messages() {
         })),
         Control::Leaving { partition: 3 },
         Control::Rest,
+        Control::Receipt { partition: 3, since: 4 },
     ];
     assert_covers::<Control>(&messages, &[]);
     assert_covers::<Kind>(&messages, &[]);
@@ -78,6 +79,7 @@ fn answers() {
         Answer::Status(status()),
         Answer::Unexpected,
         Answer::AtRest { begun: 5 },
+        Answer::Receipt(Receipt { origin: 6, dropped: 2 }),
     ];
     assert_covers::<Answer>(&answers, &[]);
     check_heads("owners-answer", &answers);

@@ -1,6 +1,6 @@
 //! Runs a [`Service`]: its acquire, its calls one at a time, and its release.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,11 +28,13 @@ pub(super) struct Hooks<S> {
     service: S,
     /// The queues of the partitions that this node owns.
     queues: Mutex<BTreeMap<u32, Arc<Queue>>>,
+    /// Those of them whose acquire has succeeded.
+    acquired: Mutex<BTreeSet<u32>>,
 }
 
 impl<S> Hooks<S> {
     pub(super) fn new(host: Arc<Host>, service: S) -> Self {
-        Self { host, service, queues: Mutex::default() }
+        Self { host, service, queues: Mutex::default(), acquired: Mutex::default() }
     }
 
     fn open_queue_of(&self, key: &Term) -> Option<Arc<Queue>> {
@@ -47,7 +49,13 @@ impl<S: Service> Tenant for Hooks<S> {
         let queue = Queue::new(&self.host.stats);
         self.queues.lock().insert(partition, queue.clone());
         let _counted = self.host.stats.states.hold();
-        let ownership = Ownership { host: &self.host, service: &self.service, partition, queue: &queue };
+        let ownership = Ownership {
+            host: &self.host,
+            service: &self.service,
+            partition,
+            queue: &queue,
+            acquired: &self.acquired,
+        };
         // Dropping a cancelled hook can panic too.
         let result = tokio::select! {
             biased;
@@ -56,6 +64,7 @@ impl<S: Service> Tenant for Hooks<S> {
         };
         queue.close();
         self.queues.lock().remove(&partition);
+        self.acquired.lock().remove(&partition);
         result.unwrap_or_else(|panicked| {
             report_panic(Some(&self.host.driver), "partition hook", panicked);
             ownership.lose("a hook panicked as it was cancelled", Inherited::Lost)
@@ -75,6 +84,10 @@ impl<S: Service> Tenant for Hooks<S> {
             },
             CallHead::Forward { .. } | CallHead::Ask(_) | CallHead::Tell(_) => refused,
         }
+    }
+
+    fn dropped_states(&self, partition: u32, _since: u64) -> Option<u64> {
+        self.acquired.lock().contains(&partition).then_some(0)
     }
 }
 
@@ -101,6 +114,7 @@ struct Ownership<'a, S> {
     service: &'a S,
     partition: u32,
     queue: &'a Queue,
+    acquired: &'a Mutex<BTreeSet<u32>>,
 }
 
 impl<S: Service> Ownership<'_, S> {
@@ -144,6 +158,7 @@ impl<S: Service> Ownership<'_, S> {
     fn accept(&self, state: S::Partition, inherited: &Inherited) -> S::Partition {
         self.host.failures.lock().handle_acquire(self.partition);
         self.host.handle_inherited(self.partition, inherited);
+        self.acquired.lock().insert(self.partition);
         state
     }
 
@@ -247,7 +262,7 @@ impl<S: Service> Ownership<'_, S> {
             cause,
             "a partition's state is lost, wholly or in part"
         );
-        self.host.handle_loss();
+        self.host.handle_losses(1);
         left
     }
 }

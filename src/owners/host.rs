@@ -19,7 +19,7 @@ use super::rules::Mutation;
 use super::stats::Stats;
 use super::table::{Release, Table};
 use super::tenant::Tenant;
-use super::wire::{Answer, Control, Grant, Status};
+use super::wire::{Answer, Control, Grant, Receipt, Status};
 use super::{Inherited, ServiceConfig};
 use crate::cache::PartitionId;
 use crate::cache::driver::HostedCache;
@@ -227,10 +227,10 @@ impl Host {
         }
     }
 
-    /// Records that a state could not be handed over intact, for the result of a drain.
-    pub(crate) fn handle_loss(&self) {
+    /// Records that states could not be handed over intact, for the result of a drain.
+    pub(crate) fn handle_losses(&self, states: usize) {
         if self.table.lock().facts().draining {
-            self.unreported_losses.fetch_add(1, Ordering::AcqRel);
+            self.unreported_losses.fetch_add(states, Ordering::AcqRel);
         }
     }
 }
@@ -334,6 +334,10 @@ impl Host {
                 return encode(if has_leaving { &Answer::Owned } else { &Answer::Done }, b"");
             }
             Control::Rest => return encode(&T::answer_rest(&self.driver), b""),
+            Control::Receipt { partition, since } => {
+                let receipt = tenant.upgrade().and_then(|tenant| self.receipt(&*tenant, partition, since));
+                return encode(&receipt.map_or(Answer::Refused, Answer::Receipt), b"");
+            }
         };
         let draining = self.table.lock().facts().draining;
         for partition in changed {
@@ -343,6 +347,13 @@ impl Host {
             self.driver.pulse.notify_waiters();
         }
         encode(&answer, b"")
+    }
+
+    fn receipt(&self, tenant: &impl Tenant, partition: u32, since: u64) -> Option<Receipt> {
+        let dropped = tenant.dropped_states(partition, since)?;
+        // Read last. If another ownership has begun meanwhile, its origin can only show more losses.
+        let origin = self.table.lock().owned_origin(partition)?;
+        Some(Receipt { origin, dropped })
     }
 
     fn handle_announce(&self, partition: u32, grant: Grant, now: Duration) -> Answer {
@@ -355,7 +366,7 @@ impl Host {
                 partition,
                 "dropping a released state; the partition has continued without it"
             );
-            self.handle_loss();
+            self.handle_losses(1);
         }
         self.table.lock().handle_announce(partition, grant, now)
     }

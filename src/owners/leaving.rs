@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::host::Host;
-use super::wire::{Answer, Control};
+use super::wire::{Answer, Control, Grant};
 use crate::types::Peer;
 
 /// Counts an actor in the table, from the release of its partition until this is dropped.
@@ -31,9 +31,14 @@ impl LeavingActor {
         }
     }
 
-    /// Waits until a later owner is known, and returns it. It may not have acquired yet.
-    pub(crate) async fn successor(&self) -> Peer {
+    /// Waits until a later owner is known, and returns its grant. It may not have acquired yet.
+    pub(crate) async fn successor(&self) -> Grant {
         self.host.until(self.partition, |table| table.successor(self.partition, self.token)).await
+    }
+
+    /// Records that the actor's state has arrived at `successor`, so that a drain waits for its [receipt](super::receipt).
+    pub(crate) fn handle_taken(&self, successor: &Grant) {
+        self.host.table.lock().handle_actor_taken(self.partition, successor);
     }
 }
 
@@ -42,8 +47,12 @@ impl Drop for LeavingActor {
         self.handle_stopped();
         let mut table = self.host.table.lock();
         table.handle_actor_gone(self.partition, self.token);
-        let may_end_drain = table.facts().draining && !table.has_leaving(self.partition);
+        if table.has_leaving(self.partition) {
+            return;
+        }
+        let may_end_drain = table.facts().draining;
         drop(table);
+        self.host.wake(self.partition);
         if may_end_drain {
             self.host.driver.pulse.notify_waiters();
         }

@@ -7,8 +7,9 @@
 
 // An empty cache finds the serving nodes. `roster` derives the members, `placement` and `failures` say where a partition
 // should be, `lease` and `deadlines` say when, and `table` decides who owns, all without I/O. `watcher` feeds them, `host`
-// answers peers, and `partition` runs the claims. A `tenant` runs the application's code: `hooks` here, or the actors. On the
-// calling side, `call` sends in the order of a `lane`, within a `budget`, to an owner from `routes`.
+// answers peers, `partition` runs the claims, and `receipt` follows the states that were handed over. A `tenant` runs the
+// application's code: `hooks` here, or the actors. On the calling side, `call` sends in the order of a `lane`, within a
+// `budget`, to an owner from `routes`.
 mod budget;
 pub(crate) mod call;
 mod config;
@@ -27,6 +28,7 @@ pub(crate) mod name;
 mod partition;
 mod placement;
 pub(crate) mod queue;
+mod receipt;
 mod roster;
 mod routes;
 pub(crate) mod rules;

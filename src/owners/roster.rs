@@ -151,6 +151,11 @@ impl Roster {
         tenancy.is_some_and(|tenancy| tenancy.has_actors)
     }
 
+    /// Returns `true` if the member has sent a status without a payload, as release 0.1.2 does.
+    pub(super) fn runs_0_1_2(&self, peer: &Peer) -> bool {
+        self.members.get(peer).is_some_and(|member| member.status.is_some() && member.tenancy.is_none())
+    }
+
     fn departures(&self, to: &Peer) -> Departures {
         let mut departures = self.stable.departures(to, |_| true);
         departures.ended.drain(..departures.ended.len().saturating_sub(MAX_ENDED));

@@ -17,6 +17,7 @@
 //!   and have outwaited the [lease](super::lease) of every other node. That node has then released.
 //! * A node that has not met the service claims nothing while its scope misses nodes, because those may be its majority.
 //! * A released state is dropped only for a later grant, whose owner has it or has ruled it out.
+//! * A state that has lost changes gets a new origin, so that its earlier owners can [tell](super::receipt).
 //! * An owner that may not know of the actors which are still stopping on a node gets no support from that node.
 //! * Tokens come from a hybrid logical clock, which every report and grant advances.
 //!
@@ -35,7 +36,7 @@ use super::name::Flavor;
 use super::placement::Share;
 use super::roster::Members;
 use super::rules::Mutation;
-use super::wire::{Answer, CHUNK_LEN, Grant, Kind, Report};
+use super::wire::{Answer, CHUNK_LEN, Grant, Kind, Receipt, Report};
 use super::{Inherited, ServiceConfig};
 use crate::types::{NodeId, Peer};
 
@@ -97,6 +98,26 @@ struct Leaving {
     stopping: usize,
 }
 
+/// States that another node has taken from this one, and for which no owner has given a receipt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Handed {
+    /// The token of the ownership that has taken the first of them.
+    pub(super) since: u64,
+    origin: u64,
+    states: usize,
+}
+
+impl Handed {
+    /// Returns the number of these states that `receipt` shows to be lost, wholly or in part.
+    pub(super) fn lost_by(&self, receipt: Receipt) -> usize {
+        if receipt.origin != self.origin {
+            return self.states;
+        }
+        let dropped = usize::try_from(receipt.dropped).unwrap_or(usize::MAX);
+        self.states.min(dropped)
+    }
+}
+
 #[derive(Debug, Default)]
 enum Phase {
     #[default]
@@ -116,6 +137,7 @@ struct Slot {
     parked: Option<(Grant, Kind, Bytes)>,
     /// The token of the last parked state that a claimant has fetched.
     fetched: Option<u64>,
+    handed: Option<Handed>,
     /// By the token of their ownership.
     leaving: BTreeMap<u64, Leaving>,
     /// True once this node has released the partition while every member drained.
@@ -144,6 +166,10 @@ impl Slot {
         let (grant, _, bytes) = self.parked.as_ref()?;
         let is_unfetched = !bytes.is_empty() && self.fetched != Some(grant.token);
         is_unfetched.then_some(grant)
+    }
+
+    fn add_handed(&mut self, since: u64, origin: u64) {
+        self.handed.get_or_insert(Handed { since, origin, states: 0 }).states += 1;
     }
 
     fn learn(&mut self, grant: Option<Grant>) {
@@ -258,6 +284,31 @@ impl Table {
         self.has_any_leaving() || parked.any(|(_, _, bytes)| self.facts.has_taker || !bytes.is_empty())
     }
 
+    /// Returns the owner to ask for a receipt, once all states of the partition have left this node.
+    pub(super) fn awaited_receipt(&self, partition: u32) -> Option<(Peer, Handed)> {
+        let slot = self.slots.get(&partition)?;
+        let handed = slot.handed?;
+        let latest = slot.latest.as_ref()?;
+        slot.leaving.is_empty().then(|| (latest.owner.clone(), handed))
+    }
+
+    /// Returns `true` if a drain must wait for a receipt. When all nodes drain, an owner that is still a member reports
+    /// its states itself.
+    pub(super) fn lacks_receipt(&self) -> bool {
+        let unconfirmed = self.slots.values().filter(|slot| slot.handed.is_some());
+        let mut owners = unconfirmed.filter_map(|slot| slot.latest.as_ref()).map(|grant| &grant.owner);
+        let is_member = |peer: &Peer| *peer == self.me || self.facts.members.contains_key(peer);
+        owners.any(|owner| self.facts.has_taker || !is_member(owner))
+    }
+
+    /// Returns the origin of the grant under which this node owns the partition.
+    pub(super) fn owned_origin(&self, partition: u32) -> Option<u64> {
+        match &self.slots.get(&partition)?.phase {
+            Phase::Owning { grant, .. } => Some(grant.origin),
+            Phase::Idle | Phase::Claiming => None,
+        }
+    }
+
     pub(super) fn has_any_leaving(&self) -> bool {
         self.slots.values().any(|slot| !slot.leaving.is_empty())
     }
@@ -272,10 +323,10 @@ impl Table {
         self.slots.values().flat_map(|slot| slot.leaving.values()).any(|leaving| leaving.stopping > 0)
     }
 
-    /// Returns the latest known owner, if its token is above `token`.
-    pub(crate) fn successor(&self, partition: u32, token: u64) -> Option<Peer> {
+    /// Returns the latest known grant, if its token is above `token`.
+    pub(crate) fn successor(&self, partition: u32, token: u64) -> Option<Grant> {
         let latest = self.slots.get(&partition)?.latest.as_ref()?;
-        (latest.token > token).then(|| latest.owner.clone())
+        (latest.token > token).then(|| latest.clone())
     }
 
     pub(super) fn owned(&self) -> usize {
@@ -464,7 +515,13 @@ impl Table {
         self.observe(grant.token, now);
         let must_wait = self.must_await_actors(partition, &grant);
         if let Some(slot) = self.slots.get_mut(&partition) {
-            slot.parked.take_if(|(parked, ..)| *parked < grant);
+            if let Some((released, _, bytes)) = slot.parked.take_if(|(parked, ..)| *parked < grant) {
+                let is_taken = !bytes.is_empty() && slot.fetched == Some(released.token);
+                // The state of a partition of actors only lists them. Their own states count as they arrive.
+                if is_taken && self.config.name.flavor == Flavor::Partitions {
+                    slot.add_handed(grant.token, released.origin);
+                }
+            }
             slot.learn(Some(grant));
         }
         if must_wait { Answer::Refused } else { Answer::Done }
@@ -518,6 +575,20 @@ impl Table {
         }
     }
 
+    /// Handles a stopped actor whose state has arrived at the owner with the grant `taker`.
+    pub(super) fn handle_actor_taken(&mut self, partition: u32, taker: &Grant) {
+        if let Some(slot) = self.slots.get_mut(&partition) {
+            slot.add_handed(taker.token, taker.origin);
+        }
+    }
+
+    /// Ends the wait for the receipt for `handed`. States that this node has handed over since then still need one.
+    pub(super) fn handle_receipt(&mut self, partition: u32, handed: Handed) {
+        if let Some(slot) = self.slots.get_mut(&partition) {
+            slot.handed.take_if(|current| *current == handed);
+        }
+    }
+
     /// Handles a stopped actor whose state a later owner has taken or turned down.
     pub(super) fn handle_actor_gone(&mut self, partition: u32, token: u64) {
         let Some(slot) = self.slots.get_mut(&partition) else { return };
@@ -557,7 +628,10 @@ impl Table {
         let has_rival =
             |best: &Grant| kept().any(|(it, _)| (it.branch, it.origin) != (best.branch, best.origin));
         let intact = best.filter(|(grant, _)| Some(grant) == latest && !has_rival(grant));
-        let origin = intact.map_or(token, |(grant, _)| grant.origin);
+        let origin = match intact {
+            Some((_, Kind::Lost)) | None => token,
+            Some((grant, _)) => grant.origin,
+        };
         let kind = match best {
             Some((_, kind)) if intact.is_some() => *kind,
             Some((_, Kind::HandedOver | Kind::Partial)) => Kind::Partial,

@@ -36,6 +36,11 @@ pub(crate) trait Tenant: Send + Sync + 'static {
     /// Handles a call. Those of one node come in the order of their arrival.
     fn admit(self: &Arc<Self>, head: CallHead, payload: Bytes, deadline: Option<Instant>) -> Admission;
 
+    /// Returns the number of actors' states that the partition has dropped since the ownership with token `since` began.
+    ///
+    /// Returns `None` unless this node owns the partition, and the application's code has accepted all its other states.
+    fn dropped_states(&self, partition: u32, since: u64) -> Option<u64>;
+
     /// Handles a chunk of the state of an actor that has stopped under an earlier owner.
     fn resume(self: &Arc<Self>, _resume: Resume, _chunk: Bytes) -> Answer {
         Answer::Refused

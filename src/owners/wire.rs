@@ -115,6 +115,15 @@ pub(crate) struct Resume {
     pub(crate) offset: u64,
 }
 
+/// An owner's confirmation that the application's code has accepted the partition's states, except those that it has lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Receipt {
+    /// The origin of the owner's grant.
+    pub(crate) origin: u64,
+    /// The number of moved actors whose states were dropped since the token in the question.
+    pub(crate) dropped: u64,
+}
+
 /// A request to a service's control handler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Control {
@@ -132,12 +141,14 @@ pub(crate) enum Control {
     Status(Box<Status>),
     /// The payload is a control message for a node that the sender has no link to.
     Forward { to: Peer },
-    /// For the owner of the key's partition. Only nodes that serve actors send this and the later ones.
+    /// For the owner of the key's partition. Only nodes that serve actors send this and the next two.
     Resume(Box<Resume>),
     /// Asks whether the receiver has actors of the partition that it has yet to hand over: `Owned` or `Done`.
     Leaving { partition: u32 },
     /// Asks whether the receiver's actors, of all kinds, have finished stopping: `AtRest` or `Refused`.
     Rest,
+    /// Asks the owner for a receipt for the states that the ownership with token `since` was given.
+    Receipt { partition: u32, since: u64 },
 }
 
 /// The reply to a [`Control`].
@@ -160,12 +171,13 @@ pub(crate) enum Answer {
         relay: Option<Peer>,
     },
     Status(Box<Status>),
-    /// The owner continues without this actor's state: it has not waited for it, or no node can decode it.
+    /// The owner has not waited for this actor's state, and continues without it.
     Unexpected,
     /// No actor is stopping on the node. `begun` counts the actors that have ever run there.
     AtRest {
         begun: u64,
     },
+    Receipt(Receipt),
 }
 
 /// The key of a call, and its place among the calls of its node.

@@ -299,8 +299,10 @@ async fn failing_hooks_delay_a_drain_only_by_their_timeout_and_a_large_state_arr
     world.join("b", Duration::ZERO).await;
     let (b, began) = (world.node("b"), Instant::now());
     sleep(SECOND / 4).await;
-    assert_eq!(a.drain(LIMIT).await.unwrap_err().lost_states, 3);
-    assert!(began.elapsed() < 3 * SECOND);
+    assert_eq!(a.drain(3 * SECOND).await.unwrap_err().lost_states, 3);
+    // The states that fail the acquire are examined after 10 s.
+    assert_eq!(a.drain(LIMIT).await.unwrap_err().lost_states, 2);
+    assert!(began.elapsed() < LIMIT);
     assert_eq!(a.drain(LIMIT).await, Ok(()));
     assert!(matches!(hung.await.unwrap(), Err(CallError::Cancelled { .. })));
     for (partition, len) in (0..).zip([0, 0, 0, 0, 3 << 20, 4]) {

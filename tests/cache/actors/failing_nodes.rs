@@ -54,6 +54,20 @@ async fn actors_leave_a_new_node_on_which_none_starts() {
     assert_eq!(list(&a, "p").call(Command::Get).await, Ok(Vec::from_iter(0..8)));
 }
 
+// Catches: a `started` check that fails for minutes after an outage, because no actor is there to show its end.
+#[tokio::test(start_paused = true)]
+async fn a_node_soon_takes_back_the_partitions_that_have_no_actors() {
+    let mut world = World::new(config(16).idle_timeout(SECOND), &["a"]).await;
+    let is_broken = world.join("b").await;
+    is_broken.store(true, Ordering::Relaxed);
+    sleep(SECOND).await;
+    assert_eq!(start_keys(&world.node("a"), "new").await, 0);
+    assert!(!world.node("b").health().started.ok);
+    is_broken.store(false, Ordering::Relaxed);
+    sleep(8 * SECOND).await;
+    assert!(world.node("b").health().started.ok);
+}
+
 // Catches: a state that a failed start drops, on a node that has worked before.
 #[tokio::test(start_paused = true)]
 async fn a_moved_state_outlasts_an_outage_on_its_new_node() {
@@ -66,13 +80,13 @@ async fn a_moved_state_outlasts_an_outage_on_its_new_node() {
     }
     let moving = KEYS.into_iter().find(|key| world.place_of(key) == "a").unwrap();
     is_broken.store(true, Ordering::Relaxed);
-    leave(&world.node("a")).await;
-    sleep(12 * SECOND).await;
+    let a = world.node("a");
+    let error = a.drain(12 * SECOND).await.unwrap_err();
+    assert_eq!((error.lost_states, error.caches.len()), (0, 1));
     assert!(matches!(list(&b, moving).call(Command::Get).await, Err(ActorError::NotStarted { .. })));
     is_broken.store(false, Ordering::Relaxed);
-    for key in KEYS {
-        assert_eq!(list(&b, key).call(Command::Get).await, Ok(vec![1]));
-    }
+    assert_states_are_kept(&b).await;
+    leave(&a).await;
 }
 
 // Catches: keys that stay on a node whose database connection has broken since its first actor.
@@ -130,8 +144,8 @@ async fn states_go_to_the_node_that_recovers_from_an_outage() {
     assert_eq!(start_keys(&c, "new").await, 0);
     break_node(&world, "b");
     break_node(&world, "c");
-    leave(&world.node("a")).await;
-    sleep(6 * SECOND).await;
+    let error = world.node("a").graceful_shutdown(6 * SECOND).await.unwrap_err();
+    assert_eq!(error.lost_states, 0);
     world.nodes["c"].0.is_broken.store(false, Ordering::Relaxed);
     assert!(start_keys(&c, "new").await > 0);
     sleep(2 * SECOND).await;
@@ -148,10 +162,10 @@ async fn a_state_with_which_no_node_can_start_is_dropped() {
     list(&a, "other").call(Command::Push(1)).await.unwrap();
     world.join("b").await;
     world.join("c").await;
-    leave(&a).await;
-    sleep(5 * SECOND).await;
+    assert_eq!(a.drain(5 * SECOND).await.unwrap_err().lost_states, 0);
     assert!(world.node("b").health().started.ok && world.node("c").health().started.ok);
-    sleep(11 * SECOND).await;
+    let error = a.graceful_shutdown(LIMIT).await.unwrap_err();
+    assert_eq!((error.lost_states, error.caches), (1, vec![]));
     let b = world.node("b");
     assert_eq!(list(&b, "poisoned").call(Command::Get).await, Ok(vec![]));
     assert_eq!(world.starts("poisoned"), [Start::Fresh, Start::Lost, Start::Lost]);

@@ -101,8 +101,8 @@ async fn partitions_leave_a_node_whose_acquire_panics_and_return_once_it_works()
 async fn states_outlast_a_time_in_which_no_acquire_succeeds() {
     let (mut world, _) = World::slow(&["a"]).await;
     world.join_slow("b", &conduct(Conduct { acquire_panics: true, ..Conduct::default() })).await;
-    world.node("a").graceful_shutdown(LIMIT).await.unwrap();
-    sleep(13 * SECOND).await;
+    let error = world.node("a").graceful_shutdown(13 * SECOND).await.unwrap_err();
+    assert_eq!((error.lost_states, error.caches), (0, vec!["service logs".to_owned()]));
     world.join_slow("c", &Arc::default()).await;
     sleep(SECOND).await;
     world.node("b").graceful_shutdown(LIMIT).await.unwrap();
@@ -114,7 +114,9 @@ async fn states_outlast_a_time_in_which_no_acquire_succeeds() {
 async fn slow_hooks_lose_nothing_while_the_drain_has_time() {
     let (world, conduct) = World::slow(&["a", "b"]).await;
     *conduct.lock() = Conduct { acquire_time: 6 * SECOND, release_time: 32 * SECOND, ..Conduct::default() };
+    let began = Instant::now();
     assert!(world.node("a").graceful_shutdown(40 * SECOND).await.unwrap().discarded_caches.is_empty());
+    assert!(began.elapsed() >= 38 * SECOND, "the drain must wait for the acquires");
     world.assert_states_are_kept("b").await;
 }
 
@@ -136,6 +138,36 @@ async fn a_drain_reports_each_state_that_it_does_not_hand_over_intact() {
     sleep(SECOND).await;
     assert_eq!((world.partial(), world.lost().len()), (1, 2));
     assert_eq!(metric(&world.node("b"), "muster_service_states_lost_total"), 3);
+}
+
+// Catches: a drain that succeeds before a state has gone round all nodes and is dropped.
+#[tokio::test(start_paused = true)]
+async fn a_drain_reports_a_state_that_no_node_can_acquire() {
+    let (world, _) = World::slow(&["a", "b", "c"]).await;
+    let victim = world.busiest();
+    let node = world.node(victim);
+    call(&node, world.owned_by(victim)[0], "panic in acquire").await.unwrap();
+    let error = node.graceful_shutdown(LIMIT).await.unwrap_err();
+    assert_eq!((error.lost_states, error.caches), (1, vec![]));
+}
+
+// Catches: a drain that succeeds although the only copies of its states have crashed with their next owner.
+#[tokio::test(start_paused = true)]
+async fn a_drain_reports_the_states_whose_next_owner_crashes_in_its_acquire() {
+    let (mut world, conduct) = World::slow(&["a", "b", "c"]).await;
+    let drainer = world.busiest();
+    let node = world.node(drainer);
+    let handed = world.owned_by(drainer);
+    let next = *world.nodes.keys().find(|name| **name != drainer).unwrap();
+    conduct.lock().acquire_time = 2 * SECOND;
+    let crash = async {
+        sleep(SECOND).await;
+        world.crash(next).await;
+    };
+    let (result, ()) = tokio::join!(node.graceful_shutdown(LIMIT), crash);
+    let lost = world.lost().iter().filter(|partition| handed.contains(partition)).count();
+    assert!(lost > 0);
+    assert_eq!(result.unwrap_err().lost_states, lost);
 }
 
 // Catches: a drain that succeeds because the heal has made its node drop the states.

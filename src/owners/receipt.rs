@@ -1,0 +1,55 @@
+//! Follows the states that this node has handed over, until the application's code on a later owner has accepted them.
+//!
+//! A state that has only arrived can still be dropped, if no node can acquire it or start its actor. So a drain waits for
+//! the owner's [receipt](super::wire::Receipt), and reports the states that it shows to be lost. The question goes to
+//! whichever node owns the partition at the time, because a state that fails on one node moves on to the next.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::host::Host;
+use super::wire::{Answer, Control};
+use crate::timing::exponential;
+
+/// The range of the pause before each question, which doubles each time.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(250);
+
+/// Runs for one partition until the scope stops.
+pub(super) async fn collect(host: Arc<Host>, partition: u32) {
+    let mut refusals: u32 = 0;
+    loop {
+        host.until(partition, |table| table.awaited_receipt(partition)).await;
+        sleep(exponential(MIN_PAUSE, MAX_PAUSE, refusals.saturating_add(1))).await;
+        if ask_owner(&host, partition).await {
+            refusals = 0;
+            host.driver.pulse.notify_waiters();
+        } else {
+            refusals = refusals.saturating_add(1);
+        }
+    }
+}
+
+/// Returns `true` if the wait for the receipt has ended.
+async fn ask_owner(host: &Host, partition: u32) -> bool {
+    let Some((owner, handed)) = host.table.lock().awaited_receipt(partition) else { return false };
+    let gives_receipts = !host.roster.lock().runs_0_1_2(&owner);
+    if gives_receipts {
+        let question = Control::Receipt { partition, since: handed.since };
+        let (Answer::Receipt(receipt), _) = host.ask(&owner, &question).await else { return false };
+        report_losses(host, partition, handed.lost_by(receipt));
+    }
+    // After the report, because this may end a drain.
+    host.table.lock().handle_receipt(partition, handed);
+    true
+}
+
+fn report_losses(host: &Host, partition: u32, states: usize) {
+    if states > 0 {
+        let service = host.config.name.text.as_str();
+        tracing::error!(service, partition, states, "states that this node has handed over are lost");
+        host.handle_losses(states);
+    }
+}
