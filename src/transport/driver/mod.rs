@@ -22,8 +22,6 @@
 
 mod effects;
 mod handle;
-#[cfg(all(test, muster_loom, feature = "tcp-no-provider"))]
-mod interleavings;
 mod slot;
 mod startup;
 mod task;

@@ -1,5 +1,8 @@
 //! Tests of the driver's task, on a network that carries nothing.
 
+#[cfg(all(muster_loom, feature = "tcp-no-provider"))]
+mod interleavings;
+
 use std::sync::Weak;
 use std::time::Duration;
 

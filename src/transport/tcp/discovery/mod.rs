@@ -51,16 +51,6 @@ mod reports;
 mod startup;
 
 #[cfg(test)]
-mod balancer_tests;
-#[cfg(test)]
-mod cluster_tests;
-#[cfg(test)]
-mod golden;
-#[cfg(all(test, feature = "gossip-no-provider"))]
-mod gossip_tests;
-#[cfg(test)]
-mod sim;
-#[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -105,16 +95,6 @@ pub(crate) struct Config {
     pub(crate) resume_interval: Duration,
     /// `None` disables gossip, which needs IP addresses.
     pub(crate) gossip: Option<GossipOptions>,
-}
-
-#[cfg(test)]
-impl Config {
-    /// Creates a configuration without seeds, DNS names or gossip.
-    pub(crate) fn new(me: Peer, advertise: impl Into<Address>) -> Self {
-        let (advertise, options) = (advertise.into(), DiscoveryOptions::default());
-        let resume_interval = crate::transport::link::LinkConfig::default().resume_interval();
-        Self { me, advertise, seeds: Vec::new(), dns: Vec::new(), options, resume_interval, gossip: None }
-    }
 }
 
 /// The destination of a dial.

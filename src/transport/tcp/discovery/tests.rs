@@ -2,13 +2,36 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+mod balancer;
+mod cluster;
+mod golden;
+#[cfg(feature = "gossip-no-provider")]
+mod gossip;
+mod sim;
+
 use std::net::SocketAddr;
 
 use super::exchange::{MAX_NOTICE_ENTRIES, Notice};
 use super::inputs::LINK_WITHIN;
 use super::plan::MAX_DIALS;
 use super::*;
+use crate::transport::link::LinkConfig;
 use crate::types::Incarnation;
+
+impl Config {
+    /// Creates a configuration without seeds, DNS names or gossip.
+    fn new(me: Peer, advertise: impl Into<Address>) -> Self {
+        Self {
+            me,
+            advertise: advertise.into(),
+            seeds: Vec::new(),
+            dns: Vec::new(),
+            options: DiscoveryOptions::default(),
+            resume_interval: LinkConfig::default().resume_interval(),
+            gossip: None,
+        }
+    }
+}
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::random::Random;
-use super::*;
+use crate::transport::tcp::discovery::random::Random;
+use crate::transport::tcp::discovery::*;
 use crate::types::{Incarnation, NodeId, Peer};
 
 /// Time until a link to a silent node goes down.

@@ -1,8 +1,8 @@
 //! Golden bytes of a notice with an address that only the application's dial function reads. See [`crate::golden`].
 
-use super::Address;
-use super::exchange::{self, Message, Notice};
 use crate::golden::{check, peer};
+use crate::transport::tcp::discovery::Address;
+use crate::transport::tcp::discovery::exchange::{self, Message, Notice};
 
 #[test]
 fn a_notice_with_a_text_address() {

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use super::sim::{Balancing, ROTATING_NAME, World, address_of, balancer, secs};
-use super::*;
+use crate::transport::tcp::discovery::*;
 
 const BALANCER_NAME: &str = "balancer.internal:7000";
 

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use super::sim::{LINK_TIMEOUT, World, address_of, name, secs};
-use super::*;
+use crate::transport::tcp::discovery::*;
 
 const SEEDS: std::ops::Range<u64> = 0..10;
 

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use loom::sync::Mutex;
 use loom::thread;
 
-use super::*;
+use crate::transport::driver::*;
 use crate::transport::link::{Output, Packet, SessionOutput};
 use crate::transport::{Lane, Receiver, Terms};
 
