@@ -27,10 +27,54 @@ impl AckDelay {
             bytes: (config.queue_bytes / 4).min(256 << 10),
         }
     }
+}
 
-    /// Returns when a chunk that arrives `now` must be acknowledged.
-    pub(super) fn deadline(&self, now: Time) -> Time {
-        now + self.time
+/// The timer at which the delayed acknowledgements of all sessions are written, if no other output has carried them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct AckTimer {
+    delay: AckDelay,
+    due: Option<Time>,
+}
+
+impl AckTimer {
+    #[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]
+    pub(super) fn set_delay(&mut self, delay: AckDelay) {
+        self.delay = delay;
+    }
+
+    #[inline]
+    pub(super) fn delay(&self) -> &AckDelay {
+        &self.delay
+    }
+
+    /// Returns when the timer fires, or `None` if it is not armed.
+    #[inline]
+    pub(super) fn due(&self) -> Option<Time> {
+        self.due
+    }
+
+    /// Arms the timer for a chunk that arrives `now`, unless it is armed already.
+    #[inline]
+    pub(super) fn arm(&mut self, now: Time) {
+        if self.due.is_none() {
+            self.due = Some(now + self.delay.time);
+        }
+    }
+
+    /// Arms the timer in advance of the next chunk. Without a delay it stays off, because it would fire in a loop.
+    pub(super) fn arm_in_advance(&mut self, now: Time) {
+        if !self.delay.time.is_zero() {
+            self.arm(now);
+        }
+    }
+
+    /// Disarms the timer and returns `true` if it is due.
+    pub(super) fn fire(&mut self, now: Time) -> bool {
+        self.due.take_if(|due| *due <= now).is_some()
+    }
+
+    pub(super) fn cancel(&mut self) {
+        self.due = None;
     }
 }
 
@@ -44,7 +88,8 @@ pub(super) struct PendingAck {
 impl PendingAck {
     /// Records a chunk. Returns `true` if the acknowledgement must not wait.
     pub(super) fn add(&mut self, bytes: usize, delay: &AckDelay) -> bool {
-        (self.chunks, self.bytes) = (self.chunks.saturating_add(1), self.bytes.saturating_add(bytes));
+        self.chunks = self.chunks.saturating_add(1);
+        self.bytes = self.bytes.saturating_add(bytes);
         self.chunks >= delay.chunks || self.bytes >= delay.bytes || delay.time.is_zero()
     }
 }

@@ -30,7 +30,9 @@ pub(crate) fn split(frame: Frame, max_len: usize) -> impl Iterator<Item = Chunk>
             body: body.split_to(body.len().min(max_len - of_head)),
         };
         let more = !head.is_empty() || !body.is_empty();
-        rest = more.then_some(Frame { lane, head, body });
+        if more {
+            rest = Some(Frame { lane, head, body });
+        }
         Some(Chunk { part, more })
     })
 }
@@ -68,8 +70,11 @@ impl Reassembler {
         self.begun = true;
         self.head.extend_from_slice(&part.head);
         self.body.extend_from_slice(&part.body);
-        let whole = (!more).then(|| std::mem::take(self));
-        Ok(whole.map(|whole| Frame::new(part.lane, whole.head, whole.body)))
+        if more {
+            return Ok(None);
+        }
+        let whole = std::mem::take(self);
+        Ok(Some(Frame::new(part.lane, whole.head, whole.body)))
     }
 }
 

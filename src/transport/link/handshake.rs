@@ -124,29 +124,32 @@ impl Links {
             // This node has dialled itself.
             std::cmp::Ordering::Equal => self.abort_raw(raw),
             std::cmp::Ordering::Greater => {
-                self.effects.push_back(Effect::Superseded { live: theirs });
+                self.effects.push(Effect::Superseded { live: theirs });
                 self.abort_raw(raw);
             }
         }
     }
 
     /// Decides whether `raw` may become the connection of its name, by the rules under "Two nodes with the
-    /// same name". `asked` is true if the leader has already sent `Ask` on it.
+    /// same name" in the [parent module](super). `asked` is true if the leader has already sent `Ask` on it.
     fn admit(&mut self, raw: RawId, asked: bool) {
         let Some(RawConnection { peer: Some(peer), settled, .. }) = self.raws.get(&raw) else { return };
-        let (peer, settled) = (peer.clone(), *settled);
+        let peer = peer.clone();
+        let settled = *settled;
         let leader = self.me.node < peer.node;
-        let session = self.sessions.get(&peer.node).map(|session| session.peer.incarnation);
-        let current = self.current.get(&peer.node).copied().filter(|current| *current != raw);
-        let rival = session.or_else(|| {
+        let in_session = self.sessions.get(&peer.node).map(|session| session.peer.incarnation);
+        let current = self.selection.current(&peer.node).filter(|current| *current != raw);
+        // The incarnation that holds the name already, by a session or by a handshake in progress.
+        let rival = in_session.or_else(|| {
             let current = self.raws.get(&current?)?;
             current.peer.as_ref().map(|peer| peer.incarnation)
         });
-        let ours = peer.incarnation;
-        if rival.is_some_and(|rival| rival < ours) {
+        let claimed = peer.incarnation;
+        if rival.is_some_and(|rival| rival < claimed) {
             self.retire(&peer.node);
         } else if let Some(rival) = rival {
-            let older = ours < rival || (session.is_some() && !settled);
+            // A session settles its incarnation, so an unsettled peer with the same number may be another process.
+            let older = claimed < rival || (in_session.is_some() && !settled);
             if let Some(current) = current
                 && (older || leader)
             {
@@ -158,24 +161,29 @@ impl Links {
                 // The same incarnation has reconnected, and the suspect connection has been pinged already.
                 // The peer's `reconnect_grace` is running, so do not spend it on another probe.
                 self.abort_raw(current);
-                if let Some(earlier) = self.parked.remove(&peer.node).filter(|earlier| *earlier != raw) {
+                if let Some(earlier) = self.selection.unpark(&peer.node)
+                    && earlier != raw
+                {
                     self.abort_raw(earlier);
                 }
             }
             if older && settled {
                 self.retire(&peer.node);
             } else if older {
-                self.refuse(raw, Refusal::Known { theirs: ours, incarnation: rival });
+                self.refuse(raw, Refusal::Known { theirs: claimed, incarnation: rival });
                 return;
             }
         }
-        if let Some(known) = self.known.get(&peer.node).filter(|known| !settled && ours <= **known) {
-            self.refuse(raw, Refusal::Known { theirs: ours, incarnation: *known });
+        if !settled
+            && let Some(&known) = self.known.get(&peer.node)
+            && claimed <= known
+        {
+            self.refuse(raw, Refusal::Known { theirs: claimed, incarnation: known });
             return;
         }
         self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
         if leader {
-            self.current.insert(peer.node.clone(), raw);
+            self.selection.select(peer.node.clone(), raw);
             self.set_phase(raw, Phase::Asked);
             self.send_control(raw, &ControlMessage::Ask);
         } else {
@@ -192,8 +200,8 @@ impl Links {
     /// and deadline, so a stream of connections can neither multiply the pings nor extend the wait.
     fn probe(&mut self, raw: RawId, current: RawId, asked: bool) {
         let Some(node) = self.peer_of(raw).map(|peer| peer.node) else { return };
-        let earlier = self.parked.insert(node, raw).filter(|earlier| *earlier != raw);
-        let asked_for = earlier.and_then(|earlier| match self.raws.get(&earlier) {
+        let earlier = self.selection.park(node, raw).filter(|earlier| *earlier != raw);
+        let inherited = earlier.and_then(|earlier| match self.raws.get(&earlier) {
             Some(RawConnection { phase: Phase::Probing { token, of, .. }, timer: Some(at), .. })
                 if *of == current =>
             {
@@ -204,12 +212,15 @@ impl Links {
         if let Some(earlier) = earlier {
             self.abort_raw(earlier);
         }
-        let (token, until) = asked_for.unwrap_or_else(|| {
-            self.last_token += 1;
-            let sent = self.session_on(current).map_or([0; 3], |session| session.sent());
-            self.send_control(current, &ControlMessage::Ping { token: self.last_token, sent });
-            (self.last_token, self.now + self.config.suspect_after)
-        });
+        let (token, until) = match inherited {
+            Some(token_and_deadline) => token_and_deadline,
+            None => {
+                self.last_token += 1;
+                let sent = self.session_on(current).map_or([0; 3], |session| session.sent());
+                self.send_control(current, &ControlMessage::Ping { token: self.last_token, sent });
+                (self.last_token, self.now + self.config.suspect_after)
+            }
+        };
         self.set_phase(raw, Phase::Probing { token, of: current, asked });
         self.set_raw_timer(raw, Some(until));
     }
@@ -218,7 +229,7 @@ impl Links {
     /// the parked one is closed.
     pub(super) fn on_pong(&mut self, current: RawId, answered: u64) {
         let Some(node) = self.peer_of(current).map(|peer| peer.node) else { return };
-        let Some(raw) = self.parked.get(&node).copied() else { return };
+        let Some(raw) = self.selection.parked(&node) else { return };
         let Some(RawConnection {
             phase: Phase::Probing { token, of, .. }, peer: Some(peer), settled, ..
         }) = self.raws.get(&raw)
@@ -228,7 +239,8 @@ impl Links {
         if *of != current || *token > answered {
             return;
         }
-        let (theirs, settled) = (peer.incarnation, *settled);
+        let theirs = peer.incarnation;
+        let settled = *settled;
         let live = self.sessions.get(&node).map(|session| session.peer.incarnation);
         match live {
             // Almost always one process that opened two connections while it started, so emit no effect. A
@@ -244,8 +256,8 @@ impl Links {
 
     /// Repeats admission for the parked connection of each name that has lost its selected connection.
     pub(super) fn readmit(&mut self) {
-        while let Some(node) = self.vacant.pop_first() {
-            let Some(raw) = self.parked.remove(&node) else { continue };
+        while let Some(node) = self.selection.pop_vacant() {
+            let Some(raw) = self.selection.unpark(&node) else { continue };
             if let Some(Phase::Probing { asked, .. }) = self.raws.get(&raw).map(|state| state.phase) {
                 self.admit(raw, asked);
             }
@@ -256,12 +268,12 @@ impl Links {
         let Some(peer) = self.peer_of(raw) else { return };
         // Each step gets the full timeout, so that the handshake completes on a slow network.
         self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
-        if let Some(current) = self.current.get(&peer.node).copied()
+        if let Some(current) = self.selection.current(&peer.node)
             && current != raw
         {
             self.abort_raw(current);
         }
-        self.current.insert(peer.node.clone(), raw);
+        self.selection.select(peer.node.clone(), raw);
         let held = self.sessions.get(&peer.node).filter(|session| session.peer == peer);
         let (session, received) = held.map_or((None, [0; 3]), |session| (Some(session.id), session.received));
         self.set_phase(raw, Phase::Proposed { session });
@@ -300,10 +312,12 @@ impl Links {
 
     fn on_fresh(&mut self, raw: RawId, session: u64) {
         let Some(peer) = self.peer_of(raw) else { return };
-        let unacked = match self.sessions.get(&peer.node) {
-            Some(session) if self.rules.breaks(LinkMutation::QueueOutlives) => session.unacked(),
-            Some(_) | None => Vec::new(),
-        };
+        let mut unacked = Vec::new();
+        if self.rules.breaks(LinkMutation::QueueOutlives)
+            && let Some(earlier) = self.sessions.get(&peer.node)
+        {
+            unacked = earlier.unacked();
+        }
         self.down(&peer.node, DownReason::Forgotten);
         self.up(raw, &peer, session);
         if let Some(session) = self.session_on(raw) {
@@ -324,7 +338,7 @@ impl Links {
         match refusal {
             Refusal::Known { incarnation, .. } if !self.settled => {
                 self.me.incarnation = self.me.incarnation.max(incarnation).next();
-                self.effects.push_back(Effect::Reborn);
+                self.effects.push(Effect::Reborn);
                 // Every open connection has announced the old incarnation.
                 let all: Vec<RawId> = self.raws.keys().copied().collect();
                 for raw in all {
@@ -338,7 +352,7 @@ impl Links {
                 self.abort_raw(raw);
                 return;
             }
-            Refusal::Superseded { live, .. } => self.effects.push_back(Effect::Superseded { live }),
+            Refusal::Superseded { live, .. } => self.effects.push(Effect::Superseded { live }),
             Refusal::Known { .. }
             | Refusal::Scope { .. }
             | Refusal::Vnodes { .. }
@@ -346,14 +360,14 @@ impl Links {
             | Refusal::LinkVersion { .. }
             | Refusal::MaxFrame { .. } => {}
         }
-        self.effects.push_back(Effect::Refused { raw, node, refusal });
+        self.effects.push(Effect::Refused { raw, node, refusal });
         self.abort_raw(raw);
     }
 
     pub(super) fn refuse(&mut self, raw: RawId, refusal: Refusal) {
         let node = self.name_of(raw);
         self.send_control(raw, &ControlMessage::Refused(refusal.clone()));
-        self.effects.push_back(Effect::Refused { raw, node, refusal });
+        self.effects.push(Effect::Refused { raw, node, refusal });
         self.close(raw);
     }
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::chunks::Chunk;
+use super::liveness::Due;
 use super::packet::{ControlMessage, LEAVING_TOKEN, PerLane};
 use super::raw::Phase;
-use super::session::{Due, Session};
+use super::session::{Accepted, Session};
 use super::{DownReason, Effect, LinkConfig, LinkMutation, Links, RawId, Time, Timer, session};
 use crate::types::{NodeId, Peer};
 
@@ -20,8 +21,7 @@ impl Links {
         self.sessions.insert(session);
         self.set_phase(raw, Phase::Live);
         self.set_raw_timer(raw, None);
-        self.effects.push_back(Effect::Up(peer.clone()));
-        self.pending_ups += 1;
+        self.effects.push(Effect::Up(peer.clone()));
         self.send_control(raw, &ControlMessage::Up { session: id });
         self.arm_session(&peer.node);
     }
@@ -50,10 +50,10 @@ impl Links {
         }
         self.stats.resumed += 1;
         if std::mem::take(&mut session.suspect) {
-            self.effects.push_back(Effect::Resumed(peer.clone()));
+            self.effects.push(Effect::Resumed(peer.clone()));
         }
         if std::mem::take(&mut session.wants_capacity) {
-            self.effects.push_back(Effect::Room(peer.clone()));
+            self.effects.push(Effect::Room(peer.clone()));
         }
         self.set_phase(raw, Phase::Live);
         self.set_raw_timer(raw, None);
@@ -114,7 +114,7 @@ impl Links {
             Ok(progress) => {
                 if progress && std::mem::take(&mut session.wants_capacity) {
                     let peer = session.peer.clone();
-                    self.effects.push_back(Effect::Room(peer));
+                    self.effects.push(Effect::Room(peer));
                 }
                 if progress {
                     self.clear_suspicion(raw);
@@ -128,7 +128,7 @@ impl Links {
     }
 
     pub(super) fn on_chunk(&mut self, raw: RawId, number: u64, chunk: Chunk) {
-        let (max_frame, rules) = (self.config.max_frame, self.rules);
+        let max_frame = self.config.max_frame;
         let now = self.now;
         let Some(state) = self.raws.get(&raw).filter(|state| state.phase == Phase::Live) else {
             self.unexpected(raw);
@@ -139,25 +139,30 @@ impl Links {
         session.record_received(now);
         let lane = chunk.part.lane.index();
         let expected = session.received[lane] + 1;
-        let again = number < expected && rules.breaks(LinkMutation::GivesTwice);
-        let behind = number > expected && rules.breaks(LinkMutation::TakesBehindGap);
-        if number == expected || again || behind {
-            let bytes = chunk.part.len();
-            let Ok(frame) = session.incoming[lane].add(chunk, max_frame) else {
+        let mut is_accepted = number == expected;
+        if self.rules.breaks(LinkMutation::GivesTwice) && number < expected {
+            is_accepted = true;
+        }
+        if self.rules.breaks(LinkMutation::TakesBehindGap) && number > expected {
+            is_accepted = true;
+        }
+        if is_accepted {
+            // This differs from `number` only for a duplicate that `GivesTwice` has let through.
+            let highest = number.max(session.received[lane]);
+            let accepted = session.accept_chunk(highest, chunk, max_frame, self.ack_timer.delay());
+            let Ok(Accepted { frame, is_urgent }) = accepted else {
                 // A retransmission would be too long as well, so a reconnect cannot help.
                 let node = session.peer.node.clone();
                 self.stats.malformed += 1;
                 self.down(&node, DownReason::Broken);
                 return;
             };
-            session.received[lane] = number.max(session.received[lane]);
-            let urgent = session.pending_ack.get_or_insert_default().add(bytes, &self.ack_delay);
             let suspect = session.suspect;
             if let Some(frame) = frame {
                 let peer = session.peer.clone();
-                self.effects.push_back(Effect::Frame(peer, frame));
+                self.effects.push(Effect::Frame(peer, frame));
             }
-            self.schedule_ack(raw, urgent, now);
+            self.schedule_ack(raw, is_urgent, now);
             if suspect {
                 self.clear_suspicion_if_idle(raw);
             }
@@ -184,7 +189,7 @@ impl Links {
         let Some(session) = self.session_on(raw) else { return };
         if std::mem::take(&mut session.suspect) {
             let peer = session.peer.clone();
-            self.effects.push_back(Effect::Resumed(peer.clone()));
+            self.effects.push(Effect::Resumed(peer.clone()));
             self.arm_session(&peer.node);
         }
     }
@@ -206,7 +211,7 @@ impl Links {
         }
         let silent = reason == DownReason::Forgotten && self.rules.breaks(LinkMutation::ReplacesInSilence);
         if !silent {
-            self.effects.push_back(Effect::Down(session.peer, reason));
+            self.effects.push(Effect::Down(session.peer, reason));
         }
         if let Some(raw) = session.raw {
             self.send_control(raw, &ControlMessage::Down);
@@ -217,7 +222,7 @@ impl Links {
     /// Ends the session of a replaced incarnation and closes the connection selected for its name.
     pub(super) fn retire(&mut self, node: &NodeId) {
         self.down(node, DownReason::Reborn);
-        if let Some(current) = self.current.get(node).copied() {
+        if let Some(current) = self.selection.current(node) {
             self.abort_raw(current);
         }
     }
@@ -232,7 +237,7 @@ impl Links {
             Due::Ping => self.ping(node),
             Due::Suspect => {
                 session.suspect = true;
-                self.effects.push_back(Effect::Suspect(session.peer.clone()));
+                self.effects.push(Effect::Suspect(session.peer.clone()));
                 self.ping(node);
             }
             Due::Down(reason) => {

@@ -110,20 +110,23 @@ pub(crate) mod chunks;
 mod config;
 mod dirty;
 mod effect;
+mod effect_queue;
 mod handshake;
 mod live;
+mod liveness;
 mod log_once;
 mod output;
 pub(crate) mod packet;
 mod raw;
 mod rules;
+mod selection;
 mod session;
 mod shared;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -131,13 +134,17 @@ use bytes::BytesMut;
 use crate::sync::modelled::MutexGuard;
 use crate::transport::{Frame, SendError, Terms};
 use crate::types::{Incarnation, NodeId, Peer};
+#[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]
 use ack::AckDelay;
+use ack::AckTimer;
 use dirty::Dirty;
+use effect_queue::EffectQueue;
 use live::arm;
 use log_once::LogOnce;
 use packet::{ControlMessage, Decoded, Hello, LINK_VERSION, PacketError};
 use raw::{Phase, RawConnection};
-use session::{Session, Taken};
+use selection::Selection;
+use session::{Accepted, FastPath, Session};
 use shared::Sessions;
 
 pub use config::LinkConfig;
@@ -146,7 +153,7 @@ pub use packet::Packet;
 pub use rules::{LinkMutation, LinkRules};
 pub(crate) use shared::Arrived;
 #[cfg(feature = "tcp-no-provider")]
-pub(crate) use shared::SessionOutput;
+pub(crate) use shared::{OutputLimit, SessionOutput};
 
 /// Monotonic time, measured from an arbitrary origin that the driver chooses.
 pub type Time = Duration;
@@ -174,30 +181,24 @@ pub struct Links {
     stopped: bool,
     terms: Terms,
     config: LinkConfig,
-    ack_delay: AckDelay,
+    ack_timer: AckTimer,
     /// How long a session without a connection outlasts `reconnect_grace`.
     redial_margin: Duration,
     rules: LinkRules,
     now: Time,
     raws: BTreeMap<RawId, RawConnection>,
-    /// The connection selected for each name.
-    current: BTreeMap<NodeId, RawId>,
-    /// The connection of each name that is in [`Phase::Probing`].
-    parked: BTreeMap<NodeId, RawId>,
-    /// Names that lost their selected connection during the current input. Empty between inputs.
-    vacant: BTreeSet<NodeId>,
+    selection: Selection,
     sessions: Sessions,
     /// The highest incarnation that has had a session, per name.
     known: BTreeMap<NodeId, Incarnation>,
     timers: BTreeSet<(Time, Timer)>,
-    /// When the delayed acknowledgements of all sessions are written, if no other output has carried them.
-    acks_due: Option<Time>,
     dirty: Dirty,
-    effects: VecDeque<Effect>,
-    /// The number of [`Effect::Up`] entries in `effects`.
-    pending_ups: usize,
+    effects: EffectQueue,
+    /// The buffer from which the heads of outgoing packets are allocated.
     scratch: BytesMut,
+    /// The latest session id that this node has chosen as the leader of a handshake.
     last_session: u64,
+    /// The token of the latest ping, on any connection.
     last_token: u64,
     stats: LinkStats,
     warnings: LogOnce,
@@ -215,21 +216,17 @@ impl Links {
             stopped: false,
             terms,
             config: config.bounded(),
-            ack_delay: AckDelay::default(),
+            ack_timer: AckTimer::default(),
             redial_margin: Duration::ZERO,
             rules: LinkRules::all(),
             now: Time::ZERO,
             raws: BTreeMap::new(),
-            current: BTreeMap::new(),
-            parked: BTreeMap::new(),
-            vacant: BTreeSet::new(),
+            selection: Selection::default(),
             sessions: Sessions::default(),
             known: BTreeMap::new(),
             timers: BTreeSet::new(),
-            acks_due: None,
             dirty: Dirty::default(),
-            effects: VecDeque::new(),
-            pending_ups: 0,
+            effects: EffectQueue::default(),
             scratch: BytesMut::new(),
             last_session: 0,
             last_token: 0,
@@ -241,7 +238,7 @@ impl Links {
     /// Lets acknowledgements wait for other output, for a network on which each write is costly.
     #[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]
     pub(crate) fn delay_acks(&mut self) {
-        self.ack_delay = AckDelay::within(&self.config);
+        self.ack_timer.set_delay(AckDelay::within(&self.config));
     }
 
     /// Keeps sessions past `reconnect_grace` for one more dial and its handshake, on a network that notices the end
@@ -285,7 +282,7 @@ impl Links {
 
     /// Returns `true` if a connection has been selected for `node`, so that it need not be dialled.
     pub fn has_connection(&self, node: &NodeId) -> bool {
-        self.current.contains_key(node)
+        self.selection.current(node).is_some()
     }
 
     /// Returns the connection that currently carries the session with `node`, if any.
@@ -300,7 +297,8 @@ impl Links {
 
     /// Returns all connections on which `node` has identified itself.
     pub(crate) fn connections_of(&self, node: &NodeId) -> impl Iterator<Item = RawId> {
-        let leads_there = move |state: &RawConnection| state.peer.as_ref().is_some_and(|p| p.node == *node);
+        let leads_there =
+            move |state: &RawConnection| state.peer.as_ref().is_some_and(|peer| peer.node == *node);
         self.raws.iter().filter(move |(_, state)| leads_there(state)).map(|(raw, _)| *raw)
     }
 
@@ -337,9 +335,13 @@ impl Links {
             self.dirty.insert(raw);
             return;
         }
-        let (terms, peer, settled) = (self.terms.clone(), self.me.clone(), self.settled);
-        let max_frame = self.max_frame();
-        self.send_control(raw, &ControlMessage::Hello(Hello { terms, peer, settled, max_frame }));
+        let hello = Hello {
+            terms: self.terms.clone(),
+            peer: self.me.clone(),
+            settled: self.settled,
+            max_frame: self.max_frame(),
+        };
+        self.send_control(raw, &ControlMessage::Hello(hello));
         self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
     }
 
@@ -357,37 +359,43 @@ impl Links {
     pub fn handle_packet(&mut self, raw: RawId, packet: Packet, now: Time) {
         self.tick(now);
         self.on_packet(raw, packet);
-        if !self.vacant.is_empty() {
+        if self.selection.has_vacancy() {
             self.readmit();
         }
     }
 
     fn on_packet(&mut self, raw: RawId, packet: Packet) {
         let Some(state) = self.raws.get(&raw).filter(|state| state.phase != Phase::Closing) else { return };
-        let peer = state.peer.as_ref().filter(|_| state.phase == Phase::Live);
-        let session = peer.and_then(|peer| self.sessions.get_mut(&peer.node));
+        let session = match &state.peer {
+            Some(peer) if state.phase == Phase::Live => self.sessions.get_mut(&peer.node),
+            Some(_) | None => None,
+        };
         let Some(session) = session.filter(|session| session.raw == Some(raw)) else {
             return self.on_any_packet(raw, packet);
         };
-        match session.take_usual(packet, &self.config, &self.ack_delay, self.now) {
-            Taken::Chunk(frame, urgent) => {
-                self.effects.extend(frame.map(|frame| Effect::Frame(session.peer.clone(), frame)));
-                self.schedule_ack(raw, urgent, self.now);
+        match session.try_fast_path(packet, &self.config, self.ack_timer.delay(), self.now) {
+            FastPath::Chunk(Accepted { frame, is_urgent }) => {
+                if let Some(frame) = frame {
+                    self.effects.push(Effect::Frame(session.peer.clone(), frame));
+                }
+                self.schedule_ack(raw, is_urgent, self.now);
             }
-            Taken::Acknowledgement => {}
-            Taken::Other(packet) => self.on_any_packet(raw, packet),
+            FastPath::Acknowledgement => {}
+            FastPath::Declined(packet) => self.on_any_packet(raw, packet),
         }
     }
 
-    /// Has the acknowledgement of a chunk written, at once if it is `urgent`.
+    /// Schedules the acknowledgement of a chunk that arrived on `raw`: at once if it is `urgent`, and otherwise at
+    /// the timer for delayed acknowledgements.
     pub(crate) fn schedule_ack(&mut self, raw: RawId, urgent: bool, now: Time) {
         if urgent {
             self.dirty.insert(raw);
-        } else if self.acks_due.is_none() {
-            self.acks_due = Some(self.ack_delay.deadline(now));
+        } else {
+            self.ack_timer.arm(now);
         }
     }
 
+    /// Decodes and dispatches a packet that [`Session::try_fast_path`] has not handled.
     #[inline(never)]
     fn on_any_packet(&mut self, raw: RawId, packet: Packet) {
         match packet::decode(packet, self.config.max_frame) {
@@ -428,13 +436,14 @@ impl Links {
     /// Fires the timers that are due. Call this whenever `now` has reached [`Links::poll_timeout`].
     pub fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
-        if self.acks_due.take_if(|at| *at <= self.now).is_some() {
-            // Chunks too: a reader that is stuck in a report has not written those that it has caused.
+        if self.ack_timer.fire(self.now) {
+            // Sessions with unwritten chunks are included. A reader postpones the writes that it causes until the
+            // router's callback returns, and that callback may be stuck.
             let owing = self.sessions.values_mut().filter(|session| session.has_output());
             for raw in owing.filter_map(|session| session.raw) {
                 self.dirty.insert(raw);
-                // The next chunk then need not wake the driver to set the timer.
-                self.acks_due = Some(self.ack_delay.deadline(self.now)).filter(|at| *at > self.now);
+                // More chunks are likely to arrive, and they need not wake the driver if the timer is armed.
+                self.ack_timer.arm_in_advance(self.now);
             }
         }
         while let Some((_, timer)) = self.timers.first().filter(|(at, _)| *at <= self.now).cloned() {
@@ -484,7 +493,9 @@ impl Links {
         frame: Frame,
         clock: impl FnOnce() -> Time,
     ) -> Result<(), SendError> {
-        self.enqueue(to, frame, clock).map(|enqueued| self.handle_enqueued(to, enqueued))
+        let enqueued = self.enqueue(to, frame, clock)?;
+        self.handle_enqueued(to, enqueued);
+        Ok(())
     }
 
     /// Ends the session with `peer`, if there is one, and discards its queued frames.
@@ -505,7 +516,9 @@ impl Links {
         self.stopped = true;
         for session in std::mem::take(&mut self.sessions).values_mut() {
             let Some(raw) = session.raw.and_then(|raw| self.raws.get_mut(&raw)) else { continue };
-            raw.out.extend(session.take_ack());
+            if let Some(ack) = session.take_ack() {
+                raw.out.push_back(ack);
+            }
             while session.confirmed
                 && let Some((number, chunk)) = session.next_chunk()
             {
@@ -522,10 +535,8 @@ impl Links {
             self.dirty.insert(*id);
         }
         self.timers.clear();
-        self.acks_due = None;
-        self.current.clear();
-        self.parked.clear();
+        self.ack_timer.cancel();
+        self.selection.clear();
         self.effects.clear();
-        self.pending_ups = 0;
     }
 }

@@ -20,7 +20,7 @@ impl Links {
 
     /// Takes the next effect. All effects taken earlier must have been carried out.
     pub fn poll_effect(&mut self) -> Option<Effect> {
-        let effect = self.effects.pop_front()?;
+        let effect = self.effects.pop()?;
         if let Effect::Up(peer) = &effect {
             self.mark_reported(peer);
         }
@@ -32,18 +32,10 @@ impl Links {
     /// Call this until it returns an empty batch. An [`Effect::Up`] is always the first of its batch, so the
     /// effects that precede it have been carried out when its session starts to accept frames.
     pub fn take_effects(&mut self) -> VecDeque<Effect> {
-        if self.pending_ups == 0 {
-            if self.effects.is_empty() {
-                return VecDeque::new();
-            }
-            // Expect the next batch to be about as long as this one.
-            let next = VecDeque::with_capacity(self.effects.len());
-            return std::mem::replace(&mut self.effects, next);
+        if !self.effects.has_up() {
+            return self.effects.take_all();
         }
-        let is_up = |effect: &Effect| matches!(effect, Effect::Up(_));
-        let next = self.effects.iter().skip(1).position(is_up).map_or(self.effects.len(), |place| place + 1);
-        let rest = self.effects.split_off(next);
-        let taken = std::mem::replace(&mut self.effects, rest);
+        let taken = self.effects.take_until_next_up();
         if let Some(Effect::Up(peer)) = taken.front() {
             self.mark_reported(peer);
         }
@@ -53,14 +45,11 @@ impl Links {
     /// Lets the session accept frames, now that the driver has taken its `Up`. If another `Up` for the name
     /// is still queued, the present session belongs to that one and has to wait for it.
     fn mark_reported(&mut self, peer: &Peer) {
-        self.pending_ups = self.pending_ups.saturating_sub(1);
-        let again = self.pending_ups > 0
-            && self
-                .effects
-                .iter()
-                .any(|effect| matches!(effect, Effect::Up(later) if later.node == peer.node));
-        if let Some(session) = self.sessions.get_mut(&peer.node).filter(|session| session.peer == *peer)
-            && !again
+        if self.effects.has_up_of(&peer.node) {
+            return;
+        }
+        if let Some(session) = self.sessions.get_mut(&peer.node)
+            && session.peer == *peer
         {
             session.reported = true;
         }
@@ -101,7 +90,7 @@ impl Links {
 
     /// Returns when [`Links::handle_timeout`] must be called next, or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Time> {
-        earliest(self.timers.first().map(|(at, _)| *at), self.acks_due)
+        earliest(self.timers.first().map(|(at, _)| *at), self.ack_timer.due())
     }
 
     fn poll_session(&mut self, raw: RawId, frames: bool) -> Option<Packet> {

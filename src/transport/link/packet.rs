@@ -78,8 +78,11 @@ impl Packet {
     pub fn from_bytes(bytes: Bytes) -> Option<Self> {
         let (length, rest) = bytes.split_first_chunk::<4>()?;
         let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
-        let body = 4_usize.checked_add(length).filter(|_| length <= rest.len())?;
-        Some(Self { head: bytes.slice(4..body), body: bytes.slice(body..) })
+        if length > rest.len() {
+            return None;
+        }
+        let body_start = 4 + length;
+        Some(Self { head: bytes.slice(4..body_start), body: bytes.slice(body_start..) })
     }
 
     /// Returns the packet's share of a batch or window: 1, plus 1 per KiB.
@@ -87,16 +90,17 @@ impl Packet {
         1 + self.len() / 1024
     }
 
-    /// Returns the lane and the sequence number of a frame or chunk, and `true` if more chunks follow.
+    /// Returns the link header of a frame or chunk, or `None` if the packet has no valid one.
     #[inline]
-    pub(super) fn chunk(&self) -> Option<(Lane, u64, bool)> {
+    pub(super) fn chunk_header(&self) -> Option<ChunkHeader> {
         let &[kind @ (FRAME | CHUNK), lane, number @ ..] = self.head.first_chunk::<FRAME_PREFIX>()? else {
             return None;
         };
-        Some((*Lane::ALL.get(usize::from(lane))?, u64::from_le_bytes(number), kind == CHUNK))
+        let lane = *Lane::ALL.get(usize::from(lane))?;
+        Some(ChunkHeader { lane, number: u64::from_le_bytes(number), more: kind == CHUNK })
     }
 
-    /// Returns the numbers of a valid `Ack`.
+    /// Returns the sequence numbers that the packet acknowledges, or `None` if it is not a valid `Ack`.
     #[inline]
     pub(super) fn acknowledgement(&self) -> Option<PerLane> {
         fields(self.head.strip_prefix(&[ACK])?).ok()
@@ -106,6 +110,15 @@ impl Packet {
     pub(crate) fn is_acknowledgement(&self) -> bool {
         self.head.first() == Some(&ACK)
     }
+}
+
+/// The fields that precede the head of a frame or chunk.
+pub(super) struct ChunkHeader {
+    pub(super) lane: Lane,
+    /// The sequence number within the lane.
+    pub(super) number: u64,
+    /// True if more chunks of the same frame follow.
+    pub(super) more: bool,
 }
 
 /// The identity and parameters of the sender, which open the handshake.
@@ -185,13 +198,18 @@ pub(crate) fn encode_control(message: &ControlMessage) -> Packet {
 #[cfg(feature = "tcp-no-provider")]
 pub(crate) const MAX_ACK_LEN: usize = 31;
 
-/// Returns the head that [`encode_control`] gives an `Ack`, without an allocation.
+/// Encodes the head of an `Ack` into `buffer`. The bytes equal those of [`encode_control`], which allocates.
 #[cfg(feature = "tcp-no-provider")]
 #[inline]
 pub(crate) fn encode_ack(received: PerLane, buffer: &mut [u8; MAX_ACK_LEN]) -> &[u8] {
     let mut free = buffer.iter_mut();
-    let mut push = |byte| free.next().map(|place| *place = byte);
+    let mut push = |byte| {
+        if let Some(place) = free.next() {
+            *place = byte;
+        }
+    };
     push(ACK);
+    // Postcard writes each number as a varint: seven bits per byte, lowest first.
     for mut number in received {
         while number >= 0x80 {
             push(number as u8 | 0x80);

@@ -68,7 +68,7 @@ impl Links {
     }
 
     pub(super) fn is_current(&self, raw: RawId) -> bool {
-        self.peer_of(raw).is_some_and(|peer| self.current.get(&peer.node) == Some(&raw))
+        self.peer_of(raw).is_some_and(|peer| self.selection.current(&peer.node) == Some(raw))
     }
 
     pub(super) fn send_control(&mut self, raw: RawId, message: &ControlMessage) {
@@ -108,14 +108,13 @@ impl Links {
     pub(super) fn on_raw_timer(&mut self, raw: RawId) {
         let Some(state) = self.raws.get_mut(&raw) else { return };
         state.timer = None;
-        let (phase, peer) = (state.phase, state.peer.clone());
-        match (phase, peer) {
+        match (state.phase, state.peer.clone()) {
             (Phase::Probing { of, .. }, Some(peer)) => {
                 // The probe was not answered. Closing the probed connection admits the parked one.
-                if self.current.get(&peer.node) == Some(&of) {
+                if self.selection.current(&peer.node) == Some(of) {
                     self.abort_raw(of);
                 }
-                self.vacant.insert(peer.node);
+                self.selection.mark_vacant(peer.node);
             }
             (_, _) => self.abort_raw(raw),
         }
@@ -151,22 +150,17 @@ impl Links {
     pub(super) fn release(&mut self, raw: RawId) {
         let resume_by = self.now + self.config.reconnect_grace + self.redial_margin;
         let Some(peer) = self.peer_of(raw) else { return };
-        if self.current.get(&peer.node) == Some(&raw) {
-            self.current.remove(&peer.node);
-            // Defer admission to `readmit`. The parked connection may be admitted and lost in turn, and
-            // handling that here would recurse.
-            self.vacant.insert(peer.node.clone());
-        }
-        if self.parked.get(&peer.node) == Some(&raw) {
-            self.parked.remove(&peer.node);
-        }
+        // A parked connection is admitted later, by `readmit`. It may be admitted and lost in turn, and handling
+        // that here would recurse.
+        self.selection.release(&peer.node, raw);
         let Some(session) = self.sessions.get_mut(&peer.node).filter(|session| session.raw == Some(raw))
         else {
             return;
         };
         session.detach(resume_by);
-        if !std::mem::replace(&mut session.suspect, true) {
-            self.effects.push_back(Effect::Suspect(session.peer.clone()));
+        if !session.suspect {
+            session.suspect = true;
+            self.effects.push(Effect::Suspect(session.peer.clone()));
         }
         self.arm_session(&peer.node);
     }

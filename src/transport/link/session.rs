@@ -13,26 +13,41 @@ use std::collections::VecDeque;
 use bytes::Buf;
 
 use super::ack::{AckDelay, PendingAck};
-use super::chunks::{Chunk, Reassembler, split};
-use super::packet::{ControlMessage, FRAME_PREFIX, Packet, PerLane, encode_control};
-use super::{DownReason, LinkConfig, LinkMutation, LinkRules, RawId, Time};
-use crate::timing::earliest;
+use super::chunks::{Chunk, Reassembler, TooLong, split};
+use super::liveness::{Due, Liveness, Status};
+use super::packet::{ChunkHeader, ControlMessage, FRAME_PREFIX, Packet, PerLane, encode_control};
+use super::{LinkConfig, LinkMutation, LinkRules, RawId, Time};
 use crate::transport::{Frame, Lane};
 use crate::types::Peer;
 
 /// The number of consecutive chunks that may overtake a waiting bulk chunk before it is written.
 const MAX_OVERTAKES: u32 = 64;
 
-/// The send queue of one lane, which doubles as its retransmission buffer.
+/// The outgoing chunks of one lane, from the time they are queued until they are acknowledged.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "testing", derive(Clone))]
-struct SendQueue {
+struct RetransmitQueue {
     /// The unacknowledged chunks, numbered from `acked + 1`.
-    frames: VecDeque<Chunk>,
+    chunks: VecDeque<Chunk>,
+    /// The highest sequence number that the peer has acknowledged.
     acked: u64,
-    /// How many of `frames` have been written on the current connection.
+    /// How many of `chunks` have been written on the current connection.
     written: usize,
+    /// The total length of `chunks`.
     bytes: usize,
+}
+
+impl RetransmitQueue {
+    #[inline]
+    fn has_unwritten(&self) -> bool {
+        self.written < self.chunks.len()
+    }
+
+    /// Returns the sequence number of the last chunk written.
+    #[inline]
+    fn last_written(&self) -> u64 {
+        self.acked + self.written as u64
+    }
 }
 
 /// A session with one incarnation of a peer.
@@ -61,49 +76,37 @@ pub(crate) struct Session {
     /// The time for which the session's timer is armed.
     pub(crate) armed: Option<Time>,
     rules: LinkRules,
-    out: [SendQueue; 3],
+    out: [RetransmitQueue; 3],
     /// Consecutive chunks written while a lower-priority lane was waiting.
     overtakes: u32,
-    /// When the last packet arrived.
-    last_received_at: Time,
-    /// The latest of: acknowledgement progress, the queues becoming non-empty, and resumption.
-    progress_at: Time,
-    /// Like `progress_at`, but not reset by resumption alone. Otherwise a series of connections that each
-    /// break before delivering anything would hold frames forever.
-    unacked_since: Time,
-    /// When the latest ping was sent, if no packet has arrived since.
-    ping_at: Option<Time>,
-    /// When the latest ping was sent, answered or not.
-    last_ping_at: Time,
-    /// While the session has no connection, the time by which it must resume.
-    resume_by: Option<Time>,
+    liveness: Liveness,
 }
 
-/// The state of a report of the session's frames, during which its connection can be written.
+/// Whether a reader is passing the session's frames to the router. Meanwhile other threads may write chunks to the
+/// connection, but no acknowledgement, because that would assert that the router has the frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     None,
     Running,
-    /// Running, and an acknowledgement waits for its end.
+    /// Running, and a writer has been denied the acknowledgement. The reader must write it when it has finished.
     Awaited,
 }
 
-/// The result of [`Session::take_usual`].
-pub(super) enum Taken {
-    /// With the frame that it completes, and `true` if its acknowledgement must not wait.
-    Chunk(Option<Frame>, bool),
-    Acknowledgement,
-    Other(Packet),
+/// The result of [`Session::accept_chunk`].
+#[derive(Default)]
+pub(super) struct Accepted {
+    /// The frame that the chunk completes, if it is the last of one.
+    pub(super) frame: Option<Frame>,
+    /// True if the chunk's acknowledgement must not be delayed.
+    pub(super) is_urgent: bool,
 }
 
-/// The action that a session's timer requires.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Due {
-    Nothing,
-    Ping,
-    /// Report the peer suspect and ping it.
-    Suspect,
-    Down(DownReason),
+/// The result of [`Session::try_fast_path`].
+pub(super) enum FastPath {
+    Chunk(Accepted),
+    Acknowledgement,
+    /// The packet needs more than its session, so the caller must process it in full.
+    Declined(Packet),
 }
 
 /// The peer acknowledged a chunk that was never sent or, on resumption, retracted an acknowledgement.
@@ -129,12 +132,7 @@ impl Session {
             rules,
             out: Default::default(),
             overtakes: 0,
-            last_received_at: now,
-            progress_at: now,
-            unacked_since: now,
-            ping_at: None,
-            last_ping_at: now,
-            resume_by: None,
+            liveness: Liveness::new(now),
         }
     }
 
@@ -146,55 +144,55 @@ impl Session {
 
     /// Returns `true` if any chunk is queued or unacknowledged.
     pub(crate) fn outstanding(&self) -> bool {
-        self.out.iter().any(|lane| !lane.frames.is_empty())
+        self.out.iter().any(|lane| !lane.chunks.is_empty())
     }
 
     /// Returns `true` if an acknowledgement or a chunk waits to be written.
     pub(super) fn has_output(&self) -> bool {
-        self.pending_ack.is_some() || self.out.iter().any(|lane| lane.written < lane.frames.len())
+        self.pending_ack.is_some() || self.out.iter().any(RetransmitQueue::has_unwritten)
     }
 
     /// Returns the last sequence number written on each lane.
     pub(crate) fn sent(&self) -> PerLane {
-        self.out.each_ref().map(|lane| lane.acked + lane.written as u64)
+        self.out.each_ref().map(RetransmitQueue::last_written)
     }
 
     /// Returns the number of queued and unacknowledged chunks.
     pub(crate) fn queued(&self) -> usize {
-        self.out.iter().map(|lane| lane.frames.len()).sum()
+        self.out.iter().map(|lane| lane.chunks.len()).sum()
     }
 
     /// Queues a frame, or returns it if the queue is full. The control lane has its own byte budget, so it
     /// stays usable when the other lanes are full.
     pub(crate) fn push(&mut self, frame: Frame, config: &LinkConfig, now: Time) -> Result<(), Frame> {
-        let others: usize = match frame.lane {
+        let budget_used: usize = match frame.lane {
             Lane::Control => self.out[0].bytes,
             Lane::Data | Lane::Bulk => self.out[1].bytes + self.out[2].bytes,
         };
         let outstanding = self.outstanding();
         let lane = &mut self.out[frame.lane.index()];
-        let too_many = lane.frames.len() >= config.queue_frames;
-        let too_large = others > 0 && others.saturating_add(frame.len()) > config.queue_bytes;
+        let too_many = lane.chunks.len() >= config.queue_frames;
+        let too_large = budget_used > 0 && budget_used.saturating_add(frame.len()) > config.queue_bytes;
         // An empty lane accepts any frame, or one longer than `queue_bytes` could never be sent.
-        if too_many || (too_large && !lane.frames.is_empty()) {
+        if too_many || (too_large && !lane.chunks.is_empty()) {
             self.wants_capacity = true;
             return Err(frame);
         }
         lane.bytes += frame.len();
         if frame.len() <= config.piece_bytes {
-            lane.frames.push_back(Chunk { part: frame, more: false });
+            lane.chunks.push_back(Chunk { part: frame, more: false });
         } else {
-            lane.frames.extend(split(frame, config.piece_bytes));
+            lane.chunks.extend(split(frame, config.piece_bytes));
         }
         if !outstanding {
-            (self.progress_at, self.unacked_since) = (now, now);
+            self.liveness.record_progress(now);
         }
         Ok(())
     }
 
     /// Returns all unacknowledged chunks. Only for [`LinkMutation::QueueOutlives`].
     pub(crate) fn unacked(&self) -> Vec<Chunk> {
-        self.out.iter().flat_map(|lane| lane.frames.iter().cloned()).collect()
+        self.out.iter().flat_map(|lane| lane.chunks.iter().cloned()).collect()
     }
 
     /// Queues the chunks of an earlier session. Only for [`LinkMutation::QueueOutlives`].
@@ -202,7 +200,7 @@ impl Session {
         for chunk in unacked {
             let lane = &mut self.out[chunk.part.lane.index()];
             lane.bytes += chunk.part.len();
-            lane.frames.push_back(chunk);
+            lane.chunks.push_back(chunk);
         }
     }
 
@@ -212,7 +210,7 @@ impl Session {
     /// chunks.
     #[inline]
     pub(crate) fn next_chunk(&mut self) -> Option<(u64, &Chunk)> {
-        let mut waiting = self.out.iter().enumerate().filter(|(_, lane)| lane.written < lane.frames.len());
+        let mut waiting = self.out.iter().enumerate().filter(|(_, lane)| lane.has_unwritten());
         let first = waiting.next()?.0;
         let second = waiting.next().map(|(index, _)| index);
         let index = match second {
@@ -221,54 +219,75 @@ impl Session {
         };
         self.overtakes = if second.is_some() && index == first { self.overtakes + 1 } else { 0 };
         let lane = &mut self.out[index];
-        let chunk = lane.frames.get(lane.written)?;
+        let chunk = lane.chunks.get(lane.written)?;
         lane.written += 1;
-        Some((lane.acked + lane.written as u64, chunk))
+        Some((lane.last_written(), chunk))
     }
 
-    /// Takes the two usual packets: a valid chunk that is the next on its lane, and an acknowledgement that has no effect.
+    /// Handles the two common packets, which need nothing but this session: a valid chunk that is the next on its
+    /// lane, and an acknowledgement for which no sender waits. Declines all packets of a suspect peer, whose recovery
+    /// is an effect.
     #[inline(always)]
-    pub(super) fn take_usual(
+    pub(super) fn try_fast_path(
         &mut self,
         packet: Packet,
         config: &LinkConfig,
         delay: &AckDelay,
         now: Time,
-    ) -> Taken {
+    ) -> FastPath {
         if self.suspect || packet.len() > config.max_frame {
-            return Taken::Other(packet);
+            return FastPath::Declined(packet);
         }
-        if let Some((lane, number, more)) = packet.chunk()
+        if let Some(ChunkHeader { lane, number, more }) = packet.chunk_header()
             && number == self.received[lane.index()] + 1
             && self.incoming[lane.index()].len() + packet.len() <= config.max_frame
         {
             let Packet { mut head, body } = packet;
             head.advance(FRAME_PREFIX);
             self.record_received(now);
-            self.received[lane.index()] = number;
-            let urgent = self.pending_ack.get_or_insert_default().add(head.len() + body.len(), delay);
             let chunk = Chunk { part: Frame { lane, head, body }, more };
-            return Taken::Chunk(
-                self.incoming[lane.index()].add(chunk, config.max_frame).ok().flatten(),
-                urgent,
-            );
+            // This cannot fail, because the length was checked above.
+            let accepted = self.accept_chunk(number, chunk, config.max_frame, delay);
+            return FastPath::Chunk(accepted.unwrap_or_default());
         }
         if !self.wants_capacity
             && let Some(received) = packet.acknowledgement()
             && self.acknowledge(received, now).is_ok()
         {
             self.record_received(now);
-            return Taken::Acknowledgement;
+            return FastPath::Acknowledgement;
         }
-        Taken::Other(packet)
+        FastPath::Declined(packet)
+    }
+
+    /// Records `number` as the last one received on the chunk's lane, makes an acknowledgement pending, and adds the
+    /// chunk to its frame. After [`TooLong`] the caller must end the session.
+    #[inline(always)]
+    pub(super) fn accept_chunk(
+        &mut self,
+        number: u64,
+        chunk: Chunk,
+        max_frame: usize,
+        delay: &AckDelay,
+    ) -> Result<Accepted, TooLong> {
+        let lane = chunk.part.lane.index();
+        self.received[lane] = number;
+        let pending_ack = self.pending_ack.get_or_insert_default();
+        let is_urgent = pending_ack.add(chunk.part.len(), delay);
+        let frame = self.incoming[lane].add(chunk, max_frame)?;
+        Ok(Accepted { frame, is_urgent })
     }
 
     /// Takes the pending acknowledgement, if there is one.
     pub(crate) fn take_ack(&mut self) -> Option<Packet> {
-        self.claim_ack().then(|| encode_control(&ControlMessage::Ack { received: self.received }))
+        if !self.claim_ack() {
+            return None;
+        }
+        Some(encode_control(&ControlMessage::Ack { received: self.received }))
     }
 
-    /// Returns `true` if an acknowledgement is pending and may be written now, which the caller must do.
+    /// Returns `true` if an acknowledgement is pending and may be written now. It is then no longer pending, so the
+    /// caller must write it.
     #[inline]
     pub(crate) fn claim_ack(&mut self) -> bool {
         if self.report != Report::None {
@@ -280,26 +299,30 @@ impl Session {
 
     /// Applies a cumulative acknowledgement, and returns whether it covered any new chunk.
     pub(crate) fn acknowledge(&mut self, received: PerLane, now: Time) -> Result<bool, InvalidAck> {
-        let possible = |(lane, to): (&SendQueue, u64)| to <= lane.acked + lane.written as u64;
-        if !self.out.iter().zip(received).all(possible) {
+        let was_written = |(lane, to): (&RetransmitQueue, u64)| to <= lane.last_written();
+        if !self.out.iter().zip(received).all(was_written) {
             return Err(InvalidAck);
         }
         let mut progress = false;
-        for (lane, to) in self.out.iter_mut().zip(received) {
-            let to = to + u64::from(self.rules.breaks(LinkMutation::CountsOneMore) && lane.acked < to);
+        for (lane, mut to) in self.out.iter_mut().zip(received) {
+            if self.rules.breaks(LinkMutation::CountsOneMore) && lane.acked < to {
+                to += 1;
+            }
             while lane.acked < to {
-                let Some(frame) = lane.frames.pop_front() else {
-                    let mutated = self.rules.breaks(LinkMutation::CountsOneMore);
-                    return if mutated { Ok(true) } else { Err(InvalidAck) };
+                let Some(chunk) = lane.chunks.pop_front() else {
+                    if self.rules.breaks(LinkMutation::CountsOneMore) {
+                        return Ok(true);
+                    }
+                    return Err(InvalidAck);
                 };
-                lane.bytes -= frame.part.len();
+                lane.bytes -= chunk.part.len();
                 lane.acked += 1;
                 lane.written = lane.written.saturating_sub(1);
                 progress = true;
             }
         }
         if progress {
-            (self.progress_at, self.unacked_since) = (now, now);
+            self.liveness.record_progress(now);
         }
         Ok(progress)
     }
@@ -307,8 +330,7 @@ impl Session {
     /// Records the loss of the connection, after which the session ends at `resume_by`.
     pub(crate) fn detach(&mut self, resume_by: Time) {
         self.raw = None;
-        self.resume_by = Some(resume_by);
-        self.ping_at = None;
+        self.liveness.record_detached(resume_by);
     }
 
     /// Continues on a new connection: discards the chunks that the peer has `received` and rewinds the write
@@ -318,112 +340,47 @@ impl Session {
         for lane in &mut self.out {
             // The peer may have received any queued chunk: an earlier rewind has erased how far the
             // connections before it had written.
-            lane.written = lane.frames.len();
+            lane.written = lane.chunks.len();
         }
         if self.out.iter().zip(received).any(|(lane, to)| to < lane.acked) {
             return Err(InvalidAck);
         }
-        let mutated = self.rules.breaks(LinkMutation::WrittenIsReceived);
-        self.acknowledge(if mutated { written } else { received }, now)?;
-        for lane in self.out.iter_mut().filter(|_| !self.rules.breaks(LinkMutation::WritesNothingAgain)) {
-            lane.written = 0;
+        let acknowledged =
+            if self.rules.breaks(LinkMutation::WrittenIsReceived) { written } else { received };
+        self.acknowledge(acknowledged, now)?;
+        if !self.rules.breaks(LinkMutation::WritesNothingAgain) {
+            for lane in &mut self.out {
+                lane.written = 0;
+            }
         }
         self.raw = Some(raw);
         self.confirmed = true;
-        self.resume_by = None;
-        self.ping_at = None;
-        self.last_received_at = now;
-        self.progress_at = now;
+        self.liveness.record_resumed(now);
         Ok(())
     }
 
     /// Records that a packet arrived, which also counts as the reply to any ping.
     pub(crate) fn record_received(&mut self, now: Time) {
-        self.last_received_at = now;
-        self.ping_at = None;
+        self.liveness.record_received(now);
     }
 
     /// Records that a ping was queued.
     pub(crate) fn pinged(&mut self, now: Time) {
-        self.ping_at = Some(now);
-        self.last_ping_at = now;
-    }
-
-    /// Returns the time from which silence counts towards `ping_timeout`, or `None` if no reply is due. With
-    /// a `ping_interval`, silence always counts.
-    fn silent_since(&self, config: &LinkConfig) -> Option<Time> {
-        if config.ping_interval.is_some() {
-            return Some(self.last_received_at);
-        }
-        let stuck = self.outstanding().then_some(self.progress_at);
-        let due = earliest(self.ping_at, stuck)?;
-        Some(due.max(self.last_received_at))
-    }
-
-    /// Returns when the next ping is due. An idle peer is pinged once. A suspect peer with outstanding frames
-    /// is pinged repeatedly, because the ping lets it detect a loss and can itself be lost.
-    fn next_ping(&self, config: &LinkConfig) -> Option<Time> {
-        let reminder = config.ping_interval.unwrap_or(config.suspect_after);
-        let remind = (self.suspect && self.outstanding()).then_some(self.last_ping_at + reminder);
-        let idle =
-            config.ping_interval.filter(|_| self.ping_at.is_none()).map(|wait| self.last_received_at + wait);
-        earliest(remind, idle)
-    }
-
-    /// Returns when the peer becomes suspect, unless it responds first.
-    fn suspect_deadline(&self, config: &LinkConfig) -> Option<Time> {
-        let stuck = self.outstanding().then_some(self.progress_at);
-        let since = earliest(self.ping_at, stuck).filter(|_| !self.suspect)?;
-        Some(since + config.suspect_after)
-    }
-
-    /// Returns when the session ends as stalled, unless an acknowledgement arrives first.
-    fn stall_deadline(&self, config: &LinkConfig) -> Option<Time> {
-        let plain = self.outstanding().then_some(self.progress_at + config.stall_timeout);
-        earliest(plain, self.total_stall_deadline(config))
-    }
-
-    /// Returns the stall deadline across reconnects. It allows for the worst case of one connection that
-    /// stalls, then falls silent, and is replaced at the end of the grace period.
-    fn total_stall_deadline(&self, config: &LinkConfig) -> Option<Time> {
-        let longest = config.stall_timeout + config.ping_timeout + config.reconnect_grace;
-        self.outstanding().then_some(self.unacked_since + longest)
+        self.liveness.record_ping(now);
     }
 
     /// Returns when [`Session::due`] must be called next, if at all.
     pub(crate) fn deadline(&self, config: &LinkConfig) -> Option<Time> {
-        if let Some(at) = self.resume_by {
-            return earliest(Some(at), self.total_stall_deadline(config));
-        }
-        let silence = self.silent_since(config).map(|at| at + config.ping_timeout);
-        let liveness =
-            earliest(silence, earliest(self.suspect_deadline(config), self.stall_deadline(config)));
-        earliest(self.next_ping(config), liveness)
+        self.liveness.deadline(self.status(), config)
     }
 
     /// Returns the most severe action that is due at `now`.
     pub(crate) fn due(&self, config: &LinkConfig, now: Time) -> Due {
-        let reached = |at: Option<Time>| at.is_some_and(|at| now >= at);
-        if let Some(at) = self.resume_by {
-            return if now >= at {
-                Due::Down(DownReason::NoConnection)
-            } else if reached(self.total_stall_deadline(config)) {
-                Due::Down(DownReason::Stalled)
-            } else {
-                Due::Nothing
-            };
-        }
-        if reached(self.silent_since(config).map(|at| at + config.ping_timeout)) {
-            Due::Down(DownReason::Silent)
-        } else if reached(self.stall_deadline(config)) {
-            Due::Down(DownReason::Stalled)
-        } else if reached(self.suspect_deadline(config)) {
-            Due::Suspect
-        } else if reached(self.next_ping(config)) {
-            Due::Ping
-        } else {
-            Due::Nothing
-        }
+        self.liveness.due(self.status(), config, now)
+    }
+
+    fn status(&self) -> Status {
+        Status { outstanding: self.outstanding(), suspect: self.suspect }
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::PoisonError;
 
 use super::chunks::Chunk;
 use super::raw::Phase;
-use super::session::{Report, Session, Taken};
+use super::session::{Accepted, FastPath, Report, Session};
 use super::{Links, Packet, RawId, Time, arm, packet};
 use crate::sync::modelled::{Mutex, MutexGuard};
 use crate::transport::{Frame, SendError};
@@ -84,14 +84,23 @@ pub(crate) struct Enqueued {
     pub(crate) needs_timer: bool,
 }
 
-/// The result of [`Links::take_frames`].
+/// Describes the chunks that [`Links::take_frames`] has accepted.
 pub(crate) struct Arrived {
     pub(crate) peer: Peer,
     /// True if the acknowledgement must not wait.
     pub(crate) is_urgent: bool,
-    /// True if no timer is armed for the acknowledgement; see [`Links::schedule_ack`]. An urgent one needs it too, for
-    /// the writes of a reader that gets stuck in its report.
+    /// True if the caller must arm the acknowledgement timer with [`Links::schedule_ack`]. This holds for an urgent
+    /// acknowledgement too: if the router's callback gets stuck, the timer starts the writes that the reader has
+    /// postponed.
     pub(crate) needs_timer: bool,
+}
+
+/// The amount of output at which [`Links::take_session_output`] stops. The last chunk may exceed `bytes`.
+#[cfg(feature = "tcp-no-provider")]
+#[derive(Clone, Copy)]
+pub(crate) struct OutputLimit {
+    pub(crate) chunks: usize,
+    pub(crate) bytes: usize,
 }
 
 /// The result of [`Links::take_session_output`], which is encoded after the session has been unlocked.
@@ -99,9 +108,9 @@ pub(crate) struct Arrived {
 #[cfg_attr(not(feature = "tcp-no-provider"), allow(dead_code, reason = "only TCP encodes chunks itself"))]
 pub(crate) struct SessionOutput {
     pub(crate) ack: Option<packet::PerLane>,
-    /// With their sequence numbers.
+    /// The chunks to write, each after its sequence number.
     pub(crate) chunks: Vec<(u64, Chunk)>,
-    /// True if a limit was reached.
+    /// True if the limit on the output was reached, so that the session may have more chunks.
     pub(crate) has_more: bool,
 }
 
@@ -113,8 +122,8 @@ impl Links {
         self.sessions.get(&peer.node).filter(|session| session.raw == Some(raw))
     }
 
-    /// The first half of [`Links::try_send_at`]. The second is needless if the caller writes the connection by itself
-    /// and no timer is needed.
+    /// Queues a frame, with the errors of [`Links::try_send_at`]. The caller must then call
+    /// [`Links::handle_enqueued`], unless it writes the connection itself and the result needs no timer.
     #[inline]
     pub(crate) fn enqueue(
         &self,
@@ -150,11 +159,11 @@ impl Links {
         }
     }
 
-    /// Processes `packets` up to the first that has an effect other than a frame, and returns that one. Moves the frames
-    /// into `frames`. No effect may be pending.
+    /// Handles `packets` by [`Session::try_fast_path`], and moves the completed frames into `frames`. Stops at the
+    /// first packet that the fast path declines, and returns it. No effect may be pending.
     ///
-    /// If a chunk has arrived, its peer gets no acknowledgement until [`Links::handle_reported`], so that it suspects a
-    /// router that is stuck in a report.
+    /// If a chunk has arrived, the peer gets no acknowledgement until [`Links::handle_reported`]. The peer therefore
+    /// suspects this node if the router's callback gets stuck.
     #[inline]
     pub(crate) fn take_frames(
         &self,
@@ -164,43 +173,52 @@ impl Links {
         now: Time,
     ) -> (Option<Arrived>, Option<Packet>) {
         let Some(mut session) = self.lock_session(raw) else { return (None, packets.next()) };
-        let (now, mut urgency, mut other) = (self.now.max(now), None, None);
+        let now = self.now.max(now);
+        let mut has_chunk = false;
+        let mut is_any_urgent = false;
+        let mut declined = None;
         for packet in packets {
-            match session.take_usual(packet, &self.config, &self.ack_delay, now) {
-                Taken::Chunk(frame, is_urgent) => {
-                    frames.extend(frame);
-                    urgency = urgency.max(Some(is_urgent));
+            match session.try_fast_path(packet, &self.config, self.ack_timer.delay(), now) {
+                FastPath::Chunk(Accepted { frame, is_urgent }) => {
+                    if let Some(frame) = frame {
+                        frames.push(frame);
+                    }
+                    has_chunk = true;
+                    is_any_urgent |= is_urgent;
                 }
-                Taken::Acknowledgement => {}
-                Taken::Other(packet) => {
-                    other = Some(packet);
+                FastPath::Acknowledgement => {}
+                FastPath::Declined(packet) => {
+                    declined = Some(packet);
                     break;
                 }
             }
         }
-        let arrived = urgency.map(|is_urgent| {
-            session.report = Report::Running;
-            Arrived { peer: session.peer.clone(), is_urgent, needs_timer: self.acks_due.is_none() }
-        });
-        (arrived, other)
+        if !has_chunk {
+            return (None, declined);
+        }
+        session.report = Report::Running;
+        let needs_timer = self.ack_timer.due().is_none();
+        let arrived = Arrived { peer: session.peer.clone(), is_urgent: is_any_urgent, needs_timer };
+        (Some(arrived), declined)
     }
 
-    /// Records that the router has the frames of [`Links::take_frames`]. Returns `true` if an acknowledgement has waited
-    /// for that.
+    /// Records that the router has the frames of [`Links::take_frames`]. Returns `true` if a writer was denied the
+    /// acknowledgement meanwhile, so that the caller must have it written.
     #[inline]
     pub(crate) fn handle_reported(&self, peer: &Peer) -> bool {
-        let end = |mut session: MutexGuard<'_, Session>| std::mem::replace(&mut session.report, Report::None);
-        self.sessions.get(&peer.node).map(end) == Some(Report::Awaited)
+        let Some(mut session) = self.sessions.get(&peer.node) else { return false };
+        let report = std::mem::replace(&mut session.report, Report::None);
+        report == Report::Awaited
     }
 
-    /// Takes the acknowledgement and the chunks that [`Links::poll_output`] would return, until they reach a limit on
-    /// their number or their bytes. Returns `false`, and takes nothing, while `poll_output` has something else to return.
+    /// Takes the acknowledgement and the chunks that [`Links::poll_output`] would return, up to `limit`. Returns
+    /// `false`, and takes nothing, while `poll_output` has a control message or a close to return first.
     #[cfg(feature = "tcp-no-provider")]
     #[inline]
     pub(crate) fn take_session_output(
         &self,
         raw: RawId,
-        (max_chunks, mut bytes_left): (usize, usize),
+        limit: OutputLimit,
         into: &mut SessionOutput,
     ) -> bool {
         into.has_more = false;
@@ -210,14 +228,15 @@ impl Links {
         }
         let session = state.peer.as_ref().and_then(|peer| self.sessions.get(&peer.node));
         let Some(mut session) = session.filter(|session| session.raw == Some(raw)) else { return true };
-        into.ack = session.claim_ack().then_some(session.received);
+        into.ack = if session.claim_ack() { Some(session.received) } else { None };
+        let mut bytes_left = limit.bytes;
         while session.confirmed
             && !into.has_more
             && let Some((number, chunk)) = session.next_chunk()
         {
             bytes_left = bytes_left.saturating_sub(chunk.part.len());
             into.chunks.push((number, chunk.clone()));
-            into.has_more = bytes_left == 0 || into.chunks.len() >= max_chunks;
+            into.has_more = bytes_left == 0 || into.chunks.len() >= limit.chunks;
         }
         true
     }

@@ -5,6 +5,8 @@ mod handshake;
 mod random;
 mod sessions;
 
+use std::collections::VecDeque;
+
 use super::*;
 use crate::transport::Lane;
 use bytes::Bytes;
@@ -232,7 +234,7 @@ impl World {
 impl Links {
     /// Asserts the invariants that hold between any two calls.
     fn check(&self) {
-        for (node, raw) in &self.current {
+        for (node, raw) in self.selection.all_current() {
             let state = self.raws.get(raw).expect("a current connection exists");
             assert_eq!(state.peer.as_ref().map(|peer| &peer.node), Some(node));
             assert!(
@@ -240,14 +242,14 @@ impl Links {
                 "{state:?}"
             );
         }
-        assert!(self.vacant.is_empty());
+        assert!(!self.selection.has_vacancy());
         for (id, raw) in &self.raws {
             if matches!(raw.phase, Phase::Probing { .. }) {
                 let node = &raw.peer.as_ref().expect("a probing connection has a peer").node;
-                assert_eq!(self.parked.get(node), Some(id), "at most one probing connection per name");
+                assert_eq!(self.selection.parked(node), Some(*id), "at most one probing connection per name");
             }
         }
-        for (node, raw) in &self.parked {
+        for (node, raw) in self.selection.all_parked() {
             let state = self.raws.get(raw).expect("a parked connection exists");
             assert!(matches!(state.phase, Phase::Probing { .. }), "{node}: {state:?}");
         }
@@ -263,7 +265,7 @@ impl Links {
                 assert!(session.suspect, "no connection, but not suspect");
                 continue;
             };
-            assert_eq!(self.current.get(node), Some(&raw));
+            assert_eq!(self.selection.current(node), Some(raw));
             assert_eq!(self.raws.get(&raw).map(|raw| raw.phase), Some(Phase::Live));
         }
         for (id, raw) in &self.raws {

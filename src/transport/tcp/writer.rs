@@ -22,10 +22,10 @@ use crate::bounded_yield::BoundedYield;
 use crate::sync::Mutex;
 use crate::transport::driver::{DirectWriter, TaskGuard, WriterStep};
 use crate::transport::link::packet::{MAX_ACK_LEN, encode_ack};
-use crate::transport::link::{Links, Output, RawId, SessionOutput};
+use crate::transport::link::{Links, Output, OutputLimit, RawId, SessionOutput};
 
-/// The frames and the bytes taken from the link layer per write. This bounds the delay of a more urgent frame.
-const OUTPUT_LIMITS: (usize, usize) = (1024, 128 << 10);
+/// The output taken from the link layer per write. This bounds the delay of a more urgent frame.
+const OUTPUT_LIMIT: OutputLimit = OutputLimit { chunks: 1024, bytes: 128 << 10 };
 /// Output within this time of the last write is part of a stream, and more is likely to follow.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
 /// After this time without a write, the connection is idle or its task is overdue.
@@ -110,7 +110,7 @@ impl Writer {
     /// Moves a bounded amount of output into the batch, most urgent first. Frames are copied without the driver's lock.
     fn fill(&self, socket: &mut Socket) -> WriterStep {
         let (driver, handle) = (&self.mesh.driver, &self.connection.handle);
-        let usual = |links: &Links| links.take_session_output(handle.raw, OUTPUT_LIMITS, &mut socket.output);
+        let usual = |links: &Links| links.take_session_output(handle.raw, OUTPUT_LIMIT, &mut socket.output);
         let step = match socket.closed {
             true => WriterStep::Closed,
             false if driver.shared_output(handle, usual) => WriterStep::Idle,
@@ -193,7 +193,7 @@ impl Socket {
 
     fn take(&mut self, links: &mut Links, raw: RawId) -> WriterStep {
         // Link control packets are few and precede the frames.
-        while !links.take_session_output(raw, OUTPUT_LIMITS, &mut self.output) {
+        while !links.take_session_output(raw, OUTPUT_LIMIT, &mut self.output) {
             match links.poll_output(raw, false) {
                 Output::Packet(packet) => self.batch.packet(packet),
                 Output::Close => {

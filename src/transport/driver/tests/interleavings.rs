@@ -7,7 +7,7 @@ use loom::sync::Mutex;
 use loom::thread;
 
 use crate::transport::driver::*;
-use crate::transport::link::{Output, Packet, SessionOutput};
+use crate::transport::link::{Output, OutputLimit, Packet, SessionOutput};
 use crate::transport::{Lane, Receiver, Terms};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,8 @@ impl Receiver for Host {
 impl DirectWriter for Host {
     fn try_write(&self) -> bool {
         let ((driver, handle), mut output) = (self.link.get().unwrap(), SessionOutput::default());
-        driver.shared_output(handle, |links| links.take_session_output(handle.raw, (8, 1024), &mut output));
+        let limit = OutputLimit { chunks: 8, bytes: 1024 };
+        driver.shared_output(handle, |links| links.take_session_output(handle.raw, limit, &mut output));
         output.ack.iter().for_each(|_| self.see(Seen::Acknowledgement));
         output.chunks.iter().for_each(|_| self.see(Seen::Chunk));
         true
