@@ -7,11 +7,11 @@ use std::net::SocketAddr;
 ///
 /// A template such as `$(POD_IP):7001` cannot know the address family. The port follows the last colon.
 pub(super) fn normalize(text: &str) -> String {
-    let corrected = text.rsplit_once(':').map(|(host, port)| {
-        match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-            Some(inner) => format!("{inner}:{port}"),
-            None => format!("[{host}]:{port}"),
-        }
-    });
-    corrected.filter(|corrected| corrected.parse::<SocketAddr>().is_ok()).unwrap_or_else(|| text.to_owned())
+    let Some((host, port)) = text.rsplit_once(':') else { return text.to_owned() };
+    let in_brackets = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let corrected = match in_brackets {
+        Some(inner) => format!("{inner}:{port}"),
+        None => format!("[{host}]:{port}"),
+    };
+    if corrected.parse::<SocketAddr>().is_ok() { corrected } else { text.to_owned() }
 }

@@ -12,6 +12,7 @@ use super::driver::{LinkDriver, RawHandle};
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Corked {
     None,
+    /// Those of the driver whose packets the thread is handling. The pointer is only compared.
     Reading(*const LinkDriver),
     All,
 }
@@ -35,8 +36,8 @@ impl Cork {
         Self { before: CORKED.replace(Corked::All) }
     }
 
-    /// Postpones the writes of `driver` until the end of a read. A subscriber may still wait for a call over another
-    /// transport.
+    /// Postpones the writes of `driver` while the thread handles the packets of one read. Other transports are not
+    /// held back, because a subscriber that runs meanwhile may wait for a call over one of them.
     #[inline]
     pub(super) fn reading(driver: &LinkDriver) -> Self {
         Self { before: CORKED.replace(Corked::Reading(driver)) }
@@ -48,24 +49,34 @@ impl Drop for Cork {
     fn drop(&mut self) {
         CORKED.set(self.before);
         if OWES.replace(false) {
-            POSTPONED.with_borrow_mut(|all| all.drain(..).for_each(|handle| handle.write()));
+            POSTPONED.with_borrow_mut(|postponed| {
+                for handle in postponed.drain(..) {
+                    handle.write();
+                }
+            });
         }
     }
 }
 
-/// Has the output of a connection of `driver` written: at once, or when this thread's [`Cork`] is dropped.
+/// Starts the write of a connection of `driver`: at once, or when this thread's [`Cork`] is dropped.
 #[inline]
 pub(super) fn write(driver: &LinkDriver, handle: Arc<RawHandle>) {
-    let mut handle = Some(handle);
-    if [Corked::All, Corked::Reading(driver)].contains(&CORKED.get()) {
+    let mut write_now = Some(handle);
+    let is_corked = [Corked::All, Corked::Reading(driver)].contains(&CORKED.get());
+    if is_corked {
         // The list is unavailable while its writes are being made, and while the thread exits.
-        let _ = POSTPONED.try_with(|all| {
-            let Ok(mut all) = all.try_borrow_mut() else { return };
+        let _ = POSTPONED.try_with(|postponed| {
+            let Ok(mut postponed) = postponed.try_borrow_mut() else { return };
+            let Some(handle) = write_now.take() else { return };
             // A repeated entry is harmless, and a full search would make a flood quadratic.
-            let new = handle.take().filter(|new| !all.iter().rev().take(16).any(|it| Arc::ptr_eq(it, new)));
-            all.extend(new);
+            let is_listed = postponed.iter().rev().take(16).any(|listed| Arc::ptr_eq(listed, &handle));
+            if !is_listed {
+                postponed.push(handle);
+            }
             OWES.set(true);
         });
     }
-    handle.iter().for_each(|handle| handle.write());
+    if let Some(handle) = write_now {
+        handle.write();
+    }
 }

@@ -42,7 +42,7 @@ impl TickTimeout {
 
     /// Returns when the next tick is due, or `None` once the timeout has expired.
     pub(crate) fn next_tick(&self) -> Option<Duration> {
-        (self.ticks > 0).then_some(self.next)
+        if self.ticks > 0 { Some(self.next) } else { None }
     }
 }
 

@@ -62,7 +62,9 @@ impl SendWaiters {
     /// Ends the sessions with all peers.
     pub(crate) fn close(&self) {
         let notifiers = std::mem::take(&mut *self.0.lock());
-        notifiers.into_values().for_each(|notifier| notifier.end());
+        for notifier in notifiers.into_values() {
+            notifier.end();
+        }
     }
 
     /// Removes `notifier` after a send found no link, unless another sender uses it. A notifier created after

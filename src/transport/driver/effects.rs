@@ -8,8 +8,9 @@ use tokio::sync::futures::Notified;
 
 use super::{Event, LinkDriver, RawHandle, State, Stop};
 use crate::sync::RwLockWriteGuard;
+use crate::transport::Frame;
+use crate::transport::cork::{self, Cork};
 use crate::transport::link::{Arrived, DownReason, Effect, Links, Packet, Time};
-use crate::transport::{Cork, Frame, cork};
 
 impl LinkDriver {
     /// Feeds input to the link layer, and leaves the effects to the driver's task. Never calls the router.
@@ -36,6 +37,8 @@ impl LinkDriver {
         }
     }
 
+    /// Handles ordinary frames under the read lock and then reports them, and handles all other packets under the
+    /// write lock. Returns a notification to await if another task has to run the resulting effects.
     fn handle_packets(
         &self,
         handle: &Arc<RawHandle>,
@@ -45,24 +48,34 @@ impl LinkDriver {
         let _cork = Cork::reading(self);
         while packets.len() > 0 {
             let state = self.state.read();
-            // Waiting tasks go first, or overlapping readers could keep them waiting for ever.
+            // A task that waits for the reports to end goes first, or overlapping readers could starve it.
             let may_share = !state.running && !state.awaited && !state.links.has_effects();
-            let (arrived, other) = match may_share {
-                true => state.links.take_frames(handle.raw, packets, frames, self.now()),
-                false => (None, None),
+            let (arrived, declined) = if may_share {
+                state.links.take_frames(handle.raw, packets, frames, self.now())
+            } else {
+                (None, None)
             };
-            state.readers.fetch_add(arrived.is_some().into(), Ordering::Relaxed);
+            state.readers.fetch_add(usize::from(arrived.is_some()), Ordering::Relaxed);
             drop(state);
-            let is_awaited = arrived.is_some_and(|arrived| self.report(handle, &arrived, frames));
-            if may_share && !is_awaited && other.is_none() {
+            let mut is_awaited = false;
+            if let Some(arrived) = arrived {
+                is_awaited = self.report(handle, &arrived, frames);
+            }
+            if may_share && !is_awaited && declined.is_none() {
                 break;
             }
-            let (mut state, now) = (self.state.write(), self.now());
+            let mut state = self.state.write();
+            let now = self.now();
+            // True if another task is reporting, so that this one cannot run the effects.
             let is_blocked =
                 |state: &State| state.running || (state.has_readers() && state.links.has_effects());
-            other.into_iter().for_each(|packet| state.links.handle_packet(handle.raw, packet, now));
+            if let Some(packet) = declined {
+                state.links.handle_packet(handle.raw, packet, now);
+            }
             if !may_share || is_blocked(&state) {
-                packets.for_each(|packet| state.links.handle_packet(handle.raw, packet, now));
+                for packet in &mut *packets {
+                    state.links.handle_packet(handle.raw, packet, now);
+                }
             }
             if is_blocked(&state) {
                 return Some(self.wait_for_quiet(state));
@@ -72,18 +85,20 @@ impl LinkDriver {
         None
     }
 
-    /// Passes frames to the router as one of the readers, and has them acknowledged. Returns `true` if effects or tasks
-    /// wait for the readers.
+    /// Passes `frames` to the router, and schedules their acknowledgement. Decrements `State::readers`, which the
+    /// caller has incremented. Returns `true` if an effect or a task is waiting for the readers to finish.
     #[inline]
     fn report(&self, handle: &Arc<RawHandle>, arrived: &Arrived, frames: &mut Vec<Frame>) -> bool {
         let guard = PanicGuard { driver: self, is_reader: true };
         if arrived.needs_timer {
             self.feed(|links, now| links.schedule_ack(handle.raw, false, now));
         }
-        match frames.len() {
-            _ if self.is_halted() => frames.clear(),
-            0 | 1 => frames.pop().into_iter().for_each(|frame| self.inbound.frame(&arrived.peer, frame)),
-            _ => self.inbound.frames(&arrived.peer, std::mem::take(frames)),
+        if self.is_halted() {
+            frames.clear();
+        } else if frames.len() > 1 {
+            self.inbound.frames(&arrived.peer, std::mem::take(frames));
+        } else if let Some(frame) = frames.pop() {
+            self.inbound.frame(&arrived.peer, frame);
         }
         std::mem::forget(guard);
         let state = self.state.read();
@@ -97,7 +112,8 @@ impl LinkDriver {
         is_awaited
     }
 
-    /// Registers under the lock, so that the notification cannot be missed.
+    /// Returns a future that completes once the effects have run and the reports have ended. It is created under the
+    /// lock, so that the notification cannot be missed.
     fn wait_for_quiet(&self, mut state: RwLockWriteGuard<'_, State>) -> Notified<'_> {
         state.awaited = true;
         self.quiet.notified()
@@ -140,7 +156,10 @@ impl LinkDriver {
     /// Carries out effects in order. Consecutive frames from one peer are delivered as a batch.
     fn carry_out(&self, effects: VecDeque<Effect>) {
         let mut effects = effects.into_iter().peekable();
-        while let Some(effect) = effects.next().filter(|_| !self.is_halted()) {
+        while let Some(effect) = effects.next() {
+            if self.is_halted() {
+                break;
+            }
             let Effect::Frame(peer, mut frame) = effect else {
                 self.effect(effect);
                 continue;

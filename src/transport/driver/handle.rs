@@ -34,7 +34,7 @@ pub(crate) struct RawHandle {
     woken: AtomicBool,
     /// The time by which the tasks must end; `None` until the connection starts to close.
     deadline: watch::Sender<Option<Instant>>,
-    /// Set before the first deadline.
+    /// True once there is a deadline. It is cheaper to read on every poll than `deadline` itself.
     ending: AtomicBool,
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum WriterStep {
     More,
     /// There is no output. The writer is woken when there is.
     Idle,
-    /// Effects are pending. The writer is woken when they have run.
+    /// Nothing may be written until the pending effects have run. The writer is woken then.
     Later,
     /// Write the output, then close the connection.
     Closed,
@@ -64,17 +64,21 @@ pub(crate) fn is_dialled(raw: RawId) -> bool {
 }
 
 impl RawHandle {
-    /// Returns `false` if the writer will take the output that has been queued so far.
+    /// Returns `true` if the writer must be woken for new output. Otherwise it has a wake-up pending, and will take
+    /// all output that has been queued so far.
     pub(super) fn is_asleep(&self) -> bool {
         !self.woken.load(Ordering::Relaxed)
     }
 
-    /// Has the connection's output written. The driver must not be locked.
+    /// Writes the connection's output on this thread if possible, and otherwise wakes the writer task. The driver
+    /// must not be locked.
     pub(in crate::transport) fn write(&self) {
         if self.woken.swap(true, Ordering::Relaxed) {
             return;
         }
-        if !self.direct.get().and_then(Weak::upgrade).is_some_and(|writer| writer.try_write()) {
+        let direct = self.direct.get().and_then(Weak::upgrade);
+        let is_written = direct.is_some_and(|writer| writer.try_write());
+        if !is_written {
             self.wake.notify_one();
         }
     }
@@ -91,7 +95,7 @@ impl RawHandle {
     fn end_at(&self, at: Instant) {
         self.ending.store(true, Ordering::Release);
         self.deadline.send_if_modified(|deadline| {
-            let earlier = deadline.is_none_or(|there| at < there);
+            let earlier = deadline.is_none_or(|current| at < current);
             if earlier {
                 *deadline = Some(at);
             }
@@ -101,9 +105,11 @@ impl RawHandle {
 
     /// Runs `work` until the deadline has passed, and then returns `None`.
     pub(crate) async fn until_expired<F: Future>(&self, work: F) -> Option<F::Output> {
-        let (mut work, mut expired, mut registered) = (pin!(work), pin!(self.expired()), None::<Waker>);
+        let mut work = pin!(work);
+        let mut expired = pin!(self.expired());
+        let mut registered: Option<Waker> = None;
         poll_fn(|context| {
-            // Without a deadline, `expired` only has to know whom to wake.
+            // Until there is a deadline, `expired` cannot complete, so it is polled only to register a new waker.
             let is_known = registered.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
             let mut is_over = false;
             if !is_known || self.ending.load(Ordering::Acquire) {
@@ -170,8 +176,14 @@ impl LinkDriver {
         state.last_raw += 1;
         let raw = RawId((state.last_raw << 1) | u64::from(dialled));
         let deadline = watch::Sender::new(None);
-        let (wake, direct, woken, ending) = Default::default();
-        let handle = Arc::new(RawHandle { raw, wake, direct, woken, deadline, ending });
+        let handle = Arc::new(RawHandle {
+            raw,
+            wake: Notify::new(),
+            direct: OnceLock::new(),
+            woken: AtomicBool::default(),
+            deadline,
+            ending: AtomicBool::default(),
+        });
         state.handles.insert(raw, handle.clone());
         match node {
             Some(node) => state.links.handle_opened_as(raw, node, self.now()),
@@ -199,11 +211,13 @@ impl LinkDriver {
     pub(crate) fn break_connections(&self, node: &NodeId) {
         let state = self.state.write();
         let handles = state.links.connections_of(node).filter_map(|raw| state.handles.get(&raw));
-        handles.for_each(|handle| handle.end_now());
+        for handle in handles {
+            handle.end_now();
+        }
     }
 
-    /// Like [`LinkDriver::output`], beside other threads. Returns `false` if that method must be called instead, as
-    /// `take` does.
+    /// Like [`LinkDriver::output`], but under the read lock, so that other connections can be written at the same time.
+    /// Returns `false` if nothing may be written now or `take` returns `false`. The caller must then use `output`.
     #[cfg(feature = "tcp-no-provider")]
     #[inline]
     pub(crate) fn shared_output(&self, handle: &RawHandle, take: impl FnOnce(&Links) -> bool) -> bool {

@@ -102,11 +102,11 @@ struct State {
     handles: BTreeMap<RawId, Arc<RawHandle>>,
     /// Connections that tried to write while effects were pending.
     waiting_writers: BTreeSet<RawId>,
-    /// The suspect peers whose last dial found no process.
+    /// The suspect peers whose host refused the last dial, which suggests that their process has ended.
     refused: BTreeSet<NodeId>,
     last_raw: u64,
     events: Vec<Event>,
-    /// True while a task is running effects alone.
+    /// True while a task is running effects. No reader begins to report frames meanwhile.
     running: bool,
     /// The number of readers that are reporting frames. It changes only while the state is locked.
     readers: AtomicUsize,
@@ -243,17 +243,22 @@ impl LinkDriver {
         }
         let state = self.state.read();
         let enqueued = state.links.enqueue(to, frame, || self.now())?;
-        let raw = enqueued.raw.filter(|_| !enqueued.needs_timer && !state.running);
-        if let Some(handle) = raw.and_then(|raw| state.handles.get(&raw)) {
-            let handle = handle.is_asleep().then(|| handle.clone());
-            drop(state);
-            handle.into_iter().for_each(|handle| cork::write(self, handle));
-        } else {
-            drop(state);
-            let mut state = self.state.write();
-            state.links.handle_enqueued(to, enqueued);
-            self.unlock(state);
+        let needs_write_lock = enqueued.needs_timer || state.running;
+        if !needs_write_lock
+            && let Some(raw) = enqueued.raw
+            && let Some(handle) = state.handles.get(&raw)
+        {
+            if handle.is_asleep() {
+                let handle = handle.clone();
+                drop(state);
+                cork::write(self, handle);
+            }
+            return Ok(());
         }
+        drop(state);
+        let mut state = self.state.write();
+        state.links.handle_enqueued(to, enqueued);
+        self.unlock(state);
         Ok(())
     }
 
@@ -289,7 +294,9 @@ impl LinkDriver {
         let wake = !state.awake && (state.has_work() || state.links.poll_timeout().is_some_and(is_early));
         state.awake |= wake;
         drop(state);
-        writers.into_iter().for_each(|writer| cork::write(self, writer));
+        for writer in writers {
+            cork::write(self, writer);
+        }
         if wake {
             self.wake.notify_one();
         }
@@ -315,10 +322,16 @@ impl LinkDriver {
 
     /// Begins to stop. A graceful stop never overrides an abort.
     pub(crate) fn stop(&self, how: Stop) {
-        self.stop.send_modify(|stop| *stop = if *stop == Some(Stop::Abort) { *stop } else { Some(how) });
+        self.stop.send_modify(|stop| {
+            if *stop != Some(Stop::Abort) {
+                *stop = Some(how);
+            }
+        });
         if how == Stop::Abort {
             self.halted.store(true, Ordering::Release);
-            self.state.write().handles.values().for_each(|handle| handle.end_now());
+            for handle in self.state.write().handles.values() {
+                handle.end_now();
+            }
             self.waiters.close();
             self.quiet.notify_waiters();
         }

@@ -92,10 +92,11 @@ impl Startup {
             }
             None => None,
         };
-        (problem != self.reported).then(|| {
-            self.reported.clone_from(&problem);
-            problem
-        })
+        if problem == self.reported {
+            return None;
+        }
+        self.reported.clone_from(&problem);
+        Some(problem)
     }
 }
 
@@ -135,8 +136,15 @@ impl Awaited {
 
     /// Returns whether each known node is linked or tried, or the timeout has expired.
     pub(crate) fn poll(&mut self, driver: &LinkDriver, now: Time) -> bool {
-        let Self { up, untried, .. } = self;
-        driver.links(|links| up.retain(|node| !(links.is_linked(node) && untried.remove(node))));
+        driver.links(|links| {
+            self.up.retain(|node| {
+                if !links.is_linked(node) {
+                    return true;
+                }
+                let was_untried = self.untried.remove(node);
+                !was_untried
+            });
+        });
         if self.timeout.poll(now) {
             self.untried.clear();
         }
@@ -144,12 +152,12 @@ impl Awaited {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        self.timeout.next_tick().filter(|_| !self.untried.is_empty())
+        if self.untried.is_empty() { None } else { self.timeout.next_tick() }
     }
 }
 
-/// Deduplicates refusal logs: one line per node and cause. Inbound connections can claim any number of names,
-/// so their lines are limited between two sessions.
+/// Deduplicates refusal logs: one line per node and cause. Inbound connections can claim any number of names, so
+/// after [`MAX_LOGGED_OTHERS`] lines about them no more are logged until a session begins or resumes.
 #[derive(Debug, Default)]
 pub(super) struct RefusalLog {
     sought: BTreeSet<String>,

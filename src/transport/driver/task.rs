@@ -166,18 +166,22 @@ impl<I: Io> Task<I> {
         more
     }
 
+    /// Fires the link timers that are due, unless waiting input should be read first. `more` is true if there is some.
     fn fire_timers(&mut self, driver: &LinkDriver, more: bool) {
         let now = driver.now();
-        let Some(late) = driver.links(|links| links.poll_timeout()).and_then(|due| now.checked_sub(due))
-        else {
+        let due = driver.links(|links| links.poll_timeout());
+        let Some(late) = due.and_then(|due| now.checked_sub(due)) else {
             self.timers_wait = None;
             return;
         };
         if more && late <= MAX_TIMER_DELAY {
             return;
         }
-        if late > PAUSE_THRESHOLD && now < *self.timers_wait.get_or_insert(now + I::PAUSE_GRACE) {
-            return;
+        if late > PAUSE_THRESHOLD {
+            let grace_ends = *self.timers_wait.get_or_insert(now + I::PAUSE_GRACE);
+            if now < grace_ends {
+                return;
+            }
         }
         self.timers_wait = None;
         driver.feed(Links::handle_timeout);
@@ -249,7 +253,7 @@ impl<I: Io> Task<I> {
                 if self.refusal_log.should_log(sought, node, &refusal) {
                     tracing::warn!(me = %driver.node, node, refusal = %reason, "link refused");
                 }
-                // These two are about an incarnation, not about the configuration.
+                // `Known` and `Superseded` concern one incarnation, so they do not show a wrong configuration.
                 if sought && !matches!(refusal, Refusal::Known { .. } | Refusal::Superseded { .. }) {
                     self.startup.handle_refused(node.to_owned(), reason);
                 }
@@ -284,14 +288,17 @@ impl<I: Io> Task<I> {
         }
         driver.feed(|links, now| {
             let peers: Vec<Peer> = links.peers().cloned().collect();
-            peers.iter().for_each(|peer| links.disconnect(peer, now));
+            for peer in &peers {
+                links.disconnect(peer, now);
+            }
         });
         driver.stop(Stop::Graceful);
     }
 
     /// Reports a changed problem, settles discovery and completes the start, in that order.
     fn settle(&mut self, driver: &LinkDriver) {
-        let (mut tried, mut settles) = (false, false);
+        let mut tried = false;
+        let mut settles = false;
         if !self.startup.is_settled() {
             let now = driver.now();
             let expired = self.startup.poll_expired(now);

@@ -72,7 +72,9 @@ async fn read<R: Stream<Item = Result<Bytes, E>>, E>(
     stream: R,
 ) {
     let mut stream = pin!(stream);
-    let (mut packets, mut frames, mut ended) = (Vec::new(), Vec::new(), false);
+    let mut packets = Vec::new();
+    let mut frames = Vec::new();
+    let mut ended = false;
     while !ended {
         let mut size = 0;
         poll_fn(|context| {
@@ -94,7 +96,8 @@ async fn read<R: Stream<Item = Result<Bytes, E>>, E>(
         })
         .await;
         driver.receive(handle, &mut packets, &mut frames).await;
-        // The start waits for the peer's confirmation of a session, which has no effect of its own.
+        // The start waits for the peer to confirm the session. That packet causes no effect, so nothing else would
+        // wake the driver's task.
         if driver.is_starting() {
             driver.waker().notify_one();
         }

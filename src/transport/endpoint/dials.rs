@@ -64,7 +64,8 @@ impl Dials {
     /// Resets the backoff, because a session began or resumed.
     pub(super) fn linked(&mut self, node: &NodeId) {
         if let Some(dial) = self.names.get_mut(node) {
-            (dial.backoff, dial.not_before) = (Backoff::default(), Time::ZERO);
+            dial.backoff = Backoff::default();
+            dial.not_before = Time::ZERO;
         }
     }
 }

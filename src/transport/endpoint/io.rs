@@ -108,7 +108,7 @@ impl Io for EndpointIo {
         is_dialled(raw) || self.awaited.is_known(node)
     }
 
-    /// The transport's own tasks dial.
+    /// Does nothing, because the tasks of the application's transport dial.
     fn discover(&mut self, _: Time) {}
 
     fn poll_tried(&mut self, now: Time) -> bool {

@@ -49,8 +49,13 @@ pub(super) enum Item {
 
 impl NodeState {
     pub(super) fn new(driver: LinkDriver) -> Self {
-        let (frozen, slow) = Default::default();
-        Self { peer: driver.me(), driver, frozen, slow, inbox: Mutex::default() }
+        Self {
+            peer: driver.me(),
+            driver,
+            frozen: AtomicBool::new(false),
+            slow: AtomicBool::new(false),
+            inbox: Mutex::default(),
+        }
     }
 
     pub(super) fn wake(&self) {

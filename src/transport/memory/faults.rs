@@ -126,14 +126,18 @@ impl Faults {
                     }
                 }
                 Fault::Lose { percent } => {
-                    let may = lane.is_some() || acknowledgement;
-                    if may && self.rng.next_u64() % 100 < u64::from(*percent) {
+                    let may_be_lost = lane.is_some() || acknowledgement;
+                    if may_be_lost && self.rng.next_u64() % 100 < u64::from(*percent) {
                         copies = 0;
                     }
                 }
             }
         }
-        Outcome { copies, due: (copies > 0).then(|| order.due(now + delay, lane.filter(|_| reorder))) }
+        if copies == 0 {
+            return Outcome { copies, due: None };
+        }
+        let ordered_within = if reorder { lane } else { None };
+        Outcome { copies, due: Some(order.due(now + delay, ordered_within)) }
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) struct MemoryIo {
     /// Connections that have frames to write but no capacity.
     blocked: BTreeSet<RawId>,
     arrived: VecDeque<Arrival>,
+    /// Items that a fault has delayed, by their delivery time and then in order of arrival.
     late: BTreeMap<(Instant, u64), Item>,
     last_late: u64,
     /// The time of the next dial to each node.
@@ -49,7 +50,8 @@ impl Io for MemoryIo {
     }
 
     fn read(&mut self) -> bool {
-        let (end, instant) = (self.end.clone(), Instant::now());
+        let end = self.end.clone();
+        let instant = Instant::now();
         end.driver.feed(|links, now| {
             for _ in 0..BATCH {
                 if let Some(ripe) = self.late.first_entry().filter(|entry| entry.key().0 <= instant) {
@@ -124,8 +126,9 @@ impl Io for MemoryIo {
     }
 
     fn poll_timeout(&self) -> Option<Time> {
-        let late = self.late.keys().next().map(|(at, _)| self.end.driver.time_of(*at));
-        [late, self.redial.values().min().copied(), self.awaited.poll_timeout()].into_iter().flatten().min()
+        let next_delivery = self.late.keys().next().map(|(at, _)| self.end.driver.time_of(*at));
+        let next_redial = self.redial.values().min().copied();
+        [next_delivery, next_redial, self.awaited.poll_timeout()].into_iter().flatten().min()
     }
 }
 

@@ -152,7 +152,8 @@ impl Network {
     /// Replaces the delay that this method last set for the direction. An empty range removes it. See
     /// [`Network::rule`] for other faults.
     pub fn delay(&self, from: &str, to: &str, range: Range<Duration>) {
-        let (Ok(from), Ok(to)) = (NodeId::new(from), NodeId::new(to)) else { return };
+        let Ok(from) = NodeId::new(from) else { return };
+        let Ok(to) = NodeId::new(to) else { return };
         self.0.faulty.store(true, Ordering::Release);
         self.0.faults.lock().set_delay(from, to, range);
     }
@@ -191,7 +192,8 @@ impl Network {
     /// Cuts two nodes apart like [`Network::cut`], and refuses their dials to each other until [`Network::heal`], as
     /// a stopped proxy would. Each node sees what it would see if the other had crashed.
     pub fn refuse(&self, a: &str, b: &str) {
-        let (Ok(a), Ok(b)) = (NodeId::new(a), NodeId::new(b)) else { return };
+        let Ok(a) = NodeId::new(a) else { return };
+        let Ok(b) = NodeId::new(b) else { return };
         let mut state = self.0.state.lock();
         state.disconnect(&a, &b, true);
         for direction in [(a.clone(), b.clone()), (b, a)] {
@@ -212,7 +214,8 @@ impl Network {
     /// Silently drops everything that `from` sends to `to`, and prevents a new connection between them, until
     /// [`Network::heal`].
     pub fn cut_one_way(&self, from: &str, to: &str) {
-        let (Ok(from), Ok(to)) = (NodeId::new(from), NodeId::new(to)) else { return };
+        let Ok(from) = NodeId::new(from) else { return };
+        let Ok(to) = NodeId::new(to) else { return };
         let mut state = self.0.state.lock();
         if let Some(connection) = state.connections.get(&pair(&from, &to)) {
             connection.blackholed[connection.side(&from)].store(true, Ordering::SeqCst);
@@ -234,7 +237,8 @@ impl Network {
 
     /// Breaks the connection between two nodes once. They reconnect immediately.
     pub fn blip(&self, a: &str, b: &str) {
-        let (Ok(a), Ok(b)) = (NodeId::new(a), NodeId::new(b)) else { return };
+        let Ok(a) = NodeId::new(a) else { return };
+        let Ok(b) = NodeId::new(b) else { return };
         self.0.state.lock().disconnect(&a, &b, true);
     }
 
@@ -403,7 +407,8 @@ impl Shared {
     }
 
     fn cut(&self, a: &str, b: &str, b_sees: bool) {
-        let (Ok(a), Ok(b)) = (NodeId::new(a), NodeId::new(b)) else { return };
+        let Ok(a) = NodeId::new(a) else { return };
+        let Ok(b) = NodeId::new(b) else { return };
         let mut state = self.state.lock();
         state.disconnect(&a, &b, b_sees);
         state.cuts.insert((a.clone(), b.clone()));
@@ -421,7 +426,9 @@ impl Shared {
             if let Some(connection) = state.connections.get(&pair(from, to)) {
                 connection.blackholed[connection.side(from)].store(false, Ordering::SeqCst);
             }
-            if let (Some(a), Some(b)) = (state.nodes.get(from).cloned(), state.nodes.get(to).cloned()) {
+            if let Some(a) = state.nodes.get(from).cloned()
+                && let Some(b) = state.nodes.get(to).cloned()
+            {
                 state.connect(&a, &b);
             }
         }
@@ -512,12 +519,14 @@ impl Transport for MemoryTransport {
     /// Waits for at most [`LinkConfig::suspect_after`]; a pause of the process counts as at most a tenth of
     /// that.
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        let (node, network) = (self.0.node.clone()?, &self.0.network.0);
+        let node = self.0.node.clone()?;
+        let network = &self.0.network.0;
         let (end, (alive, known)) = self.0.slot.begin(|_| network.add(&node, inbound.clone()))?;
         if known.is_empty() && network.state.lock().nodes.keys().any(|other| *other != node) {
             inbound.started_alone();
         }
-        tokio::spawn(driver::run(end.clone(), io::MemoryIo::new(network.clone(), end.clone(), known), alive));
+        let io = io::MemoryIo::new(network.clone(), end.clone(), known);
+        tokio::spawn(driver::run(end.clone(), io, alive));
         StartGuard::new(|| network.remove(&end)).started(&end.driver).await
     }
 
