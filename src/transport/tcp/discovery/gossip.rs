@@ -103,7 +103,8 @@ impl GossipOptions {
 
     /// Validates the options. The error names the invalid option and its range.
     pub(crate) fn check(&self) -> Result<(), String> {
-        let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));
+        let second = Duration::from_secs(1);
+        let minute = Duration::from_secs(60);
         within("probe_interval", self.probe_interval, Duration::from_millis(100), minute)?;
         within("probe_timeout", self.probe_timeout, Duration::from_millis(1), self.probe_interval / 2)?;
         within("suspicion", self.suspicion, self.probe_interval, minute * 60)?;
@@ -213,6 +214,7 @@ pub(super) struct Gossip {
     foca: Foca<Identity, PostcardCodec, StdRng, foca::NoCustomBroadcast>,
     max_members: usize,
     timers: BTreeMap<(Time, u64), Timer<Identity>>,
+    /// The number of the latest timer, which orders timers that are due at the same time.
     ticket: u64,
     output: Output,
 }

@@ -6,11 +6,8 @@ use std::time::Duration;
 
 use super::exchange::{Ignored, Message};
 use super::{Address, AddressBook, MAX_REPORTED, Node, Outcome, ProbeSchedule, Time, exchange};
-use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 
-/// Link changes are batched for this long before they are sent to peers.
-const NOTICE_DELAY: Duration = Duration::from_millis(100);
 /// A node that answered a dial must link within this time, or its address is dialled again.
 pub(super) const LINK_WITHIN: Duration = Duration::from_secs(10);
 
@@ -26,9 +23,10 @@ impl AddressBook {
         if failed {
             self.stats.failed_lookups += 1;
         }
-        let was_found = self.sources.iter().any(|s| s.name == name && self.is_found(s));
-        for source in self.sources.iter_mut().filter(|s| s.name == name && s.due.is_none()) {
-            (source.tried, source.own) = (true, own);
+        let was_found = self.sources.iter().any(|source| source.name == name && self.is_found(source));
+        for source in self.sources.iter_mut().filter(|source| source.name == name && source.due.is_none()) {
+            source.tried = true;
+            source.own = own;
             // a failed lookup keeps the previous addresses
             if !failed {
                 source.shared |= was_found && source.addresses != answer;
@@ -63,7 +61,8 @@ impl AddressBook {
         entry.dialling = false;
         entry.tried = true;
         match outcome {
-            // the address still counts as leading to its last node, and the next round asks again
+            // One backend of a load balancer may be stopping. The address therefore still counts as leading to its
+            // last node, and the next round of probes dials it again.
             Outcome::Failed if was_probe && was_live && !is_alone => self.stats.failed_dials += 1,
             Outcome::Failed => {
                 self.stats.failed_dials += 1;
@@ -81,8 +80,8 @@ impl AddressBook {
                 entry.own = false;
                 entry.node = Some(node.clone());
                 entry.answered = true;
-                // takes effect only if no link follows, so a node that accepts and then refuses is not
-                // dialled in a tight loop
+                // The backoff takes effect only if no link follows. It keeps a node that authenticates and then
+                // refuses the link from being dialled in a tight loop.
                 if !was_probe || !self.is_linked(&node) {
                     self.back_off(&address);
                 }
@@ -97,8 +96,10 @@ impl AddressBook {
     fn back_off(&mut self, address: &Address) {
         let max_delay = self.max_delay();
         let Some(entry) = self.entries.get_mut(address) else { return };
-        // counting the many dials of a resuming session would begin the backoff at its cap
-        if !entry.node.as_ref().is_some_and(|node| self.resuming.contains(node)) {
+        // A session that can resume is dialled at a short interval. If those dials counted as failures, the backoff
+        // after the session's end would begin at its cap.
+        let is_resuming = entry.node.as_ref().is_some_and(|node| self.resuming.contains(node));
+        if !is_resuming {
             entry.failures = entry.failures.saturating_add(1);
         }
         entry.due = self.now + self.options.delay(entry.failures, &mut self.random).min(max_delay);
@@ -128,10 +129,12 @@ impl AddressBook {
             self.send_peer_list(node);
         }
         if newly || moved {
-            self.changes.insert(node.clone(), peer_address);
-            self.notice_due.get_or_insert(self.now + NOTICE_DELAY);
+            self.link_changes.record(node.clone(), peer_address, self.now);
         }
-        if let Some((gossip, advertised)) = self.gossip.as_mut().filter(|_| newly).zip(advertised.socket()) {
+        if newly
+            && let Some(gossip) = &mut self.gossip
+            && let Some(advertised) = advertised.socket()
+        {
             gossip.handle_linked(node, advertised, self.now);
         }
         self.plan();
@@ -164,12 +167,11 @@ impl AddressBook {
             self.remove_report(address);
         }
         if gone.linked.is_some() {
-            self.changes.insert(node.clone(), None);
-            self.notice_due.get_or_insert(self.now + NOTICE_DELAY);
+            self.link_changes.record(node.clone(), None, self.now);
         }
         let lasted =
             gone.linked.is_some_and(|since| self.now.saturating_sub(since) >= self.options.redial_cap);
-        for entry in self.entries.values_mut().filter(|e| e.node.as_ref() == Some(node)) {
+        for entry in self.entries.values_mut().filter(|entry| entry.node.as_ref() == Some(node)) {
             entry.answered = false;
             if lasted {
                 entry.failures = 0;
@@ -184,13 +186,13 @@ impl AddressBook {
         }
         if lasted && self.is_alone() {
             self.probes = ProbeSchedule::default();
-            for entry in self.entries.values_mut().filter(|e| e.seed && !e.own) {
+            for entry in self.entries.values_mut().filter(|entry| entry.seed && !entry.own) {
                 entry.failures = 0;
                 entry.due = self.now + self.random.up_to(self.options.redial_base);
             }
         }
         // seed names may resolve to different addresses by now
-        for source in self.sources.iter_mut().filter(|s| s.every.is_none()) {
+        for source in self.sources.iter_mut().filter(|source| source.every.is_none()) {
             source.failures = 0;
             let soon = self.now + self.random.up_to(self.options.redial_base);
             source.due = source.due.map(|due| due.min(soon));
@@ -251,10 +253,14 @@ impl AddressBook {
     /// Runs the timers that are due. The first call starts discovery.
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         self.tick(now);
-        if self.settle_timer.is_none() {
-            self.settle_timer = Some(TickTimeout::new(self.now, self.options.settle_within));
-            self.entries.values_mut().for_each(|entry| entry.due = now);
-            self.sources.iter_mut().for_each(|source| source.due = Some(now));
+        if !self.first_round.has_begun() {
+            self.first_round.begin(self.now, self.options.settle_within);
+            for entry in self.entries.values_mut() {
+                entry.due = now;
+            }
+            for source in &mut self.sources {
+                source.due = Some(now);
+            }
         } else if self.wake.is_none_or(|wake| wake > self.now) {
             return;
         }

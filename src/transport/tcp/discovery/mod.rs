@@ -36,12 +36,14 @@
 
 mod address;
 mod exchange;
+mod first_round;
 #[cfg(feature = "gossip-no-provider")]
 mod gossip;
 #[cfg(not(feature = "gossip-no-provider"))]
 #[path = "no_gossip.rs"]
 mod gossip;
 mod inputs;
+mod link_changes;
 mod members;
 mod options;
 mod plan;
@@ -58,14 +60,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};
 pub(crate) use address::Address;
+use first_round::FirstRound;
 use gossip::Gossip;
 #[cfg(feature = "gossip-no-provider")]
 pub use gossip::GossipOptions;
 #[cfg(not(feature = "gossip-no-provider"))]
 pub(crate) use gossip::GossipOptions;
+use link_changes::LinkChanges;
 pub use members::{MemberInfo, MemberState};
 pub use options::DiscoveryOptions;
 pub(crate) use options::Endpoint;
@@ -81,7 +84,7 @@ const MIN_DNS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of addresses taken from one DNS answer, and of nodes reported by one peer.
 const MAX_REPORTED: usize = 4096;
 
-/// The initial configuration of a [`AddressBook`].
+/// The initial configuration of an [`AddressBook`].
 #[derive(Clone, Debug)]
 pub(crate) struct Config {
     pub(crate) me: Peer,
@@ -183,6 +186,7 @@ struct Entry {
     node: Option<NodeId>,
     /// Whether the node answered at this address, and has been linked or about to link ever since.
     answered: bool,
+    /// Whether the last answer at this address came from the local node.
     own: bool,
     /// Whether two live nodes have answered at this address, as behind a load balancer.
     shared: bool,
@@ -222,22 +226,14 @@ pub(crate) struct AddressBook {
     resume_interval: Duration,
     random: Random,
     now: Time,
-    /// The timeout of initial discovery; `None` until the first `handle_timeout`.
-    settle_timer: Option<TickTimeout>,
-    settled: bool,
-    /// True while the start waits for an answer from any seed, so that failures are retried quickly.
-    retrying: bool,
-    /// When the first peer list arrived.
-    reached_at: Option<Time>,
+    first_round: FirstRound,
     sources: Vec<Source>,
     entries: BTreeMap<Address, Entry>,
     probes: ProbeSchedule,
     nodes: BTreeMap<NodeId, Node>,
     /// The nodes whose session has lost its connection and can still resume.
     resuming: BTreeSet<NodeId>,
-    /// Link changes since the last notice: the new address of a linked node, or `None` to withdraw the node.
-    changes: BTreeMap<NodeId, Option<Address>>,
-    notice_due: Option<Time>,
+    link_changes: LinkChanges,
     gossip: Option<Gossip>,
     /// The nodes that gossip considers alive or suspect. Each counts as one report of its address.
     alive: BTreeMap<NodeId, Address>,
@@ -257,7 +253,7 @@ impl AddressBook {
         let mut random = Random::new(seed);
         let gossip = gossip
             .zip(advertise.socket())
-            .map(|(with, at)| Gossip::new(&with, &me, at, &options, random.next()));
+            .map(|(timing, address)| Gossip::new(&timing, &me, address, &options, random.next()));
         let mut book = Self {
             me,
             advertise,
@@ -265,17 +261,13 @@ impl AddressBook {
             resume_interval,
             random,
             now: Time::ZERO,
-            settle_timer: None,
-            settled: false,
-            retrying: false,
-            reached_at: None,
+            first_round: FirstRound::default(),
             sources: Vec::new(),
             entries: BTreeMap::new(),
             probes: ProbeSchedule::default(),
             nodes: BTreeMap::new(),
             resuming: BTreeSet::new(),
-            changes: BTreeMap::new(),
-            notice_due: None,
+            link_changes: LinkChanges::default(),
             gossip,
             alive: BTreeMap::new(),
             members_changed: false,
@@ -283,9 +275,12 @@ impl AddressBook {
             wake: Some(Time::ZERO),
             stats: DiscoveryStats::default(),
         };
-        let seeds = seeds.into_iter().map(|seed| (seed, None));
-        let dns = dns.into_iter().map(|(name, every)| (name, Some(every)));
-        seeds.chain(dns).for_each(|(endpoint, every)| book.add_source(endpoint, every));
+        for seed in seeds {
+            book.add_source(seed, None);
+        }
+        for (name, every) in dns {
+            book.add_source(name, Some(every));
+        }
         book
     }
 
@@ -322,7 +317,7 @@ impl AddressBook {
     }
 
     fn is_linked(&self, node: &NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|n| n.linked.is_some())
+        self.nodes.get(node).is_some_and(|known| known.linked.is_some())
     }
 
     /// Whether the node is linked or about to link, so that it need not be dialled.
@@ -332,11 +327,12 @@ impl AddressBook {
 
     /// Returns the canonical form of `address`, unless it cannot be dialled or is the advertised one.
     fn dialable(&self, address: impl Into<Address>) -> Option<Address> {
-        Some(address.into().canonical()).filter(|address| address.is_usable() && *address != self.advertise)
+        let address = address.into().canonical();
+        if address.is_usable() && address != self.advertise { Some(address) } else { None }
     }
 
     fn is_alone(&self) -> bool {
-        self.nodes.values().all(|n| n.linked.is_none())
+        self.nodes.values().all(|known| known.linked.is_none())
     }
 
     fn add_seed(&mut self, address: Address) {
@@ -350,7 +346,7 @@ impl AddressBook {
             Endpoint::Address(address) => self.add_seed(address.into()),
             Endpoint::Text(address) => self.add_seed(address),
             Endpoint::Name(name) => {
-                if !self.sources.iter().any(|s| s.name == name && s.every == every) {
+                if !self.sources.iter().any(|source| source.name == name && source.every == every) {
                     let every = every.map(|every| every.max(MIN_DNS_INTERVAL));
                     self.sources.push(Source { name, every, due: Some(Time::ZERO), ..Source::default() });
                 }

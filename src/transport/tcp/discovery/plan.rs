@@ -36,7 +36,7 @@ impl AddressBook {
                 || entry.dialling
                 || entry.seed
                 || entry.reports > 0
-                || sources.iter().any(|s| s.addresses.contains(address))
+                || sources.iter().any(|source| source.addresses.contains(address))
         });
     }
 
@@ -46,7 +46,7 @@ impl AddressBook {
         entry.seed
             || entry.reports > 0
             || node.is_some_and(|node| entry.answered || node.peer_address.as_ref() == Some(address))
-            || self.sources.iter().any(|s| s.addresses.contains(address))
+            || self.sources.iter().any(|source| source.addresses.contains(address))
     }
 
     /// Removes addresses that have had no source for `forget_after`. Returns the time of the next expiry.
@@ -55,7 +55,7 @@ impl AddressBook {
         let has_source: BTreeSet<Address> = self
             .entries
             .iter()
-            .filter(|(a, e)| self.has_source(a, e))
+            .filter(|(address, entry)| self.has_source(address, entry))
             .map(|(address, _)| address.clone())
             .collect();
         let Self { entries, options, stats, now, .. } = self;
@@ -70,7 +70,9 @@ impl AddressBook {
                 return false;
             }
             // an expired address that is being dialled is checked again when the dial ends
-            next = earliest(next, Some(until).filter(|until| until > now));
+            if until > *now {
+                next = earliest(next, Some(until));
+            }
             true
         });
         next
@@ -79,7 +81,7 @@ impl AddressBook {
 
 impl AddressBook {
     pub(super) fn plan(&mut self) {
-        if self.settle_timer.is_none() {
+        if !self.first_round.has_begun() {
             return;
         }
         self.members_changed = true;
@@ -89,10 +91,10 @@ impl AddressBook {
         wake = earliest(wake, self.plan_dials());
         wake = earliest(wake, self.plan_probes());
         wake = earliest(wake, self.plan_forgetting());
-        if self.notice_due.is_some_and(|due| due <= self.now) {
+        if self.link_changes.due().is_some_and(|due| due <= self.now) {
             self.send_changes();
         }
-        wake = earliest(wake, self.notice_due);
+        wake = earliest(wake, self.link_changes.due());
         wake = earliest(wake, self.plan_startup());
         self.wake = wake;
     }
@@ -105,7 +107,9 @@ impl AddressBook {
 
     fn plan_lookups(&mut self) -> Option<Time> {
         let mut next = None;
-        let asleep: Vec<bool> = self.sources.iter().map(|s| s.every.is_none() && self.is_found(s)).collect();
+        // A seed's name is not looked up while it leads to a node.
+        let asleep: Vec<bool> =
+            self.sources.iter().map(|source| source.every.is_none() && self.is_found(source)).collect();
         for (source, asleep) in self.sources.iter_mut().zip(asleep) {
             let Some(due) = source.due else { continue };
             if asleep {
@@ -122,13 +126,14 @@ impl AddressBook {
     }
 
     fn plan_dials(&mut self) -> Option<Time> {
-        let mut free_slots = MAX_DIALS.saturating_sub(self.entries.values().filter(|e| e.dialling).count());
+        let dials = self.entries.values().filter(|entry| entry.dialling).count();
+        let mut free_slots = MAX_DIALS.saturating_sub(dials);
         // a probe that hangs must not delay the redial of the node that last answered it
         let mut busy: BTreeSet<NodeId> = self
             .entries
             .values()
-            .filter(|e| e.dialling && !e.probing)
-            .filter_map(|e| e.node.clone())
+            .filter(|entry| entry.dialling && !entry.probing)
+            .filter_map(|entry| entry.node.clone())
             .collect();
         let mut next = None;
         let mut due: Vec<(Time, Address)> = Vec::new();
@@ -147,10 +152,16 @@ impl AddressBook {
         }
         due.sort_unstable();
         for (_, address) in due {
-            let Some(entry) = self.entries.get_mut(&address).filter(|_| free_slots > 0) else { break };
+            if free_slots == 0 {
+                break;
+            }
+            let Some(entry) = self.entries.get_mut(&address) else { break };
             // dial only one address of a node at a time
-            if entry.node.clone().is_some_and(|node| !busy.insert(node)) {
-                continue;
+            if let Some(node) = &entry.node {
+                if busy.contains(node) {
+                    continue;
+                }
+                busy.insert(node.clone());
             }
             entry.dialling = true;
             free_slots -= 1;

@@ -55,7 +55,7 @@ impl ProbeSchedule {
             let wait = if self.repeats { FIRST_WAIT } else { backoff };
             self.due = Some(now + random.jitter(wait));
         }
-        is_due.then_some(self.rounds as usize)
+        if is_due { Some(self.rounds as usize) } else { None }
     }
 }
 
@@ -76,7 +76,8 @@ impl AddressBook {
 
     /// Starts the probes that are due. Returns the time of the next round, if there is anything to probe.
     pub(super) fn plan_probes(&mut self) -> Option<Time> {
-        // a slow dial must not use up the rounds, which its end resumes
+        // The schedule pauses while a probe is in progress or no dial may start, so that a slow dial cannot use up
+        // the rounds. The result of that dial runs the planning again.
         let is_probing = self.entries.values().any(|entry| entry.probing);
         let dials = self.entries.values().filter(|entry| entry.dialling).count();
         if is_probing || dials >= MAX_DIALS {

@@ -28,14 +28,14 @@ impl AddressBook {
     /// Sends the batched link changes to all linked nodes. A node that linked meanwhile gets some entries
     /// twice, which is harmless.
     pub(super) fn send_changes(&mut self) {
-        self.notice_due = None;
-        let changes: Vec<(NodeId, Option<Address>)> = std::mem::take(&mut self.changes).into_iter().collect();
-        let linked: Vec<NodeId> =
-            self.nodes.iter().filter(|(_, n)| n.linked.is_some()).map(|(node, _)| node.clone()).collect();
+        let changes = self.link_changes.take();
+        let linked_nodes = self.nodes.iter().filter(|(_, known)| known.linked.is_some());
+        let linked: Vec<NodeId> = linked_nodes.map(|(node, _)| node.clone()).collect();
         for chunk in changes.chunks(self.notice_entries()) {
             for to in &linked {
                 let others = chunk.iter().filter(|(node, _)| node != to);
-                let (mut up, mut gone) = (Vec::new(), Vec::new());
+                let mut up = Vec::new();
+                let mut gone = Vec::new();
                 for (node, peer_address) in others {
                     match peer_address {
                         Some(peer_address) => up.push((node.clone(), peer_address.clone())),
@@ -64,10 +64,14 @@ impl AddressBook {
         let mut withdrawn: Vec<Address> = Vec::new();
         if notice.first {
             reporter.sent_peer_list = true;
-            self.reached_at.get_or_insert(self.now);
+            self.first_round.handle_peer_list(self.now);
             withdrawn.extend(std::mem::take(&mut reporter.reported).into_values());
         }
-        withdrawn.extend(notice.gone.iter().filter_map(|node| reporter.reported.remove(node)));
+        for node in &notice.gone {
+            if let Some(address) = reporter.reported.remove(node) {
+                withdrawn.push(address);
+            }
+        }
         let mut reported = Vec::new();
         for (node, address) in notice.linked {
             let address = address.canonical();
@@ -78,12 +82,15 @@ impl AddressBook {
                 self.stats.overflow += 1;
                 continue;
             }
-            withdrawn.extend(reporter.reported.insert(node.clone(), address.clone()));
+            if let Some(previous) = reporter.reported.insert(node.clone(), address.clone()) {
+                withdrawn.push(previous);
+            }
             reported.push((node, address));
         }
         for (node, address) in reported {
-            if !self.add_report(node.clone(), &address) {
-                self.nodes.get_mut(from).and_then(|reporter| reporter.reported.remove(&node));
+            let is_added = self.add_report(node.clone(), &address);
+            if !is_added && let Some(reporter) = self.nodes.get_mut(from) {
+                reporter.reported.remove(&node);
             }
         }
         for address in withdrawn {
@@ -169,12 +176,15 @@ impl AddressBook {
         }
     }
 
+    /// Raises the backoff of a node that gossip has declared down, at the addresses that no peer reports.
     fn slow_down(&mut self, node: &NodeId) {
         if self.is_linked_or_pending(node) || self.alive.contains_key(node) {
             return;
         }
         let Self { entries, options, random, now, .. } = self;
-        for entry in entries.values_mut().filter(|e| e.node.as_ref() == Some(node) && e.reports == 0) {
+        for entry in
+            entries.values_mut().filter(|entry| entry.node.as_ref() == Some(node) && entry.reports == 0)
+        {
             entry.failures = entry.failures.max(16);
             entry.due = entry.due.max(*now + options.delay(entry.failures, random));
         }

@@ -4,24 +4,23 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use super::{Action, Address, AddressBook, Entry, Time};
-use crate::timing::earliest;
-use crate::transport::tick_timeout::TickTimeout;
 
 /// The longest backoff while a starting node retries its seeds.
 const RETRY_CAP: Duration = Duration::from_millis(200);
-/// Once a peer has listed its peers, the time that other addresses and lookups still get to answer.
-const REACHED_GRACE: Duration = Duration::from_millis(250);
 
 impl AddressBook {
     /// Sets whether the node is still waiting for its seeds, and so retries them quickly.
     pub(crate) fn set_retrying(&mut self, retrying: bool) {
-        self.retrying = retrying;
+        self.first_round.set_retrying(retrying);
     }
 
     /// Returns whether the first round has finished and, if the first link came after it, that peer's peers
     /// have been tried too.
     pub(crate) fn has_tried_all(&self) -> bool {
-        self.settled && (!self.retrying || self.nodes.is_empty() || self.all_tried())
+        if !self.first_round.is_settled() {
+            return false;
+        }
+        !self.first_round.is_retrying() || self.nodes.is_empty() || self.all_tried()
     }
 
     /// Returns the known addresses other than this node's own, and the names that did not resolve.
@@ -31,10 +30,11 @@ impl AddressBook {
         others.map(Address::to_string).chain(unresolved.map(|source| source.name.clone())).collect()
     }
 
-    /// `localhost` resolves to two addresses, and a node usually listens on only one of them.
+    /// Returns whether `address` leads to the local node. The IPv4 and the IPv6 loopback address count as one, because
+    /// `localhost` resolves to both and a node usually listens on only one of them.
     fn is_own(&self, address: &Address) -> bool {
         let own = |address: &Address| {
-            *address == self.advertise || self.entries.get(address).is_some_and(|e| e.own)
+            *address == self.advertise || self.entries.get(address).is_some_and(|entry| entry.own)
         };
         let port = address.socket().map_or(0, |address| address.port());
         let localhost = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
@@ -44,27 +44,25 @@ impl AddressBook {
 
     /// Returns the limit on the delay before a dial or lookup is repeated.
     pub(super) fn max_delay(&self) -> Duration {
-        if self.retrying { RETRY_CAP.max(self.options.redial_base) } else { Duration::MAX }
+        if self.first_round.is_retrying() { RETRY_CAP.max(self.options.redial_base) } else { Duration::MAX }
     }
 
     /// Ends the first round if it is complete. Returns when that must be checked again.
     pub(super) fn plan_startup(&mut self) -> Option<Time> {
-        if !self.settled {
-            let over = self.settle_timer.as_mut().is_some_and(|settle_timer| settle_timer.poll(self.now));
-            if over || self.all_tried() {
-                self.settled = true;
-                self.retrying &= self.is_alone();
+        if !self.first_round.is_settled() {
+            let has_expired = self.first_round.poll_expired(self.now);
+            if has_expired || self.all_tried() {
+                let is_alone = self.is_alone();
+                self.first_round.settle(is_alone);
                 self.actions.push_back(Action::Settled);
             }
         }
-        let tick = self.settle_timer.as_ref().and_then(TickTimeout::next_tick).filter(|_| !self.settled);
-        let grace = self.reached_at.map(|at| at + REACHED_GRACE).filter(|until| *until > self.now);
-        earliest(tick, grace.filter(|_| !self.settled || self.retrying))
+        self.first_round.poll_timeout(self.now)
     }
 
     fn all_tried(&self) -> bool {
         // an address that drops packets must not hold up a node that has found the cluster without it
-        let reached = self.reached_at.is_some_and(|at| self.now >= at + REACHED_GRACE);
+        let reached = self.first_round.is_grace_over(self.now);
         // a load balancer may have picked this node by chance, while a cluster runs behind it
         let is_alone = self.is_alone();
         let is_doubtful = |entry: &Entry| is_alone && entry.own && (self.probes.is_early() || entry.probing);
