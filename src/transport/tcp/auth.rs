@@ -461,7 +461,8 @@ impl Handshake {
     }
 
     fn check(&self, theirs: &PreambleBody) -> Result<(), Reject> {
-        let (them, us) = (&theirs.preamble, &self.ours.preamble);
+        let them = &theirs.preamble;
+        let us = &self.ours.preamble;
         if theirs.nonce == self.ours.nonce {
             return Err(Reject::Malformed { what: "our own preamble" });
         }
@@ -469,16 +470,26 @@ impl Handshake {
             return Err(Reject::Itself);
         }
         if them.scope != us.scope {
-            let (theirs, ours) = (them.scope.clone(), us.scope.clone());
-            return Err(Reject::Scope { node: them.node.clone(), theirs, ours });
+            return Err(Reject::Scope {
+                node: them.node.clone(),
+                theirs: them.scope.clone(),
+                ours: us.scope.clone(),
+            });
         }
         if them.node == us.node {
-            let (theirs, ours) = (them.advertise.clone(), us.advertise.clone());
-            return Err(Reject::SameName { node: us.node.clone(), theirs, ours });
+            return Err(Reject::SameName {
+                node: us.node.clone(),
+                theirs: them.advertise.clone(),
+                ours: us.advertise.clone(),
+            });
         }
         if theirs.mode != self.ours.mode {
-            let (theirs, ours) = (theirs.mode, self.ours.mode);
-            return Err(Reject::Mode { node: them.node.clone(), theirs, us: us.node.clone(), ours });
+            return Err(Reject::Mode {
+                node: them.node.clone(),
+                theirs: theirs.mode,
+                us: us.node.clone(),
+                ours: self.ours.mode,
+            });
         }
         let (names, expected) = match self.tls.as_ref().map(|tls| &tls.identity) {
             Some(Identity::Nodes { nodes, names })

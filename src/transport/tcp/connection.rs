@@ -76,6 +76,7 @@ impl Connection {
         std::mem::take(&mut *self.messages.lock())
     }
 
+    /// Puts messages that could not be written yet back at the front of the queue.
     pub(super) fn put_back(&self, mut earlier: VecDeque<Bytes>) {
         let mut messages = self.messages.lock();
         earlier.append(&mut messages);
@@ -133,7 +134,9 @@ impl Reader {
     }
 
     async fn read_all(&mut self) {
-        let (mut packets, mut frames, mut messages) = (Vec::new(), Vec::new(), Vec::new());
+        let mut packets = Vec::new();
+        let mut frames = Vec::new();
+        let mut messages = Vec::new();
         loop {
             // decode before the first read too: the handshake may have read past its last message
             if let Err(error) = self.decode(&mut packets, &mut messages) {
@@ -144,12 +147,12 @@ impl Reader {
             if !packets.is_empty() {
                 self.mesh.driver.receive(&self.connection.handle, &mut packets, &mut frames).await;
             }
-            // after the packets' effects: a link's first messages often arrive in the same read as the packet
-            // that completes its handshake
+            // Discovery gets its messages after the packets' effects have run, because a link's first messages often
+            // arrive in the same read as the packet that completes its handshake.
             if !messages.is_empty() {
-                messages
-                    .drain(..)
-                    .for_each(|it| self.mesh.push(Input::Message(self.connection.node.clone(), it)));
+                for message in messages.drain(..) {
+                    self.mesh.push(Input::Message(self.connection.node.clone(), message));
+                }
             }
             let missing = record::missing(&self.buffer).min(MAX_RESERVE);
             if self.buffer.capacity() - self.buffer.len() < missing.max(READ_SIZE / 2) {
@@ -187,7 +190,8 @@ impl Reader {
 
     /// Logs invalid input once per peer and cause.
     fn log(&self, error: &dyn Display) {
-        let (mesh, node) = (&self.mesh, &self.connection.node);
+        let mesh = &self.mesh;
+        let node = &self.connection.node;
         if mesh.counters.should_log(node.as_str(), error) {
             let me = &mesh.settings.node;
             tracing::warn!(%me, %node, %error, "unexpected input from a peer; repeats are only counted");

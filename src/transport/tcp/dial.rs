@@ -47,24 +47,24 @@ impl Dialer {
     pub(super) fn dial(&self, target: Target) {
         let this = self.clone();
         self.spawn(async move {
-            // discovery does not dial an address again until the previous dial has reported a result
-            let outcome =
-                catch_future(|| Box::pin(this.attempt(&target))).await.unwrap_or_else(|Panicked(text)| {
+            // A panic must become a result, because discovery does not dial an address again until it has one.
+            let outcome = match catch_future(|| Box::pin(this.attempt(&target))).await {
+                Ok(outcome) => outcome,
+                Err(Panicked(text)) => {
                     this.mesh.counters.lock().failed_dials += 1;
-                    this.mesh.log_custom(
-                        &target.address.to_string(),
-                        &io::Error::other(text),
-                        "dial panicked",
-                    );
+                    let error = io::Error::other(text);
+                    this.mesh.log_custom(&target.address.to_string(), &error, "dial panicked");
                     Outcome::Failed
-                });
+                }
+            };
             Input::Dialled(target.address, outcome)
         });
     }
 
     /// Runs `task` until the transport stops, and passes its result to discovery.
     fn spawn(&self, task: impl Future<Output = Input> + Send + 'static) {
-        let (mesh, alive) = (self.mesh.clone(), self.alive.clone());
+        let mesh = self.mesh.clone();
+        let alive = self.alive.clone();
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -76,7 +76,8 @@ impl Dialer {
     }
 
     async fn attempt(&self, target: &Target) -> Outcome {
-        let (mesh, address) = (&self.mesh, &target.address);
+        let mesh = &self.mesh;
+        let address = &target.address;
         mesh.counters.lock().dialled += 1;
         let stream = match self.connect(address).await {
             Ok(stream) => stream,
@@ -102,7 +103,8 @@ impl Dialer {
         };
         let peer =
             target.node.as_ref().map_or_else(|| address.to_string(), |node| format!("{node} at {address}"));
-        // a probe is expected to meet this node, or a backend that is stopping
+        // A probe of a load balancer may well meet this node or a backend that is stopping, so only its real
+        // refusals are counted.
         if !target.is_probe || listener::is_refusal(&reject) {
             refused(mesh, &peer, &reject);
         }
@@ -129,7 +131,7 @@ impl Dialer {
         }
         let alive = self.alive.clone();
         tokio::spawn(async move {
-            // an orderly close before the link's greeting, which a peer of any release neither counts nor logs
+            // Close in order and before the link's `Hello`, so that a peer of any release neither counts nor logs it.
             listener::close_after(&[], (authenticated.reading, authenticated.writing)).await;
             drop(alive);
         });
@@ -143,7 +145,7 @@ impl Dialer {
 
     /// Returns whether this node is starting with TLS, and a node without TLS listens at `address`.
     ///
-    /// Such a node closes a TLS connection without a word, as does a proxy that has no backend yet. Only the
+    /// Such a node closes a TLS connection without a reply, as does a proxy that has no backend yet. Only the
     /// first is a refusal, so this sends a plaintext preamble that reveals nothing and belongs to no scope.
     async fn lacks_tls(&self, address: &Address) -> bool {
         let probe = async {
@@ -157,16 +159,18 @@ impl Dialer {
                 if let Some(message) = preamble::take(&mut bytes).ok()? {
                     return Some(message);
                 }
-                stream.read_buf(&mut bytes).await.ok().filter(|read| *read > 0)?;
+                let read = stream.read_buf(&mut bytes).await.ok()?;
+                if read == 0 {
+                    return None;
+                }
             }
         };
         let mesh = &self.mesh;
-        mesh.settings.tls.is_some()
-            && mesh.discovering.load(Ordering::Relaxed)
-            // a node with TLS refuses the mode before it reads the scope
-            && matches!(
-                tokio::time::timeout(mesh.settings.limits.handshake_timeout, probe).await,
-                Ok(Some(preamble::HandshakeMessage::Refused { cause: RefusalCause::Scope, .. }))
-            )
+        if mesh.settings.tls.is_none() || !mesh.discovering.load(Ordering::Relaxed) {
+            return false;
+        }
+        let reply = tokio::time::timeout(mesh.settings.limits.handshake_timeout, probe).await;
+        // Only a node without TLS gets as far as the scope. One with TLS refuses the plaintext for its mode.
+        matches!(reply, Ok(Some(preamble::HandshakeMessage::Refused { cause: RefusalCause::Scope, .. })))
     }
 }

@@ -24,11 +24,12 @@ pub fn tcp_preamble(input: &[u8]) -> bool {
 /// Returns whether the peer's preamble was decoded, and whether the handshake completed.
 fn handshake(mode: u8, stream: &[u8], read_len: usize) -> Option<(bool, Result<bool, Reject>)> {
     let role = if mode & 1 == 0 { Role::Acceptor } else { Role::Dialer };
-    let secret = Secret::new("a secret that no input knows").ok().filter(|_| mode & 2 != 0);
+    let secret = if mode & 2 == 0 { None } else { Secret::new("a secret that no input knows").ok() };
     let ours =
         Preamble { node: NodeId::new("a").ok()?, scope: "s".into(), advertise: "a:1".into(), instance: 1 };
     let mut end = Handshake::new(role, ours, secret.as_ref(), [1; 32]);
-    let (mut reads, mut buffer) = (stream.chunks(read_len), BytesMut::new());
+    let mut reads = stream.chunks(read_len);
+    let mut buffer = BytesMut::new();
     let outcome = loop {
         match end.handle(&mut buffer) {
             Ok(Step::Send(_)) => {}
@@ -59,9 +60,12 @@ pub fn tcp_records(input: &[u8]) -> bool {
     }
     let mut written = Vec::new();
     while !batch.is_empty() {
-        let (before, mut slices) = (written.len(), Vec::new());
+        let before = written.len();
+        let mut slices = Vec::new();
         batch.slices(&mut slices);
-        slices.iter().for_each(|slice| written.extend_from_slice(slice));
+        for slice in &slices {
+            written.extend_from_slice(slice);
+        }
         batch.written(written.len() - before);
     }
     assert_eq!(records(&written, 7).as_ref(), Ok(&decoded));
@@ -70,7 +74,8 @@ pub fn tcp_records(input: &[u8]) -> bool {
 
 fn records(stream: &[u8], read_len: usize) -> Result<Vec<Record>, Malformed> {
     const MAX_FRAME: usize = 256;
-    let (mut buffer, mut records) = (BytesMut::new(), Vec::new());
+    let mut buffer = BytesMut::new();
+    let mut records = Vec::new();
     for read in stream.chunks(read_len) {
         buffer.extend_from_slice(read);
         let mut whole = record::split_whole(&mut buffer, MAX_FRAME)?;

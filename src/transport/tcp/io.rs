@@ -90,7 +90,8 @@ impl Io for TcpIo {
     }
 
     fn handle_settled(&mut self) {
-        // A seed that knows no other address cannot tell its restart from a cold start.
+        // A seed that knows no other address cannot tell its restart from a cold start. After a restart its former
+        // peers dial it within `redial_cap`, so the router must allow for them.
         let redial_cap = self.mesh.settings.discovery.redial_cap;
         self.mesh.driver.inbound().expect_dials(redial_cap.saturating_add(DIAL_MARGIN));
         self.book.set_retrying(false);
@@ -143,7 +144,8 @@ impl TcpIo {
             self.relink_by = None;
             self.book.handle_linked(node, live.advertise.clone(), now);
             let raw = live.handle.raw;
-            if self.peer_list_sent.insert(node.clone(), raw).is_some_and(|sent_on| sent_on != raw) {
+            let sent_on = self.peer_list_sent.insert(node.clone(), raw);
+            if sent_on.is_some_and(|sent_on| sent_on != raw) {
                 // discovery messages on the previous connection may have been lost
                 self.book.handle_reconnected(node, now);
             }

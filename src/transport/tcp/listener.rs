@@ -60,8 +60,11 @@ pub(super) struct HandshakePermit {
 
 impl HandshakeLimiter {
     pub(super) fn new(limits: &TcpLimits) -> Arc<Self> {
-        let (total, per_ip) = (limits.pending_handshakes, limits.pending_per_ip);
-        Arc::new(Self { total, per_ip, pending: Mutex::default() })
+        Arc::new(Self {
+            total: limits.pending_handshakes,
+            per_ip: limits.pending_per_ip,
+            pending: Mutex::default(),
+        })
     }
 
     /// Returns a permit, or `None` if a limit is reached. IPv4-mapped addresses count as their IPv4 address.
@@ -123,7 +126,9 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
             mesh.counters.refused(RefusalCause::TooMany);
             continue;
         };
-        let (mesh, alive, ours) = (mesh.clone(), alive.clone(), ours.clone());
+        let mesh = mesh.clone();
+        let alive = alive.clone();
+        let ours = ours.clone();
         tokio::spawn(async move {
             let accepted = tokio::select! {
                 biased;
@@ -133,7 +138,7 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
             drop(permit);
             match accepted {
                 Ok(authenticated) => connection::open(&mesh, &alive, Role::Acceptor, authenticated),
-                // this node's own dial, which decides whether to count it
+                // This node has dialled itself. The dialling task decides whether to count the refusal.
                 Err(Reject::Itself) => {}
                 Err(reject) => {
                     let from = from.map_or_else(|| "unknown".to_owned(), |ip| ip.to_canonical().to_string());

@@ -24,7 +24,7 @@ const MAX_INPUTS: usize = 1024;
 /// An input for discovery.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// A connection to this node has closed.
+    /// A connection to the named peer has closed.
     Closed(NodeId),
     Message(NodeId, Bytes),
     Dialled(Address, Outcome),
@@ -54,15 +54,14 @@ impl AsRef<LinkDriver> for Mesh {
 
 impl Mesh {
     pub(super) fn new(driver: LinkDriver, settings: Arc<Settings>, counters: Arc<Counters>) -> Self {
-        let (connections, inputs, members, local) = Default::default();
         Self {
             driver,
             settings,
             counters,
-            connections,
-            inputs,
-            members,
-            local,
+            connections: Mutex::default(),
+            inputs: Mutex::default(),
+            members: Mutex::default(),
+            local: OnceLock::new(),
             discovering: AtomicBool::new(true),
         }
     }
@@ -123,7 +122,9 @@ impl Mesh {
 
     /// Queues a discovery message for `node`. The message is lost if there is no connection.
     pub(super) fn tell(&self, node: &NodeId, message: Bytes) {
-        if self.connection(node).is_some_and(|connection| !connection.queue_message(message)) {
+        let Some(connection) = self.connection(node) else { return };
+        let is_queued = connection.queue_message(message);
+        if !is_queued {
             self.counters.lock().dropped_messages += 1;
         }
     }

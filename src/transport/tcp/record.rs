@@ -159,10 +159,10 @@ impl Batch {
 
     /// Appends a discovery message, or drops it if it exceeds [`MAX_MESSAGE`].
     pub(super) fn message(&mut self, message: Bytes) {
-        let Some(length) = u32::try_from(message.len() + 1).ok().filter(|n| *n as usize <= MAX_MESSAGE)
-        else {
+        let Ok(length) = u32::try_from(message.len() + 1) else { return };
+        if length as usize > MAX_MESSAGE {
             return;
-        };
+        }
         self.reserve(LENGTH + 1);
         self.tail.put_u32_le(length);
         self.tail.put_u8(MESSAGE);
@@ -199,7 +199,7 @@ impl Batch {
 
     /// Returns the whole batch if it is a single slice. Report the bytes written with [`Batch::written`].
     pub(super) fn contiguous(&self) -> Option<&[u8]> {
-        self.parts.is_empty().then_some(&self.tail)
+        if self.parts.is_empty() { Some(&self.tail) } else { None }
     }
 
     /// Collects the slices for the next write. Report the bytes written with [`Batch::written`], and repeat

@@ -107,7 +107,8 @@ impl<W: Sink<Bytes, Error: Into<Box<dyn Error + Send + Sync>>>> AsyncWrite for M
         for slice in slices {
             message.put(Buf::take(&**slice, length - message.len()));
         }
-        Poll::Ready(self.0.as_mut().start_send(message.freeze()).map(|()| length).map_err(io::Error::other))
+        let sent = self.0.as_mut().start_send(message.freeze());
+        Poll::Ready(sent.map(|()| length).map_err(io::Error::other))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

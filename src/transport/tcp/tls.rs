@@ -252,16 +252,19 @@ impl TlsOptions {
         let old = self.shared.loaded.load_full();
         let loaded = load(old.provider.clone())?;
         loaded.check(&self.shared.identities, now())?;
-        users.iter().try_for_each(|node| loaded.check_name(&self.shared.identities, node))?;
-        // Peers usually share this node's authorities. If those did not cover the old certificate either, each
-        // node lists only the others', and nothing here tells what the peers trust.
+        for node in users.iter() {
+            loaded.check_name(&self.shared.identities, node)?;
+        }
+        // Refuse a certificate that neither the old nor the new authorities cover, because peers usually share this
+        // node's authorities. If the old certificate was not covered either, each node lists only the others'
+        // authorities, and this node cannot tell what its peers trust.
         if old.check_trusted_by(&old, now()).is_ok() && loaded.check_trusted_by(&old, now()).is_err() {
             loaded.check_trusted_by(&loaded, now())?;
         }
         if loaded.key.cert != old.key.cert || loaded.trusted != old.trusted {
             loaded.warn_if_untrusted(now());
         }
-        let renewed = (loaded.key.cert != old.key.cert).then(|| loaded.own.valid());
+        let renewed = if loaded.key.cert == old.key.cert { None } else { Some(loaded.own.valid()) };
         self.shared.loaded.store(Arc::new(loaded));
         drop(users);
         if let Some(valid) = renewed {
@@ -285,8 +288,10 @@ impl TlsOptions {
             let options = self.clone();
             let reloaded = tokio::task::spawn_blocking(move || {
                 let error = options.reload().err();
-                let previous = std::mem::replace(&mut last.error, error.as_ref().map(discriminant));
-                error.filter(|_| last.error != previous)
+                let kind = error.as_ref().map(discriminant);
+                let is_repeat = last.error == kind;
+                last.error = kind;
+                if is_repeat { None } else { error }
             });
             if let Ok(Some(error)) = reloaded.await {
                 tracing::warn!(%error, "could not reload the TLS files; the old certificates stay in use");

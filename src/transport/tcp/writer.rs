@@ -73,7 +73,8 @@ impl Drop for Writer {
 
 impl Writer {
     async fn write_all(&self, mut socket: Socket) -> io::Result<()> {
-        let (handle, mut yielder) = (&self.connection.handle, BoundedYield::new());
+        let handle = &self.connection.handle;
+        let mut yielder = BoundedYield::new();
         loop {
             // Take the messages before polling the link but write them after its output, so that none
             // overtakes the packet that establishes the link.
@@ -85,7 +86,9 @@ impl Writer {
             if step == WriterStep::Later {
                 self.connection.put_back(messages);
             } else {
-                messages.into_iter().for_each(|message| socket.batch.message(message));
+                for message in messages {
+                    socket.batch.message(message);
+                }
             }
             std::future::poll_fn(|cx| self.poll_write(&mut socket, cx)).await?;
             match step {
@@ -109,18 +112,24 @@ impl Writer {
 
     /// Moves a bounded amount of output into the batch, most urgent first. Frames are copied without the driver's lock.
     fn fill(&self, socket: &mut Socket) -> WriterStep {
-        let (driver, handle) = (&self.mesh.driver, &self.connection.handle);
-        let usual = |links: &Links| links.take_session_output(handle.raw, OUTPUT_LIMIT, &mut socket.output);
-        let step = match socket.closed {
-            true => WriterStep::Closed,
-            false if driver.shared_output(handle, usual) => WriterStep::Idle,
-            false => driver.output(handle, |links| socket.take(links, handle.raw)),
+        let driver = &self.mesh.driver;
+        let handle = &self.connection.handle;
+        let take_shared =
+            |links: &Links| links.take_session_output(handle.raw, OUTPUT_LIMIT, &mut socket.output);
+        let step = if socket.closed {
+            WriterStep::Closed
+        } else if driver.shared_output(handle, take_shared) {
+            WriterStep::Idle
+        } else {
+            driver.output(handle, |links| socket.take(links, handle.raw))
         };
         let Socket { batch, output, .. } = socket;
         if let Some(received) = output.ack.take() {
             batch.control(encode_ack(received, &mut [0; MAX_ACK_LEN]));
         }
-        output.chunks.iter().for_each(|(number, chunk)| batch.chunk(*number, chunk));
+        for (number, chunk) in &output.chunks {
+            batch.chunk(*number, chunk);
+        }
         output.chunks.clear();
         if step == WriterStep::Idle && !batch.is_empty() { WriterStep::More } else { step }
     }
@@ -143,7 +152,8 @@ impl Writer {
             }
             self.mesh.counters.written(written);
             socket.batch.written(written);
-            (socket.last_write, socket.last_bytes) = (Instant::now(), written);
+            socket.last_write = Instant::now();
+            socket.last_bytes = written;
         }
         // TLS may have buffered the data.
         Pin::new(&mut socket.io).poll_flush(cx)
@@ -155,14 +165,16 @@ impl DirectWriter for Writer {
         let Some(mut lent) = self.lent.try_lock() else { return false };
         let Some(socket) = lent.as_mut().filter(|socket| socket.batch.is_empty()) else { return false };
         let read = self.connection.read_since_write.load(Ordering::Relaxed);
-        // Only the task writes discovery messages. It may have put some back, and waits for this wake-up.
+        // Only the writer task writes discovery messages. It may have put some back while effects were pending, and
+        // then depends on the wake-up that `false` causes.
         if !socket.should_write_now(read) || self.connection.has_messages() {
             return false;
         }
         match self.fill(socket) {
             WriterStep::Idle | WriterStep::Later => true,
             WriterStep::Closed => false,
-            // The task continues a write that would block, and meets an error again.
+            // If the write would block or fails, the writer task takes over. It continues the batch, or gets the
+            // same error and ends the connection.
             WriterStep::More => {
                 let written = self.poll_write(socket, &mut Context::from_waker(Waker::noop()));
                 matches!(written, Poll::Ready(Ok(()))) && !socket.output.has_more
@@ -183,12 +195,15 @@ impl Socket {
         }
     }
 
-    /// True if waiting for more output is unlikely to pay. `read` is the bytes received since the last write.
+    /// Returns `true` if waiting for more output is unlikely to save a write. `read` is the bytes received since the
+    /// last write.
     fn should_write_now(&self, read: usize) -> bool {
-        match read.max(self.last_bytes) <= LONE_FRAME_BYTES {
-            true => read > 0 || self.last_write.elapsed() >= BUSY_THRESHOLD,
-            false => self.last_write.elapsed() >= OVERDUE,
+        let is_under_load = read.max(self.last_bytes) > LONE_FRAME_BYTES;
+        if is_under_load {
+            return self.last_write.elapsed() >= OVERDUE;
         }
+        // Output that follows a short read is probably a response, for which the peer is waiting.
+        read > 0 || self.last_write.elapsed() >= BUSY_THRESHOLD
     }
 
     fn take(&mut self, links: &mut Links, raw: RawId) -> WriterStep {

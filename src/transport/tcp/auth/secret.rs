@@ -115,10 +115,11 @@ fn stray_bytes(secret: &[u8]) -> Vec<&'static str> {
         // Random bytes can begin or end with anything. In UTF-16, every second byte of ASCII text is zero.
         let zeros = secret.iter().filter(|byte| **byte == 0).count();
         let utf16 = matches!(secret, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && zeros >= secret.len() / 3;
-        return Vec::from_iter(utf16.then_some("a UTF-16 byte order mark (BOM) and encoding"));
+        return if utf16 { vec!["a UTF-16 byte order mark (BOM) and encoding"] } else { Vec::new() };
     };
     let body = text.trim_start_matches('\u{feff}');
-    let (inner, line) = (body.trim(), body.trim_end_matches(['\r', '\n']));
+    let inner = body.trim();
+    let line = body.trim_end_matches(['\r', '\n']);
     let quoted = |quote| inner.starts_with(quote) && inner.ends_with(quote);
     let checks = [
         (body != text, "a UTF-8 byte order mark (BOM)"),
@@ -129,5 +130,5 @@ fn stray_bytes(secret: &[u8]) -> Vec<&'static str> {
         (text.contains('\0'), "zero bytes, as in UTF-16"),
         (quoted('"') || quoted('\''), "surrounding quotes"),
     ];
-    checks.into_iter().filter_map(|(found, what)| found.then_some(what)).collect()
+    checks.into_iter().filter(|(found, _)| *found).map(|(_, what)| what).collect()
 }

@@ -34,7 +34,9 @@ pub(super) fn time(seconds: i64) -> String {
 impl CertificateInfo {
     pub(super) fn of(der: &[u8]) -> Option<Self> {
         let (_, x509) = X509Certificate::from_der(der).ok()?;
-        let (mut names, mut dns, mut uris) = (Vec::new(), Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut dns = Vec::new();
+        let mut uris = Vec::new();
         if let Ok(Some(alternative)) = x509.subject_alternative_name() {
             for name in &alternative.value.general_names {
                 match name {
@@ -67,10 +69,10 @@ impl CertificateInfo {
     }
 
     pub(super) fn check_time(&self, now: i64) -> Result<(), TlsError> {
-        match (self.not_before..=self.not_after).contains(&now) {
-            true => Ok(()),
-            false => Err(TlsError::Time { valid: self.valid(), now: time(now) }),
+        if (self.not_before..=self.not_after).contains(&now) {
+            return Ok(());
         }
+        Err(TlsError::Time { valid: self.valid(), now: time(now) })
     }
 
     /// Lists the subject alternative names, for error messages.

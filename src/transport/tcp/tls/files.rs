@@ -44,7 +44,8 @@ impl Files {
             });
             return Err(TlsError::Read { path: directory.join("cert.pem"), error });
         };
-        let ca = [ca].into_iter().chain(LAYOUTS.map(|[ca, ..]| ca)).find(|name| has(name)).unwrap_or(ca);
+        let mut ca_names = [ca].into_iter().chain(LAYOUTS.map(|[ca, ..]| ca));
+        let ca = ca_names.find(|name| has(name)).unwrap_or(ca);
         Ok(Self { ca: directory.join(ca), cert: directory.join(cert), key: directory.join(key) })
     }
 

@@ -41,8 +41,9 @@ pub fn tls_pem(input: &[u8]) -> bool {
 fn from_der(mut input: &[u8]) -> String {
     let mut file = String::new();
     while let [label, high, low, rest @ ..] = input {
-        let der;
-        (der, input) = rest.split_at(rest.len().min(u16::from_be_bytes([*high, *low]).into()));
+        let length = usize::from(u16::from_be_bytes([*high, *low]));
+        let (der, after) = rest.split_at(rest.len().min(length));
+        input = after;
         file += &section(LABELS[usize::from(*label) % LABELS.len()], der);
     }
     file

@@ -162,7 +162,9 @@ impl Credentials {
                 return Reject::Tls { reason: format!("the other end sent the alert {alert:?}") };
             }
         };
-        let (names, issuer, valid) = (self.own.describe_names(), &self.own.issuer, self.own.valid());
+        let names = self.own.describe_names();
+        let issuer = &self.own.issuer;
+        let valid = self.own.valid();
         Reject::Certificate {
             reason: format!(
                 "our certificate for {names}, issued by {issuer:?} and valid {valid}, was refused by the \
