@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::group::Group;
 use super::message::{GroupId, MAX_NODES, MAX_NUMBER};
-use super::{Consensus, Member};
+use super::{Consensus, Member, Promise};
 use crate::cache::error::CacheError;
 use crate::cache::replica::Mutation;
 use crate::types::{NodeId, Peer};
@@ -53,7 +53,8 @@ pub(crate) struct Defunct {
 pub(super) struct Evidence {
     /// The peers known to have ended, or `None` while some member may be unable to replace a group.
     ended: Option<BTreeSet<Peer>>,
-    /// The members whose release knows no notices, or `None` until all have told their capabilities.
+    /// The members that run a release which cannot decode a [`Defunct`] notice. While there is one, a group that
+    /// still has a voter is not replaced. `None` until every member has announced its capabilities.
     outdated: Option<Vec<NodeId>>,
     /// The highest notice. It outlasts its group, for the members that were cut off during the replacement.
     notice: Option<Defunct>,
@@ -85,6 +86,7 @@ impl Evidence {
         }
     }
 
+    /// Returns true if every member is known to understand [`Defunct`] notices.
     fn is_upgraded(&self) -> bool {
         self.outdated.as_ref().is_some_and(Vec::is_empty)
     }
@@ -102,9 +104,10 @@ impl Consensus {
     }
 
     pub(super) fn has_ended(&self, peer: &Peer) -> bool {
-        let restarted = |m: &Member| m.peer.node == peer.node && m.peer.incarnation > peer.incarnation;
-        let ended = self.evidence.ended.as_ref();
-        ended.is_some_and(|ended| ended.contains(peer)) || self.members.iter().any(restarted)
+        let is_reported = self.evidence.ended.as_ref().is_some_and(|ended| ended.contains(peer));
+        let is_later_incarnation =
+            |member: &Member| member.peer.node == peer.node && member.peer.incarnation > peer.incarnation;
+        is_reported || self.members.iter().any(is_later_incarnation)
     }
 
     /// Returns true if all voters have ended. Release 0.1.1 replaces such a group too, without a notice.
@@ -113,7 +116,8 @@ impl Consensus {
     }
 
     fn has_lost_majority(&self, group: &Group) -> bool {
-        group.voters().filter(|voter| self.has_ended(&voter.peer)).count() * 2 >= group.voters().count()
+        let ended = group.voters().filter(|voter| self.has_ended(&voter.peer)).count();
+        ended * 2 >= group.voters().count()
     }
 
     /// Returns the members that may still take part in `group`, as far as this node's log shows.
@@ -126,21 +130,26 @@ impl Consensus {
     /// Returns the members of this node's established group that are not among `founders` and have not ended.
     fn missing_members(&self, founders: &[Member]) -> BTreeSet<NodeId> {
         let Some(group) = self.established() else { return BTreeSet::new() };
-        let notice = self.evidence.notice_for(&group.id).filter(|_| self.evidence.covers(group));
+        let notice = if self.evidence.covers(group) { self.evidence.notice_for(&group.id) } else { None };
         if self.has_no_voter(group) && notice.is_none_or(|notice| notice.index == group.applied()) {
             return BTreeSet::new();
         }
         // A log that ends before the notice may list members that were removed long ago.
-        let is_stale = notice.is_some_and(|it| group.last_index() < it.index && !it.members.is_empty());
-        let own = if is_stale { Vec::new() } else { self.remaining_members(group) };
-        let all = own.iter().chain(notice.into_iter().flat_map(|notice| &notice.members));
-        all.filter(|peer| !self.is_accounted_for(peer, founders)).map(|peer| peer.node.clone()).collect()
+        let is_log_stale =
+            notice.is_some_and(|notice| group.last_index() < notice.index && !notice.members.is_empty());
+        let mut members = if is_log_stale { Vec::new() } else { self.remaining_members(group) };
+        if let Some(notice) = notice {
+            members.extend_from_slice(&notice.members);
+        }
+        members.retain(|peer| !self.is_accounted_for(peer, founders));
+        members.into_iter().map(|peer| peer.node).collect()
     }
 
     /// Returns true if `peer` is one of `founders`, or has ended.
     pub(super) fn is_accounted_for(&self, peer: &Peer, founders: &[Member]) -> bool {
-        let stands_for = |m: &Member| m.peer.node == peer.node && m.peer.incarnation >= peer.incarnation;
-        founders.iter().any(stands_for) || self.has_ended(peer)
+        let is_same_or_later =
+            |founder: &Member| founder.peer.node == peer.node && founder.peer.incarnation >= peer.incarnation;
+        founders.iter().any(is_same_or_later) || self.has_ended(peer)
     }
 
     /// Returns true if this node, whose group is not viable, may take part in founding one with `founders`.
@@ -175,33 +184,46 @@ impl Consensus {
             }
             None => self.evidence.notice.as_ref().is_some_and(|notice| !notice.members.is_empty()),
         };
-        is_lost.then(|| {
-            let (next, nodes) = self.describe_wait();
-            CacheError::NoConsensus {
-                reason: format!("it has lost the majority of its voters, and {next}"),
-                nodes,
-            }
-        })
+        if !is_lost {
+            return None;
+        }
+        let (next, nodes) = self.describe_wait();
+        let reason = format!("it has lost the majority of its voters, and {next}");
+        Some(CacheError::NoConsensus { reason, nodes })
     }
 
     /// Describes what a group without a majority waits for, and returns the nodes concerned.
     fn describe_wait(&self) -> (String, Vec<NodeId>) {
-        let (own, founders) = (self.established(), Vec::from_iter(self.members.iter().cloned()));
-        let noticed =
-            self.evidence.notice.iter().filter(|_| own.is_none()).flat_map(|notice| &notice.members);
-        let promised = self.promised.iter().filter(|(id, _)| own.is_none_or(|own| own.id != *id));
-        let others = noticed.chain(promised.flat_map(|(_, earlier)| earlier).map(|member| &member.peer));
+        let own = self.established();
+        let founders = Vec::from_iter(self.members.iter().cloned());
+        // A successor also waits for the members of the groups whose log this node does not have.
+        let mut others: Vec<&Peer> = Vec::new();
+        if own.is_none()
+            && let Some(notice) = &self.evidence.notice
+        {
+            others.extend(&notice.members);
+        }
+        if let Some(promise) = &self.promised
+            && own.is_none_or(|own| own.id != promise.group)
+        {
+            others.extend(promise.founders.iter().map(|founder| &founder.peer));
+        }
         let mut missing = self.missing_members(&founders);
-        missing.extend(others.filter(|it| !self.is_accounted_for(it, &founders)).map(|it| it.node.clone()));
+        for peer in others {
+            if !self.is_accounted_for(peer, &founders) {
+                missing.insert(peer.node.clone());
+            }
+        }
         let needs_notice = own.is_some_and(|group| !self.has_no_voter(group));
-        let outdated = self.evidence.outdated.clone().filter(|nodes| needs_notice && !nodes.is_empty());
-        let (got, need) = (founders.len(), self.expected);
+        let outdated = self.evidence.outdated.as_deref().unwrap_or_default();
+        let got = founders.len();
+        let need = self.expected;
         if !missing.is_empty() {
             ("waits for these nodes to return or restart".into(), missing.into_iter().collect())
         } else if got < need {
             (format!("only {got} of the {need} expected nodes are connected to replace it"), Vec::new())
-        } else if let Some(nodes) = outdated {
-            ("cannot be replaced until these nodes run a newer release".into(), nodes)
+        } else if needs_notice && !outdated.is_empty() {
+            ("cannot be replaced until these nodes run a newer release".into(), outdated.to_vec())
         } else {
             ("is being replaced".into(), Vec::new())
         }
@@ -213,7 +235,8 @@ impl Consensus {
     /// Sets the peers that are known to have ended, and the members that lack the capability for notices. `None`
     /// for `ended` keeps any group from being replaced. It takes effect with the next input.
     pub(crate) fn set_evidence(&mut self, ended: Option<BTreeSet<Peer>>, outdated: Option<Vec<NodeId>>) {
-        (self.evidence.ended, self.evidence.outdated) = (ended, outdated);
+        self.evidence.ended = ended;
+        self.evidence.outdated = outdated;
     }
 
     /// Handles a peer's notice. An invalid one is ignored.
@@ -226,6 +249,8 @@ impl Consensus {
         }
     }
 
+    /// Keeps `notice` if it is higher than the known one. This node then stops leading a group that the notice
+    /// covers, and starts any founding attempt anew.
     fn adopt_notice(&mut self, notice: Defunct, now: Duration) {
         let is_news = match (self.established(), &self.evidence.notice) {
             (Some(own), _) if own.id != notice.group => false,
@@ -250,15 +275,17 @@ impl Consensus {
     pub(super) fn judge_group(&mut self, now: Duration) {
         let Some(group) = self.established().filter(|group| !self.evidence.covers(group)) else { return };
         let is_lost = self.has_lost_majority(group) && !self.rules.breaks(Mutation::LostMajorityIgnored);
-        // Only this node may know of later voters, and none of them can be elected without that knowledge.
+        // The peers may be right although this node knows of later voters: if no other member has that part of
+        // the log, those voters never elect a leader.
         let is_stuck = self.evidence.leaderless_ticks >= LEADERLESS_TICKS
             && !self.rules.breaks(Mutation::LeaderAwaitedForever);
         if (is_lost || is_stuck) && self.evidence.is_upgraded() {
-            let (index, members) = (group.applied(), self.remaining_members(group));
+            let index = group.applied();
+            let members = self.remaining_members(group);
             self.adopt_notice(Defunct { group: group.id.clone(), index, members }, now);
         } else if self.evidence.notice_for(&group.id).is_some() && group.hears_leader() && self.is_viable() {
             // No successor that this node has promised can start any more.
-            self.promised = Some((group.id.clone(), group.founders.clone()));
+            self.promised = Some(Promise { group: group.id.clone(), founders: group.founders.clone() });
             self.evidence.notice = None;
         }
     }
@@ -291,6 +318,7 @@ impl Consensus {
     /// Returns the notice that `peer` is owed, and counts it as sent.
     pub(crate) fn take_notice(&mut self, peer: &Peer) -> Option<Defunct> {
         let notice = self.evidence.notice.as_ref()?;
-        self.evidence.notified.insert(peer.clone()).then(|| notice.clone())
+        let is_first_time = self.evidence.notified.insert(peer.clone());
+        if is_first_time { Some(notice.clone()) } else { None }
     }
 }

@@ -9,10 +9,11 @@ use raft::eraftpb::{ConfChange, Entry, EntryType, Message};
 use raft::{RawNode, SnapshotStatus, StateRole};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::log::Log;
+use super::log::{EntryId, Log};
 use super::message::{self, GroupId, RaftMessage, change_type};
 use super::raft_id;
-use super::state::{Change, Decided, EntryPayload, Member, Role, State};
+use super::recovery::Inheritance;
+use super::state::{Change, EntryPayload, Member, Role, State};
 use crate::cache::partition::PartitionId;
 use crate::types::Peer;
 
@@ -20,14 +21,18 @@ mod membership;
 
 use membership::Probe;
 
-/// The range of the election timeout in ticks, with an exclusive upper bound.
-const ELECTION_TICKS: (usize, usize) = (10, 20);
+/// The shortest election timeout, in ticks.
+const MIN_ELECTION_TICKS: usize = 10;
+/// The exclusive upper bound of the election timeout, in ticks.
+const MAX_ELECTION_TICKS: usize = 20;
 /// The heartbeat interval in ticks.
 const HEARTBEAT_TICKS: usize = 3;
 /// The approximate limit on the entries in one message, in bytes.
 const MESSAGE_BYTES: u64 = 64 << 10;
 /// The maximum number of unacknowledged append messages per follower.
 const MAX_IN_FLIGHT: usize = 64;
+/// The number of remembered senders above which all are forgotten, so that peers cannot grow the map without limit.
+const MAX_SENDERS: usize = 4096;
 
 pub(super) struct Group {
     pub(super) id: GroupId,
@@ -63,17 +68,19 @@ pub(super) struct Progress {
 }
 
 impl Group {
-    /// Starts a group with this node as its only voter, with the given configs at the given log index.
+    /// Starts a group with this node as its only voter, from the inherited configs.
     pub(super) fn found(
         me: &Member,
         id: GroupId,
         founders: Vec<Member>,
         seed: u64,
-        (configs, index): (BTreeMap<PartitionId, Decided>, u64),
+        inheritance: Inheritance,
     ) -> Option<Self> {
+        let Inheritance { configs, first_index: index } = inheritance;
         let mut state = State { configs, ..State::default() };
         state.set_role(me, Role::Voter);
-        let mut group = Self::new(me, id, founders, seed, Log::bootstrap(raft_id(me), state, index), index)?;
+        let log = Log::bootstrap(raft_id(me), state, index);
+        let mut group = Self::new(me, id, founders, seed, log, index)?;
         group.raw.campaign().ok()?;
         Some(group)
     }
@@ -93,10 +100,10 @@ impl Group {
     ) -> Option<Self> {
         let config = raft::Config {
             id: raft_id(me),
-            election_tick: ELECTION_TICKS.0,
+            election_tick: MIN_ELECTION_TICKS,
             heartbeat_tick: HEARTBEAT_TICKS,
-            min_election_tick: ELECTION_TICKS.0,
-            max_election_tick: ELECTION_TICKS.1,
+            min_election_tick: MIN_ELECTION_TICKS,
+            max_election_tick: MAX_ELECTION_TICKS,
             applied,
             max_size_per_msg: MESSAGE_BYTES,
             max_inflight_msgs: MAX_IN_FLIGHT,
@@ -106,9 +113,17 @@ impl Group {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, log, &logger).ok()?;
-        let (me, senders) = (me.clone(), BTreeMap::new());
-        let mut group =
-            Self { id, founders, me, seed, raw, senders, probe: None, abstain_ticks: 0, silent_ticks: 0 };
+        let mut group = Self {
+            id,
+            founders,
+            me: me.clone(),
+            seed,
+            raw,
+            senders: BTreeMap::new(),
+            probe: None,
+            abstain_ticks: 0,
+            silent_ticks: 0,
+        };
         group.seed_election_timeout();
         Some(group)
     }
@@ -120,7 +135,7 @@ impl Group {
     }
 
     pub(super) fn applied(&self) -> u64 {
-        self.raw.store().applied.0
+        self.raw.store().applied.index
     }
 
     pub(super) fn is_leader(&self) -> bool {
@@ -135,7 +150,7 @@ impl Group {
     /// Returns true if this node leads, or has heard from a leader within an election timeout. A learner holds no
     /// elections, so it knows of a leader long after that one has gone.
     pub(super) fn hears_leader(&self) -> bool {
-        self.is_leader() || (self.has_leader() && self.silent_ticks < ELECTION_TICKS.0)
+        self.is_leader() || (self.has_leader() && self.silent_ticks < MIN_ELECTION_TICKS)
     }
 
     pub(super) fn last_index(&self) -> u64 {
@@ -172,7 +187,12 @@ impl Group {
     // ---- inputs
 
     pub(super) fn tick(&mut self) {
-        self.probe.take_if(Probe::tick);
+        if let Some(probe) = &mut self.probe {
+            let has_expired = probe.tick();
+            if has_expired {
+                self.probe = None;
+            }
+        }
         self.silent_ticks = self.silent_ticks.saturating_add(1);
         self.abstain_ticks = if self.has_leader() { 0 } else { self.abstain_ticks.saturating_sub(1) };
         if self.abstain_ticks == 0 {
@@ -182,16 +202,17 @@ impl Group {
     }
 
     pub(super) fn step(&mut self, from: &Member, message: RaftMessage) {
-        let (id, mine) = (raft_id(from), raft_id(&self.me));
-        if self.senders.len() > 4096 {
+        let sender_id = raft_id(from);
+        let own_id = raft_id(&self.me);
+        if self.senders.len() > MAX_SENDERS {
             self.senders.clear();
         }
-        self.senders.insert(id, from.clone());
-        if let Some(message) = message.into_library(id, mine, &self.raw.raft) {
+        self.senders.insert(sender_id, from.clone());
+        if let Some(message) = message.into_library(sender_id, own_id, &self.raw.raft) {
             // A message that the library refuses counts as lost. Its sender retries.
             let _ = self.raw.step(message);
         }
-        if self.raw.raft.leader_id == id {
+        if self.raw.raft.leader_id == sender_id {
             self.silent_ticks = 0;
         }
         self.seed_election_timeout();
@@ -218,7 +239,8 @@ impl Group {
     /// For the mutation `DecideAlone`: applies a change locally without consensus.
     pub(super) fn decide_alone(&mut self, change: Change) -> Option<PartitionId> {
         let partition = change.partition;
-        self.raw.mut_store().state.apply_change(change).then_some(partition)
+        let is_applied = self.raw.mut_store().state.apply_change(change);
+        is_applied.then_some(partition)
     }
 
     /// Replaces the library's random election timeout with one derived from the seed, the member and the
@@ -226,7 +248,8 @@ impl Group {
     fn seed_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         let drawn = xxh3_64_with_seed(&raft.term.to_le_bytes(), self.seed ^ raft.id);
-        let timeout = ELECTION_TICKS.0 + (drawn % (ELECTION_TICKS.1 - ELECTION_TICKS.0) as u64) as usize;
+        let spread = (MAX_ELECTION_TICKS - MIN_ELECTION_TICKS) as u64;
+        let timeout = MIN_ELECTION_TICKS + (drawn % spread) as usize;
         if raft.randomized_election_timeout() != timeout {
             raft.set_randomized_election_timeout(timeout);
         }
@@ -262,7 +285,7 @@ impl Group {
             self.raw.advance_apply();
             self.seed_election_timeout();
         }
-        // The library lets a demoted leader continue.
+        // The library lets a leader continue after it has lost its vote, so the step down happens here.
         if self.is_leader() && !self.voters().any(|voter| *voter == self.me) {
             self.step_down();
         }
@@ -302,7 +325,7 @@ impl Group {
                 Some(EntryPayload::Established) => log.state.established = true,
                 Some(EntryPayload::Member(..) | EntryPayload::Nothing) | None => {}
             }
-            log.applied = (entry.index, entry.term);
+            log.applied = EntryId { index: entry.index, term: entry.term };
         }
     }
 
@@ -310,8 +333,9 @@ impl Group {
         for message in messages {
             let id = message.to;
             let Some(to) = self.state().members.get(&id).or_else(|| self.senders.get(&id)) else { continue };
-            let to = to.peer.clone();
-            progress.messages.extend(RaftMessage::from_library(message).map(|message| (to, message)));
+            if let Some(message) = RaftMessage::from_library(message) {
+                progress.messages.push((to.peer.clone(), message));
+            }
         }
     }
 }

@@ -73,8 +73,8 @@ impl Leases {
     /// Returns true if this node, having applied the Raft log up to `applied_index`, holds an unexpired and
     /// usable lease from the peer.
     pub(crate) fn holds(&self, from: &Peer, applied_index: u64, now: Duration) -> bool {
-        let held = self.held.get(from).into_iter().flatten();
-        held.into_iter().any(|lease| now < lease.until && lease.applied_index <= applied_index)
+        let Some(held) = self.held.get(from) else { return false };
+        held.iter().any(|lease| now < lease.until && lease.applied_index <= applied_index)
     }
 
     /// Returns the peer's applied Raft index as of its latest grant.

@@ -15,24 +15,32 @@ use super::state::State;
 /// The number of applied entries retained for lagging members. A member further behind gets a snapshot.
 const RETAINED_ENTRIES: u64 = 512;
 
+/// The index and the term of a log entry.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct EntryId {
+    pub(super) index: u64,
+    pub(super) term: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Log {
     hard: HardState,
     conf: ConfState,
-    /// The index and term of the entry before the first retained one.
-    compacted: (u64, u64),
+    /// The entry before the first retained one.
+    compacted: EntryId,
     entries: VecDeque<Entry>,
-    /// The index and term of the last entry applied to `state`.
-    pub(super) applied: (u64, u64),
+    /// The last entry applied to `state`.
+    pub(super) applied: EntryId,
     pub(super) state: State,
 }
 
 impl Log {
     /// Creates the log of a new group whose only voter is `id`.
     pub(super) fn bootstrap(id: u64, state: State, index: u64) -> Self {
-        let mut log = Self { compacted: (index, 1), applied: (index, 1), state, ..Self::default() };
-        // `index` stands for the initial state and is already compacted, so a new member receives it as a
+        // This entry stands for the initial state and is already compacted, so a new member receives it as a
         // snapshot.
+        let initial = EntryId { index, term: 1 };
+        let mut log = Self { compacted: initial, applied: initial, state, ..Self::default() };
         log.hard.term = 1;
         log.hard.commit = index;
         log.conf.set_voters(vec![id]);
@@ -56,13 +64,13 @@ impl Log {
     }
 
     fn last(&self) -> u64 {
-        self.compacted.0 + self.entries.len() as u64
+        self.compacted.index + self.entries.len() as u64
     }
 
     pub(super) fn append(&mut self, entries: &[Entry]) {
         for entry in entries {
             // An entry replaces any existing entry at its index, and all later ones.
-            let keep = entry.index.saturating_sub(self.compacted.0 + 1);
+            let keep = entry.index.saturating_sub(self.compacted.index + 1);
             self.entries.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
             self.entries.push_back(entry.clone());
         }
@@ -71,7 +79,7 @@ impl Log {
     /// Replaces the log and the state with a snapshot.
     pub(super) fn restore(&mut self, snapshot: &Snapshot, state: State) {
         let meta = snapshot.get_metadata();
-        self.compacted = (meta.index, meta.term);
+        self.compacted = EntryId { index: meta.index, term: meta.term };
         self.applied = self.compacted;
         self.entries.clear();
         self.conf = meta.get_conf_state().clone();
@@ -81,15 +89,15 @@ impl Log {
     }
 
     pub(super) fn compact(&mut self) {
-        while self.applied.0.saturating_sub(self.compacted.0) > RETAINED_ENTRIES {
+        while self.applied.index.saturating_sub(self.compacted.index) > RETAINED_ENTRIES {
             let Some(entry) = self.entries.pop_front() else { break };
-            self.compacted = (entry.index, entry.term);
+            self.compacted = EntryId { index: entry.index, term: entry.term };
         }
     }
 
     /// Returns the entries that are not applied yet. Any of them may be committed without this node's knowledge.
     pub(super) fn unapplied(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().filter(|entry| entry.index > self.applied.0)
+        self.entries.iter().filter(|entry| entry.index > self.applied.index)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -113,31 +121,32 @@ impl Storage for Log {
         max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
-        if low <= self.compacted.0 {
+        if low <= self.compacted.index {
             return Err(Error::Store(StorageError::Compacted));
         }
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        let (first, count) = (to_usize(low - self.compacted.0 - 1), to_usize(high.saturating_sub(low)));
+        let first = to_usize(low - self.compacted.index - 1);
+        let count = to_usize(high.saturating_sub(low));
         let mut entries: Vec<_> = self.entries.iter().skip(first).take(count).cloned().collect();
         raft::util::limit_size(&mut entries, max_size.into());
         Ok(entries)
     }
 
     fn term(&self, index: u64) -> Result<u64> {
-        if index == self.compacted.0 {
-            return Ok(self.compacted.1);
+        if index == self.compacted.index {
+            return Ok(self.compacted.term);
         }
-        if index < self.compacted.0 {
+        if index < self.compacted.index {
             return Err(Error::Store(StorageError::Compacted));
         }
-        let entry = self.entries.get(to_usize(index - self.compacted.0 - 1));
+        let entry = self.entries.get(to_usize(index - self.compacted.index - 1));
         entry.map(|entry| entry.term).ok_or(Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> Result<u64> {
-        Ok(self.compacted.0 + 1)
+        Ok(self.compacted.index + 1)
     }
 
     fn last_index(&self) -> Result<u64> {
@@ -147,12 +156,13 @@ impl Storage for Log {
     /// Builds the snapshot on demand from the current state. A cached one might predate the recipient's
     /// addition to the group, and the library refuses a snapshot that does not list the recipient.
     fn snapshot(&self, request_index: u64, _: u64) -> Result<Snapshot> {
-        if self.applied.0 < request_index || self.applied.0 == 0 {
+        if self.applied.index < request_index || self.applied.index == 0 {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
-        (meta.index, meta.term) = self.applied;
+        meta.index = self.applied.index;
+        meta.term = self.applied.term;
         meta.set_conf_state(self.conf.clone());
         snapshot.set_data(StateCodec::encode(&self.state).into());
         Ok(snapshot)

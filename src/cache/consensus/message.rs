@@ -249,16 +249,17 @@ impl RaftMessage {
         let mut message = Message { from, to, ..Message::default() };
         let theirs = KINDS.iter().find(|(ours, _)| *ours == self.kind)?.1;
         message.set_msg_type(theirs);
-        (message.term, message.log_term, message.index) = (self.term, self.log_term, self.index);
-        (message.commit, message.commit_term) = (self.commit, self.commit_term);
-        (message.reject, message.reject_hint) = (self.reject, self.reject_hint);
+        message.term = self.term;
+        message.log_term = self.log_term;
+        message.index = self.index;
+        message.commit = self.commit;
+        message.commit_term = self.commit_term;
+        message.reject = self.reject;
+        message.reject_hint = self.reject_hint;
         let entries: Vec<_> = self
             .entries
             .iter()
-            .map(|entry| {
-                let (index, term) = (entry.index, entry.term);
-                Entry { index, term, ..to_entry(&entry.logged) }
-            })
+            .map(|entry| Entry { index: entry.index, term: entry.term, ..to_entry(&entry.logged) })
             .collect();
         message.set_entries(entries.into());
         if let Some(snapshot) = self.snapshot {
@@ -275,43 +276,46 @@ impl RaftMessage {
 
     fn is_sound(&self, raft: &raft::Raft<Log>) -> bool {
         let log = &raft.raft_log;
-        let (last, committed) = (log.last_index(), log.committed);
+        let last = log.last_index();
+        let committed = log.committed;
         // Check the ranges first, because the checks below do arithmetic on these numbers.
         if !self.is_bounded() {
             return false;
         }
-        let changes = |entry: &LogEntry| match &entry.logged {
+        let has_sound_changes = |entry: &LogEntry| match &entry.logged {
             EntryPayload::Changes(changes) => changes.len() <= MAX_CHANGES && changes.iter().all(is_sound),
             EntryPayload::Nothing | EntryPayload::Established | EntryPayload::Member(..) => true,
         };
-        let kind = match self.kind {
+        let is_sound_for_kind = match self.kind {
             // A member may propose only config changes. Membership is up to the leader.
             Kind::Propose => {
                 let proposal = |entry: &LogEntry| matches!(entry.logged, EntryPayload::Changes(_));
                 self.term == 0 && !self.entries.is_empty() && self.entries.iter().all(proposal)
             }
             Kind::Append => {
-                let follows = self.entries.iter().zip(1..).all(|(e, at)| e.index == self.index + at);
-                let rises = self.entries.iter().all(|e| e.term >= self.log_term && e.term <= self.term);
+                let is_consecutive =
+                    self.entries.iter().zip(1..).all(|(entry, at)| entry.index == self.index + at);
+                let has_valid_terms =
+                    self.entries.iter().all(|entry| entry.term >= self.log_term && entry.term <= self.term);
                 // Committed entries never change.
-                let keeps = self
+                let keeps_committed = self
                     .entries
                     .iter()
-                    .take_while(|e| e.index <= committed)
+                    .take_while(|entry| entry.index <= committed)
                     .all(|entry| log.term(entry.index).is_ok_and(|term| term == 0 || term == entry.term));
-                // A term cannot have a second leader.
-                let alone = !(raft.state == StateRole::Leader && raft.term == self.term);
-                follows && rises && keeps && alone
+                let is_second_leader = raft.state == StateRole::Leader && raft.term == self.term;
+                is_consecutive && has_valid_terms && keeps_committed && !is_second_leader
             }
             // A current leader never sends a commit index beyond this follower's log.
             Kind::Heartbeat => self.commit <= last || self.term < raft.term,
             Kind::AppendResponse => self.index <= last || self.reject,
-            Kind::Snapshot => self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_sound(committed)),
+            Kind::Snapshot => self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_sound()),
             Kind::Vote | Kind::VoteResponse | Kind::PreVote | Kind::PreVoteResponse => true,
             Kind::HeartbeatResponse => self.commit <= last,
         };
         // The library treats term 0 as a local message. On the wire, only forwarded proposals have it.
-        kind && (self.term > 0) == (self.kind != Kind::Propose) && self.entries.iter().all(changes)
+        let has_valid_term = (self.term > 0) == (self.kind != Kind::Propose);
+        is_sound_for_kind && has_valid_term && self.entries.iter().all(has_sound_changes)
     }
 }
 
@@ -339,18 +343,18 @@ impl GroupSnapshot {
         conf.set_learners(self.learners.clone());
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
-        (meta.index, meta.term) = (self.index, self.term);
+        meta.index = self.index;
+        meta.term = self.term;
         meta.set_conf_state(conf);
         snapshot.set_data(StateCodec::encode(&self.state).into());
         snapshot
     }
 
-    fn is_sound(&self, committed: u64) -> bool {
+    fn is_sound(&self) -> bool {
         let mut all: Vec<_> = self.voters.iter().chain(&self.learners).collect();
         all.sort_unstable();
         let distinct = all.windows(2).all(|pair| pair[0] != pair[1]);
         let known = all.iter().all(|id| **id != 0 && self.state.members.contains_key(id));
-        let _ = committed;
         let numbers = 1..=MAX_NUMBER;
         let bounded = all.len() <= MAX_NODES && numbers.contains(&self.index) && numbers.contains(&self.term);
         bounded && distinct && known && !self.voters.is_empty() && self.state.is_sound()

@@ -150,6 +150,14 @@ struct Proposal {
     retry_at: Duration,
 }
 
+/// This node's promise to join no group lower than `group`.
+#[derive(Debug)]
+struct Promise {
+    group: GroupId,
+    /// The founders of the promised group. A later attempt must include each of them that has not ended.
+    founders: Vec<Member>,
+}
+
 /// An attempt by this node to found a group.
 #[derive(Debug)]
 struct Founding {
@@ -174,8 +182,8 @@ pub struct Consensus {
     draining: BTreeSet<Peer>,
     /// True if the view is settled and every node in it has announced whether it participates.
     complete: bool,
-    /// The group that this node has promised to join, and its founders. `Found` for a lower group is refused.
-    promised: Option<(GroupId, Vec<Member>)>,
+    /// The group that this node has promised to join. `Found` for a lower group is refused.
+    promised: Option<Promise>,
     founding: Option<Founding>,
     /// The earliest time for an attempt that no change of the members has caused.
     next_founding: Duration,
@@ -231,9 +239,8 @@ impl Consensus {
 
     /// Returns the configs of all partitions as applied on this node.
     pub fn configs(&self) -> impl Iterator<Item = (PartitionId, &Decided)> {
-        self.active()
-            .into_iter()
-            .flat_map(|group| group.state().configs.iter().map(|(id, config)| (*id, config)))
+        let configs = self.active().into_iter().flat_map(|group| &group.state().configs);
+        configs.map(|(id, config)| (*id, config))
     }
 
     /// Returns the index of the last Raft entry applied here, or 0 without an active group. It never
@@ -245,8 +252,10 @@ impl Consensus {
     /// Returns true if the group is established and has a known leader, so that a proposal may be decided
     /// soon.
     pub fn can_decide(&self) -> bool {
-        let led = |group: &Group| group.has_leader() || self.rules.breaks(Mutation::DecideAlone);
-        self.is_viable() && self.active().is_some_and(led)
+        if self.rules.breaks(Mutation::DecideAlone) {
+            return self.is_viable() && self.active().is_some();
+        }
+        self.is_viable() && self.active().is_some_and(Group::has_leader)
     }
 
     /// Returns true if this node knows its group to be established.
@@ -273,13 +282,14 @@ impl Consensus {
     ///
     /// `confirmed` has the peers that know of the drain, each with its applied index when it confirmed that.
     pub(crate) fn needs_me(&self, confirmed: &BTreeMap<Peer, u64>) -> bool {
-        let needs = |group: &Group| {
-            let index = group.leader().and_then(|leader| confirmed.get(&leader.peer));
-            index.is_none_or(|index| group.applied() < *index)
-                || group.voters().any(|voter| *voter == self.me)
-                || group.is_pair(self.voters)
-        };
-        self.is_viable() && self.active().is_some_and(needs)
+        if !self.is_viable() {
+            return false;
+        }
+        let Some(group) = self.active() else { return false };
+        let confirmed_at = group.leader().and_then(|leader| confirmed.get(&leader.peer));
+        let is_confirmed = confirmed_at.is_some_and(|index| group.applied() >= *index);
+        let is_voter = group.voters().any(|voter| *voter == self.me);
+        !is_confirmed || is_voter || group.is_pair(self.voters)
     }
 
     /// Returns true if the group is configured to tolerate the loss of a voter, and currently does not.
@@ -292,20 +302,25 @@ impl Consensus {
     /// While no voters are known, returns the members in the view and the number needed to found a group.
     pub fn quorum(&self) -> (usize, usize) {
         let voters = self.voters();
-        match voters.len() {
-            0 => (self.members.len(), self.expected),
-            count => (voters.iter().filter(|voter| self.members.contains(*voter)).count(), count / 2 + 1),
+        if voters.is_empty() {
+            return (self.members.len(), self.expected);
         }
+        let present = voters.iter().filter(|voter| self.members.contains(*voter)).count();
+        (present, voters.len() / 2 + 1)
     }
 
     /// Returns true if the group can decide and is as fault-tolerant as the view allows: it has all the
     /// voters it can have, and none is being replaced. A replacement adds a voter before it removes the lost
     /// one, which raises the majority in the meantime.
     pub fn is_whole(&self) -> bool {
+        if !self.can_decide() {
+            return false;
+        }
+        let Some(group) = self.active() else { return false };
         let (present, _) = self.quorum();
-        let Some(group) = self.active().filter(|_| self.can_decide()) else { return false };
         let count = group.voters().count();
         let needed = match self.members.len().saturating_sub(self.draining.len()) {
+            // Two remaining nodes have one voter; see `group::membership`.
             2 if count == 1 && self.voters > 2 => 1,
             staying => staying.min(self.voters),
         };
@@ -337,7 +352,7 @@ impl Consensus {
         // A notice proves that its group was established.
         !group.state().established
             && self.evidence.notice_for(&group.id).is_none()
-            && self.promised.as_ref().is_some_and(|(promised, _)| *promised != group.id)
+            && self.promised.as_ref().is_some_and(|promise| promise.group != group.id)
     }
 }
 
@@ -365,7 +380,9 @@ impl Consensus {
         if let Some(founding) = &mut self.founding {
             founding.retry_at = now;
         }
-        self.proposals.values_mut().for_each(|proposal| proposal.retry_at = now);
+        for proposal in self.proposals.values_mut() {
+            proposal.retry_at = now;
+        }
         self.handle_timeout(now);
     }
 
@@ -409,8 +426,9 @@ impl Consensus {
     pub fn handle_timeout(&mut self, now: Duration) {
         if now >= self.next_tick {
             self.next_tick = now + TICK;
-            let frozen = self.active().is_none();
-            if let Some(group) = self.group.as_mut().filter(|_| !frozen) {
+            if self.active().is_some()
+                && let Some(group) = &mut self.group
+            {
                 // The library refuses its vote to others while it knows a leader, which only a tick can time out.
                 if self.evidence.covers(group) { group.step_down() } else { group.tick() }
             }
@@ -427,11 +445,13 @@ impl Consensus {
         {
             founding.retry_at = now + RETRY_INTERVAL;
             let missing = founding.founders.iter().filter(|peer| !founding.joined.contains(*peer));
-            let (group, founders) = (&founding.group, &founding.founders);
-            self.effects.extend(missing.map(|to| ConsensusEffect::Send {
-                to: to.peer.clone(),
-                message: ConsensusMessage::Found { group: group.clone(), founders: founders.clone() },
-            }));
+            for founder in missing {
+                let message = ConsensusMessage::Found {
+                    group: founding.group.clone(),
+                    founders: founding.founders.clone(),
+                };
+                self.effects.push_back(ConsensusEffect::Send { to: founder.peer.clone(), message });
+            }
         }
         self.drive(now);
     }
@@ -439,13 +459,17 @@ impl Consensus {
 
 // Founding.
 impl Consensus {
+    fn promised_attempt(&self) -> u64 {
+        self.promised.as_ref().map_or(0, |promise| promise.group.attempt)
+    }
+
     /// Raises the promised attempt number to `attempt`, so that this node's next attempt exceeds it.
     fn raise_attempt(&mut self, attempt: u64) {
-        let own = self.promised.as_ref().map_or(0, |(group, _)| group.attempt);
-        if attempt > own {
+        if attempt > self.promised_attempt() {
             // A placeholder that no node is founding. From now on, only higher groups are joined.
-            let founders = self.promised.take().map(|(_, founders)| founders).unwrap_or_default();
-            self.promised = Some((GroupId { attempt, founder: self.me.clone() }, founders));
+            let group = GroupId { attempt, founder: self.me.clone() };
+            let founders = self.promised.take().map(|promise| promise.founders).unwrap_or_default();
+            self.promised = Some(Promise { group, founders });
         }
     }
 
@@ -465,10 +489,9 @@ impl Consensus {
         if under_way || (begun && !self.is_established()) {
             return;
         }
-        let promised = self.promised.as_ref().map_or(0, |(group, _)| group.attempt);
-        self.last_attempt = self.last_attempt.max(promised).saturating_add(1);
+        self.last_attempt = self.last_attempt.max(self.promised_attempt()).saturating_add(1);
         let group = GroupId { attempt: self.last_attempt, founder: self.me.clone() };
-        self.promised = Some((group.clone(), founders.clone()));
+        self.promised = Some(Promise { group: group.clone(), founders: founders.clone() });
         self.next_founding = now + FOUNDING_INTERVAL;
         let joined = BTreeSet::from([self.me.clone()]);
         self.founding = Some(Founding { group, founders, joined, retry_at: now });
@@ -480,34 +503,49 @@ impl Consensus {
             && founders.contains(&self.me)
             && founders.contains(&group.founder)
             && founders.len() >= self.expected
-            && founders.len() <= 4096;
+            && founders.len() <= message::MAX_NODES;
         if !valid {
             return;
         }
-        if let Some(own) = self.group.as_ref().filter(|_| self.is_viable()) {
+        if self.is_viable()
+            && let Some(own) = &self.group
+        {
             let group = own.id.clone();
             return self.send(from, ConsensusMessage::Established { group });
         }
-        let current = self.promised.as_ref();
-        if let Some((promised, _)) = current.filter(|(promised, _)| *promised > group) {
-            let promised = promised.clone();
+        if let Some(promise) = &self.promised
+            && promise.group > group
+        {
+            let promised = promise.group.clone();
             return self.send(from, ConsensusMessage::Refused { promised });
         }
-        // The new attempt must include all founders of the earlier ones, because any of them may know that an
-        // earlier group was established. For a defunct group, this node knows that already.
-        let asked = |old: &Member| self.is_accounted_for(&old.peer, &founders);
-        let defunct = self.group.as_ref().filter(|group| group.state().established).map(|group| &group.id);
-        let current = current.filter(|(promised, _)| Some(promised) != defunct);
-        let before = self.group.as_ref().filter(|_| defunct.is_none()).map(|group| &group.founders);
-        if !current.map(|(_, old)| old).into_iter().chain(before).flatten().all(asked)
-            || !self.may_found_with(&founders)
-        {
+        if !self.includes_earlier_founders(&founders) || !self.may_found_with(&founders) {
             return;
         }
-        self.promised = Some((group.clone(), founders));
+        self.promised = Some(Promise { group: group.clone(), founders });
         self.founding = None;
         let opening = self.me.opening;
         self.send(from, ConsensusMessage::Joined { group, opening });
+    }
+
+    /// Returns true if every founder of the earlier attempts that this node has joined is among `founders` or has
+    /// ended. Any of them may know that an earlier group was established. The founders of a defunct group are
+    /// exempt, because this node knows that of their group already.
+    fn includes_earlier_founders(&self, founders: &[Member]) -> bool {
+        let includes_all =
+            |earlier: &[Member]| earlier.iter().all(|member| self.is_accounted_for(&member.peer, founders));
+        let mut defunct = None;
+        if let Some(group) = &self.group {
+            if group.state().established {
+                defunct = Some(&group.id);
+            } else if !includes_all(&group.founders) {
+                return false;
+            }
+        }
+        match &self.promised {
+            Some(promise) if Some(&promise.group) != defunct => includes_all(&promise.founders),
+            Some(_) | None => true,
+        }
     }
 
     fn handle_joined(&mut self, from: Member, group: &GroupId) {
@@ -519,12 +557,14 @@ impl Consensus {
 
     fn begin_if_all_joined(&mut self) {
         let Some(founding) = &self.founding else { return };
-        let all = founding.founders.iter().all(|peer| founding.joined.contains(peer));
-        let promised = self.promised.as_ref().is_some_and(|(group, _)| *group == founding.group);
-        if all && promised && !self.is_viable() {
-            let (group, founders) = (founding.group.clone(), founding.founders.clone());
+        let all_joined = founding.founders.iter().all(|peer| founding.joined.contains(peer));
+        let is_promised = self.promised.as_ref().is_some_and(|promise| promise.group == founding.group);
+        if all_joined && is_promised && !self.is_viable() {
+            let group = founding.group.clone();
+            let founders = founding.founders.clone();
             self.founding = None;
-            self.group = Group::found(&self.me, group, founders, self.seed, self.recovery.take_inheritance());
+            let inheritance = self.recovery.take_inheritance();
+            self.group = Group::found(&self.me, group, founders, self.seed, inheritance);
         }
     }
 
@@ -544,7 +584,8 @@ impl Consensus {
         }
         if !is_doubted {
             let founders = self.group.as_ref().map(|group| group.founders.clone()).unwrap_or_default();
-            (self.promised, self.founding) = (Some((group, founders)), None);
+            self.promised = Some(Promise { group, founders });
+            self.founding = None;
         }
     }
 
@@ -563,13 +604,13 @@ impl Consensus {
         } else if !own {
             // A group sends Raft messages only after all its founders have joined, so every earlier attempt
             // is over.
-            let Some((_, founders)) = self.promised.as_ref().filter(|(promised, _)| *promised == id) else {
+            let Some(promise) = self.promised.as_ref().filter(|promise| promise.group == id) else {
                 return;
             };
-            self.group = Group::join(&self.me, id.clone(), founders.clone(), self.seed);
+            self.group = Group::join(&self.me, id.clone(), promise.founders.clone(), self.seed);
         }
         let is_active = self.active().is_some_and(|group| group.id == id);
-        if let Some(group) = self.group.as_mut().filter(|_| is_active) {
+        if is_active && let Some(group) = &mut self.group {
             group.step(&from, message);
         }
     }
@@ -616,31 +657,37 @@ impl Consensus {
     /// Processes the library's output, maintains the group's membership, submits the proposals that are due,
     /// and drops the obsolete ones.
     fn drive(&mut self, now: Duration) {
-        let (members, voters) = (&self.members, self.voters);
-        let frozen = self.active().is_none();
-        let Some(group) = self.group.as_mut().filter(|_| !frozen) else { return };
+        if self.active().is_none() {
+            return;
+        }
+        let Some(group) = &mut self.group else { return };
         let mut progress = Progress::default();
         group.advance(&mut progress);
-        group.manage_membership(members, &self.draining, voters);
+        group.manage_membership(&self.members, &self.draining, self.voters);
         if group.state().established && group.has_leader() {
-            let due = self.proposals.values_mut().filter(|proposal| proposal.retry_at <= now);
-            let mut changes: Vec<_> = due
-                .map(|proposal| {
+            let mut changes = Vec::new();
+            for proposal in self.proposals.values_mut() {
+                if proposal.retry_at <= now {
                     proposal.retry_at = now + RETRY_INTERVAL;
-                    proposal.change.clone()
-                })
-                .collect();
+                    changes.push(proposal.change.clone());
+                }
+            }
             while !changes.is_empty() {
                 let rest = changes.split_off(changes.len().min(message::MAX_CHANGES));
-                group.propose(std::mem::replace(&mut changes, rest));
+                group.propose(changes);
+                changes = rest;
             }
         } else if group.state().established && self.rules.breaks(Mutation::DecideAlone) {
-            let changes = self.proposals.values().map(|proposal| proposal.change.clone());
-            progress.decided.extend(changes.filter_map(|change| group.decide_alone(change)));
+            for proposal in self.proposals.values() {
+                if let Some(partition) = group.decide_alone(proposal.change.clone()) {
+                    progress.decided.insert(partition);
+                }
+            }
         }
         group.advance(&mut progress);
         let established = group.state().established;
-        let (id, opening) = (group.id.clone(), self.me.opening);
+        let id = group.id.clone();
+        let opening = self.me.opening;
         for (to, message) in progress.messages {
             let message = ConsensusMessage::Raft {
                 group: id.clone(),

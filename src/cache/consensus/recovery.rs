@@ -31,6 +31,13 @@ impl Decided {
     }
 }
 
+/// The state from which a new group starts.
+pub(super) struct Inheritance {
+    pub(super) configs: BTreeMap<PartitionId, Decided>,
+    /// The log index that stands for `configs`.
+    pub(super) first_index: u64,
+}
+
 /// One member's state for replacing a group.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
@@ -44,23 +51,31 @@ pub(super) struct Recovery {
 
 impl Recovery {
     pub(super) fn note_established(&mut self, group: &GroupId) {
-        if self.established.as_ref() != Some(group) {
-            self.replaced |= self.established.replace(group.clone()).is_some();
+        if self.established.as_ref() == Some(group) {
+            return;
         }
+        if self.established.is_some() {
+            self.replaced = true;
+        }
+        self.established = Some(group.clone());
     }
 
     pub(super) fn forget_inheritance(&mut self) {
         self.inheritance.clear();
     }
 
-    /// Returns the initial configs and the first log index of a new group.
-    pub(super) fn take_inheritance(&mut self) -> (BTreeMap<PartitionId, Decided>, u64) {
+    /// Takes the reported configs, and moves their epochs to the start of the next generation.
+    pub(super) fn take_inheritance(&mut self) -> Inheritance {
         let mut configs = std::mem::take(&mut self.inheritance);
-        let Some(last) = configs.values().map(Decided::generation).max() else { return (configs, 1) };
-        let start = (last + 1) * GENERATION;
-        configs.values_mut().for_each(|config| config.epoch.counter = start);
+        let Some(last_generation) = configs.values().map(Decided::generation).max() else {
+            return Inheritance { configs, first_index: 1 };
+        };
+        let start = (last_generation + 1) * GENERATION;
+        for config in configs.values_mut() {
+            config.epoch.counter = start;
+        }
         self.replaced = true;
-        (configs, start)
+        Inheritance { configs, first_index: start }
     }
 }
 
@@ -68,8 +83,12 @@ impl Consensus {
     /// Returns true between leaving one group and learning the state of its successor. The applied index
     /// then says nothing about this node's earlier takeovers.
     pub(crate) fn is_between_groups(&self) -> bool {
-        let (known, own) = (self.recovery.established.as_ref(), self.group.as_ref().map(|group| &group.id));
-        !self.is_established() && (self.recovery.replaced || known.is_some_and(|known| Some(known) != own))
+        if self.is_established() {
+            return false;
+        }
+        let own = self.group.as_ref().map(|group| &group.id);
+        let has_left_established = self.recovery.established.as_ref().is_some_and(|known| Some(known) != own);
+        self.recovery.replaced || has_left_established
     }
 
     pub(super) fn is_founder(&self) -> bool {
@@ -91,6 +110,10 @@ impl Consensus {
 
     /// Returns true, once, when a group that has replaced an earlier one is established here.
     pub(crate) fn take_replaced(&mut self) -> bool {
-        self.recovery.replaced && self.is_viable() && std::mem::take(&mut self.recovery.replaced)
+        if !self.recovery.replaced || !self.is_viable() {
+            return false;
+        }
+        self.recovery.replaced = false;
+        true
     }
 }

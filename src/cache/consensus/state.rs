@@ -94,7 +94,7 @@ impl Change {
             && current.has(&self.by)
             && self.config.owners.iter().all(|owner| current.has(owner));
         let by_primary =
-            self.by == current.epoch.primary && self.config.owners.iter().any(|o| current.has(o));
+            self.by == current.epoch.primary && self.config.owners.iter().any(|owner| current.has(owner));
         // The new primary must already be an owner, and so have every committed write.
         let to_owner = current.has(&self.config.epoch.primary);
         self.config.born == current.born && to_owner && (takes_over || by_primary)
@@ -146,9 +146,9 @@ impl State {
 
     pub(super) fn set_role(&mut self, member: &Member, role: Role) {
         match role {
-            Role::Voter | Role::Learner => drop(self.members.insert(raft_id(member), member.clone())),
-            Role::Gone => drop(self.members.remove(&raft_id(member))),
-        }
+            Role::Voter | Role::Learner => self.members.insert(raft_id(member), member.clone()),
+            Role::Gone => self.members.remove(&raft_id(member)),
+        };
     }
 
     /// Returns true if a received state has valid configs and the right Raft ID for each member.

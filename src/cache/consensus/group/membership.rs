@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use raft::eraftpb::ConfChange;
 
-use super::{ELECTION_TICKS, Group};
+use super::{Group, MAX_ELECTION_TICKS};
 use crate::cache::consensus::message::{self, change_type};
 use crate::cache::consensus::raft_id;
 use crate::cache::consensus::state::{EntryPayload, Member, Role};
@@ -28,12 +28,19 @@ const MAX_PROMOTION_LAG: u64 = 64;
 /// The ticks after which the acknowledgements of a probe are too old to count.
 const PROBE_TICKS: usize = 50;
 /// The ticks for which a leader that has resigned leaves the election to the other voters.
-const ABSTAIN_TICKS: usize = 2 * ELECTION_TICKS.1;
+const ABSTAIN_TICKS: usize = 2 * MAX_ELECTION_TICKS;
+
+/// A change of one member's role, as intended by the leader of one term.
+#[derive(Clone, Copy, PartialEq)]
+struct RoleChange {
+    raft_id: u64,
+    role: Role,
+    term: u64,
+}
 
 /// An empty log entry that shows which members are alive, appended for one change of the voters.
 pub(super) struct Probe {
-    /// The Raft ID and the new role of the member that changes, and the leader's term.
-    change: (u64, Role, u64),
+    change: RoleChange,
     index: u64,
     age_ticks: usize,
 }
@@ -85,22 +92,29 @@ impl Group {
     /// Returns true if the member `id` may get `role` now. Otherwise ensures that a probe for that is under way.
     fn confirm_voters(&mut self, id: u64, role: Role) -> bool {
         let before = &self.raw.store().conf().voters;
-        // Two voters must both log the change itself, so a probe would only prolong the passage.
-        if !self.state().established || before.contains(&id) == (role == Role::Voter) || before.len() == 2 {
+        let keeps_voters = before.contains(&id) == (role == Role::Voter);
+        // Two voters must both log the change itself, so a probe would only prolong the time with two voters.
+        if !self.state().established || keeps_voters || before.len() == 2 {
             return true;
         }
-        let others = before.iter().copied().filter(|voter| *voter != id);
-        let after: Vec<u64> = others.chain((role == Role::Voter).then_some(id)).collect();
-        let change = (id, role, self.term());
+        let mut after: Vec<u64> = before.iter().copied().filter(|voter| *voter != id).collect();
+        if role == Role::Voter {
+            after.push(id);
+        }
+        let change = RoleChange { raft_id: id, role, term: self.term() };
         let Some(probe) = self.probe.as_ref().filter(|probe| probe.change == change) else {
             let appended = self.raw.propose(Vec::new(), Vec::new()).is_ok();
             let index = self.raw.raft.raft_log.last_index();
-            self.probe = appended.then_some(Probe { change, index, age_ticks: 0 });
+            self.probe = if appended { Some(Probe { change, index, age_ticks: 0 }) } else { None };
             return false;
         };
-        let has_logged = |id: &&u64| self.raw.raft.prs().get(**id).is_some_and(|p| p.matched >= probe.index);
+        let has_logged =
+            |id: &&u64| self.raw.raft.prs().get(**id).is_some_and(|progress| progress.matched >= probe.index);
         let confirmed = after.iter().filter(has_logged).count() * 2 > after.len();
-        self.probe.take_if(|_| confirmed).is_some()
+        if confirmed {
+            self.probe = None;
+        }
+        confirmed
     }
 
     /// Picks the first step that applies: add a new member as a learner, promote a learner, mark the group
@@ -111,7 +125,8 @@ impl Group {
         draining: &BTreeSet<Peer>,
         wanted: usize,
     ) -> Option<EntryPayload> {
-        let (log, established) = (self.raw.store(), self.state().established);
+        let log = self.raw.store();
+        let established = self.state().established;
         let step = |member: &Member, role| Some(EntryPayload::Member(member.clone(), role));
         let admissible = |peer: &&Member| established || self.founders.contains(peer);
         let known = |peer: &Member| log.state.members.contains_key(&raft_id(peer));
@@ -126,44 +141,53 @@ impl Group {
         let drains = |member: &Member| established && draining.contains(&member.peer);
         let candidates = || learners().filter(live).filter(|learner| !drains(learner));
         let spares: Vec<&Member> = candidates().filter(|learner| self.has_caught_up(learner)).collect();
-        // A leader that steps down delays decisions for an election, so the hand-overs come first.
-        let is_empty = |member: &Member| !log.state.configs.values().any(|config| config.has(&member.peer));
+        // A draining voter keeps its vote until it has handed over its partitions. If it is the leader, its step down
+        // would delay those decisions by an election.
+        let owns_nothing =
+            |member: &Member| !log.state.configs.values().any(|config| config.has(&member.peer));
         let some_stay = !members.iter().all(drains);
-        let leaving = self.voters().filter(|voter| some_stay && drains(voter) && is_empty(voter));
-        let leaving = leaving.min_by_key(|voter| **voter == self.me);
+        let ready_to_leave = self.voters().filter(|voter| some_stay && drains(voter) && owns_nothing(voter));
+        // The leader goes last.
+        let leaving = ready_to_leave.min_by_key(|voter| **voter == self.me);
         let gone = voters.iter().copied().find(|voter| !live(voter));
+        let count = voters.len();
+        let alive = voters.iter().copied().filter(live).count();
+
         // Add the replacement before removing a lost voter. The other way round, a voter that only seemed
         // lost would be missing from the majority if another one died in between.
-        let (count, alive) = (voters.len(), voters.iter().copied().filter(live).count());
         let replaces = gone.or(leaving).is_some() && count == wanted && alive + 1 > count.div_ceil(2);
         let ends_as_pair = established && wanted > 2 && count == 1 && leaving.is_none() && spares.len() < 2;
-        if let Some(spare) = spares.first().filter(|_| (count < wanted || replaces) && !ends_as_pair) {
+        let needs_voter = (count < wanted || replaces) && !ends_as_pair;
+        if needs_voter && let Some(spare) = spares.first() {
             return step(spare, Role::Voter);
         }
         if count >= wanted && !established {
             // Propose this only once: an entry that is not yet applied may be that proposal.
-            let idle = self.raw.raft.raft_log.last_index() == log.applied.0;
-            return idle.then_some(EntryPayload::Established);
+            let is_all_applied = self.raw.raft.raft_log.last_index() == log.applied.index;
+            return if is_all_applied { Some(EntryPayload::Established) } else { None };
         }
         // A lost voter goes before a draining one, whose vote the removal may need. Without a replacement,
         // it also goes if three voters remain: they tolerate a crash, and three of five do not.
         let shrinks = alive >= 3 && established && !learners().any(|learner| live(&learner));
-        if let Some(gone) = gone.filter(|_| count > wanted || leaving.is_some() || shrinks) {
+        let may_remove = count > wanted || leaving.is_some() || shrinks;
+        if may_remove && let Some(gone) = gone {
             return step(gone, Role::Gone);
         }
-        if let Some(leaving) = leaving.filter(|_| count > 1) {
+        if count > 1
+            && let Some(leaving) = leaving
+        {
             return step(leaving, Role::Learner);
         }
         if count > wanted || (self.is_pair(wanted) && candidates().next().is_none()) {
             let surplus = voters.into_iter().max_by_key(|voter| (drains(voter), **voter != self.me));
             return step(surplus?, Role::Learner);
         }
-        step(learners().find(|learner| !live(learner))?, Role::Gone)
+        let departed = learners().find(|learner| !live(learner))?;
+        step(departed, Role::Gone)
     }
 
     fn has_caught_up(&self, member: &Member) -> bool {
-        let (progress, committed) =
-            (self.raw.raft.prs().get(raft_id(member)), self.raw.raft.raft_log.committed);
-        progress.is_some_and(|p| p.recent_active && p.matched + MAX_PROMOTION_LAG >= committed)
+        let Some(progress) = self.raw.raft.prs().get(raft_id(member)) else { return false };
+        progress.recent_active && progress.matched + MAX_PROMOTION_LAG >= self.raw.raft.raft_log.committed
     }
 }

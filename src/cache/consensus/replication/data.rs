@@ -18,8 +18,10 @@ use crate::cache::version::{Epoch, Version};
 const PURGE_PER_WRITE: usize = 8;
 /// The maximum number of tombstones examined in one timer-driven purge.
 const PURGE_BATCH: usize = 4096;
-/// The minimum and maximum interval between timer-driven purges. The minimum also applies after a full batch.
-const PURGE_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+/// The minimum interval between timer-driven purges. It also applies after a full batch.
+const MIN_PURGE_INTERVAL: Duration = Duration::from_millis(250);
+/// The maximum interval between timer-driven purges.
+const MAX_PURGE_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 pub(super) struct TailEntry {
@@ -83,12 +85,14 @@ impl ReplicaData {
         self.bytes
     }
 
-    /// Purges tombstones before `tombstone_ttl` if they crowd the partition, or leave no room to grow by `growth` bytes.
-    /// Every owner has logged each applied write, and no other replica is ever merged.
+    /// Purges tombstones before `tombstone_ttl` if they take too much of the partition, or leave no room to grow by
+    /// `growth` bytes. That is safe because every owner has logged each applied delete, and `Strong` replicas are
+    /// never merged, so no deleted record can come back.
     pub(super) fn make_room(&mut self, growth: u64, config: &CacheConfig) {
         let budget =
             self.store.exceeded_tombstone_budget(config.max_partition_bytes, TOMBSTONE_DIVISOR, growth);
-        if let Some(budget) = budget.filter(|_| self.whole)
+        if self.whole
+            && let Some(budget) = budget
             && let Some(applied) = self.store.applied().cloned()
         {
             self.store.purge_down_to(budget, &applied);
@@ -140,7 +144,7 @@ impl ReplicaData {
             }
         }
         // If neither side has applied a write, they share the empty prefix.
-        (self.applied() == 0 && first == 0).then_some(0)
+        if self.applied() == 0 && first == 0 { Some(0) } else { None }
     }
 
     /// Logs a write, unless it is a duplicate. A different entry at the same position was never committed,
@@ -154,7 +158,8 @@ impl ReplicaData {
             return;
         }
         while self.tail.len() > place {
-            self.bytes -= self.tail.pop_back().map_or(0, |pending| pending.bytes);
+            let Some(truncated) = self.tail.pop_back() else { break };
+            self.bytes -= truncated.bytes;
         }
         let bytes = write_len(&write);
         self.bytes += bytes;
@@ -175,9 +180,10 @@ impl ReplicaData {
             Ok(Step::Duplicate) => 0,
             // A write that the table rejects becomes a no-op on every owner, and still uses its sequence
             // number.
-            Err(_) => match self.store.apply(&Write::Nothing, &version, now) {
-                Ok(_) | Err(_) => 0,
-            },
+            Err(_) => {
+                let _ = self.store.apply(&Write::Nothing, &version, now);
+                0
+            }
         };
         // Every owner has logged each applied write, so no replica that missed a delete can become primary.
         self.store.purge(now, config.tombstone_ttl, &version, PURGE_PER_WRITE);
@@ -199,7 +205,7 @@ impl ReplicaData {
 
     pub(super) fn plan_purge(&mut self, config: &CacheConfig, now: Duration) {
         if self.purge_at.is_none() && self.store.tombstones() > 0 {
-            let wait = (config.tombstone_ttl / 4).clamp(PURGE_INTERVAL.0, PURGE_INTERVAL.1);
+            let wait = (config.tombstone_ttl / 4).clamp(MIN_PURGE_INTERVAL, MAX_PURGE_INTERVAL);
             self.purge_at = Some(now.saturating_add(wait));
         }
     }
@@ -212,14 +218,18 @@ impl ReplicaData {
     /// Purges expired tombstones if the timer is due. Writes purge too, but a partition that is idle, or full
     /// of tombstones, gets no writes.
     pub(super) fn purge(&mut self, config: &CacheConfig, now: Duration) {
-        if self.purge_at.take_if(|at| *at <= now).is_none() {
+        if self.purge_at.is_none_or(|at| at > now) {
             return;
         }
-        let all_have = self.store.applied().filter(|_| self.whole).cloned();
-        let lifetime = TombstoneLifetime::without_merge(config);
-        let purged = all_have.map_or(0, |all| self.store.purge_older(now, lifetime, &all, PURGE_BATCH));
-        if purged >= PURGE_BATCH {
-            self.purge_at = Some(now.saturating_add(PURGE_INTERVAL.0));
+        self.purge_at = None;
+        if self.whole
+            && let Some(applied) = self.store.applied().cloned()
+        {
+            let lifetime = TombstoneLifetime::without_merge(config);
+            let purged = self.store.purge_older(now, lifetime, &applied, PURGE_BATCH);
+            if purged >= PURGE_BATCH {
+                self.purge_at = Some(now.saturating_add(MIN_PURGE_INTERVAL));
+            }
         }
         self.plan_purge(config, now);
     }

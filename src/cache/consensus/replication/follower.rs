@@ -23,6 +23,14 @@ pub(super) struct FollowerState {
     verified: Option<u64>,
 }
 
+/// An `Open` that this replica has refused as outdated.
+#[derive(Debug)]
+pub(super) struct RefusedOpen {
+    pub(super) from: Peer,
+    pub(super) stream: u64,
+    pub(super) config: Decided,
+}
+
 impl StrongReplica {
     pub(super) fn follows(&self, from: &Peer, stream: u64) -> bool {
         self.follow.as_ref().is_some_and(|follow| follow.primary == *from && follow.stream == stream)
@@ -35,7 +43,7 @@ impl StrongReplica {
     pub(super) fn handle_open(&mut self, from: &Peer, stream: u64, config: Decided, ctx: StrongContext<'_>) {
         // An older config is acceptable if its primary is still the primary: the stream continues across that
         // primary's configs.
-        let old = self
+        let is_superseded = self
             .config
             .as_ref()
             .is_some_and(|known| known.epoch.counter > config.epoch.counter && known.epoch.primary != *from);
@@ -47,9 +55,9 @@ impl StrongReplica {
         // writes.
         let last_epoch_counter =
             self.data.as_ref().filter(|data| data.whole).and_then(|data| data.last_epoch_counter());
-        if old || last_epoch_counter.is_some_and(|last| last > config.epoch.counter) {
+        if is_superseded || last_epoch_counter.is_some_and(|last| last > config.epoch.counter) {
             // A deposed primary will learn the decision from the group.
-            self.refused_open = Some((from.clone(), stream, config));
+            self.refused_open = Some(RefusedOpen { from: from.clone(), stream, config });
             return;
         }
         self.refused_open = None;
@@ -119,7 +127,7 @@ impl StrongReplica {
             return;
         }
         let (Some(data), Some(follow)) = (self.data.as_mut(), self.follow.as_mut()) else { return };
-        let first = follow.verified.is_none();
+        let is_first_append = follow.verified.is_none();
         // The first `Append` starts at the common prefix that the primary computed from `Opened`. Each later
         // one must continue without a gap.
         let follows = match follow.verified {
@@ -129,7 +137,7 @@ impl StrongReplica {
         if !follows {
             return;
         }
-        let new = !entries.is_empty();
+        let has_entries = !entries.is_empty();
         let mut verified = after;
         for (version, write) in entries {
             verified = version.seq;
@@ -141,7 +149,7 @@ impl StrongReplica {
                 break;
             }
         }
-        if new || first {
+        if has_entries || is_first_append {
             self.reply(from, CopyMessage::Logged { stream, end: verified });
         }
     }

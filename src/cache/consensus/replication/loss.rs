@@ -38,9 +38,10 @@ impl StrongReplica {
 
     /// Restarts or stalls a partition that has no owner with data in the view. Returns true if a retry is needed.
     pub(super) fn consider_restart(&mut self, ctx: StrongContext<'_>) -> bool {
-        let (Some(config), members) = (&self.config, ctx.base.members) else { return false };
-        let ended_with_group =
-            config.is_inherited() && config.owners.iter().all(|o| o == ctx.base.me || members.has_ended(o));
+        let Some(config) = &self.config else { return false };
+        let members = ctx.base.members;
+        let ended_with_group = config.is_inherited()
+            && config.owners.iter().all(|owner| owner == ctx.base.me || members.has_ended(owner));
         if !ended_with_group && !members.may_continue(&config.owners) {
             self.stall();
             return false;
@@ -68,21 +69,26 @@ impl StrongReplica {
 
     /// Returns true if another owner is in the view, or this node is an owner with a complete replica.
     fn has_available_owner(&self, ctx: StrongContext<'_>) -> bool {
-        let mut owners = self.config.iter().flat_map(|config| &config.owners);
-        owners.any(|owner| match owner == ctx.base.me {
-            true => self.data.as_ref().is_some_and(|data| data.whole),
-            false => ctx.base.members.live.contains(owner),
+        let Some(config) = &self.config else { return false };
+        config.owners.iter().any(|owner| {
+            if owner == ctx.base.me {
+                self.has_complete_replica()
+            } else {
+                ctx.base.members.live.contains(owner)
+            }
         })
     }
 
     /// Reports a loss if this node is to lead `next` after a restart, or without an owner of an inherited
     /// config. That owner may have committed writes under a later config that no founder knew.
     pub(super) fn report_if_lossy(&mut self, next: &Decided, ctx: StrongContext<'_>) {
-        let Some(current) = self.config.as_ref().filter(|_| next.epoch.primary == *ctx.base.me) else {
+        if next.epoch.primary != *ctx.base.me {
             return;
-        };
+        }
+        let Some(current) = &self.config else { return };
         let missing: Vec<_> = current.owners.iter().filter(|owner| !next.has(owner)).cloned().collect();
-        let lost_owner = current.is_inherited() && missing.iter().any(|o| ctx.base.members.has_ended(o));
+        let lost_owner =
+            current.is_inherited() && missing.iter().any(|owner| ctx.base.members.has_ended(owner));
         if next.born == next.epoch.counter || lost_owner {
             let event = CacheEvent::DataLoss { partition: self.id, missing, records: self.store().len() };
             self.effects.push_back(StrongEffect::Event(event));
@@ -108,13 +114,16 @@ impl StrongReplica {
                 self.effects.push_back(StrongEffect::Event(event));
             }
             self.stop_leading();
-            (self.config, self.reported_config, self.creation) = (None, None, None);
-            (self.data, self.follow) = (None, None);
+            self.config = None;
+            self.reported_config = None;
+            self.creation = None;
+            self.data = None;
+            self.follow = None;
             self.effects.push_back(StrongEffect::Changed);
         }
         self.handle_decided(ctx);
-        if let Some((from, stream, config)) = self.refused_open.take() {
-            self.handle_open(&from, stream, config, ctx);
+        if let Some(open) = self.refused_open.take() {
+            self.handle_open(&open.from, open.stream, open.config, ctx);
         }
     }
 }

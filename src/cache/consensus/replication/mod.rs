@@ -38,7 +38,7 @@
 //! Two primaries can never both commit, so nothing is merged after a split. A side that lacks an owner, and
 //! cannot get a new config decided, commits nothing.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::lease::Leases;
@@ -62,7 +62,7 @@ mod tests;
 mod upkeep;
 
 use data::ReplicaData;
-use follower::FollowerState;
+use follower::{FollowerState, RefusedOpen};
 pub use message::CopyMessage;
 use primary::PrimaryState;
 
@@ -113,9 +113,9 @@ pub(crate) struct StrongReplica {
     data_born: u64,
     lead: Option<Box<PrimaryState>>,
     follow: Option<FollowerState>,
-    /// The last `Open` that was refused as outdated, with its sender. It is valid after all if this node's
-    /// config belongs to a group that has been replaced.
-    refused_open: Option<(Peer, u64, Decided)>,
+    /// The last `Open` that was refused as outdated. It is valid after all if this node's config belongs to a
+    /// group that has been replaced.
+    refused_open: Option<RefusedOpen>,
     /// The config with which this node has proposed to create or restart the partition.
     creation: Option<Decided>,
     /// When this node first saw the primary missing from its view.
@@ -158,21 +158,31 @@ impl StrongReplica {
 
     /// Returns the epoch in which this node accepts writes as primary.
     pub(crate) fn serving(&self) -> Option<&Epoch> {
-        let config =
-            self.config.as_ref().filter(|_| self.lead.as_ref().is_some_and(|lead| lead.is_serving()))?;
-        Some(&config.epoch)
+        if !self.lead.as_ref()?.is_serving() {
+            return None;
+        }
+        Some(&self.config.as_ref()?.epoch)
     }
 
     /// Returns true if this node is serving and holds a usable lease from every other owner.
     pub(crate) fn may_read(&self, ctx: StrongContext<'_>) -> bool {
         let (Some(config), Some(lead)) = (&self.config, &self.lead) else { return false };
-        let unleased = ctx.base.rules.breaks(Mutation::ReadWithoutLease);
+        if !lead.is_serving() {
+            return false;
+        }
+        if ctx.base.rules.breaks(Mutation::ReadWithoutLease) {
+            return true;
+        }
         let applied_index = ctx.consensus.heard();
         // A proposed owner may already have been decided, and could then take over.
         let mut others =
             config.owners.iter().chain(lead.proposed_owners()).filter(|owner| *owner != ctx.base.me);
-        lead.is_serving()
-            && (unleased || others.all(|owner| ctx.leases.holds(owner, applied_index, ctx.base.now)))
+        others.all(|owner| ctx.leases.holds(owner, applied_index, ctx.base.now))
+    }
+
+    /// Returns true if this node has data, and is not in the middle of a snapshot.
+    fn has_complete_replica(&self) -> bool {
+        self.data.as_ref().is_some_and(|data| data.whole)
     }
 
     pub(crate) fn is_active(&self) -> bool {
@@ -223,7 +233,7 @@ impl StrongReplica {
             data.check()?;
         }
         if let Some(lead) = &self.lead {
-            if self.data.as_ref().is_none_or(|data| !data.whole) {
+            if !self.has_complete_replica() {
                 return Err("primary has no complete replica".into());
             }
             lead.check()?;
@@ -242,8 +252,7 @@ impl StrongReplica {
         self.reconcile(ctx);
     }
 
-    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, ctx: StrongContext<'_>) {
-        let _ = peer;
+    pub(crate) fn handle_peer_up(&mut self, _peer: &Peer, ctx: StrongContext<'_>) {
         self.reconcile(ctx);
     }
 
@@ -251,7 +260,7 @@ impl StrongReplica {
         if let Some(lead) = &mut self.lead {
             lead.streams.remove(peer);
         }
-        self.refused_open.take_if(|(from, ..)| from == peer);
+        self.refused_open.take_if(|open| open.from == *peer);
         if self.follow.as_ref().is_some_and(|follow| follow.primary == *peer) {
             self.follow = None;
         }
@@ -315,12 +324,14 @@ impl StrongReplica {
         if self.data_born != config.born && self.data.is_some() {
             // The operator accepted the loss of this data, so it must not come back.
             self.stop_leading();
-            (self.data, self.follow) = (None, None);
+            self.data = None;
+            self.follow = None;
         }
         // A group that inherits the proposed config changes its epoch counter.
         let is_inherited =
-            |own: &Decided| config.is_inherited() && (&own.owners, own.born) == (&config.owners, config.born);
-        if self.creation.take().is_some_and(|creation| creation == config || is_inherited(&creation)) {
+            |own: &Decided| config.is_inherited() && own.owners == config.owners && own.born == config.born;
+        let creation = self.creation.take();
+        if creation.is_some_and(|creation| creation == config || is_inherited(&creation)) {
             self.data = Some(Box::new(ReplicaData::empty(ctx.base.config)));
             self.data_born = config.born;
         }
@@ -341,7 +352,7 @@ impl StrongReplica {
             self.stop_leading();
         } else if self.lead.is_some() {
             self.continue_leading();
-        } else if self.data.as_ref().is_some_and(|data| data.whole) {
+        } else if self.has_complete_replica() {
             self.follow = None;
             self.start_leading(ctx);
         }
@@ -361,7 +372,7 @@ impl StrongReplica {
         };
         self.drop_unneeded_data(ctx);
         self.report_state(ctx);
-        self.reconcile_at = (unsettled || waits).then(|| ctx.base.now + RETRY_INTERVAL);
+        self.reconcile_at = if unsettled || waits { Some(ctx.base.now + RETRY_INTERVAL) } else { None };
     }
 
     fn propose(&mut self, config: Decided, ctx: StrongContext<'_>) {
@@ -372,11 +383,12 @@ impl StrongReplica {
         }
     }
 
-    /// Builds the successor of the current config.
-    fn next_config(&self, primary: &Peer, owners: Vec<Peer>) -> Option<Decided> {
-        let current = self.config.as_ref()?;
+    /// Proposes the successor of the current config.
+    fn propose_next(&mut self, primary: &Peer, owners: Vec<Peer>, ctx: StrongContext<'_>) {
+        let Some(current) = &self.config else { return };
         let epoch = Epoch::new(current.epoch.counter.saturating_add(1), primary.clone());
-        Some(Decided { epoch, owners, born: current.born })
+        let next = Decided { epoch, owners, born: current.born };
+        self.propose(next, ctx);
     }
 
     /// Proposes to create the partition, if this node is the ring's first owner. Returns true if a retry is
@@ -401,15 +413,15 @@ impl StrongReplica {
         let others: Vec<_> = config
             .owners
             .iter()
-            .filter(|o| *o != ctx.base.me && ctx.base.members.live.contains(*o))
+            .filter(|owner| *owner != ctx.base.me && ctx.base.members.live.contains(*owner))
             .cloned()
             .collect();
         let Some(next) = others.first().cloned() else {
             self.stall();
             return true;
         };
-        if let Some(config) = self.next_config(&next, others).filter(|_| ctx.consensus.can_decide()) {
-            self.propose(config, ctx);
+        if ctx.consensus.can_decide() {
+            self.propose_next(&next, others, ctx);
         }
         true
     }
@@ -417,30 +429,35 @@ impl StrongReplica {
     /// Proposes this node as primary if the takeover rule of the [module](self) allows it. Returns true if a
     /// retry is needed.
     fn consider_takeover(&mut self, ctx: StrongContext<'_>) -> bool {
-        let (me, live, now) = (ctx.base.me, &ctx.base.members.live, ctx.base.now);
+        let me = ctx.base.me;
+        let live = &ctx.base.members.live;
+        let now = ctx.base.now;
         let Some(config) = &self.config else { return false };
         let primary = &config.epoch.primary;
+        if live.contains(primary) {
+            self.gone_since = None;
+            return false;
+        }
         // An unsettled view may lack a healthy primary.
-        if live.contains(primary) || !ctx.base.members.complete {
-            self.gone_since = self.gone_since.filter(|_| !live.contains(primary));
+        if !ctx.base.members.complete {
             return false;
         }
         let since = *self.gone_since.get_or_insert(now);
         let living: Vec<_> = config.owners.iter().filter(|owner| live.contains(*owner)).collect();
-        let whole = self.data.as_ref().is_some_and(|data| data.whole);
+        let whole = self.has_complete_replica();
         if living.iter().all(|owner| *owner == me && !whole) {
             return self.consider_restart(ctx);
         }
         let Some(rank) = living.iter().position(|owner| *owner == me) else { return false };
-        let unbound = ctx.base.rules.breaks(Mutation::TakeoverUnderLease);
-        let bound = !unbound && ctx.leases.granted_until(primary).is_some_and(|until| now <= until);
-        let turn = now >= since + TAKEOVER_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX);
-        if whole && !bound && turn && ctx.consensus.can_decide() {
+        let mut is_bound_by_lease = ctx.leases.granted_until(primary).is_some_and(|until| now <= until);
+        if ctx.base.rules.breaks(Mutation::TakeoverUnderLease) {
+            is_bound_by_lease = false;
+        }
+        let is_own_turn = now >= since + TAKEOVER_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX);
+        if whole && !is_bound_by_lease && is_own_turn && ctx.consensus.can_decide() {
             let mut owners = vec![me.clone()];
             owners.extend(living.into_iter().filter(|owner| *owner != me).cloned());
-            if let Some(config) = self.next_config(me, owners) {
-                self.propose(config, ctx);
-            }
+            self.propose_next(me, owners, ctx);
         }
         whole
     }
@@ -461,7 +478,8 @@ impl StrongReplica {
     /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring. It waits while the
     /// primary is unreachable, because the group may have made it an owner at that primary's last request.
     fn drop_unneeded_data(&mut self, ctx: StrongContext<'_>) {
-        let (me, members) = (ctx.base.me, ctx.base.members);
+        let me = ctx.base.me;
+        let members = ctx.base.members;
         let is_lost = |primary: &Peer| primary != me && !members.up.contains(primary);
         let may_own = |config: &Decided| {
             config.has(me) || (is_lost(&config.epoch.primary) && !members.draining.contains(me))

@@ -10,17 +10,19 @@
 //! * The primary stops serving before it proposes a hand-over, because the proposal may be decided at any
 //!   time afterwards.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
 use super::data::{OVERHEAD_BYTES, write_len};
-use super::{
-    BTreeMap, BTreeSet, CopyMessage, Duration, Epoch, Peer, StrongContext, StrongEffect, StrongReplica,
-    VecDeque, Version,
-};
+use super::{CopyMessage, StrongContext, StrongEffect, StrongReplica};
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::operation::{Outcome, Reply, WriteCommand};
 use crate::cache::replica::{CacheEvent, Mutation, Slot, entry_len};
 use crate::cache::store::{Cursor, Write};
+use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
-use std::sync::Arc;
+use crate::types::Peer;
 
 /// The limit on logged but uncommitted writes, in bytes. Further writes stay queued.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -59,12 +61,13 @@ impl Queue {
         Some(write)
     }
 
-    fn retain(&mut self, mut kept: impl FnMut(&QueuedWrite) -> bool) {
-        let bytes = &mut self.bytes;
+    fn retain(&mut self, mut keep: impl FnMut(&QueuedWrite) -> bool) {
         self.writes.retain(|write| {
-            let kept = kept(write);
-            *bytes -= if kept { 0 } else { write.bytes };
-            kept
+            let is_kept = keep(write);
+            if !is_kept {
+                self.bytes -= write.bytes;
+            }
+            is_kept
         });
     }
 }
@@ -138,6 +141,18 @@ impl PrimaryState {
         self.proposed_owners.iter()
     }
 
+    /// Returns the last sequence number that `owner` has acknowledged. An incomplete replica counts as empty.
+    fn logged_by(&self, owner: &Peer) -> u64 {
+        match self.streams.get(owner) {
+            Some(Stream { phase: Phase::Whole, logged, .. }) => *logged,
+            Some(_) | None => 0,
+        }
+    }
+
+    fn has_undecided_proposal(&self) -> bool {
+        self.hand_over_proposed || !self.proposed_owners.is_empty()
+    }
+
     pub(super) fn check(&self) -> Result<(), String> {
         let rises = self.running.iter().zip(self.running.iter().skip(1)).all(|(a, b)| a.last < b.last);
         let known = self
@@ -172,7 +187,8 @@ impl StrongReplica {
     /// Becomes primary, and logs the empty entry whose commit also commits all inherited entries.
     pub(super) fn start_leading(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(data)) = (&self.config, &mut self.data) else { return };
-        // A follower that has missed the configs in between still follows, and would keep its data.
+        // A former follower that has missed the configs since this node last led still follows the old stream, and
+        // would keep its data for good.
         for (to, stream) in self.abandoned_streams.drain(..).filter(|(peer, _)| !config.has(peer)) {
             let message = CopyMessage::Drop { stream };
             self.effects.push_back(StrongEffect::Send { to, lane: Lane::Bulk, message });
@@ -197,7 +213,8 @@ impl StrongReplica {
     pub(super) fn continue_leading(&mut self) {
         if let Some(lead) = &mut self.lead {
             lead.proposed_owners.clear();
-            (lead.draining_log, lead.hand_over_proposed) = (false, false);
+            lead.draining_log = false;
+            lead.hand_over_proposed = false;
         }
     }
 
@@ -226,17 +243,18 @@ impl StrongReplica {
     pub(super) fn reconfigure(&mut self, ctx: StrongContext<'_>) -> bool {
         self.open_streams(ctx);
         self.advance(ctx);
-        let (me, live) = (ctx.base.me, &ctx.base.members.live);
+        let me = ctx.base.me;
+        let live = &ctx.base.members.live;
         let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &self.data) else {
             return false;
         };
         // An unsettled view may lack healthy owners, and its ring is provisional.
         let can_decide = ctx.consensus.can_decide() && ctx.base.members.complete;
         let living: Vec<_> =
-            config.owners.iter().filter(|o| *o == me || live.contains(*o)).cloned().collect();
+            config.owners.iter().filter(|owner| *owner == me || live.contains(*owner)).cloned().collect();
         if living.len() < config.owners.len() {
-            if let Some(next) = self.next_config(me, living).filter(|_| can_decide) {
-                self.propose(next, ctx);
+            if can_decide {
+                self.propose_next(me, living, ctx);
             }
             return true;
         }
@@ -246,19 +264,18 @@ impl StrongReplica {
         let missing: Vec<_> = self.wanted.iter().filter(|peer| !config.has(peer)).cloned().collect();
         if !missing.is_empty() {
             lead.draining_log = false;
-            let ready = missing.into_iter().find(|peer| {
-                lead.streams
-                    .get(peer)
-                    .is_some_and(|s| matches!(s.phase, Phase::Whole) && s.logged >= data.applied())
-            });
-            if let Some(new) = ready.filter(|_| can_decide && !lead.hand_over_proposed) {
+            let has_caught_up =
+                |stream: &Stream| matches!(stream.phase, Phase::Whole) && stream.logged >= data.applied();
+            let ready = missing.into_iter().find(|peer| lead.streams.get(peer).is_some_and(has_caught_up));
+            if can_decide
+                && !lead.hand_over_proposed
+                && let Some(new) = ready
+            {
                 // From now on, every commit needs this node's acknowledgement.
                 lead.proposed_owners.insert(new.clone());
                 let mut owners = config.owners.clone();
                 owners.push(new);
-                if let Some(next) = self.next_config(me, owners) {
-                    self.propose(next, ctx);
-                }
+                self.propose_next(me, owners, ctx);
             }
             return true;
         }
@@ -270,9 +287,7 @@ impl StrongReplica {
                 lead.hand_over_proposed = true;
                 let mut owners = vec![successor.clone()];
                 owners.extend(config.owners.iter().filter(|owner| **owner != successor).cloned());
-                if let Some(next) = self.next_config(&successor, owners) {
-                    self.propose(next, ctx);
-                }
+                self.propose_next(&successor, owners, ctx);
                 self.effects.push_back(StrongEffect::Changed);
             }
             return true;
@@ -282,12 +297,10 @@ impl StrongReplica {
         if extra && can_decide && !lead.hand_over_proposed {
             let mut owners = vec![me.clone()];
             owners.extend(self.wanted.iter().filter(|peer| *peer != me).cloned());
-            if let Some(next) = self.next_config(me, owners) {
-                self.propose(next, ctx);
-            }
+            self.propose_next(me, owners, ctx);
         }
         // Keep retrying until an outstanding hand-over or addition is decided or superseded.
-        extra || has_undecided_proposal(self.lead.as_deref())
+        extra || self.lead.as_deref().is_some_and(PrimaryState::has_undecided_proposal)
     }
 
     /// Opens a stream to each connected owner and proposed owner, and to the wanted nodes once this primary
@@ -295,7 +308,7 @@ impl StrongReplica {
     fn open_streams(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(lead)) = (&self.config, &mut self.lead) else { return };
         let up = &ctx.base.members.up;
-        let learners = self.wanted.iter().filter(|_| lead.effective);
+        let learners = if lead.effective { self.wanted.as_slice() } else { &[] };
         let desired: BTreeSet<&Peer> = config
             .owners
             .iter()
@@ -309,8 +322,10 @@ impl StrongReplica {
             let message = CopyMessage::Drop { stream: stream.number };
             self.effects.push_back(StrongEffect::Send { to: peer, lane: Lane::Bulk, message });
         }
-        let missing: Vec<_> =
-            desired.into_iter().filter(|p| up.contains(*p) && !lead.streams.contains_key(*p)).collect();
+        let missing: Vec<_> = desired
+            .into_iter()
+            .filter(|peer| up.contains(*peer) && !lead.streams.contains_key(*peer))
+            .collect();
         for peer in missing {
             self.last_stream += 1;
             let number = self.last_stream;
@@ -329,10 +344,6 @@ impl StrongReplica {
     }
 }
 
-fn has_undecided_proposal(lead: Option<&PrimaryState>) -> bool {
-    lead.is_some_and(|lead| lead.hand_over_proposed || !lead.proposed_owners.is_empty())
-}
-
 // Streams.
 impl StrongReplica {
     fn stream(&mut self, peer: &Peer, number: u64) -> Option<&mut Stream> {
@@ -349,19 +360,23 @@ impl StrongReplica {
         ctx: StrongContext<'_>,
     ) {
         let Some(data) = &self.data else { return };
-        let common = data.common_prefix(applied, tail).filter(|_| whole);
-        let (header, base) = (data.store.snapshot_header(), data.applied());
+        let common = if whole { data.common_prefix(applied, tail) } else { None };
+        let header = data.store.snapshot_header();
+        let base = data.applied();
         let Some(stream) =
             self.stream(from, number).filter(|stream| matches!(stream.phase, Phase::AwaitingPosition))
         else {
             return;
         };
         if let Some(common) = common {
-            (stream.sent, stream.logged, stream.phase) = (common, common, Phase::Whole);
+            stream.sent = common;
+            stream.logged = common;
+            stream.phase = Phase::Whole;
         } else {
             stream.phase =
                 Phase::SendingSnapshot { cursor: None, chunk_in_flight: false, done: false, slot: None };
-            (stream.sent, stream.logged) = (base, base);
+            stream.sent = base;
+            stream.logged = base;
             let message = CopyMessage::Snapshot { stream: number, header };
             self.effects.push_back(StrongEffect::Send { to: from.clone(), lane: Lane::Bulk, message });
         }
@@ -390,12 +405,11 @@ impl StrongReplica {
             return;
         }
         stream.logged = stream.logged.max(end);
-        let waited = self.lead.as_ref().is_some_and(|lead| lead.draining_log || !lead.effective);
+        // This acknowledgement may complete a hand-over's drain, a takeover, or the filling of a new owner.
+        let was_waiting = self.lead.as_ref().is_some_and(|lead| lead.draining_log || !lead.effective);
         self.advance(ctx);
-        if waited
-            || self.wanted.iter().any(|peer| peer == from)
-                && !self.config.as_ref().is_some_and(|c| c.has(from))
-        {
+        let is_owner = || self.config.as_ref().is_some_and(|config| config.has(from));
+        if was_waiting || (self.wanted.contains(from) && !is_owner()) {
             self.reconcile(ctx);
         }
     }
@@ -414,15 +428,17 @@ impl StrongReplica {
     /// Returns each lagging owner with its number of unacknowledged writes; `None` if this node is not the
     /// primary.
     pub(crate) fn lagging_owners(&self) -> Option<Vec<(Peer, u64)>> {
-        let (config, lead, data) = (self.config.as_ref()?, self.lead.as_ref()?, self.data.as_ref()?);
-        let primary = &config.epoch.primary;
-        let logged = |owner: &Peer| match lead.streams.get(owner) {
-            Some(Stream { phase: Phase::Whole, logged, .. }) => *logged,
-            Some(_) | None => 0,
-        };
-        let others = config.owners.iter().filter(|owner| *owner != primary);
-        let lacks = others.map(|owner| (owner.clone(), data.end().saturating_sub(logged(owner))));
-        Some(lacks.filter(|(_, writes)| *writes > 0).collect())
+        let config = self.config.as_ref()?;
+        let lead = self.lead.as_ref()?;
+        let data = self.data.as_ref()?;
+        let mut lagging = Vec::new();
+        for owner in &config.owners {
+            let unacknowledged = data.end().saturating_sub(lead.logged_by(owner));
+            if *owner != config.epoch.primary && unacknowledged > 0 {
+                lagging.push((owner.clone(), unacknowledged));
+            }
+        }
+        Some(lagging)
     }
 
     /// Applies and answers the writes that all owners have logged. Returns true if any entry was committed.
@@ -433,22 +449,16 @@ impl StrongReplica {
             return false;
         };
         let others = config.owners.iter().chain(&lead.proposed_owners).filter(|owner| *owner != ctx.base.me);
-        let logged = |peer: &Peer| match lead.streams.get(peer) {
-            Some(Stream { phase: Phase::Whole, logged, .. }) => *logged,
-            // An incomplete replica does not count.
-            Some(_) | None => 0,
-        };
-        let mut ends: Vec<u64> = others.map(logged).collect();
-        ends.sort_unstable();
-        let mut all = ends.first().copied().unwrap_or(u64::MAX).min(data.end());
+        let mut commit_point = others.map(|owner| lead.logged_by(owner)).fold(data.end(), u64::min);
         if ctx.base.rules.breaks(Mutation::CommitBeforeAll) {
-            all = data.end();
+            commit_point = data.end();
         }
         // Owners may have been removed since a write started. The write is still applied, but the caller must
         // not be told that `min_copies` replicas have it.
-        let (got, need) = (config.owners.len(), ctx.base.config.min_copies);
+        let got = config.owners.len();
+        let need = ctx.base.config.min_copies;
         let before = data.applied();
-        while data.applied() < all {
+        while data.applied() < commit_point {
             let Some((version, removed)) = data.apply_next(ctx.base.config, ctx.base.now) else { break };
             let Some(running) = lead.running.front_mut().filter(|running| version.seq <= running.last) else {
                 continue;
@@ -456,19 +466,21 @@ impl StrongReplica {
             running.removed += removed;
             if running.last == version.seq {
                 let Some(done) = lead.running.pop_front() else { continue };
-                let result = match got < need {
-                    true => Err(CacheError::NotEnoughAcks { got, need }),
-                    false => {
-                        let outcome = done.outcome.unwrap_or_else(|| done.op.outcome(done.removed));
-                        Ok(Reply { outcome, version: Some(version) })
-                    }
+                let result = if got < need {
+                    Err(CacheError::NotEnoughAcks { got, need })
+                } else {
+                    let outcome = done.outcome.unwrap_or_else(|| done.op.outcome(done.removed));
+                    Ok(Reply { outcome, version: Some(version) })
                 };
-                self.effects.extend(done.ticket.map(|ticket| StrongEffect::Written { ticket, result }));
+                if let Some(ticket) = done.ticket {
+                    self.effects.push_back(StrongEffect::Written { ticket, result });
+                }
             }
         }
         if !lead.effective && data.applied() >= lead.first_seq {
             lead.effective = true;
-            let (partition, epoch) = (self.id, config.epoch.clone());
+            let partition = self.id;
+            let epoch = config.epoch.clone();
             self.effects.push_back(StrongEffect::Event(CacheEvent::Primary { partition, epoch }));
             self.effects.push_back(StrongEffect::Changed);
             // Streams to learners can be opened now.
@@ -483,7 +495,9 @@ impl StrongReplica {
         let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &self.data) else {
             return;
         };
-        let (end, commit, now) = (data.end(), data.applied(), ctx.base.now);
+        let end = data.end();
+        let commit = data.applied();
+        let now = ctx.base.now;
         for (peer, stream) in &mut lead.streams {
             let mut send = |message| {
                 self.effects.push_back(StrongEffect::Send { to: peer.clone(), lane: Lane::Bulk, message })
@@ -491,15 +505,16 @@ impl StrongReplica {
             match &mut stream.phase {
                 Phase::AwaitingPosition => continue,
                 Phase::Whole => {
-                    let is_new = std::mem::replace(&mut stream.sent_epoch, config.epoch.counter)
-                        != config.epoch.counter;
+                    let is_new = stream.sent_epoch != config.epoch.counter;
+                    stream.sent_epoch = config.epoch.counter;
                     if is_new && !ctx.base.rules.breaks(Mutation::ConfigNotStreamed) {
                         send(CopyMessage::Open { stream: stream.number, config: config.clone() });
                     }
                 }
                 Phase::SendingSnapshot { cursor, chunk_in_flight, done, slot } => {
                     if !*chunk_in_flight && !*done {
-                        let (chunk, rate) = (ctx.base.config.chunk_bytes, ctx.base.config.transfer_rate);
+                        let chunk = ctx.base.config.chunk_bytes;
+                        let rate = ctx.base.config.transfer_rate;
                         let turn = slot.take().unwrap_or_else(|| {
                             let left = usize::try_from(data.store.bytes()).unwrap_or(usize::MAX);
                             ctx.base.budget.reserve(now, left.min(chunk), rate)
@@ -509,7 +524,8 @@ impl StrongReplica {
                         } else {
                             let next_chunk = data.store.chunk(cursor.as_ref(), chunk);
                             turn.spend(next_chunk.entries.iter().map(entry_len).sum(), rate);
-                            (*done, *chunk_in_flight) = (next_chunk.next.is_none(), true);
+                            *done = next_chunk.next.is_none();
+                            *chunk_in_flight = true;
                             *cursor = next_chunk.next;
                             send(CopyMessage::Piece {
                                 stream: stream.number,
@@ -520,19 +536,18 @@ impl StrongReplica {
                     }
                 }
             }
-            debug_assert!(stream.sent >= commit, "what was committed was not sent");
+            debug_assert!(stream.sent >= commit, "a committed entry was not sent");
             while (commit..end).contains(&stream.sent) || stream.sent_commit != Some(commit) {
-                let (mut bytes, after) = (0, stream.sent);
-                let fits = |pending: &&super::data::TailEntry| {
-                    let first = bytes == 0;
+                let after = stream.sent;
+                let mut entries = Vec::new();
+                let mut bytes = 0;
+                for pending in data.after(after) {
                     bytes += pending.bytes;
-                    first || bytes <= MESSAGE_BYTES
-                };
-                let entries: Vec<_> = data
-                    .after(after)
-                    .take_while(fits)
-                    .map(|pending| (pending.version.clone(), (*pending.write).clone()))
-                    .collect();
+                    if bytes > MESSAGE_BYTES && !entries.is_empty() {
+                        break;
+                    }
+                    entries.push((pending.version.clone(), (*pending.write).clone()));
+                }
                 stream.sent += entries.len() as u64;
                 stream.sent_commit = Some(commit);
                 send(CopyMessage::Append { stream: stream.number, after, entries, commit });
@@ -559,18 +574,21 @@ impl StrongReplica {
         deadline: Duration,
         ctx: StrongContext<'_>,
     ) -> Result<(), CacheError> {
-        let (partition, op) = (self.id, op.into());
+        let partition = self.id;
+        let op = op.into();
         let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &mut self.data) else {
             return Err(CacheError::NotActive { partition });
         };
         if !lead.is_serving() {
             return Err(CacheError::NotActive { partition });
         }
-        let (got, need) = (config.owners.len(), ctx.base.config.min_copies);
+        let got = config.owners.len();
+        let need = ctx.base.config.min_copies;
         if got < need {
             return Err(CacheError::NoQuorum { got, need });
         }
-        let (pending_bytes, bytes) = (data.tail_bytes() + lead.queue.bytes, op_len(&op));
+        let pending_bytes = data.tail_bytes() + lead.queue.bytes;
+        let bytes = op_len(&op);
         let max = ctx.base.config.max_partition_bytes;
         data.make_room(op.max_growth() + pending_bytes as u64, ctx.base.config);
         op.check_capacity(&data.store, ctx.base.config)?;
@@ -594,28 +612,31 @@ impl StrongReplica {
             else {
                 return;
             };
-            let slowest =
+            let started =
                 lead.streams.values().filter(|stream| !matches!(stream.phase, Phase::AwaitingPosition));
-            let behind = slowest.map(|stream| data.end().saturating_sub(stream.logged)).max().unwrap_or(0);
-            let has_capacity = data.tail_bytes() < WINDOW_BYTES && behind < MAX_QUEUED_WRITES as u64;
+            let max_lag = started.map(|stream| data.end().saturating_sub(stream.logged)).max().unwrap_or(0);
+            let has_capacity = data.tail_bytes() < WINDOW_BYTES && max_lag < MAX_QUEUED_WRITES as u64;
             // A pattern or a condition is evaluated on the applied data, so all earlier writes must commit first.
-            let alone = lead.queue.writes.front().is_some_and(|next| next.op.reads_store());
-            if lead.draining_log || lead.hand_over_proposed || !has_capacity || (alone && data.tail_len() > 0)
-            {
+            let reads_store = lead.queue.writes.front().is_some_and(|next| next.op.reads_store());
+            let awaits_commit = reads_store && data.tail_len() > 0;
+            if lead.draining_log || lead.hand_over_proposed || !has_capacity || awaits_commit {
                 return;
             }
             let Some(QueuedWrite { ticket, op, deadline, .. }) = lead.queue.pop() else { return };
             // Owners may have been removed while the write was queued.
-            let (got, need) = (config.owners.len(), ctx.base.config.min_copies);
-            let plan = match got < need {
-                true => Err(CacheError::NoQuorum { got, need }),
-                false => op.plan(&data.store, ctx.base.config, ctx.base.now),
+            let got = config.owners.len();
+            let need = ctx.base.config.min_copies;
+            let plan = if got < need {
+                Err(CacheError::NoQuorum { got, need })
+            } else {
+                op.plan(&data.store, ctx.base.config, ctx.base.now)
             };
             let (writes, outcome) = match plan {
                 Ok(plan) => (plan.writes, plan.outcome),
                 Err(error) => {
-                    let written = ticket.map(|ticket| StrongEffect::Written { ticket, result: Err(error) });
-                    self.effects.extend(written);
+                    if let Some(ticket) = ticket {
+                        self.effects.push_back(StrongEffect::Written { ticket, result: Err(error) });
+                    }
                     continue;
                 }
             };
@@ -643,29 +664,33 @@ impl StrongReplica {
     pub(crate) fn forget(&mut self, ticket: u64) {
         let Some(lead) = &mut self.lead else { return };
         lead.queue.retain(|op| op.ticket != Some(ticket));
-        lead.running.iter_mut().filter(|op| op.ticket == Some(ticket)).for_each(|op| op.ticket = None);
+        for op in &mut lead.running {
+            if op.ticket == Some(ticket) {
+                op.ticket = None;
+            }
+        }
     }
 
     /// Fails the writes whose deadline has passed.
     pub(super) fn expire(&mut self, now: Duration) {
         let (Some(config), Some(lead)) = (&self.config, &mut self.lead) else { return };
-        let mut ended = Vec::new();
         lead.queue.retain(|op| {
-            let over = op.deadline <= now;
-            if let Some(ticket) = op.ticket.filter(|_| over) {
-                ended.push((ticket, CacheError::Timeout { applied: Applied::No }));
+            let has_expired = op.deadline <= now;
+            if has_expired && let Some(ticket) = op.ticket {
+                let result = Err(CacheError::Timeout { applied: Applied::No });
+                self.effects.push_back(StrongEffect::Written { ticket, result });
             }
-            !over
+            !has_expired
         });
         let need = config.owners.len();
         for op in lead.running.iter_mut().filter(|op| op.deadline <= now) {
-            let has = |owner: &&Peer| lead.streams.get(*owner).is_some_and(|stream| stream.logged >= op.last);
-            let got = 1 + config.owners.iter().filter(has).count();
-            // The write stays in the log and may still be committed.
-            ended.extend(op.ticket.take().map(|ticket| (ticket, CacheError::NotEnoughAcks { got, need })));
+            // Only the caller is answered. The write stays in the log and may still be committed.
+            let Some(ticket) = op.ticket.take() else { continue };
+            let has_logged =
+                |owner: &&Peer| lead.streams.get(*owner).is_some_and(|stream| stream.logged >= op.last);
+            let got = 1 + config.owners.iter().filter(has_logged).count();
+            let result = Err(CacheError::NotEnoughAcks { got, need });
+            self.effects.push_back(StrongEffect::Written { ticket, result });
         }
-        self.effects.extend(
-            ended.into_iter().map(|(ticket, error)| StrongEffect::Written { ticket, result: Err(error) }),
-        );
     }
 }

@@ -1,6 +1,8 @@
 //! Tests of `Strong` replication for one partition. A single-node Raft group decides for all replicas.
 //! Every link stays up; a node sends only to the peers in its own view.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::*;
 use crate::cache::config::{CacheConfig, WriteMode};
 use crate::cache::consensus::{ConsensusEffect, Member, Proposal};

@@ -29,7 +29,7 @@ impl StrongReplica {
         self.data.as_mut().map(|data| &mut data.store)
     }
 
-    /// Purges all tombstones, whatever their age. Every owner has logged each applied write.
+    /// Purges all tombstones, whatever their age. That is safe because every owner has logged each applied delete.
     pub(crate) fn reclaim(&mut self, ctx: StrongContext<'_>) {
         let Some(data) = self.data.as_mut().filter(|data| data.whole) else { return };
         if let Some(applied) = data.store.applied().cloned() {
