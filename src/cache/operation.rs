@@ -191,7 +191,9 @@ fn split_into_entries<T: Clone>(
     len: impl Fn(&T) -> usize,
     write: impl Fn(Vec<T>) -> Write,
 ) -> SmallVec<[Write; 1]> {
-    let (mut writes, mut batch, mut bytes) = (SmallVec::new(), Vec::new(), 0);
+    let mut writes = SmallVec::new();
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for item in items {
         let length = len(item);
         if bytes + length > ENTRY_BYTES && !batch.is_empty() {
@@ -256,13 +258,16 @@ impl WriteOp {
         match self {
             WriteOp::Put(records) => {
                 check_batch_len(records.len(), config)?;
-                records.iter().try_for_each(|record| {
-                    if !scope::has_stored_form(config) {
-                        return belongs(config.checked_partition(record)?, partition);
-                    }
-                    record.check()?;
-                    belongs(config.checked_partition(&scope::user_form(record.clone(), config))?, partition)
-                })
+                for record in records {
+                    let actual = if scope::has_stored_form(config) {
+                        record.check()?;
+                        config.checked_partition(&scope::user_form(record.clone(), config))?
+                    } else {
+                        config.checked_partition(record)?
+                    };
+                    belongs(actual, partition)?;
+                }
+                Ok(())
             }
             WriteOp::DeleteKeys(keys) => {
                 check_batch_len(keys.len(), config)?;
@@ -302,11 +307,12 @@ impl Operation {
     }
 }
 
+/// Fails with `WrongOwner` unless the data's partition is the one that the operation addresses.
 fn belongs(actual: PartitionId, addressed: PartitionId) -> Result<(), CacheError> {
-    match actual == addressed {
-        true => Ok(()),
-        false => Err(CacheError::WrongOwner { partition: actual, primary: None, epoch: None }),
+    if actual != addressed {
+        return Err(CacheError::WrongOwner { partition: actual, primary: None, epoch: None });
     }
+    Ok(())
 }
 
 fn check_key(key: &Term, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
@@ -321,16 +327,18 @@ fn check_pattern(
     partition: PartitionId,
 ) -> Result<(), CacheError> {
     config.check_pattern(pattern)?;
-    pattern
-        .exact(config.partition_field)
-        .map_or(Ok(()), |term| belongs(config.partition_of(&term), partition))
+    match pattern.exact(config.partition_field) {
+        Some(term) => belongs(config.partition_of(&term), partition),
+        None => Ok(()),
+    }
 }
 
 fn check_capacity(given: u64, max: u64) -> Result<(), CacheError> {
     if given <= max {
         return Ok(());
     }
-    let (what, option) = ("the partition in bytes".into(), "max_partition_bytes".into());
+    let what = "the partition in bytes".into();
+    let option = "max_partition_bytes".into();
     Err(CacheError::TooLarge { what, given, max, option })
 }
 
@@ -352,14 +360,15 @@ fn terms_len(row: &[Term]) -> usize {
 }
 
 fn check_batch_len(count: usize, config: &CacheConfig) -> Result<(), CacheError> {
-    let (given, max) = (count as u64, config.max_batch_records as u64);
+    let given = count as u64;
+    let max = config.max_batch_records as u64;
     if given <= max {
         return Ok(());
     }
-    let (what, option) = ("the number of records in a batch".into(), "max_batch_records".into());
+    let what = "the number of records in a batch".into();
+    let option = "max_batch_records".into();
     Err(CacheError::TooLarge { what, given, max, option })
 }
 
 #[cfg(test)]
-#[path = "operation_tests.rs"]
 mod tests;

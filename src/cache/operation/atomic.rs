@@ -48,10 +48,10 @@ fn invalid(option: &'static str, given: impl ToString, allowed: &str) -> CacheEr
 
 /// Rejects a bag, whose keys have no single record to compare or modify.
 pub(crate) fn check_table(config: &CacheConfig) -> Result<(), CacheError> {
-    match config.table.is_set() {
-        true => Ok(()),
-        false => Err(invalid("table", config.table, "set, ordered_set (for atomic operations)")),
+    if !config.table.is_set() {
+        return Err(invalid("table", config.table, "set, ordered_set (for atomic operations)"));
     }
+    Ok(())
 }
 
 /// Plans the put of `record` in place of `previous`, which is in its stored form.
@@ -64,7 +64,8 @@ fn replacement(
     now: Duration,
 ) -> SmallVec<[Write; 1]> {
     let deadline = ttl.map(|ttl| now.saturating_add(ttl)).or(previous.and_then(Record::deadline));
-    scope::plan_put(&[scope::store_form(record.with_deadline(deadline), config)], store, config)
+    let stored = scope::store_form(record.with_deadline(deadline), config);
+    scope::plan_put(&[stored], store, config)
 }
 
 impl CompareAndSet {
@@ -115,7 +116,8 @@ impl Increment {
     fn value_in(&self, record: &Record) -> Result<i64, CacheError> {
         let found = record.get(self.field);
         found.and_then(Term::as_int).ok_or_else(|| {
-            let (field, kind) = (self.field, found.map_or("no such field", Term::kind));
+            let field = self.field;
+            let kind = found.map_or("no such field", Term::kind);
             TermError::Custom(format!("cannot increment field {field}: expected int, found {kind}")).into()
         })
     }
@@ -131,22 +133,24 @@ impl Increment {
             Some(record) => scope::user_form(record.clone(), config),
             None => self.initial.clone(),
         };
-        let (before, delta, (min, max)) = (self.value_in(&current)?, self.delta, self.range);
+        let before = self.value_in(&current)?;
+        let delta = self.delta;
+        let (min, max) = self.range;
         let Some(value) = before.checked_add(delta).filter(|sum| (min..=max).contains(sum)) else {
             let reason = format!("adding {delta} to {before} leaves the counter's range of {min} to {max}");
             return Err(TermError::Custom(reason).into());
         };
-        let field = |(index, term): (usize, &Term)| match index == self.field {
-            true => Term::Int(value),
-            false => term.clone(),
-        };
+        let field =
+            |(index, term): (usize, &Term)| if index == self.field { Term::Int(value) } else { term.clone() };
         let record = Record::new(current.fields().iter().enumerate().map(field));
         config.check_record(&record)?;
-        let ttl = self.ttl.filter(|_| previous.is_none());
+        let ttl = if previous.is_none() { self.ttl } else { None };
         let stored = previous.clone().unwrap_or_else(|| scope::store_form(current, config));
         let marks = store.marks_after_increment(&stored);
         let mut writes = replacement(record, previous.as_ref(), ttl, store, config, now);
-        writes.iter_mut().for_each(|write| write.for_each_record(&mut |record| record.set_marks(marks)));
+        for write in &mut writes {
+            write.for_each_record(&mut |record| record.set_marks(marks));
+        }
         Ok(Plan::new(writes, Some(Outcome::Written(value.cast_unsigned()))))
     }
 }

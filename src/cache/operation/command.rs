@@ -85,7 +85,8 @@ pub(crate) struct Plan {
     pub(crate) writes: SmallVec<[Write; 1]>,
     /// The result, or `None` for that of [`WriteCommand::outcome`].
     pub(crate) outcome: Option<Outcome>,
-    /// The primary reports this itself, because a response can be lost.
+    /// The messages that a merge of logs has moved or lost. The primary counts them in its metrics, because the
+    /// response to the caller can be lost.
     pub(crate) tally: Tally,
 }
 
@@ -167,7 +168,7 @@ impl Command {
         match self {
             Command::Read(_)
             | Command::Write(WriteCommand::Delete(_) | WriteCommand::Touch(_) | WriteCommand::Log(_)) => true,
-            // Another primary does not know its fence.
+            // A repeated fill changes nothing: the same primary finds the record, and another one rejects the fence.
             Command::Write(WriteCommand::Fill(fill)) => fill.fence.is_some(),
             Command::Write(WriteCommand::Basic(write)) => write.is_idempotent(config),
             // A repeated comparison would fail against its own result, and report that nothing changed.
@@ -296,7 +297,7 @@ impl WriteCommand {
         match self {
             WriteCommand::Basic(WriteOp::Put(records)) => records,
             WriteCommand::Basic(_) | WriteCommand::Delete(_) | WriteCommand::Touch(_) => &[],
-            // Retention and eviction bound a log.
+            // A log is limited by its retention and by eviction, not by the partition's capacity.
             WriteCommand::Log(_) => &[],
             WriteCommand::CompareAndSet(swap) => swap.new.as_slice(),
             WriteCommand::Fill(fill) => fill.swap.new.as_slice(),

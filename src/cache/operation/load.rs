@@ -60,7 +60,8 @@ pub(crate) struct LeaseStatus {
 impl LeaseStatus {
     pub(crate) fn to_outcome(self) -> Outcome {
         let nanos = |ago: Option<Duration>| ago.and_then(|ago| i64::try_from(ago.as_nanos()).ok());
-        let (fence, failures) = (self.fence.map(u64::cast_signed), Some(self.failures.into()));
+        let fence = self.fence.map(u64::cast_signed);
+        let failures = Some(self.failures.into());
         let numbers = [fence, nanos(self.failed_ago), nanos(self.unstorable_ago), failures];
         let numbers = numbers.map(|number| number.map_or(Term::Nil, Term::Int));
         Outcome::Bindings(vec![std::iter::once(Term::Bool(self.granted)).chain(numbers).collect()])
@@ -106,8 +107,9 @@ impl Fill {
             }
             return plan;
         }
-        let current = self.swap.key.find(store, config).into_iter().map(|it| scope::user_form(it, config));
-        Plan::new(SmallVec::new(), Some(Outcome::Records(current.collect())))
+        let stored = self.swap.key.find(store, config);
+        let current = stored.into_iter().map(|record| scope::user_form(record, config)).collect();
+        Plan::new(SmallVec::new(), Some(Outcome::Records(current)))
     }
 }
 
@@ -121,7 +123,8 @@ impl Command {
     pub(crate) fn without_fences(self) -> Self {
         match self {
             Command::Read(ReadCommand::Lease(request)) => {
-                let (key, holder) = (Box::new(request.key), request.holder);
+                let key = Box::new(request.key);
+                let holder = request.holder;
                 Command::Read(match request.action {
                     LeaseAction::Acquire | LeaseAction::Renew => ReadCommand::Acquire { key, holder },
                     LeaseAction::Release(_) => ReadCommand::Release { key, holder },

@@ -35,8 +35,6 @@ mod edit;
 mod extent;
 #[cfg(all(feature = "testing", feature = "history"))]
 pub(crate) mod fuzz;
-#[cfg(test)]
-mod golden;
 mod head;
 #[cfg(feature = "history")]
 mod listing;
@@ -109,24 +107,24 @@ pub(crate) struct LogCommand {
     /// A random number that identifies the calling node.
     pub(crate) writer: u64,
     pub(crate) action: Action,
-    /// The epoch in which the primary serves. It sets this itself, because its store learns of an epoch only
-    /// with the first write.
+    // The remaining fields are not sent. The primary sets them before it plans the command.
+    /// The epoch in which the primary serves. Its store learns of an epoch only with the first write.
     #[serde(skip)]
     pub(crate) serving: Option<Epoch>,
-    /// The number of nodes on the primary's side of any split, which it also sets itself.
+    /// The number of nodes on the primary's side of any split.
     #[serde(skip)]
     pub(crate) nodes: usize,
-    /// The log's partition, if the primary may be on the smaller side of a split. It sets this too.
+    /// The log's partition, if the primary may be on the smaller side of a split.
     #[serde(skip)]
     pub(crate) in_minority: Option<PartitionId>,
-    /// True if such a primary answers reads all the same: its side is half of the nodes, or the loss policy has
+    /// True if the primary answers reads despite `in_minority`: its side is half of the nodes, or the loss policy has
     /// stopped waiting for the others.
     #[serde(skip)]
     pub(crate) stands_alone: bool,
-    /// True if every participant keeps both sides' messages after a split. The primary sets this too.
+    /// True if every participant runs a release that keeps both sides' messages after a split.
     #[serde(skip)]
     pub(crate) keeps_both: bool,
-    /// True if every participant also knows [`Action::Edit`] and its tombstones. The primary sets this too.
+    /// True if every participant also knows [`Action::Edit`] and its tombstones.
     #[serde(skip)]
     pub(crate) knows_edits: bool,
 }
@@ -180,13 +178,14 @@ pub(crate) struct Appended {
     pub(crate) duplicates: BTreeMap<usize, Mark>,
 }
 
-/// What a command did with the messages of the losing side of a split.
+/// The numbers of messages from the losing side of a split that a command has appended again, or has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) reappended: u64,
     pub(crate) lost: u64,
 }
 
+/// The value of a message's record.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     /// A tombstone has [`Stored::REMOVED`] set, so that release 0.1.1 never finds it.
@@ -221,7 +220,7 @@ impl Stored {
 /// The identity of a message, which is the same in every log that has it.
 #[derive(Default, Serialize, Deserialize)]
 struct Origin {
-    /// Its append, and its place in that.
+    /// The writer and the number of the append that added the message, and the message's index in that append.
     writer: u64,
     number: u64,
     index: usize,
@@ -244,6 +243,7 @@ struct Heads {
     winner: Option<Head>,
     /// The heads with messages that the winner does not cover.
     losers: Vec<Head>,
+    /// The keys of all the log's heads, including the winner's.
     keys: Vec<Term>,
 }
 
@@ -349,7 +349,8 @@ pub(crate) fn is_forked(store: &Store, log: &Bytes) -> bool {
 pub(crate) fn forked_logs(store: &Store) -> Vec<Bytes> {
     let log_of =
         |record: Record| log_of_head(bytes_of(&*record.decode_field(0)?)).map(Bytes::copy_from_slice);
-    let (mut forked, mut previous) = (Vec::new(), None);
+    let mut forked = Vec::new();
+    let mut previous = None;
     for log in store.records_from(Some(&encode(&true))).filter_map(log_of) {
         if previous.as_ref() == Some(&log) && forked.last() != Some(&log) {
             forked.push(log.clone());
@@ -359,12 +360,16 @@ pub(crate) fn forked_logs(store: &Store) -> Vec<Bytes> {
     forked
 }
 
-/// Returns the [identity](Mark::with_stamp) of a log's head, if it has exactly one. Protects that from eviction.
+/// Returns the [identity](Mark::with_stamp) of a log's head, if it has exactly one. The lookup counts as a use, which
+/// protects the head from eviction.
 #[cfg(feature = "history")]
 pub(crate) fn head_identity(store: &Store, log: &Bytes) -> Option<Mark> {
     let command = LogCommand::new(log.clone(), 0, Action::Read(0));
     let heads = Planner::new(&command, store, MergeRules::default(), Duration::ZERO).heads();
-    heads.winner.filter(|_| heads.keys.len() == 1).map(|head| head.identity())
+    if heads.keys.len() != 1 {
+        return None;
+    }
+    heads.winner.map(|head| head.identity())
 }
 
 impl LogCommand {
@@ -442,6 +447,7 @@ impl<'a> Planner<'a> {
         Self { command, store, rules, now, writes: SmallVec::new(), tally: Tally::default() }
     }
 
+    /// Returns `true` if the messages of a losing head are appended to the winner, and not discarded.
     fn merges(&self) -> bool {
         self.command.keeps_both && !self.rules.breaks(MergeMutation::DiscardLoser)
     }
@@ -500,7 +506,8 @@ impl<'a> Planner<'a> {
         let key = self.key(&Slot::message(segment, offset));
         let at = |key: &Term| self.get_until::<Stored>(key).filter(|(stored, _)| stored.offset() == offset);
         let found = at(&key).or_else(|| at(&pinned(&key, Mark { epoch: segment.epoch, offset })));
-        // An old reader would take a tombstone for an empty message.
+        // While a node that knows no edits takes part, a tombstone counts as missing: that node's readers would take it
+        // for an empty message.
         found.filter(|(stored, _)| self.command.knows_edits || !stored.is_removed())
     }
 
@@ -517,11 +524,15 @@ impl<'a> Planner<'a> {
 
     /// Returns the log's heads. The archive of a single head is not loaded.
     fn heads(&self) -> Heads {
-        let (mut keys, mut losers) = (Vec::with_capacity(1), Vec::<Head>::with_capacity(1));
+        let mut keys = Vec::with_capacity(1);
+        // All heads, until the winner is taken out.
+        let mut losers = Vec::<Head>::with_capacity(1);
         with_encoding(&(true, &self.command.log), |prefix| {
             for pair in self.store.pairs_with_prefix(prefix) {
                 keys.push(Term::Bytes(Bytes::copy_from_slice(pair.key)));
-                losers.extend(postcard::from_bytes(pair.value));
+                if let Ok(head) = postcard::from_bytes(pair.value) {
+                    losers.push(head);
+                }
             }
         });
         if losers.len() > 1 {
@@ -530,11 +541,12 @@ impl<'a> Planner<'a> {
             }
         }
         let is_edited = losers.iter().any(|head| self.is_edited(head));
-        let clear_age = |head: &Head| self.clear_age(head).filter(|_| is_edited);
+        let clear_age = |head: &Head| if is_edited { self.clear_age(head) } else { None };
         let mut winner = Head::take_winner(&mut losers, self.command.keeps_both, clear_age);
-        if let Some(winner) = winner.as_mut().filter(|_| is_edited) {
-            // The winner counts as edited from now on, and the lookup protects the record of its clear.
+        if is_edited && let Some(winner) = &mut winner {
+            // The winner must take over the other heads' edits, so it gets an `Edits` of its own.
             winner.edits_mut();
+            // Looking up the record of the winner's clear protects that record from eviction.
             self.clear_age(winner);
         }
         Heads { winner, losers, keys }
@@ -543,11 +555,14 @@ impl<'a> Planner<'a> {
     /// Prepares the winner for changes by this primary.
     fn prepare(&self, head: &mut Head) {
         head.owns_segment &= head.written_in == self.command.serving;
-        if !self.command.keeps_both {
-            // The archive is dropped with the branch, and the next trim must find its messages to delete them.
+        if self.command.keeps_both {
+            head.branch.0.get_or_insert_default();
+        } else {
+            // Release 0.1.1 knows no `Branch`, so the head loses it, and the archive in it. The next trim must still
+            // find the archived messages to delete them.
             self.load_archive(head);
+            head.branch.0 = None;
         }
-        head.branch.0 = self.command.keeps_both.then(|| head.branch.0.take().unwrap_or_default());
     }
 
     /// Writes `head` as that of the current epoch, and deletes the records of `obsolete` and the other heads.
@@ -555,12 +570,16 @@ impl<'a> Planner<'a> {
         self.store_archive(&mut head, max_age);
         let serving = &self.command.serving;
         if head.written_in != *serving {
-            // A former primary may have written a head that it could not commit, among all nodes.
+            // Even without a split, a former primary may have written a head that it could not commit. It would later
+            // compete with this one.
             let earlier = self.store.lineage().entries().iter().rev().take(SUPERSEDED_EPOCHS);
             obsolete.extend(earlier.map(|(epoch, _)| self.key(&Slot::Head(Some(epoch)))));
         }
-        (head.written_in, head.nodes) = (serving.clone(), self.command.nodes);
-        head.branch.0.iter_mut().for_each(|branch| branch.in_minority = self.command.in_minority.is_some());
+        head.written_in = serving.clone();
+        head.nodes = self.command.nodes;
+        if let Some(branch) = &mut head.branch.0 {
+            branch.in_minority = self.command.in_minority.is_some();
+        }
         let deadline = self.now.saturating_add(max_age.saturating_add(HEAD_TTL));
         with_encoding(&Slot::Head(serving.as_ref()).in_log(&self.command.log), |own| {
             obsolete.retain(|key| bytes_of(key) != own);

@@ -45,10 +45,10 @@ impl Page {
         let row = |entry: Entry| {
             let Entry::Put { record, .. } = entry else { return None };
             let record = scope::user_form(record, config);
-            match self.whole_records {
-                true => self.pattern.fits(&record).then(|| record.fields().to_vec()),
-                false => self.pattern.bindings(&record),
+            if !self.whole_records {
+                return self.pattern.bindings(&record);
             }
+            if self.pattern.fits(&record) { Some(record.fields().to_vec()) } else { None }
         };
         let mut rows: Vec<Vec<Term>> = chunk.entries.into_iter().filter_map(row).collect();
         let next = chunk.next.as_ref().map(postcard::to_stdvec).transpose().map_err(invalid)?;

@@ -43,7 +43,10 @@ pub(crate) struct Key {
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.key)?;
-        self.scope.iter().try_for_each(|scope| write!(f, " in {scope}"))
+        if let Some(scope) = &self.scope {
+            write!(f, " in {scope}")?;
+        }
+        Ok(())
     }
 }
 
@@ -51,7 +54,8 @@ impl Key {
     /// Returns the validated identity of a record in its user form. Other fields are ignored.
     pub(crate) fn of(record: &Record, config: &CacheConfig) -> Result<Self, CacheError> {
         let (key, _) = config.key_and_partition(record)?;
-        let scope = record.get(config.partition_field).filter(|_| config.key_field != config.partition_field);
+        let is_partitioned_by_key = config.key_field == config.partition_field;
+        let scope = if is_partitioned_by_key { None } else { record.get(config.partition_field) };
         key.check()?;
         scope.map_or(Ok(()), Term::check)?;
         Ok(Self { key: key.clone(), scope: scope.cloned() })
@@ -60,11 +64,12 @@ impl Key {
     /// Returns the validated identity of a key, in a cache that is partitioned by key.
     pub(crate) fn alone(key: Term, config: &CacheConfig) -> Result<Self, CacheError> {
         key.check()?;
-        let (key_field, partition_field) = (config.key_field, config.partition_field);
-        match key_field == partition_field {
-            true => Ok(Self { key, scope: None }),
-            false => Err(CacheError::KeyIsNotPartition { key_field, partition_field }),
+        let key_field = config.key_field;
+        let partition_field = config.partition_field;
+        if key_field != partition_field {
+            return Err(CacheError::KeyIsNotPartition { key_field, partition_field });
         }
+        Ok(Self { key, scope: None })
     }
 
     pub(crate) fn partition(&self, config: &CacheConfig) -> PartitionId {
@@ -89,11 +94,11 @@ impl Key {
 
     /// Returns the key field of the stored form.
     pub(super) fn stored(&self, config: &CacheConfig) -> Term {
-        match self.scope.as_ref().filter(|_| has_stored_form(config)) {
-            Some(scope) => {
+        match &self.scope {
+            Some(scope) if has_stored_form(config) => {
                 Term::Tuple(vec![self.key.clone(), scope.clone(), Term::Bytes(Bytes::from_static(MARKER))])
             }
-            None => self.key.clone(),
+            Some(_) | None => self.key.clone(),
         }
     }
 
@@ -132,25 +137,35 @@ fn split(key: &Term) -> Option<(&Term, &Term)> {
 
 /// Returns `record` with another key and partition value.
 fn with_fields(record: &Record, key: &Term, scope: &Term, config: &CacheConfig) -> Record {
-    Record::new(record.fields().iter().enumerate().map(|(index, field)| match index {
-        _ if index == config.key_field => key.clone(),
-        _ if index == config.partition_field => scope.clone(),
-        _ => field.clone(),
-    }))
-    .with_deadline(record.deadline())
+    let fields = record.fields().iter().enumerate().map(|(index, field)| {
+        if index == config.key_field {
+            key.clone()
+        } else if index == config.partition_field {
+            scope.clone()
+        } else {
+            field.clone()
+        }
+    });
+    Record::new(fields).with_deadline(record.deadline())
 }
 
 /// Converts a valid record from its user form into its stored form.
 pub(crate) fn store_form(record: Record, config: &CacheConfig) -> Record {
-    match has_stored_form(config).then(|| Key::of(&record, config)) {
-        Some(Ok(key)) => with_fields(&record, &key.stored(config), &Term::Nil, config),
-        Some(Err(_)) | None => record,
+    if !has_stored_form(config) {
+        return record;
+    }
+    match Key::of(&record, config) {
+        Ok(key) => with_fields(&record, &key.stored(config), &Term::Nil, config),
+        Err(_) => record,
     }
 }
 
 /// Converts a record in either form into its user form.
 pub(crate) fn user_form(record: Record, config: &CacheConfig) -> Record {
-    match has_stored_form(config).then(|| record.get(config.key_field).and_then(split)).flatten() {
+    if !has_stored_form(config) {
+        return record;
+    }
+    match record.get(config.key_field).and_then(split) {
         Some((key, scope)) => with_fields(&record, key, scope, config),
         None => record,
     }
@@ -158,7 +173,9 @@ pub(crate) fn user_form(record: Record, config: &CacheConfig) -> Record {
 
 /// Converts the key and the record of a conflict into their user forms.
 pub(crate) fn restore_loser(loser: &mut Loser, config: &CacheConfig) {
-    if let Some((key, _)) = loser.key.as_ref().and_then(split).filter(|_| has_stored_form(config)) {
+    if has_stored_form(config)
+        && let Some((key, _)) = loser.key.as_ref().and_then(split)
+    {
         loser.key = Some(key.clone());
         loser.record = loser.record.take().map(|record| user_form(record, config));
     }
@@ -179,7 +196,10 @@ pub(super) fn matches(
     match (pattern.exact(config.key_field), pattern.exact(config.partition_field)) {
         // The stored forms of one key are adjacent, among the tuples that start with it.
         (Some(key), None) => {
-            let starts_with_key = |record: &Record| matches!(record.get(config.key_field), Some(Term::Tuple(items)) if items.first() == Some(&key));
+            let starts_with_key = |record: &Record| match record.get(config.key_field) {
+                Some(Term::Tuple(items)) => items.first() == Some(&key),
+                Some(_) | None => false,
+            };
             let first = Term::Tuple(vec![key.clone()]);
             let candidates = store.records_from(Some(&first)).take_while(starts_with_key);
             found.extend(candidates.filter(|record| stored.fits(record)));
@@ -210,7 +230,9 @@ pub(super) fn read(read: &ReadOp, store: &Store, config: &CacheConfig) -> Result
     // Each form is in key order by itself.
     records.sort_by(|a, b| a.get(config.key_field).cmp(&b.get(config.key_field)));
     Ok(match read {
-        ReadOp::Match(_) => Outcome::Bindings(records.iter().filter_map(|r| pattern.bindings(r)).collect()),
+        ReadOp::Match(_) => {
+            Outcome::Bindings(records.iter().filter_map(|record| pattern.bindings(record)).collect())
+        }
         ReadOp::MatchObject(_) | ReadOp::Get(_) => Outcome::Records(records),
     })
 }
@@ -221,7 +243,8 @@ pub(super) fn plan(write: &WriteOp, store: &Store, config: &CacheConfig) -> Resu
         WriteOp::Put(records) if has_stored_form(config) => Ok(plan_put(records, store, config)),
         WriteOp::DeleteMatch(pattern) if has_stored_form(config) => {
             let found = matches(pattern, store, config)?.into_iter();
-            let keys: Result<Vec<Key>, _> = found.map(|r| Key::of(&user_form(r, config), config)).collect();
+            let keys: Result<Vec<Key>, _> =
+                found.map(|record| Key::of(&user_form(record, config), config)).collect();
             Ok(plan_delete(&keys?, store, config))
         }
         _ => write.plan(store),
@@ -230,24 +253,27 @@ pub(super) fn plan(write: &WriteOp, store: &Store, config: &CacheConfig) -> Resu
 
 /// Plans the puts of records in the form that they have, and the removal of their other form.
 pub(super) fn plan_put(records: &[Record], store: &Store, config: &CacheConfig) -> Writes {
-    let other_form = |record: &Record| match record.get(config.key_field).and_then(split) {
-        Some((key, scope)) => {
-            let key = Key { key: key.clone(), scope: Some(scope.clone()) };
-            (!key.find_user_form(store, config).is_empty()).then_some(key.key)
-        }
-        None => {
-            Some(Key::of(record, config).ok()?.stored(config)).filter(|k| !store.records_of(k).is_empty())
-        }
-    };
     let mut writes = Writes::new();
     for record in records {
         // The put goes first. A replica that has applied only one of the two must not lack the key.
         writes.push(Write::Put(record.clone()));
-        if has_stored_form(config) {
-            writes.extend(other_form(record).map(|key| Write::DeleteKeys(vec![key])));
+        if has_stored_form(config)
+            && let Some(key) = key_of_other_form(record, store, config)
+        {
+            writes.push(Write::DeleteKeys(vec![key]));
         }
     }
     writes
+}
+
+/// Returns the key field under which `store` holds the other form of `record`, if it does.
+fn key_of_other_form(record: &Record, store: &Store, config: &CacheConfig) -> Option<Term> {
+    if let Some((key, scope)) = record.get(config.key_field).and_then(split) {
+        let key = Key { key: key.clone(), scope: Some(scope.clone()) };
+        return if key.find_user_form(store, config).is_empty() { None } else { Some(key.key) };
+    }
+    let stored_key = Key::of(record, config).ok()?.stored(config);
+    if store.records_of(&stored_key).is_empty() { None } else { Some(stored_key) }
 }
 
 /// Plans the removal of the records of `keys`.

@@ -26,14 +26,16 @@ pub(crate) struct Touch {
 impl Touch {
     pub(super) fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
         if config.table == Table::DuplicateBag {
-            let (given, allowed) = (config.table.to_string(), "set, ordered_set, bag (for touch)".into());
+            let given = config.table.to_string();
+            let allowed = "set, ordered_set, bag (for touch)".into();
             return Err(CacheError::Config(ConfigError::OutOfRange { option: "table", given, allowed }));
         }
         self.key.check(config, partition)
     }
 
     pub(super) fn plan(&self, store: &Store, config: &CacheConfig, now: Duration) -> Plan {
-        let (records, deadline) = (self.key.find(store, config), self.ttl.map(|ttl| now.saturating_add(ttl)));
+        let records = self.key.find(store, config);
+        let deadline = self.ttl.map(|ttl| now.saturating_add(ttl));
         let outcome = Outcome::Written(records.len() as u64);
         let writes = records.into_iter().map(|mut record| {
             record.set_marks(store.marks_of(&record));

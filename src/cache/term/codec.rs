@@ -176,7 +176,9 @@ fn write_items(tag: u8, items: &[Term], levels: usize, out: &mut impl Sink) {
     let Some(inner) = levels.checked_sub(1) else { return out.put(&[tag, 0]) };
     out.put(&[tag]);
     write_varint(items.len() as u64, out);
-    items.iter().for_each(|item| write_within(item, inner, out));
+    for item in items {
+        write_within(item, inner, out);
+    }
 }
 
 pub(super) fn write_tuple(fields: &[Term], out: &mut impl Sink) {
@@ -390,8 +392,11 @@ impl Serialize for Encoded {
     }
 }
 
-/// A visitor that passes bytes to a decoder. The flag is set once the newtype wrapper has been entered.
-struct DecodeVisitor<T, E>(fn(&[u8]) -> Result<T, E>, bool);
+/// A visitor that passes bytes to a decoder.
+struct DecodeVisitor<T, E> {
+    decode: fn(&[u8]) -> Result<T, E>,
+    is_inside_newtype: bool,
+}
 
 impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for DecodeVisitor<T, E> {
     type Value = T;
@@ -402,14 +407,14 @@ impl<'de, T, E: std::fmt::Display> de::Visitor<'de> for DecodeVisitor<T, E> {
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<T, D::Error> {
         // Unwrap only once, so that a deserializer cannot cause unbounded recursion.
-        if self.1 {
+        if self.is_inside_newtype {
             return Err(de::Error::custom("expected bytes, found a nested newtype struct"));
         }
-        deserializer.deserialize_bytes(DecodeVisitor(self.0, true))
+        deserializer.deserialize_bytes(DecodeVisitor { decode: self.decode, is_inside_newtype: true })
     }
 
     fn visit_bytes<X: de::Error>(self, bytes: &[u8]) -> Result<T, X> {
-        (self.0)(bytes).map_err(X::custom)
+        (self.decode)(bytes).map_err(X::custom)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<T, A::Error> {
@@ -437,7 +442,7 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>, T, E: std::fmt::Display>(
     name: &'static str,
     deserializer: D,
 ) -> Result<T, D::Error> {
-    deserializer.deserialize_newtype_struct(name, DecodeVisitor(decode, false))
+    deserializer.deserialize_newtype_struct(name, DecodeVisitor { decode, is_inside_newtype: false })
 }
 
 impl Serialize for Term {

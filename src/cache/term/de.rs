@@ -44,7 +44,7 @@ pub(in crate::cache) struct Reading {
     /// Set if the type left it to the term to say what it holds, as untagged enums do. Only then can a term
     /// be mistaken for another value.
     pub(in crate::cache) guessed: Cell<bool>,
-    /// Set if it did so for a byte string.
+    /// Set if the type left that to a term which is a byte string.
     pub(in crate::cache) guessed_bytes: Cell<bool>,
     /// Set if the type discarded a part of the term.
     pub(in crate::cache) ignored: Cell<bool>,
@@ -52,7 +52,8 @@ pub(in crate::cache) struct Reading {
 
 impl Reading {
     fn next_is_enum(&self) -> bool {
-        let index = self.ambiguous.replace(self.ambiguous.get().saturating_add(1));
+        let index = self.ambiguous.get();
+        self.ambiguous.set(index.saturating_add(1));
         (self.as_enums >> index.min(u8::BITS - 1)) & 1 == 1
     }
 

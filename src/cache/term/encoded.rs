@@ -79,12 +79,14 @@ impl<'a> Reader<'a> {
                 }
             }
             MAP => {
-                let (inner, mut last) = (deeper(levels)?, None);
+                let inner = deeper(levels)?;
+                let mut last = None;
                 for _ in 0..self.count(2)? {
                     let key = self.validate(inner)?;
-                    if last.replace(key).is_some_and(|last| compare_encoded(last, key).is_ge()) {
+                    if last.is_some_and(|last| compare_encoded(last, key).is_ge()) {
                         return Err(TermError::malformed("map keys are not strictly ascending"));
                     }
+                    last = Some(key);
                     self.validate(inner)?;
                 }
             }
@@ -112,7 +114,8 @@ impl<'a> Reader<'a> {
     /// Compares the next terms of two readers. Both terms are consumed only if they are equal.
     fn compare(&mut self, other: &mut Self) -> Result<Ordering, TermError> {
         // Tags ascend in the order of kinds.
-        let (tag, other_tag) = (self.byte()?, other.byte()?);
+        let tag = self.byte()?;
+        let other_tag = other.byte()?;
         if tag != other_tag {
             return Ok(tag.cmp(&other_tag));
         }
@@ -123,8 +126,10 @@ impl<'a> Reader<'a> {
             FLOAT => float(self.u64_le()?).total_cmp(&float(other.u64_le()?)),
             STR | BYTES => self.slice()?.cmp(other.slice()?),
             LIST | TUPLE | MAP => {
-                let (ours, theirs) = (self.count(1)?, other.count(1)?);
-                for _ in 0..ours.min(theirs) * if tag == MAP { 2 } else { 1 } {
+                let ours = self.count(1)?;
+                let theirs = other.count(1)?;
+                let terms_per_item = if tag == MAP { 2 } else { 1 };
+                for _ in 0..ours.min(theirs) * terms_per_item {
                     let order = self.compare(other)?;
                     if order.is_ne() {
                         return Ok(order);
@@ -184,8 +189,9 @@ fn split_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
 #[inline(never)]
 fn split_long_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut reader = Reader::new(bytes);
-    // An integer's value may be out of range, but is not used. Such a length exceeds any input.
-    Some((usize::try_from(reader.varint().ok()?).unwrap_or(usize::MAX), reader.rest()))
+    // A varint that exceeds `usize` is either an integer, which callers only skip, or a length that exceeds any input.
+    let number = usize::try_from(reader.varint().ok()?).unwrap_or(usize::MAX);
+    Some((number, reader.rest()))
 }
 
 /// Returns what follows the first `terms` terms of valid input.

@@ -90,7 +90,7 @@ impl Deadline {
     }
 
     pub(crate) fn time(self) -> Option<Duration> {
-        (self != Self::NEVER).then(|| Duration::from_millis(self.millis()))
+        if self == Self::NEVER { None } else { Some(Duration::from_millis(self.millis())) }
     }
 
     pub(crate) fn has_passed(self, now: Duration) -> bool {
@@ -243,20 +243,19 @@ impl Record {
 
     /// Like [`Record::get`], but decodes no other field and caches nothing.
     pub(crate) fn decode_field(&self, field: usize) -> Option<Cow<'_, Term>> {
-        match self.fields.get() {
-            Some(fields) => fields.get(field).map(Cow::Borrowed),
-            None => Reader::new(encoded_from_field(&self.encoded, field)?)
-                .term(MAX_TERM_DEPTH)
-                .ok()
-                .map(Cow::Owned),
+        if let Some(fields) = self.fields.get() {
+            return fields.get(field).map(Cow::Borrowed);
         }
+        let mut reader = Reader::new(encoded_from_field(&self.encoded, field)?);
+        reader.term(MAX_TERM_DEPTH).ok().map(Cow::Owned)
     }
 
     /// Returns the [stable hash](Term::stable_hash) of a field, without decoding it.
     pub(crate) fn hash_field(&self, field: usize) -> Option<u64> {
-        match self.valid {
-            true => encoded_field(&self.encoded, field).map(xxh3_64),
-            false => self.get(field).map(Term::stable_hash),
+        if self.valid {
+            encoded_field(&self.encoded, field).map(xxh3_64)
+        } else {
+            self.get(field).map(Term::stable_hash)
         }
     }
 
@@ -328,7 +327,8 @@ impl<'a> Reader<'a> {
     /// Reads a record with its metadata.
     #[inline]
     pub(crate) fn record(&mut self) -> Result<Record, TermError> {
-        let (mut flags, mut deadline) = (0, Deadline::NEVER);
+        let mut flags = 0;
+        let mut deadline = Deadline::NEVER;
         if self.peek() == Some(COUNTERS) {
             self.byte()?;
             flags = Marks::new(false, self.byte()?).0;
@@ -374,9 +374,10 @@ impl<'de> Deserialize<'de> for Record {
 
 impl Ord for Record {
     fn cmp(&self, other: &Self) -> Ordering {
-        match self.valid && other.valid {
-            true => compare_encoded(&self.encoded, &other.encoded),
-            false => self.fields().cmp(other.fields()),
+        if self.valid && other.valid {
+            compare_encoded(&self.encoded, &other.encoded)
+        } else {
+            self.fields().cmp(other.fields())
         }
     }
 }
@@ -389,9 +390,10 @@ impl PartialOrd for Record {
 
 impl PartialEq for Record {
     fn eq(&self, other: &Self) -> bool {
-        match self.valid && other.valid {
-            true => self.encoded == other.encoded,
-            false => self.fields() == other.fields(),
+        if self.valid && other.valid {
+            self.encoded == other.encoded
+        } else {
+            self.fields() == other.fields()
         }
     }
 }

@@ -48,7 +48,8 @@ pub(crate) fn to_term_within<T: Serialize + ?Sized>(value: &T, levels: usize) ->
 }
 
 /// Like [`to_term_within`], but a long sequence of `u8` becomes a byte string, which takes about a third of the space.
-/// Also returns `true` if there was one. Every release reads a byte string as a sequence, but not as every type of item.
+/// Also returns `true` if there was one, so that the caller can check that its type still reads the term: a byte
+/// string deserializes as a sequence, but not as a sequence of every item type.
 pub(crate) fn to_compact_term<T: Serialize + ?Sized>(
     value: &T,
     levels: usize,
@@ -149,7 +150,9 @@ impl<'a> ser::Serializer for Serializer<'a> {
     }
 
     fn serialize_u8(self, value: u8) -> Result<Term, TermError> {
-        self.compaction.iter().for_each(|compaction| compaction.saw_byte.set(true));
+        if let Some(compaction) = self.compaction {
+            compaction.saw_byte.set(true);
+        }
         int(value)
     }
 
@@ -279,16 +282,18 @@ struct Items<'a> {
 
 impl Items<'_> {
     fn push<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
-        let compaction = self.inner.compaction.filter(|_| !self.tuple && self.items.is_empty());
-        compaction.iter().for_each(|compaction| compaction.saw_byte.set(false));
+        let may_be_byte_string = !self.tuple && self.items.is_empty();
+        let compaction = if may_be_byte_string { self.inner.compaction } else { None };
+        if let Some(compaction) = compaction {
+            compaction.saw_byte.set(false);
+        }
         let term = value.serialize(self.inner)?;
         let is_byte = compaction.is_some_and(|compaction| compaction.saw_byte.get());
-        match term.as_int().filter(|_| is_byte).and_then(|int| u8::try_from(int).ok()) {
-            Some(byte) => self.bytes.push(byte),
-            None => {
-                self.expand_bytes();
-                self.items.push(term);
-            }
+        if is_byte && let Some(byte) = term.as_int().and_then(|int| u8::try_from(int).ok()) {
+            self.bytes.push(byte);
+        } else {
+            self.expand_bytes();
+            self.items.push(term);
         }
         Ok(())
     }
@@ -298,7 +303,9 @@ impl Items<'_> {
     }
 
     fn finish(mut self) -> Result<Term, TermError> {
-        if let Some(compaction) = self.inner.compaction.filter(|_| self.bytes.len() >= MIN_BYTE_STRING) {
+        if self.bytes.len() >= MIN_BYTE_STRING
+            && let Some(compaction) = self.inner.compaction
+        {
             compaction.is_applied.set(true);
             return Ok(Term::Bytes(self.bytes.into()));
         }

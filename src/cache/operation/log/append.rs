@@ -60,14 +60,18 @@ impl Planner<'_> {
         self.discard(&head, &losers);
         self.prepare(&mut head);
         let last = self.get::<(u64, Appended)>(&Slot::Writer(self.command.writer));
-        let moved = self.get::<Moved>(&Slot::Moved(self.command.writer));
-        let moved = moved.filter(|_| !self.rules.breaks(MergeMutation::ForgetMoved));
-        // A delayed attempt, which its caller has given up.
-        if last.as_ref().map(|last| last.0).max(moved.as_ref().map(|it| it.number)) > Some(append.number) {
+        let mut moved = self.get::<Moved>(&Slot::Moved(self.command.writer));
+        if self.rules.breaks(MergeMutation::ForgetMoved) {
+            moved = None;
+        }
+        let last_number = last.as_ref().map(|(number, _)| *number);
+        let moved_number = moved.as_ref().map(|moved| moved.number);
+        // The writer has made a later append, so this is a delayed attempt for which no caller waits.
+        if last_number.max(moved_number) > Some(append.number) {
             return Err(CacheError::Timeout { applied: Applied::Unknown });
         }
-        let has_moved = moved.as_ref().is_some_and(|moved| moved.number == append.number);
-        if has_moved || last.as_ref().is_some_and(|(number, _)| *number == append.number) {
+        let has_moved = moved_number == Some(append.number);
+        if has_moved || last_number == Some(append.number) {
             // The first attempt may be in an archived epoch.
             self.load_archive(&mut head);
         }
@@ -75,15 +79,18 @@ impl Planner<'_> {
         let result = match last {
             Some((number, result)) if number == append.number && is_done(result.end) => result,
             last => {
-                let mut done =
-                    moved.filter(|it| it.number == append.number).map(|it| it.marks).unwrap_or_default();
+                let mut done = match moved {
+                    Some(moved) if has_moved => moved.marks,
+                    Some(_) | None => BTreeMap::new(),
+                };
                 done.retain(|_, mark| head.covers(*mark));
                 let result = self.extend(&mut head, append, done, &mut obsolete);
                 self.record_append(append, &result, last.map(|(_, last)| last.end.epoch));
                 result
             }
         };
-        // Also for a repeated append, whose first head the other side of a split may have deleted.
+        // A repeated append that adds no message still writes the head in a new epoch, because the other side of a
+        // split may have deleted the head of the first attempt.
         if !self.writes.is_empty() || !losers.is_empty() || head.written_in != self.command.serving {
             self.replace_head(head, obsolete, append.retention.max_age);
         }
@@ -99,10 +106,13 @@ impl Planner<'_> {
         mut duplicates: BTreeMap<usize, Mark>,
         obsolete: &mut Vec<Term>,
     ) -> Appended {
-        let (writer, number, retention) = (self.command.writer, append.number, append.retention);
+        let writer = self.command.writer;
+        let number = append.number;
+        let retention = append.retention;
         // The messages, the writer's record and the head.
         self.writes.reserve_exact(append.messages.len() + 2);
-        let (mut tail, mut keys) = (self.open_tail(head, retention), BTreeMap::new());
+        let mut tail = self.open_tail(head, retention);
+        let mut keys = BTreeMap::new();
         for (index, (key, payload)) in append.messages.iter().enumerate() {
             let known = |key| keys.get(key).copied().or_else(|| self.original(key, head));
             if let Some(original) = duplicates.get(&index).copied().or_else(|| key.as_ref().and_then(known)) {
@@ -111,13 +121,8 @@ impl Planner<'_> {
             }
             let origin =
                 Origin { writer, number, index, key: key.clone(), former: None, lifetime: retention.max_age };
-            self.push(
-                head,
-                &mut tail,
-                Some(payload.clone()),
-                origin,
-                self.now.saturating_add(retention.max_age),
-            );
+            let deadline = self.now.saturating_add(retention.max_age);
+            self.push(head, &mut tail, Some(payload.clone()), origin, deadline);
             if let Some(key) = key {
                 keys.insert(key, tail.end);
                 self.put_key(key, tail.end, self.now.saturating_add(retention.key_ttl));
@@ -132,9 +137,11 @@ impl Planner<'_> {
         if result.end == result.previous {
             return;
         }
-        let (slot, record) = (Slot::Writer(self.command.writer), (append.number, result));
+        let slot = Slot::Writer(self.command.writer);
+        let record = (append.number, result);
         self.put(&slot, &record, WRITER_TTL);
-        // The former primary may have executed this append too. A merge must recognize it even if it is trimmed.
+        // A writer's first append in an epoch may also have been executed by the former primary. A pinned copy of the
+        // record lets a merge recognize the duplicate even after the messages have been trimmed.
         let is_repeatable = last_epoch != Some(result.end.epoch);
         if self.command.keeps_both && is_repeatable {
             let key = pinned(&self.key(&slot), Mark { offset: 0, ..result.end });
@@ -151,7 +158,8 @@ impl Planner<'_> {
     }
 
     pub(super) fn open_tail(&self, head: &Head, retention: Retention) -> Tail {
-        let (segment, end) = (self.segment_to_write(head, retention.max_messages), head.extent.end());
+        let segment = self.segment_to_write(head, retention.max_messages);
+        let end = head.extent.end();
         Tail { segment, previous: end, end, bytes_before: head.total_bytes }
     }
 
@@ -165,13 +173,18 @@ impl Planner<'_> {
         deadline: Duration,
     ) {
         tail.end = tail.next();
-        let (offset, bytes_before) = (tail.end.offset, head.total_bytes);
-        let (is_removed, payload) = (payload.is_none(), payload.unwrap_or_default());
+        let offset = tail.end.offset;
+        let bytes_before = head.total_bytes;
+        let is_removed = payload.is_none();
+        let payload = payload.unwrap_or_default();
         head.total_bytes = bytes_before.saturating_add(payload.len() as u64);
-        let origin = Trailer(self.command.keeps_both.then_some(origin));
+        let origin = Trailer(if self.command.keeps_both { Some(origin) } else { None });
         let slot = Slot::message(&tail.segment, offset);
-        let stored = Stored { offset, bytes_before, payload, origin };
-        self.put_until(&slot, &if is_removed { stored.into_tombstone() } else { stored }, deadline);
+        let mut stored = Stored { offset, bytes_before, payload, origin };
+        if is_removed {
+            stored = stored.into_tombstone();
+        }
+        self.put_until(&slot, &stored, deadline);
     }
 
     /// Adds the new messages to `head`, and trims the log.
@@ -189,7 +202,8 @@ impl Planner<'_> {
             self.load_archive(head);
             head.extent.segments.push(tail.segment);
         }
-        (head.extent.last, head.owns_segment) = (tail.end.offset, true);
+        head.extent.last = tail.end.offset;
+        head.owns_segment = true;
         self.trim(head, tail, retention, obsolete);
     }
 
@@ -199,9 +213,13 @@ impl Planner<'_> {
         self.load_archive(head);
         let extent = &head.extent;
         // The losing side of a split may have used the key too.
-        let by_epoch = extent.segments.iter().filter_map(|it| self.get(&Slot::Key(key, Some(it.epoch))));
+        let by_epoch =
+            extent.segments.iter().filter_map(|segment| self.get(&Slot::Key(key, Some(segment.epoch))));
         let kept = std::iter::once(latest).chain(by_epoch).find(|mark| extent.may_contain(*mark));
-        kept.or_else(|| head.may_have_cleared(latest).then_some(latest))
+        if kept.is_none() && head.may_have_cleared(latest) {
+            return Some(latest);
+        }
+        kept
     }
 
     /// Returns the last segment if this primary may extend it, and otherwise a new one.
@@ -231,14 +249,12 @@ impl Planner<'_> {
         }
         let max_segments = if self.command.keeps_both { MAX_LOG_SEGMENTS } else { MAX_SEGMENTS };
         cut.min_first = cut.min_first.max(head.extent.first_within(max_segments));
-        // An epoch whose messages have expired needs no archive.
+        // Epochs that would move to the archive are searched for expired messages, and dropped if all have expired.
         cut.search_until = head.extent.first_within(MAX_SEGMENTS);
         self.advance(&mut head.extent, tail.previous.offset, &mut cut, deletes);
         let first = head.extent.first;
-        head.note_trim(
-            first,
-            if first > tail.previous.offset { tail.bytes_before } else { cut.trimmed_bytes },
-        );
+        let trimmed_bytes = if first > tail.previous.offset { tail.bytes_before } else { cut.trimmed_bytes };
+        head.note_trim(first, trimmed_bytes);
         let covering = head.extent.segments.iter().rposition(|segment| segment.first < first);
         let trimmed: Vec<Mark> = head.extent.ends().take(covering.unwrap_or(0)).collect();
         head.extent.segments.drain(..trimmed.len());
@@ -261,6 +277,7 @@ impl Planner<'_> {
                     break;
                 }
                 cut.trimmed_bytes = cut.trimmed_bytes.saturating_add(stored.payload.len() as u64);
+                // A later message of the same segment reuses the key, unless the segment ends first.
                 let successor = offset.saturating_add(segment.slots);
                 if successor > extent.last || extent.segment_at(successor) != Some(segment) {
                     deletes.push(self.key(&Slot::message(segment, offset)));

@@ -96,13 +96,17 @@ impl Planner<'_> {
         if !self.command.keeps_both {
             return head.set_archive(None);
         }
-        let is_listed = |epoch: &u64| head.extent.segments.iter().any(|segment| segment.epoch == *epoch);
-        let newest = head.archive().map(|archive| archive.newest).filter(is_listed).unwrap_or_else(|| {
-            let chunk: Vec<&Segment> = archived.last().into_iter().chain(&head.extent.segments).collect();
-            let epoch = head.extent.end().epoch;
-            self.put(&Slot::Chunk(epoch), &chunk, max_age);
-            epoch
-        });
+        let is_listed = |epoch: u64| head.extent.segments.iter().any(|segment| segment.epoch == epoch);
+        let newest = match head.archive() {
+            // The newest chunk still overlaps the head's list, so the two cover all segments.
+            Some(archive) if is_listed(archive.newest) => archive.newest,
+            Some(_) | None => {
+                let chunk: Vec<&Segment> = archived.last().into_iter().chain(&head.extent.segments).collect();
+                let epoch = head.extent.end().epoch;
+                self.put(&Slot::Chunk(epoch), &chunk, max_age);
+                epoch
+            }
+        };
         head.set_archive(Some(Archive { newest, oldest, is_loaded: false }));
         // A merge that lacks the archive must not bring these messages back.
         if !self.rules.breaks(MergeMutation::ForgetTrimmed) {

@@ -63,9 +63,12 @@ struct Targets {
 
 impl Targets {
     fn insert(&mut self, mark: Mark, origin: Option<&Origin>, age: Duration) {
-        let marks = origin.and_then(|origin| origin.former).into_iter().chain([mark]);
-        self.marks.extend(marks.map(|mark| (mark.epoch, mark.offset)));
-        origin.inspect(|origin| self.origins.insert(origin, mark, age));
+        self.marks.insert((mark.epoch, mark.offset));
+        let Some(origin) = origin else { return };
+        if let Some(former) = origin.former {
+            self.marks.insert((former.epoch, former.offset));
+        }
+        self.origins.insert(origin, mark, age);
     }
 
     fn contains(&self, found: &Found, key_ttl: Duration) -> bool {
@@ -93,7 +96,7 @@ impl<'a> Planner<'a> {
         self.prepare(&mut head);
         let end = head.extent.end();
         let through = match edit {
-            // The record of this removal would apply to a future message.
+            // The mark is beyond the end of the log. Recording the removal would erase the message that later gets it.
             Edit::Remove(mark)
                 if head.owns_segment && mark.epoch == end.epoch && mark.offset > end.offset =>
             {
@@ -113,26 +116,28 @@ impl<'a> Planner<'a> {
     /// Executes the last step of a merge, which applies the edits of all sides to the records of all sides.
     pub(super) fn reconcile(&mut self, mut head: Head, obsolete: Vec<Term>, retention: Retention) {
         self.prepare(&mut head);
-        let (all, mut targets) = (self.prefix(Slot::MESSAGE), Targets::default());
+        let all = self.prefix(Slot::MESSAGE);
+        let mut targets = Targets::default();
         for record in self.records_with_prefix(self.prefix(Slot::REMOVAL)) {
             if let Some(Removal { mark, origin }) = record.get(1).and_then(decode) {
                 let lifetime = origin.as_ref().map_or(Duration::ZERO, |origin| origin.lifetime);
-                targets.insert(
-                    mark,
-                    origin.as_ref(),
-                    self.age(record.deadline().unwrap_or_default(), lifetime),
-                );
+                let age = self.age(record.deadline().unwrap_or_default(), lifetime);
+                targets.insert(mark, origin.as_ref(), age);
             }
         }
-        let (clear_age, mut cleared) = (self.clear_age(&head), Vec::new());
+        let clear_age = self.clear_age(&head);
+        let mut cleared = Vec::new();
         for found in self.messages(&all, retention) {
             let is_cleared =
                 clear_age.is_some_and(|age| found.age >= age) && !head.extent.contains(found.mark);
-            // A publisher may have retried a cleared message on another side. The record of a removal may have been evicted.
+            // A cleared message is a target because its publisher may have retried it on another side. A tombstone is
+            // one because the record of its removal may have been evicted.
             if is_cleared || found.stored.is_removed() {
                 targets.insert(found.mark, found.stored.origin.0.as_ref(), found.age);
             }
-            cleared.extend(is_cleared.then_some(found.key));
+            if is_cleared {
+                cleared.push(found.key);
+            }
         }
         if !self.rules.breaks(MergeMutation::IgnoreRemovals) {
             self.erase(&mut head, &all, targets, retention);
@@ -143,28 +148,38 @@ impl<'a> Planner<'a> {
 
     /// Returns the time since the clear that `head` continues, if there was one.
     pub(super) fn clear_age(&self, head: &Head) -> Option<Duration> {
-        let epoch = head.clear().filter(|_| !self.rules.breaks(MergeMutation::IgnoreClears))?;
-        let record = self.get_until(&self.key(&Slot::Clear(epoch)));
-        Some(record.map_or(Duration::MAX, |(lifetime, deadline)| self.age(deadline, lifetime)))
+        if self.rules.breaks(MergeMutation::IgnoreClears) {
+            return None;
+        }
+        let epoch = head.clear()?;
+        match self.get_until(&self.key(&Slot::Clear(epoch))) {
+            Some((lifetime, deadline)) => Some(self.age(deadline, lifetime)),
+            // Without its record, the clear counts as the oldest possible.
+            None => Some(Duration::MAX),
+        }
     }
 
-    /// Returns the offset that the message has in `head`, or 0.
+    /// Removes the message that has or has had `mark`. Returns the offset that it has in `head`, or 0.
     fn remove(&mut self, head: &mut Head, mark: Mark, retention: Retention) -> u64 {
         // Only a merge puts a message under another key.
         let has_one_key = head.extent.contains(mark) && self.get::<()>(&Slot::Merged).is_none();
-        let prefix = match head.extent.segment_at(mark.offset).filter(|_| has_one_key) {
-            Some(segment) => self.key(&Slot::message(segment, mark.offset)),
-            None => self.prefix(Slot::MESSAGE),
+        let prefix = match head.extent.segment_at(mark.offset) {
+            Some(segment) if has_one_key => self.key(&Slot::message(segment, mark.offset)),
+            Some(_) | None => self.prefix(Slot::MESSAGE),
         };
         let mut targets = Targets::default();
         targets.insert(mark, None, Duration::ZERO);
-        let found = self.messages(&prefix, retention).find(|it| targets.contains(it, retention.key_ttl));
+        let found =
+            self.messages(&prefix, retention).find(|found| targets.contains(found, retention.key_ttl));
         if found.is_some() || self.get::<Removal>(&Slot::Removal(mark)).is_none() {
             // A merge on another side can postpone the message's expiry by up to `max_age`.
-            let remaining = found.as_ref().map_or(Duration::ZERO, |it| it.deadline.saturating_sub(self.now));
+            let remaining =
+                found.as_ref().map_or(Duration::ZERO, |found| found.deadline.saturating_sub(self.now));
             let ttl = remaining.max(retention.max_age).saturating_add(retention.max_age);
-            let origin = found
-                .and_then(|it| Some(Origin { lifetime: it.age.saturating_add(ttl), ..it.stored.origin.0? }));
+            let origin = found.and_then(|found| {
+                let origin = found.stored.origin.0?;
+                Some(Origin { lifetime: found.age.saturating_add(ttl), ..origin })
+            });
             self.put(&Slot::Removal(mark), &Removal { mark, origin }, ttl);
         }
         self.erase(head, &prefix, targets, retention)
@@ -179,7 +194,9 @@ impl<'a> Planner<'a> {
             }
         }
         let mut last = 0;
-        for found in self.messages(prefix, retention).filter(|it| targets.contains(it, retention.key_ttl)) {
+        for found in
+            self.messages(prefix, retention).filter(|found| targets.contains(found, retention.key_ttl))
+        {
             if head.extent.contains(found.mark) && found.mark.offset >= head.extent.first {
                 last = last.max(found.mark.offset);
                 head.edits_mut().removed.insert(found.mark.offset);
@@ -193,17 +210,20 @@ impl<'a> Planner<'a> {
 
     /// Deletes all messages, and returns the head that replaces `old`.
     fn clear(&mut self, old: &Head, epoch: u64, retention: Retention) -> Head {
-        // Before the head, because a repeated clear that finds the head does nothing.
+        // The deletes are logged before the new head, because a repeated clear that finds that head does nothing.
         let records = self.records_with_prefix(self.prefix(Slot::MESSAGE));
         let keys = records.filter_map(|record| Some(record.decode_field(0)?.into_owned()));
         let earlier = old.clear().map(|epoch| self.key(&Slot::Clear(epoch)));
         self.delete(&keys.chain(earlier).collect::<Vec<_>>());
-        // Nodes translate a deadline to each other's clocks, which they cannot do for a time in the head.
+        // The clear is dated by the deadline of a record. Nodes translate a deadline to each other's clocks, which they
+        // could not do for a time stored in the head.
         let lifetime = retention.max_age.saturating_add(HEAD_TTL);
         self.put(&Slot::Clear(epoch), &lifetime, lifetime);
         let mut head = Head::empty(epoch);
         head.edits_mut().clear = Some(epoch);
-        old.absorbed().iter().copied().chain(old.extent.ends()).for_each(|mark| head.absorb(mark));
+        for mark in old.absorbed().iter().copied().chain(old.extent.ends()) {
+            head.absorb(mark);
+        }
         head
     }
 
@@ -229,7 +249,8 @@ impl<'a> Planner<'a> {
     fn messages(&self, prefix: &Term, retention: Retention) -> impl Iterator<Item = Found> + use<'a> {
         let now = self.now;
         self.records_with_prefix(prefix.clone()).filter_map(move |record| {
-            let (key, deadline) = (record.get(0)?.clone(), record.deadline()?);
+            let key = record.get(0)?.clone();
+            let deadline = record.deadline()?;
             let (_, _, _, epoch) = decode::<(bool, Bytes, u32, u64)>(&key)?;
             let stored = decode::<Stored>(record.get(1)?)?;
             let age = now.saturating_add(stored.lifetime(retention)).saturating_sub(deadline);

@@ -14,7 +14,8 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// Returns the identity of a log that ends here, and whose last edit has this stamp.
+    /// Mixes the stamp of a log's last edit into the log's end mark. The result changes with every append and every
+    /// edit, so comparing two results tells whether the log has changed. It is not the place of a message.
     pub(crate) fn with_stamp(self, stamp: u64) -> Self {
         Self { epoch: self.epoch ^ stamp, ..self }
     }
@@ -93,20 +94,24 @@ impl Extent {
         segments.map(|(index, segment)| Mark { epoch: segment.epoch, offset: self.last_of(index) })
     }
 
-    /// Returns `true` if the log leads through `mark`.
+    /// Returns `true` if `mark` is part of this log's history: the log has reached its offset, in its epoch.
     pub(super) fn contains(&self, mark: Mark) -> bool {
         mark.offset <= self.last
             && self.segment_at(mark.offset).is_some_and(|segment| segment.epoch == mark.epoch)
     }
 
-    /// Returns `true` if the log leads through `mark`, or `mark` is so old that its epoch cannot be checked.
+    /// Returns `true` if the log [contains](Self::contains) `mark`, or `mark` is so old that its epoch cannot be
+    /// checked.
     pub(crate) fn may_contain(&self, mark: Mark) -> bool {
         self.contains(mark) || self.segment_at(mark.offset).is_none()
     }
 
     /// Returns the last mark of this log that is in the epoch of `mark` and not after it.
     pub(crate) fn last_shared(&self, mark: Mark) -> Option<Mark> {
-        let index = self.segments.iter().rposition(|it| it.epoch == mark.epoch && it.first <= mark.offset)?;
+        let index = self
+            .segments
+            .iter()
+            .rposition(|segment| segment.epoch == mark.epoch && segment.first <= mark.offset)?;
         Some(Mark { offset: mark.offset.min(self.last_of(index)), ..mark })
     }
 }

@@ -137,7 +137,9 @@ impl Head {
 
     /// Gives the head the lowest rank, so that it wins only against a log that it continues or has cleared.
     pub(super) fn demote(&mut self) {
-        (self.written_in, self.nodes, self.owns_segment) = (None, 0, false);
+        self.written_in = None;
+        self.nodes = 0;
+        self.owns_segment = false;
         self.branch.0.get_or_insert_default().in_minority = true;
     }
 

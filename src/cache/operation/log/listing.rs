@@ -46,8 +46,9 @@ impl Listing {
             let Some(log) = log_of_head(key) else { continue };
             let has_messages = decode::<Head>(value).is_some_and(|head| head.extent.last > 0);
             if has_messages && self.last.as_deref() != Some(log) {
-                self.last = Some(Bytes::copy_from_slice(log));
-                logs.extend(self.last.clone());
+                let log = Bytes::copy_from_slice(log);
+                self.last = Some(log.clone());
+                logs.push(log);
             }
         }
         logs

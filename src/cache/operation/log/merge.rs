@@ -54,7 +54,9 @@ pub(super) struct Known {
 impl Known {
     pub(super) fn insert(&mut self, origin: &Origin, mark: Mark, age: Duration) {
         self.marks.insert((origin.writer, origin.number, origin.index), mark);
-        self.keys.extend(origin.key.clone().map(|key| (key, age)));
+        if let Some(key) = &origin.key {
+            self.keys.insert((key.clone(), age));
+        }
     }
 
     pub(super) fn has_append(&self, origin: &Origin) -> bool {
@@ -69,36 +71,59 @@ impl Known {
     }
 }
 
+/// A message of a losing head, on its way to the winner.
+struct Moving {
+    /// Its place in the loser's log.
+    mark: Mark,
+    origin: Origin,
+    /// `None` if the message has been removed.
+    payload: Option<Bytes>,
+}
+
 /// Returns the first offset of `loser` that `winner` does not cover.
 fn first_unmerged(winner: &Head, loser: &Head) -> u64 {
-    let oldest = || loser.extent.segments.first().map_or(1, |segment| segment.first.max(1));
     let fork = loser.extent.ends().rev().find_map(|end| Some(winner.reach(end.epoch)?.min(end.offset)));
-    fork.map_or_else(oldest, |fork| fork.saturating_add(1))
+    match fork {
+        Some(fork) => fork.saturating_add(1),
+        None => loser.extent.segments.first().map_or(1, |oldest| oldest.first.max(1)),
+    }
+}
+
+/// Records in `winner` that the messages of `loser` up to the offset `through` are merged.
+fn absorb_through(winner: &mut Head, loser: &Head, through: u64) {
+    let mut merged = Vec::new();
+    if through >= loser.extent.last {
+        merged.extend_from_slice(loser.absorbed());
+    }
+    for (segment, end) in loser.extent.segments.iter().zip(loser.extent.ends()) {
+        if segment.first <= through {
+            merged.push(Mark { offset: end.offset.min(through), ..end });
+        }
+    }
+    // The new marks are chosen before any is added, because each one may push an older mark out of the head.
+    merged.retain(|mark| !winner.covers(*mark));
+    for mark in merged {
+        winner.absorb(mark);
+    }
 }
 
 impl Planner<'_> {
     /// Executes one step. Returns `true` if it was the last.
     pub(super) fn merge(&mut self, retention: Retention) -> bool {
         let Heads { winner, mut losers, keys: mut obsolete } = self.heads();
-        let Some(mut head) = winner.filter(|_| obsolete.len() > 1) else { return true };
+        if obsolete.len() <= 1 {
+            return true;
+        }
+        let Some(mut head) = winner else { return true };
         let is_edited = self.merges() && self.is_edited(&head);
         if is_edited && losers.is_empty() {
             self.reconcile(head, obsolete, retention);
             return true;
         }
-        let Some(loser) = losers.last().filter(|_| self.merges()) else {
-            // Like a read, this must not replace the head.
+        let next_loser = if self.merges() { losers.last() } else { None };
+        let Some(loser) = next_loser else {
             self.discard(&head, &losers);
-            let is_winner = |mut other: Head| {
-                self.load_archive(&mut other);
-                other.written_in == head.written_in && other.extent == head.extent
-            };
-            let own =
-                obsolete.iter().position(|key| self.get_until(key).is_some_and(|(it, _)| is_winner(it)));
-            if let Some(index) = own {
-                obsolete.swap_remove(index);
-            }
-            self.writes.push(Write::DeleteKeys(obsolete));
+            self.delete_other_heads(&head, obsolete);
             return true;
         };
         self.prepare(&mut head);
@@ -116,6 +141,20 @@ impl Planner<'_> {
         }
         self.replace_head(head, obsolete, retention.max_age);
         losers.is_empty()
+    }
+
+    /// Deletes the heads at `keys`, except for `winner`. That one is not written again: as the head of the current
+    /// epoch, it could win against appends that another side of a split has made.
+    fn delete_other_heads(&mut self, winner: &Head, mut keys: Vec<Term>) {
+        let holds_winner = |key: &Term| {
+            let Some((mut head, _)) = self.get_until::<Head>(key) else { return false };
+            self.load_archive(&mut head);
+            head.written_in == winner.written_in && head.extent == winner.extent
+        };
+        if let Some(index) = keys.iter().position(holds_winner) {
+            keys.swap_remove(index);
+        }
+        self.writes.push(Write::DeleteKeys(keys));
     }
 
     /// Counts the messages of `losers` as lost.
@@ -141,12 +180,11 @@ impl Planner<'_> {
         let (batch, through) = self.next_batch(loser, first, retention);
         let missing = through.saturating_add(1).saturating_sub(first).saturating_sub(batch.len() as u64);
         // The loser's messages from before a clear that it has not seen are dropped, and are no loss.
-        let clear_age = self.clear_age(head).filter(|_| loser.clear() != head.clear());
-        let is_cleared = |age| clear_age.is_some_and(|clear_age| age >= clear_age);
-        if !batch
-            .first()
-            .is_some_and(|(stored, until)| is_cleared(self.age(*until, stored.lifetime(retention))))
-        {
+        let clear_age = self.clear_age(head);
+        let missed_clear = loser.clear() != head.clear();
+        let is_cleared = |age| missed_clear && clear_age.is_some_and(|clear_age| age >= clear_age);
+        let first_age = batch.first().map(|(stored, until)| self.age(*until, stored.lifetime(retention)));
+        if !first_age.is_some_and(is_cleared) {
             self.tally.lost = self.tally.lost.saturating_add(missing);
         }
         let mut known = self.scan(&head.extent, shared.unwrap_or(0), loser);
@@ -154,17 +192,16 @@ impl Planner<'_> {
         let mut latest =
             self.message_until(&head.extent, head.extent.last).map_or(self.now, |(_, until)| until);
         for (stored, deadline) in batch {
-            let (mark, lifetime) = (loser.extent.mark_near(stored.offset()), stored.lifetime(retention));
-            let (age, is_removed) = (self.age(deadline, lifetime), stored.is_removed());
+            let mark = loser.extent.mark_near(stored.offset());
+            let lifetime = stored.lifetime(retention);
+            let age = self.age(deadline, lifetime);
+            let is_removed = stored.is_removed();
             if is_cleared(age) {
                 continue;
             }
-            // An equal payload is probably a retry. That is not certain, so it counts as a loss.
-            let is_retry = || {
-                known.payloads.contains(&xxh3_64(&stored.payload))
-                    && !self.rules.breaks(MergeMutation::IgnorePayloads)
-            };
-            if stored.origin.0.is_none() && (may_be_shared || is_retry()) {
+            // Without an origin, a duplicate can only be guessed, for example from an equal payload. The guess may be
+            // wrong, so the skipped message counts as lost.
+            if stored.origin.0.is_none() && (may_be_shared || self.has_payload(&known, &stored.payload)) {
                 self.tally.lost = self.tally.lost.saturating_add(1);
                 continue;
             }
@@ -175,34 +212,26 @@ impl Planner<'_> {
                 ..Origin::default()
             });
             if self.has_append(head, &known, &origin)
-                || self.has_key(head, &known, &origin, (mark, age), retention)
+                || self.has_key(head, &known, &origin, mark, age, retention)
             {
                 continue;
             }
             latest = latest.max(deadline);
             origin.lifetime = lifetime.saturating_add(latest.saturating_sub(deadline));
             known.insert(&origin, tail.next(), age);
-            self.move_message(
-                head,
-                &mut tail,
-                (mark, origin, (!is_removed).then_some(stored.payload)),
-                latest,
-            );
+            let payload = if is_removed { None } else { Some(stored.payload) };
+            self.move_message(head, &mut tail, Moving { mark, origin, payload }, latest);
         }
         self.close_tail(head, &tail, retention, obsolete);
         self.record_appends(&known);
-        let segments = loser.extent.segments.iter().zip(loser.extent.ends());
-        let begun = segments.filter(|(segment, _)| segment.first <= through).map(|(_, end)| end);
-        let inherited = loser.absorbed().iter().copied().filter(|_| through >= loser.extent.last);
-        let merged = inherited.chain(begun.map(|end| Mark { offset: end.offset.min(through), ..end }));
-        // Chosen first, because each new mark may push an older one out.
-        let new: Vec<Mark> = merged.filter(|mark| !head.covers(*mark)).collect();
-        new.into_iter().for_each(|mark| head.absorb(mark));
+        absorb_through(head, loser, through);
     }
 
     /// Returns the stored messages of one step with their deadlines, and the last offset that the step covers.
     fn next_batch(&self, loser: &Head, first: u64, retention: Retention) -> (Vec<(Stored, Duration)>, u64) {
-        let (extent, mut batch, mut bytes) = (&loser.extent, Vec::new(), 0);
+        let extent = &loser.extent;
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         // Only a long hole is searched, because the search may skip messages between holes.
         let start = first.max(extent.first);
         let is_hole =
@@ -222,7 +251,8 @@ impl Planner<'_> {
 
     /// Returns the origins of the messages after the offset `shared`, and the payloads that are not from `loser`.
     fn scan(&self, extent: &Extent, shared: u64, loser: &Head) -> Known {
-        let (first, mut known) = (shared.saturating_add(1).max(extent.first), Known::default());
+        let first = shared.saturating_add(1).max(extent.first);
+        let mut known = Known::default();
         let oldest_end = first.saturating_add(SCAN_LEN).min(extent.end().next());
         let newest = oldest_end.max(extent.end().next().saturating_sub(SCAN_LEN))..=extent.last;
         for offset in (first..oldest_end).chain(newest) {
@@ -241,18 +271,28 @@ impl Planner<'_> {
         known
     }
 
+    /// Returns `true` if one of the `known` messages has this payload.
+    fn has_payload(&self, known: &Known, payload: &[u8]) -> bool {
+        if self.rules.breaks(MergeMutation::IgnorePayloads) {
+            return false;
+        }
+        known.payloads.contains(&xxh3_64(payload))
+    }
+
     /// Returns `true` if `winner` has or has had the message of this append.
     fn has_append(&self, winner: &Head, known: &Known, origin: &Origin) -> bool {
-        // The winner may have trimmed it. An append that is on both sides was its writer's first in an epoch, or
+        if self.rules.breaks(MergeMutation::IgnoreOrigins) {
+            return false;
+        }
+        // The winner may have trimmed the message. An append that is on both sides was its writer's first in an epoch, or
         // its last, and the records of both are kept.
         let is_recorded = |record: Record| {
             let recorded = record.get(1).and_then(decode::<(u64, Appended)>);
             recorded.is_some_and(|(number, result)| number == origin.number && winner.covers(result.end))
         };
-        !self.rules.breaks(MergeMutation::IgnoreOrigins)
-            && (known.has_append(origin)
-                || origin.former.is_some_and(|former| winner.covers(former))
-                || self.records_with_prefix(self.key(&Slot::Writer(origin.writer))).any(is_recorded))
+        known.has_append(origin)
+            || origin.former.is_some_and(|former| winner.covers(former))
+            || self.records_with_prefix(self.key(&Slot::Writer(origin.writer))).any(is_recorded)
     }
 
     /// Returns `true` if `winner` has used the idempotency key of the message at `mark` within the window.
@@ -261,12 +301,14 @@ impl Planner<'_> {
         winner: &Head,
         known: &Known,
         origin: &Origin,
-        (mark, age): (Mark, Duration),
+        mark: Mark,
+        age: Duration,
         retention: Retention,
     ) -> bool {
-        let Some(key) = origin.key.as_ref().filter(|_| !self.rules.breaks(MergeMutation::IgnoreKeys)) else {
+        if self.rules.breaks(MergeMutation::IgnoreKeys) {
             return false;
-        };
+        }
+        let Some(key) = &origin.key else { return false };
         // The records of a key outlive a trimmed message.
         let is_remembered = || self.get::<Mark>(&Slot::Key(key, Some(mark.epoch))) == Some(mark);
         let by_epoch =
@@ -276,21 +318,19 @@ impl Planner<'_> {
             || (is_remembered() && uses.any(|used| winner.covers(used)))
     }
 
-    /// Appends the message that was at `mark`, and points its idempotency key to the new mark.
-    fn move_message(
-        &mut self,
-        head: &mut Head,
-        tail: &mut Tail,
-        (mark, origin, payload): (Mark, Origin, Option<Bytes>),
-        deadline: Duration,
-    ) {
+    /// Appends a message of a loser, and points its idempotency key to the new mark.
+    fn move_message(&mut self, head: &mut Head, tail: &mut Tail, message: Moving, deadline: Duration) {
+        let Moving { mark, origin, payload } = message;
         if let Some(key) = &origin.key
             && let Some((used, until)) = self.get_until::<Mark>(&self.key(&Slot::Key(key, Some(mark.epoch))))
             && used == mark
         {
             self.put_key(key, tail.next(), until);
         }
-        let former = origin.former.or(Some(mark)).filter(|_| !self.rules.breaks(MergeMutation::Unmarked));
+        let mut former = origin.former.or(Some(mark));
+        if self.rules.breaks(MergeMutation::Unmarked) {
+            former = None;
+        }
         self.push(head, tail, payload, Origin { former, ..origin }, deadline);
         self.tally.reappended += 1;
     }
@@ -308,9 +348,13 @@ impl Planner<'_> {
                     entry.insert(stored.unwrap_or(Moved { number, marks: BTreeMap::new() }))
                 }
             };
-            moved.marks.extend((moved.number == number).then_some((index, *mark)));
+            if moved.number == number {
+                moved.marks.insert(index, *mark);
+            }
         }
-        last.iter().for_each(|(writer, moved)| self.put(&Slot::Moved(*writer), moved, WRITER_TTL));
+        for (writer, moved) in &last {
+            self.put(&Slot::Moved(*writer), moved, WRITER_TTL);
+        }
     }
 }
 
@@ -319,10 +363,13 @@ impl Planner<'_> {
 /// The sides write different keys, except where one deletes or reuses a key of the epoch before the split, in
 /// which the other has continued.
 pub(crate) fn rescue(config: &CacheConfig, losers: &[Loser]) -> Vec<Write> {
-    let records = losers.iter().filter(|_| config.name.starts_with(CACHE_PREFIX));
-    records.filter_map(|loser| pin(loser.record.as_ref()?)).collect()
+    if !config.name.starts_with(CACHE_PREFIX) {
+        return Vec::new();
+    }
+    losers.iter().filter_map(|loser| pin(loser.record.as_ref()?)).collect()
 }
 
+/// Returns the write of a [pinned] copy of `record`, if a merge of logs needs that record.
 pub(super) fn pin(record: &Record) -> Option<Write> {
     let (key @ Term::Bytes(bytes), value) = (record.get(0)?, record.get(1)?) else { return None };
     let deadline = record.deadline()?;
@@ -330,8 +377,8 @@ pub(super) fn pin(record: &Record) -> Option<Write> {
     let ((is_head, log, variant), rest) = postcard::take_from_bytes::<(bool, Bytes, u32)>(bytes).ok()?;
     match variant {
         Slot::MESSAGE => {
-            let (epoch, stored) = (postcard::from_bytes(rest).ok()?, decode::<Stored>(value)?);
-            stored.origin.0.as_ref()?;
+            let epoch = postcard::from_bytes(rest).ok()?;
+            let stored = decode::<Stored>(value).filter(|stored| stored.origin.0.is_some())?;
             Some(put(pinned(key, Mark { epoch, offset: stored.offset() }), &stored, deadline))
         }
         Slot::WRITER => {

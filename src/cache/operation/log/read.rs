@@ -16,7 +16,7 @@ pub(crate) struct LogPage {
     pub(crate) from: u64,
     /// The offset of the first payload.
     pub(crate) start: u64,
-    /// That of a removed message is empty.
+    /// The payloads of consecutive offsets. A removed message has an empty one.
     pub(crate) payloads: Vec<Bytes>,
     pub(crate) extras: Trailer<Extras>,
 }
@@ -50,23 +50,32 @@ impl Planner<'_> {
         // The majority may have continued the log, or dropped its last append. Until this side has appended,
         // waiting spares its readers a reset.
         let is_ours = heads.winner.as_ref().is_some_and(|head| head.written_in == self.command.serving);
-        if let Some(partition) = self.command.in_minority.filter(|_| !is_ours && !self.command.stands_alone) {
+        if !is_ours
+            && !self.command.stands_alone
+            && let Some(partition) = self.command.in_minority
+        {
             return Err(CacheError::NotActive { partition });
         }
         if self.awaits_merge(&heads) {
             return Ok(None);
         }
-        // An empty head gives the reader a mark, with which it notices if the log is lost.
-        let mut head = heads.winner.unwrap_or_else(|| {
-            let head = self.empty_head();
-            self.put(&Slot::Head(None), &head, HEAD_TTL);
-            head
-        });
+        let mut head = match heads.winner {
+            Some(head) => head,
+            None => {
+                // An empty head gives the reader a mark, with which it notices if the log is lost.
+                let head = self.empty_head();
+                self.put(&Slot::Head(None), &head, HEAD_TTL);
+                head
+            }
+        };
         self.load_archive(&mut head);
-        let (mut edits, extent) = (head.edits().cloned(), head.extent);
+        let mut edits = head.edits().cloned();
+        let extent = head.extent;
         let from = from.min(extent.end().next());
         let start = self.skip_missing(&extent, from.max(extent.first));
-        let (mut payloads, mut formers, mut bytes) = (Vec::new(), BTreeMap::new(), 0);
+        let mut payloads = Vec::new();
+        let mut formers = BTreeMap::new();
+        let mut bytes = 0;
         for offset in (start..=extent.last).take(BATCH_LEN) {
             let Some(stored) = self.message(&extent, offset) else { break };
             bytes += stored.payload.len();
@@ -77,10 +86,12 @@ impl Planner<'_> {
                 edits.get_or_insert_default().removed.insert(offset);
             }
             payloads.push(stored.payload);
-            formers.extend(stored.origin.0.and_then(|origin| Some((offset, origin.former?))));
+            if let Some(former) = stored.origin.0.and_then(|origin| origin.former) {
+                formers.insert(offset, former);
+            }
         }
-        let extras =
-            (!formers.is_empty() || edits.is_some()).then_some(Extras { formers, edits: Trailer(edits) });
+        let has_extras = !formers.is_empty() || edits.is_some();
+        let extras = if has_extras { Some(Extras { formers, edits: Trailer(edits) }) } else { None };
         Ok(Some(LogPage { extent, from, start, payloads, extras: Trailer(extras) }))
     }
 
@@ -88,9 +99,12 @@ impl Planner<'_> {
     /// exponential, so it may take nearby holes for one.
     pub(super) fn skip_missing(&self, extent: &Extent, from: u64) -> u64 {
         let exists = |offset| offset > extent.last || self.message(extent, offset).is_some();
-        let (mut low, mut high, mut step) = (from, from, 1u64);
+        let mut low = from;
+        let mut high = from;
+        let mut step = 1u64;
         while !exists(high) && high < u64::MAX {
-            (low, high) = (high + 1, high.saturating_add(step).min(extent.end().next()));
+            low = high + 1;
+            high = high.saturating_add(step).min(extent.end().next());
             step = step.saturating_mul(2);
         }
         while low < high {

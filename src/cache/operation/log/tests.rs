@@ -1,5 +1,6 @@
 //! Log commands against one store.
 
+mod golden;
 mod splits;
 
 use super::archive::MAX_SEGMENTS;

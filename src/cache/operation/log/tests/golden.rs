@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use super::*;
+use crate::cache::operation::log::*;
 use crate::golden::{assert_covers, check, check_postcard, peer};
 
 fn mark(offset: u64) -> Mark {
