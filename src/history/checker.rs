@@ -24,8 +24,14 @@ const LOGS_PER_QUERY: usize = 512;
 /// The most bytes of names in one request, unless it has only one.
 const BYTES_PER_QUERY: usize = 256 << 10;
 
-/// By partition, each feed with `true` if it was unverified when the round began.
-type Feeds = BTreeMap<PartitionId, Vec<(Arc<Followed>, bool)>>;
+/// A feed that takes part in a round.
+struct RoundFeed {
+    followed: Arc<Followed>,
+    /// True if the feed must be compared with its log even if the log has not changed since the last round.
+    is_unverified: bool,
+}
+
+type Feeds = BTreeMap<PartitionId, Vec<RoundFeed>>;
 
 /// Ends the task when dropped.
 pub(super) struct Checker(#[allow(dead_code, reason = "dropping it aborts the task")] JoinSet<()>);
@@ -77,7 +83,9 @@ async fn run(shared: Arc<Shared>) {
                 rounds.end(checkpoints, is_complete, driver.now());
             }
             Ok(()) = scope.changed() => {
-                if std::mem::replace(&mut view, scope.borrow_and_update().view_hash) != view {
+                let current_view = scope.borrow_and_update().view_hash;
+                if current_view != view {
+                    view = current_view;
                     rounds.disturb(driver.now());
                 }
             }
@@ -110,9 +118,9 @@ async fn round(
             is_complete = false;
             continue;
         }
-        // The primary may run release 0.1.1, which has no handler.
-        for (feed, _) in feeds {
-            feed.check();
+        // The primary may run release 0.1.1, which answers no query, so each feed reads its log itself.
+        for feed in feeds {
+            feed.followed.check();
         }
     }
     (checkpoints, is_complete)
@@ -124,9 +132,9 @@ async fn feeds(shared: &Shared) -> Feeds {
     let mut feeds = Feeds::new();
     for chunk in followers.chunks(4 * LOGS_PER_QUERY) {
         let now = shared.driver.now();
-        for feed in chunk.iter().filter_map(|follower| Some(follower.upgrade()?.followed())) {
-            let is_unverified = feed.begin_round(now);
-            feeds.entry(feed.partition).or_default().push((feed, is_unverified));
+        for followed in chunk.iter().filter_map(|follower| Some(follower.upgrade()?.followed())) {
+            let is_unverified = followed.begin_round(now);
+            feeds.entry(followed.partition).or_default().push(RoundFeed { followed, is_unverified });
         }
         yield_now().await;
     }
@@ -145,9 +153,9 @@ async fn check_node(shared: &Shared, node: &NodeId, feeds: &Feeds, mut last: Che
     for (partition, hash) in served {
         let comparison = Comparison::new(hash, last.remove(&partition), changes.remove(&partition));
         let mut included = Vec::new();
-        for (feed, is_unverified) in feeds.get(&partition).into_iter().flatten() {
-            if comparison.includes(feed.group.as_bytes(), *is_unverified) {
-                included.push(&**feed);
+        for feed in feeds.get(&partition).into_iter().flatten() {
+            if comparison.includes(feed.followed.group.as_bytes(), feed.is_unverified) {
+                included.push(&*feed.followed);
             }
         }
         if compare(shared, node, partition, &included).await.is_some() {
@@ -157,16 +165,20 @@ async fn check_node(shared: &Shared, node: &NodeId, feeds: &Feeds, mut last: Che
     checkpoints
 }
 
+/// Returns `true` if `node` answers [`Query::Changes`].
 fn tells_changes(shared: &Shared, node: &NodeId) -> bool {
-    let capabilities = || shared.driver.session_with(node)?.capabilities();
-    *node == shared.driver.node.me().node
-        || capabilities().is_some_and(|all| all.has(Capability::HistoryChanges))
+    if *node == shared.driver.node.me().node {
+        return true;
+    }
+    let Some(session) = shared.driver.session_with(node) else { return false };
+    session.capabilities().is_some_and(|capabilities| capabilities.has(Capability::HistoryChanges))
 }
 
 /// Makes the feeds read that differ from their logs on `node`. Returns `None` unless the node has answered.
 async fn compare(shared: &Shared, node: &NodeId, partition: PartitionId, feeds: &[&Followed]) -> Option<()> {
     let longest = feeds.iter().map(|feed| feed.group.as_bytes().len()).max().unwrap_or(0);
-    for chunk in feeds.chunks((BYTES_PER_QUERY / longest.max(1)).clamp(1, LOGS_PER_QUERY)) {
+    let logs_per_query = (BYTES_PER_QUERY / longest.max(1)).clamp(1, LOGS_PER_QUERY);
+    for chunk in feeds.chunks(logs_per_query) {
         let mut asked = Vec::new();
         let mut logs = Vec::new();
         for feed in chunk {
@@ -185,7 +197,8 @@ async fn compare(shared: &Shared, node: &NodeId, partition: PartitionId, feeds: 
 }
 
 async fn ask<T: DeserializeOwned>(shared: &Shared, node: &NodeId, query: &Query) -> Option<T> {
-    let (handler, timeout) = (shared.cache.name().to_owned(), shared.config.timeout);
+    let handler = shared.cache.name().to_owned();
+    let timeout = shared.config.timeout;
     let reply = requests::request(&shared.driver, node, handler, encode(query).into(), timeout).await.ok()?;
     postcard::from_bytes(&reply).ok()
 }

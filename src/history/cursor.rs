@@ -22,14 +22,15 @@ pub(super) enum Verdict<'a> {
     End,
     /// The messages up to this mark are gone.
     Trimmed(Mark),
-    /// The log does not lead through the mark. Valid only if the read began after the mark was committed.
+    /// The mark is not part of the log's history. Valid only if the read began after the mark was committed.
     Lost,
     /// Another page is needed.
     Elsewhere,
 }
 
 pub(super) fn judge(page: &LogPage, mark: Mark) -> Verdict<'_> {
-    let (extent, next) = (&page.extent, mark.next());
+    let extent = &page.extent;
+    let next = mark.next();
     if !extent.may_contain(mark) {
         return Verdict::Lost;
     }
@@ -67,10 +68,17 @@ impl Cursor {
             Start::Now => 0,
             Start::Last(count) => count as u64,
         };
-        let (extent, removed) = (&page.extent, page.edits().into_iter().flat_map(|edits| &edits.removed));
-        // Each removed message after the start moves it back by one.
-        let back = |start: u64, removed: &u64| start.saturating_sub(u64::from(*removed > start));
-        let mark = extent.mark_near(removed.rfold(extent.last.saturating_sub(count), back));
+        let extent = &page.extent;
+        let mut offset = extent.last.saturating_sub(count);
+        if let Some(edits) = page.edits() {
+            // Each removed message after the start moves it back by one.
+            for removed in edits.removed.iter().rev() {
+                if *removed > offset {
+                    offset = offset.saturating_sub(1);
+                }
+            }
+        }
+        let mark = extent.mark_near(offset);
         Self { optional_through: extent.last, ..Self::after(Position { tag, mark }, rules) }
     }
 
@@ -102,7 +110,7 @@ impl Cursor {
             }
             verdict = judge(page, mark);
         }
-        let (cause, silent) = match verdict {
+        let (cause, mutation) = match verdict {
             Verdict::Message(..) | Verdict::End | Verdict::Elsewhere => return None,
             Verdict::Trimmed(mark) if mark == self.mark() => return None,
             Verdict::Trimmed(mark) => {
@@ -118,10 +126,10 @@ impl Cursor {
             }
         };
         self.optional_through = 0;
-        match self.rules.breaks(silent) {
-            true => self.next_in(page),
-            false => Some(HistoryEvent::Reset(Reset { cause, position: self.position })),
+        if self.rules.breaks(mutation) {
+            return self.next_in(page);
         }
+        Some(HistoryEvent::Reset(Reset { cause, position: self.position }))
     }
 
     fn move_to(&mut self, mark: Mark) {
@@ -136,9 +144,12 @@ impl Cursor {
 
     /// Goes back to the last mark read that is in `extent`, or else to its beginning.
     fn rewind(&mut self, extent: &Extent) {
-        let current = self.mark();
-        let mut newest_first = std::iter::once(current).chain(std::iter::from_fn(|| self.trail.pop()));
-        let shared = newest_first.find_map(|mark| extent.last_shared(mark));
+        let mut shared = extent.last_shared(self.mark());
+        while shared.is_none()
+            && let Some(earlier) = self.trail.pop()
+        {
+            shared = extent.last_shared(earlier);
+        }
         self.position.mark = shared.unwrap_or_else(|| extent.mark_near(0));
     }
 }

@@ -27,21 +27,29 @@ pub(super) async fn apply(shared: &Arc<Shared>, group: Group, edit: Edit) -> Res
     if shared.driver.node.with_published(|published| published.superseded) {
         return Err(HistoryError::Superseded);
     }
-    let ((reply, result), (running, ended)) = (oneshot::channel(), oneshot::channel::<()>());
+    let (reply, result) = oneshot::channel();
+    // The task holds `running`, so `ended` completes when the task has sent the notice.
+    let (running, ended) = oneshot::channel::<()>();
     // A buffer may hold the message at the caller's offset even if the log does not.
     let former = if let Edit::Remove(mark) = edit { mark.offset } else { 0 };
-    let (driver, shared) = (&shared.driver, shared.clone());
+    let driver = &shared.driver;
+    let shared = shared.clone();
     driver.spawn_untracked(async move {
         let _running = running;
         let result = shared.call::<u64>(&group, Action::Edit(edit, shared.config.retention())).await;
         let notice = match &result {
             Ok(through) => Some(Notice::Edited { through: former.max(*through) }),
-            Err(error) => (error.applied() != Applied::No).then_some(Notice::Check),
+            Err(error) if error.applied() != Applied::No => Some(Notice::Check),
+            Err(_) => None,
         };
-        // The broadcast reaches the local feed through its task, which may run after the caller.
-        notice.iter().for_each(|notice| follower::notify(&shared, &group, notice.clone()));
+        // The local feed is told directly, because the broadcast may reach it only after the caller has continued.
+        if let Some(notice) = &notice {
+            follower::notify(&shared, &group, notice.clone());
+        }
         drop(reply.send(result));
-        if let Some(notice) = notice.filter(|_| !shared.driver.is_stopped()) {
+        if let Some(notice) = notice
+            && !shared.driver.is_stopped()
+        {
             // If this fails, the subscribers find the edit by their next check.
             let sent = shared.driver.broadcast(broadcast(&shared.notice_group(&group), &notice.encode()));
             drop(timeout(shared.config.timeout, sent).await);

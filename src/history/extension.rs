@@ -16,7 +16,7 @@ use crate::driver::extension::{Extension, HandOver};
 use crate::requests::{self, Handler, Request};
 use crate::sync::Mutex;
 
-/// A publish holds one from its first poll until it has finished.
+/// A token that a publish holds from its first poll until it has finished. A drain waits for the earlier tokens.
 pub(super) type Accepted = Arc<()>;
 
 #[derive(Default)]
@@ -36,7 +36,8 @@ impl Histories {
 
     /// Answers the queries about the history in `cache`, unless that has begun already.
     pub(super) fn serve(&self, driver: &Arc<Driver>, cache: &Cache) {
-        let (name, cache) = (cache.name().into(), cache.clone());
+        let name = cache.name().into();
+        let cache = cache.clone();
         let answer = move |request: Request| {
             let cache = cache.clone();
             async move { checker::answer(&cache, &request.payload).into() }
@@ -50,11 +51,14 @@ impl Histories {
         if config.merge_rules.breaks(MergeMutation::NoSweep) {
             return;
         }
-        // Its own state, because it outlives the handles, after which other options are allowed.
+        // The sweeper gets a `Shared` of its own. If it kept that of the application's handles alive, the history could
+        // not be reopened with other options after they are dropped.
         let shared = Arc::new(Shared::new(driver.clone(), cache.clone(), config.clone()));
         let task = driver.spawn_lasting("history sweeper", move |_| sweeper::run(shared.clone()));
         let earlier = self.sweepers.lock().insert(config.name.clone(), task);
-        earlier.inspect(AbortHandle::abort);
+        if let Some(earlier) = earlier {
+            earlier.abort();
+        }
     }
 }
 
@@ -71,7 +75,7 @@ impl Extension for Histories {
     }
 
     fn close(&self, _driver: &Driver) {
-        // A handle keeps its task allocated.
+        // An `AbortHandle` keeps the memory of its task allocated, even after the task has ended.
         self.sweepers.lock().clear();
     }
 }

@@ -61,7 +61,7 @@ struct State {
 /// Returns the follower of `group`, and starts one if there is none.
 pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
     let mut followers = shared.followers.lock();
-    // Declared outside the condition: dropping the last handle takes the lock.
+    // `existing` must outlive the guard `followers`: if it is the last handle, dropping it takes that lock.
     let existing = followers.get(group).and_then(Weak::upgrade);
     if let Some(follower) = existing.as_ref().filter(|follower| !follower.0.state.lock().feed.is_closed()) {
         drop(followers);
@@ -114,7 +114,12 @@ impl Follower {
     /// Returns a page for its extent and edits, from a read that begins after this call.
     pub(super) async fn extent(&self) -> Result<Arc<LogPage>, HistoryError> {
         let (sender, receiver) = oneshot::channel();
-        self.0.update(|state| state.joining.extend((!state.feed.is_closed()).then_some(sender)));
+        self.0.update(|state| {
+            // If the feed is closed, the sender is dropped, and the caller gets the error that has closed it.
+            if !state.feed.is_closed() {
+                state.joining.push(sender);
+            }
+        });
         self.0.work.notify_one();
         receiver.await.unwrap_or_else(|_| Err(self.0.state.lock().error.clone()))
     }
@@ -161,15 +166,20 @@ impl Followed {
     }
 
     fn handle_notice(&self, notice: Notice) {
-        let (now, mut state) = (self.shared.driver.now(), self.state.lock());
+        let now = self.shared.driver.now();
+        let mut state = self.state.lock();
         let due = state.feed.poll_timeout(false);
         state.feed.handle_notice(notice, now);
         let needs_task = state.feed.poll_timeout(false) < due || state.feed.waker_count() > MAX_WOKEN_INLINE;
-        let wakers = (!needs_task).then(|| state.feed.take_wakers());
+        if needs_task {
+            drop(state);
+            self.work.notify_one();
+            return;
+        }
+        let wakers = state.feed.take_wakers();
         drop(state);
-        match wakers {
-            Some(wakers) => wakers.into_iter().for_each(Waker::wake),
-            None => self.work.notify_one(),
+        for waker in wakers {
+            waker.wake();
         }
     }
 
@@ -184,7 +194,9 @@ impl Followed {
         let result = change(&mut state);
         let wakers = state.feed.take_wakers();
         drop(state);
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
         result
     }
 }
@@ -245,8 +257,10 @@ impl Task {
                 timer.as_mut().reset(driver.started_at() + due);
             }
             let is_reading = self.read.is_some();
-            let read =
-                poll_fn(|context| self.read.as_mut().map_or(Poll::Pending, |it| it.as_mut().poll(context)));
+            let read = poll_fn(|context| match &mut self.read {
+                Some(read) => read.as_mut().poll(context),
+                None => Poll::Pending,
+            });
             tokio::select! {
                 biased;
                 result = read => self.end_read(result)?,
@@ -289,8 +303,10 @@ impl Task {
                 Err(error.into())
             }
         };
-        // An error means that the caller has been cancelled.
-        self.joining.drain(..).for_each(|sender| drop(sender.send(extent.clone())));
+        for sender in self.joining.drain(..) {
+            // An error means that the caller has been cancelled.
+            drop(sender.send(extent.clone()));
+        }
         Ok(())
     }
 }
@@ -298,9 +314,11 @@ impl Task {
 /// Ends the subscriptions, also if the task panics or its runtime is dropped.
 impl Drop for Task {
     fn drop(&mut self) {
-        drop(self.inner.update(|state| {
+        let joining = self.inner.update(|state| {
             state.feed.close();
             std::mem::take(&mut state.joining)
-        }));
+        });
+        // This wakes the waiting callers, so it happens outside the lock.
+        drop(joining);
     }
 }

@@ -36,7 +36,7 @@ pub struct HistoryGroups {
     fetch: Option<Fetch>,
 }
 
-/// The next page of a stream.
+/// The place in the partitions from which a stream reads its next page.
 struct Walk {
     shared: Arc<Shared>,
     partition: u32,

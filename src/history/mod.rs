@@ -36,9 +36,8 @@ mod feed;
 mod follower;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
-#[cfg(test)]
-mod golden;
 mod groups;
+mod interval;
 mod notice;
 mod pages;
 mod position;
@@ -352,4 +351,9 @@ impl fmt::Debug for History {
         let node = self.0.driver.node.me();
         f.debug_struct("History").field("name", &self.0.config.name).field("node", node).finish()
     }
+}
+
+#[cfg(test)]
+mod tests {
+    mod golden;
 }

@@ -34,8 +34,9 @@ pub(super) struct Batch {
 impl Notice {
     pub(super) fn encode(&self) -> Bytes {
         let payloads = if let Notice::Batch(batch) = self { batch.payloads.as_slice() } else { &[] };
-        let capacity = FIXED_BYTES + payloads.iter().map(|it| LENGTH_BYTES + it.len()).sum::<usize>();
-        // An empty body would be read as `Check`.
+        let capacity =
+            FIXED_BYTES + payloads.iter().map(|payload| LENGTH_BYTES + payload.len()).sum::<usize>();
+        // If encoding failed, the body would be empty, which receivers read as `Check`.
         postcard::to_io(self, Vec::with_capacity(capacity)).unwrap_or_default().into()
     }
 

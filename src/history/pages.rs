@@ -16,12 +16,15 @@ pub(super) async fn read_before(
     before: Position,
     limit: usize,
 ) -> Result<HistoryPage, CacheError> {
-    let overlap = u64::from(shared.config.rules.breaks(Mutation::OverlappingPages));
-    let (mut end, mut span) = (before.offset().saturating_add(overlap), limit.min(BATCH_LEN) as u64);
+    let mut end = before.offset();
+    if shared.config.rules.breaks(Mutation::OverlappingPages) {
+        end = end.saturating_add(1);
+    }
+    let mut span = limit.min(BATCH_LEN) as u64;
     let mut newest_first = Vec::new();
     loop {
         let from = end.saturating_sub(span).max(1);
-        let (extent, first, messages) = read_range(shared, group, before, from..end).await?;
+        let RangeRead { extent, first, messages } = read_range(shared, group, before, from..end).await?;
         let at = |offset| Position { mark: extent.mark_near(offset), ..before };
         if !extent.may_contain(before.mark) {
             let reset = Reset { cause: ResetCause::Lost, position: at(extent.last) };
@@ -37,40 +40,58 @@ pub(super) async fn read_before(
         if newest_first.len() >= limit || !has_more {
             newest_first.truncate(limit);
             let next = newest_first.last().map_or(before, HistoryMessage::position);
-            let reset = Reset { cause: ResetCause::Trimmed, position: at(first.saturating_sub(1)) };
-            let reset = (!has_more && first > 1 && before.offset() > 1).then_some(reset);
+            let ends_at_trim = !has_more && first > 1 && before.offset() > 1;
+            let reset = if ends_at_trim {
+                Some(Reset { cause: ResetCause::Trimmed, position: at(first.saturating_sub(1)) })
+            } else {
+                None
+            };
             newest_first.reverse();
             return Ok(HistoryPage { reset, messages: newest_first, next, has_more });
         }
-        // The span grows, so that a long run of removed messages takes few reads.
-        (end, span) = (from, (2 * span).min(BATCH_LEN as u64));
+        // The span grows, so that a long sequence of removed messages takes few reads.
+        end = from;
+        span = (2 * span).min(BATCH_LEN as u64);
     }
 }
 
-/// Reads `offsets`. Returns the log's extent, the offset after the last missing message or else the first one, and
-/// the messages from there on.
+/// The end of a range of offsets, from its last missing message on.
+struct RangeRead {
+    extent: Extent,
+    /// The offset after the last missing message, or the start of the range if none is missing.
+    first: u64,
+    /// The messages from `first` on, without the removed ones.
+    messages: Vec<HistoryMessage>,
+}
+
+/// Reads `offsets`. Stops early if `before` turns out not to be part of the log's history.
 async fn read_range(
     shared: &Shared,
     group: &Group,
     before: Position,
     offsets: Range<u64>,
-) -> Result<(Extent, u64, Vec<HistoryMessage>), CacheError> {
-    let (mut first, mut next, mut messages) = (offsets.start, offsets.start, Vec::new());
+) -> Result<RangeRead, CacheError> {
+    let mut first = offsets.start;
+    let mut next = offsets.start;
+    let mut messages = Vec::new();
     loop {
         let page = shared.read(group, next).await?;
         if page.start > next && !offsets.is_empty() {
-            (first, messages) = (page.start, Vec::new());
+            first = page.start;
+            messages = Vec::new();
         }
         for (offset, payload) in (page.start..offsets.end).zip(&page.payloads) {
             let mark = page.extent.mark_near(offset);
+            if page.is_removed(mark) {
+                continue;
+            }
+            let position = Position { mark, ..before };
             let former = page.former(mark).map(|mark| Position { mark, ..before });
-            let message =
-                HistoryMessage { position: Position { mark, ..before }, former, payload: payload.clone() };
-            messages.extend((!page.is_removed(mark)).then_some(message));
+            messages.push(HistoryMessage { position, former, payload: payload.clone() });
         }
         next = page.start.saturating_add(page.payloads.len() as u64);
         if next >= offsets.end || page.payloads.is_empty() || !page.extent.may_contain(before.mark) {
-            return Ok((page.extent, first, messages));
+            return Ok(RangeRead { extent: page.extent, first, messages });
         }
     }
 }

@@ -28,7 +28,8 @@ pub(super) async fn publish(
     payload: Bytes,
 ) -> Result<Position, HistoryError> {
     let tag = shared.check(&group, Start::Now)?;
-    let (given, max) = (payload.len(), shared.config.max_bytes.min(MAX_PAYLOAD_LEN));
+    let given = payload.len();
+    let max = shared.config.max_bytes.min(MAX_PAYLOAD_LEN);
     if given > max {
         return Err(HistoryError::PayloadTooLarge { given, max });
     }
@@ -49,7 +50,8 @@ pub(super) async fn publish(
         }
     }
     let result = if let Some(early) = early { early } else { result.await };
-    Ok(Position { tag, mark: result.map_err(|_| CacheError::Interrupted)?? })
+    let mark = result.map_err(|_| CacheError::Interrupted)??;
+    Ok(Position { tag, mark })
 }
 
 /// Fails a call that is still in the waiting list when this is dropped.
@@ -61,7 +63,9 @@ struct Waiting<'a> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let call = self.shared.queues.lock().withdraw(self.number);
-        call.into_iter().for_each(|call| call.finish(Err(NOT_STARTED.into())));
+        if let Some(call) = call {
+            call.finish(Err(NOT_STARTED.into()));
+        }
     }
 }
 
@@ -112,7 +116,7 @@ impl Appender {
                 let Shared { driver, config, .. } = &*self.shared;
                 let notice = broadcast(&self.shared.notice_group(&self.group), &body);
                 // If this fails too, the subscribers find the messages by the next notice or check.
-                // Boxed, so that every task need not have room for it.
+                // The future is boxed so that this rare path does not enlarge every appender task.
                 drop(Box::pin(timeout(config.timeout, driver.broadcast(notice))).await);
             }
             // Lets the callers that were just answered join the next batch.
@@ -133,10 +137,11 @@ impl Appender {
             let mut calls = shared.queues.lock().take_batch(&self.group, &shared.config);
             let now = shared.driver.now();
             let is_superseded = shared.driver.node.with_published(|published| published.superseded);
-            for call in
-                calls.extract_if(.., |call| is_superseded || now >= call.deadline || call.reply.is_closed())
-            {
-                call.finish(Err(if is_superseded { HistoryError::Superseded } else { NOT_STARTED.into() }));
+            let cannot_start =
+                |call: &mut Call| is_superseded || now >= call.deadline || call.reply.is_closed();
+            for call in calls.extract_if(.., cannot_start) {
+                let error = if is_superseded { HistoryError::Superseded } else { NOT_STARTED.into() };
+                call.finish(Err(error));
             }
             if !calls.is_empty() {
                 let messages = calls.iter().map(|call| (call.key.clone(), call.payload.clone())).collect();
@@ -157,7 +162,8 @@ impl Appender {
         }
     }
 
-    /// Passes the capacity of the last batch on. Removes the queue if it is empty, and returns `true` then.
+    /// Frees the capacity of the last batch for the waiting calls. Removes the queue if it is empty, and returns `true`
+    /// in that case.
     fn end_if_idle(&mut self) -> bool {
         let mut queues = self.shared.queues.lock();
         self.has_queue = !queues.end_batch(&self.group);
@@ -176,21 +182,32 @@ impl Appender {
 
     /// Broadcasts the notice of an append and answers its calls. Returns the notice if there is no capacity for it.
     fn finish(&self, calls: Vec<Call>, result: Result<Appended, CacheError>) -> Option<Bytes> {
-        let (driver, notices) = (&self.shared.driver, self.shared.notice_group(&self.group));
+        let driver = &self.shared.driver;
+        let notices = self.shared.notice_group(&self.group);
         let (results, notice) = match result {
             Ok(appended) => assign(&calls, &appended),
             Err(error) => {
-                let notice = (error.applied() != Applied::No).then_some(Notice::Check);
+                // The append may have happened although it has failed.
+                let notice = if error.applied() == Applied::No { None } else { Some(Notice::Check) };
                 (vec![Err(error.into()); calls.len()], notice)
             }
         };
-        let body = notice.filter(|_| !driver.is_stopped()).map(|notice| match notice.encode() {
-            body if body.len() <= driver.config.max_payload_len => body,
-            _ => Notice::Check.encode(),
-        });
-        // Before the replies, so that a shutdown that follows a publish waits for the notice.
-        let unsent = body.filter(|body| !driver.try_broadcast(broadcast(&notices, body)));
-        calls.into_iter().zip(results).for_each(|(call, result)| call.finish(result));
+        // The notice goes before the replies, so that a shutdown that follows a publish waits for it.
+        let mut unsent = None;
+        if let Some(notice) = notice
+            && !driver.is_stopped()
+        {
+            let mut body = notice.encode();
+            if body.len() > driver.config.max_payload_len {
+                body = Notice::Check.encode();
+            }
+            if !driver.try_broadcast(broadcast(&notices, &body)) {
+                unsent = Some(body);
+            }
+        }
+        for (call, result) in calls.into_iter().zip(results) {
+            call.finish(result);
+        }
         self.report_progress();
         unsent
     }
@@ -209,12 +226,15 @@ impl Drop for Appender {
 /// Returns the mark of each call, and the notice of the new messages.
 fn assign(calls: &[Call], appended: &Appended) -> (Vec<Result<Mark, HistoryError>>, Option<Notice>) {
     let mut batch = Batch { previous: appended.previous, epoch: appended.end.epoch, payloads: Vec::new() };
-    let mark = |(index, call): (usize, &Call)| {
-        Ok(appended.duplicates.get(&index).copied().unwrap_or_else(|| {
+    let mut marks = Vec::with_capacity(calls.len());
+    for (index, call) in calls.iter().enumerate() {
+        if let Some(original) = appended.duplicates.get(&index) {
+            marks.push(Ok(*original));
+        } else {
             batch.payloads.push(call.payload.clone());
-            batch.end()
-        }))
-    };
-    let marks = calls.iter().enumerate().map(mark).collect();
-    (marks, (!batch.payloads.is_empty()).then_some(Notice::Batch(batch)))
+            marks.push(Ok(batch.end()));
+        }
+    }
+    let notice = if batch.payloads.is_empty() { None } else { Some(Notice::Batch(batch)) };
+    (marks, notice)
 }

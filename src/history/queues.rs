@@ -87,7 +87,7 @@ impl Queues {
         self.waiting.remove(&number).map(|(_, call)| call)
     }
 
-    /// Returns `true` if the group had no queue.
+    /// Adds a call to the queue of its group. Returns `true` if the group had no queue.
     fn admit(&mut self, group: Group, call: Call) -> bool {
         self.bytes += call.bytes();
         let entry = self.by_group.entry(group);
@@ -103,7 +103,10 @@ impl Queues {
             && self.bytes + next.get().1.bytes() <= QUEUE_BYTES
         {
             let (group, call) = next.remove();
-            new.extend(self.admit(group.clone(), call).then_some(group));
+            let needs_appender = self.admit(group.clone(), call);
+            if needs_appender {
+                new.push(group);
+            }
         }
         new
     }
@@ -134,13 +137,12 @@ impl Queues {
         batch
     }
 
-    /// Removes the queue of a failed appender. Returns its calls and the waiting ones, for which it may have been the last.
+    /// Removes the queue of a failed appender, and returns its calls. Also returns all waiting calls, because no other
+    /// appender may be left to admit them.
     pub(super) fn abandon(&mut self, group: &Group) -> Vec<Call> {
         let Queue { calls, taken_bytes } = self.by_group.remove(group).unwrap_or_default();
         self.bytes -= taken_bytes + calls.iter().map(Call::bytes).sum::<usize>();
-        calls
-            .into_iter()
-            .chain(std::mem::take(&mut self.waiting).into_values().map(|(_, call)| call))
-            .collect()
+        let waiting = std::mem::take(&mut self.waiting).into_values().map(|(_, call)| call);
+        calls.into_iter().chain(waiting).collect()
     }
 }

@@ -15,12 +15,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::feed::{MAX_INTERVAL, MIN_INTERVAL};
+use super::feed::MIN_INTERVAL;
+use super::interval::{GrowingInterval, MAX_INTERVAL};
 use crate::cache::operation::log::Mark;
 use crate::cache::{PartitionId, Version};
 use crate::types::NodeId;
 
-/// The shortest pause between two rounds. A lost peer disturbs each group separately.
+/// The shortest pause between two rounds. A lost peer raises a gap in each group, and one round should serve them all.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 
 /// A partition, and a hash of its last write on a node that serves it.
@@ -79,12 +80,12 @@ impl Comparison {
     pub(super) fn query(served: &[Served], checkpoints: &Checkpoints) -> Option<Query> {
         let mut moved = BTreeMap::new();
         for (partition, hash) in served {
-            match checkpoints.get(partition) {
-                Some(checkpoint) if checkpoint.hash == *hash => {}
-                last => _ = moved.insert(*partition, last.and_then(|last| last.version.clone())),
+            let last = checkpoints.get(partition);
+            if last.is_none_or(|last| last.hash != *hash) {
+                moved.insert(*partition, last.and_then(|last| last.version.clone()));
             }
         }
-        (!moved.is_empty()).then_some(Query::Changes(moved))
+        if moved.is_empty() { None } else { Some(Query::Changes(moved)) }
     }
 
     /// `changes` is the node's reply to [`Comparison::query`], if it has given one for this partition.
@@ -92,7 +93,9 @@ impl Comparison {
         match (last, changes) {
             (Some(last), _) if last.hash == hash => Self { next: last, changed: Some(BTreeSet::new()) },
             (last, Some(Changes { version, logs })) => {
-                Self { next: Checkpoint { hash, version: Some(version) }, changed: last.and(logs) }
+                // Without an earlier checkpoint, any log may have changed.
+                let changed = if last.is_some() { logs } else { None };
+                Self { next: Checkpoint { hash, version: Some(version) }, changed }
             }
             (_, None) => Self { next: Checkpoint { hash, version: None }, changed: None },
         }
@@ -111,7 +114,7 @@ impl Comparison {
 #[derive(Debug)]
 pub(super) struct Rounds {
     due: Duration,
-    interval: Duration,
+    interval: GrowingInterval,
     not_before: Duration,
     checkpoints: BTreeMap<NodeId, Checkpoints>,
 }
@@ -120,7 +123,7 @@ impl Rounds {
     pub(super) fn new(now: Duration) -> Self {
         Self {
             due: now + MAX_INTERVAL,
-            interval: MAX_INTERVAL,
+            interval: GrowingInterval::starting_at_max(MIN_INTERVAL),
             not_before: now,
             checkpoints: BTreeMap::new(),
         }
@@ -134,13 +137,13 @@ impl Rounds {
     /// Schedules rounds at growing intervals, because notices of any group may be missing. The repeats find an append
     /// that was still in flight, and the result of a merge.
     pub(super) fn disturb(&mut self, now: Duration) {
-        (self.due, self.interval) = (self.due.min(now), MIN_INTERVAL);
+        self.due = self.due.min(now);
+        self.interval.reset();
     }
 
     /// Begins a round, and hands it the checkpoints. Only those that it renews remain.
     pub(super) fn begin(&mut self, now: Duration) -> BTreeMap<NodeId, Checkpoints> {
-        self.due = now + self.interval;
-        self.interval = (self.interval * 4).min(MAX_INTERVAL);
+        self.due = now + self.interval.advance();
         std::mem::take(&mut self.checkpoints)
     }
 

@@ -59,11 +59,12 @@ impl Shared {
     /// Returns the checker, and starts one if there is none.
     pub(super) fn checker(self: &Arc<Self>) -> Arc<Checker> {
         let mut known = self.checker.lock();
-        known.upgrade().unwrap_or_else(|| {
-            let checker = Arc::new(Checker::start(self));
-            *known = Arc::downgrade(&checker);
-            checker
-        })
+        if let Some(checker) = known.upgrade() {
+            return checker;
+        }
+        let checker = Arc::new(Checker::start(self));
+        *known = Arc::downgrade(&checker);
+        checker
     }
 
     pub(super) fn partition_of(&self, group: &Group) -> PartitionId {
@@ -113,7 +114,7 @@ impl Shared {
             may_have_moved |= !step.as_ref().is_err_and(|error| error.applied() == Applied::No);
             match step {
                 Ok(Some(true)) | Err(_) => break step.map(drop),
-                // A local primary without a backup answers at once.
+                // A local primary without a backup answers at once, so this loop would otherwise never yield.
                 Ok(Some(false) | None) => tokio::task::yield_now().await,
             }
         };
@@ -143,6 +144,7 @@ impl Shared {
         deadline: Duration,
         mut first: Option<LogResult<T>>,
     ) -> Result<T, CacheError> {
+        // True once an attempt may have taken effect.
         let mut in_doubt = false;
         loop {
             let result = match first.take() {
@@ -152,7 +154,7 @@ impl Shared {
             let error = match result {
                 Ok(Some(result)) => return Ok(result),
                 Ok(None) => {
-                    // The cache may have made an earlier attempt.
+                    // The cache may have retried by itself, so an attempt before this answer may have taken effect.
                     in_doubt = true;
                     // Boxed, so that the future of every call need not have room for it.
                     match Box::pin(self.merge(group, deadline)).await {
@@ -165,14 +167,7 @@ impl Shared {
             in_doubt |= error.applied() != Applied::No || error == CacheError::Busy;
             if !error.is_retryable() || self.driver.now() + 2 * RETRY_DELAY > deadline {
                 let is_write = !matches!(command.action, Action::Read(_));
-                return Err(match error {
-                    CacheError::Interrupted if !is_write => CacheError::Stopped,
-                    CacheError::Stopped if is_write && in_doubt => CacheError::Interrupted,
-                    error if (error.applied() != Applied::No) == (is_write && in_doubt) => error,
-                    _ => {
-                        CacheError::Timeout { applied: if is_write { Applied::Unknown } else { Applied::No } }
-                    }
-                });
+                return Err(final_error(error, is_write, in_doubt));
             }
             if let Action::Append(append) = &mut command.action
                 && self.config.rules.breaks(Mutation::RetryAsNew)
@@ -181,5 +176,18 @@ impl Shared {
             }
             Box::pin(tokio::time::sleep(RETRY_DELAY)).await;
         }
+    }
+}
+
+/// Returns the error for a call that has failed for good. `error` is that of its last attempt, but
+/// [`CacheError::applied`] must be true of the whole call: a read changes nothing, and a write that is `in_doubt` may
+/// have taken effect in an earlier attempt.
+fn final_error(error: CacheError, is_write: bool, in_doubt: bool) -> CacheError {
+    let may_be_applied = is_write && in_doubt;
+    match error {
+        CacheError::Interrupted if !is_write => CacheError::Stopped,
+        CacheError::Stopped if may_be_applied => CacheError::Interrupted,
+        error if (error.applied() != Applied::No) == may_be_applied => error,
+        _ => CacheError::Timeout { applied: if is_write { Applied::Unknown } else { Applied::No } },
     }
 }

@@ -12,29 +12,32 @@ use std::time::Duration;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, timeout_at};
 
+use super::interval::GrowingInterval;
 use super::shared::Shared;
 use crate::cache::{PartitionId, Version};
 
-/// The shortest and the longest interval between two searches.
+/// The shortest interval between two searches.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
-const MAX_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(shared: Arc<Shared>) {
     // The last write of each partition when it had nothing to merge.
     let mut clean = BTreeMap::<PartitionId, Version>::new();
-    let (mut due, mut interval) = (Instant::now(), MIN_INTERVAL);
+    let mut due = Instant::now();
+    let mut interval = GrowingInterval::starting_at_min(MIN_INTERVAL);
     let status = shared.cache.status_notifier();
     let mut changed = pin!(status.notified());
     while !shared.driver.is_stopped() {
         if timeout_at(due, changed.as_mut()).await.is_ok() {
             changed.set(status.notified());
-            (due, interval) = (due.min(Instant::now() + MIN_INTERVAL), MIN_INTERVAL);
+            due = due.min(Instant::now() + MIN_INTERVAL);
+            interval.reset();
             continue;
         }
-        if !sweep(&shared, &mut clean).await {
-            interval = MIN_INTERVAL;
+        let was_clean = sweep(&shared, &mut clean).await;
+        if !was_clean {
+            interval.reset();
         }
-        (due, interval) = (Instant::now() + interval, (interval * 4).min(MAX_INTERVAL));
+        due = Instant::now() + interval.advance();
     }
 }
 

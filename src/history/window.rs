@@ -27,16 +27,27 @@ pub(super) struct Content {
 }
 
 impl Content {
+    /// Creates the content of a message from its publisher's notice.
+    pub(super) fn published(payload: Bytes) -> Self {
+        Self { payload, former: None, is_removed: false }
+    }
+
     pub(super) fn in_page(page: &LogPage, mark: Mark, payload: &Bytes) -> Self {
         Self { payload: payload.clone(), former: page.former(mark), is_removed: page.is_removed(mark) }
     }
 }
 
 #[derive(Debug)]
+struct Buffered {
+    mark: Mark,
+    content: Content,
+    arrived_at: Duration,
+}
+
+#[derive(Debug)]
 pub(super) struct Window {
     start: Mark,
-    /// Each message with its time of arrival.
-    messages: VecDeque<(Mark, Content, Duration)>,
+    messages: VecDeque<Buffered>,
     bytes: usize,
 }
 
@@ -46,14 +57,14 @@ impl Window {
     }
 
     pub(super) fn end(&self) -> Mark {
-        self.messages.back().map_or(self.start, |(mark, ..)| *mark)
+        self.messages.back().map_or(self.start, |last| last.mark)
     }
 
-    /// Returns the number of messages up to and including `mark`, if the window leads through it.
+    /// Returns the number of messages up to and including `mark`, if that is the window's start or one of its messages.
     fn count_through(&self, mark: Mark) -> Option<usize> {
         let count = usize::try_from(mark.offset.checked_sub(self.start.offset)?).ok()?;
-        let found = if count == 0 { self.start } else { self.messages.get(count - 1)?.0 };
-        (found == mark).then_some(count)
+        let found = if count == 0 { self.start } else { self.messages.get(count - 1)?.mark };
+        if found == mark { Some(count) } else { None }
     }
 
     pub(super) fn contains(&self, mark: Mark) -> bool {
@@ -62,13 +73,14 @@ impl Window {
 
     /// Returns the message that follows `mark`.
     pub(super) fn after(&self, mark: Mark) -> Option<(Mark, Content)> {
-        self.messages.get(self.count_through(mark)?).map(|(mark, content, _)| (*mark, content.clone()))
+        let next = self.messages.get(self.count_through(mark)?)?;
+        Some((next.mark, next.content.clone()))
     }
 
     /// Adds the message that follows the end.
     pub(super) fn push(&mut self, mark: Mark, content: Content, now: Duration) {
         self.bytes += cost(&content.payload);
-        self.messages.push_back((mark, content, now));
+        self.messages.push_back(Buffered { mark, content, arrived_at: now });
         while self.bytes > WINDOW_BYTES && self.messages.len() > 1 {
             self.pop();
         }
@@ -76,7 +88,7 @@ impl Window {
 
     /// Drops the messages that are at least `max_age` old.
     pub(super) fn expire(&mut self, max_age: Duration, now: Duration) {
-        while self.messages.front().is_some_and(|(.., arrived)| now.saturating_sub(*arrived) >= max_age) {
+        while self.messages.front().is_some_and(|oldest| now.saturating_sub(oldest.arrived_at) >= max_age) {
             self.pop();
         }
         if self.messages.is_empty() {
@@ -85,9 +97,9 @@ impl Window {
     }
 
     fn pop(&mut self) {
-        if let Some((mark, content, _)) = self.messages.pop_front() {
-            self.start = mark;
-            self.bytes -= cost(&content.payload);
+        if let Some(oldest) = self.messages.pop_front() {
+            self.start = oldest.mark;
+            self.bytes -= cost(&oldest.content.payload);
         }
     }
 }

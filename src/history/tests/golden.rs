@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::notice::{Batch, Notice};
-use super::rounds::{Changes, Query, Served, log_hash};
-use super::{Position, Start};
 use crate::cache::operation::log::Mark;
 use crate::cache::{Epoch, PartitionId, Term, Version};
 use crate::golden::{assert_covers, check, check_postcard, peer};
+use crate::history::notice::{Batch, Notice};
+use crate::history::rounds::{Changes, Query, Served, log_hash};
+use crate::history::{Position, Start};
+use crate::muster::Muster;
+use crate::requests;
 use crate::transport::memory::Network;
-use crate::{Muster, requests};
 
 #[test]
 fn notices() {

@@ -1,0 +1,130 @@
+//! The subscribers of a feed that the window cannot serve.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::Waker;
+
+use smallvec::SmallVec;
+
+use crate::cache::operation::log::{LogPage, Mark};
+use crate::history::cursor::{Verdict, judge};
+
+pub(in crate::history) type Wakers = SmallVec<[Waker; 2]>;
+
+/// A subscriber that needs a page.
+#[derive(Debug)]
+struct Request {
+    mark: Mark,
+    /// True if the request is older than the read in flight.
+    precedes_read: bool,
+    waker: Waker,
+}
+
+/// The subscribers that wait for a message or a page, or are reading a page. The maps are by subscriber ID.
+#[derive(Debug, Default)]
+pub(super) struct Subscribers {
+    /// Those that wait for the window to change.
+    idle: BTreeMap<u64, Waker>,
+    requests: BTreeMap<u64, Request>,
+    /// The pages that subscribers are reading.
+    pages: BTreeMap<u64, Arc<LogPage>>,
+    /// Those that the driver must wake once it has released the feed's lock.
+    wakers: Wakers,
+    /// Requests are served in ascending order from this offset, so that none starves.
+    sweep: u64,
+}
+
+impl Subscribers {
+    pub(super) fn page_of(&self, id: u64) -> Option<&Arc<LogPage>> {
+        self.pages.get(&id)
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    pub(super) fn waker_count(&self) -> usize {
+        self.wakers.len()
+    }
+
+    pub(super) fn set_idle(&mut self, id: u64, waker: &Waker) {
+        self.idle.insert(id, waker.clone());
+    }
+
+    /// Requests the page that follows `mark`.
+    pub(super) fn request(&mut self, id: u64, mark: Mark, waker: &Waker) {
+        self.requests.insert(id, Request { mark, precedes_read: false, waker: waker.clone() });
+    }
+
+    /// Replaces the waker of the subscriber's request. Returns `false` if it has none.
+    pub(super) fn renew_request(&mut self, id: u64, waker: &Waker) -> bool {
+        let Some(request) = self.requests.get_mut(&id) else { return false };
+        request.waker.clone_from(waker);
+        true
+    }
+
+    pub(super) fn cancel_request(&mut self, id: u64) {
+        self.requests.remove(&id);
+    }
+
+    pub(super) fn forget(&mut self, id: u64) {
+        self.idle.remove(&id);
+        self.requests.remove(&id);
+        self.pages.remove(&id);
+    }
+
+    /// Notes that a read begins. Returns the offset of the request whose turn it is.
+    pub(super) fn begin_read(&mut self) -> Option<u64> {
+        for request in self.requests.values_mut() {
+            request.precedes_read = true;
+        }
+        let wanted = self.requests.values().map(|request| request.mark.next());
+        wanted.min_by_key(|offset| offset.wrapping_sub(self.sweep))
+    }
+
+    /// Gives the next turn to the requests behind `page`.
+    pub(super) fn sweep_past(&mut self, page: &LogPage) {
+        self.sweep = page.start.saturating_add(page.payloads.len() as u64);
+    }
+
+    /// Hands `page` to the subscribers whose request it answers.
+    pub(super) fn serve(&mut self, page: &Arc<LogPage>) {
+        self.requests.retain(|id, request| {
+            let is_served = match judge(page, request.mark) {
+                Verdict::Message(..) => true,
+                // A read that began before the request may be older than the request's mark.
+                Verdict::End | Verdict::Trimmed(_) | Verdict::Lost => request.precedes_read,
+                Verdict::Elsewhere => false,
+            };
+            if is_served {
+                self.pages.insert(*id, page.clone());
+                self.wakers.push(request.waker.clone());
+            }
+            !is_served
+        });
+    }
+
+    pub(super) fn drop_pages(&mut self) {
+        self.pages.clear();
+    }
+
+    pub(super) fn wake_idle(&mut self) {
+        if self.idle.len() != 1 {
+            self.wakers.extend(std::mem::take(&mut self.idle).into_values());
+        } else if let Some((_, waker)) = self.idle.pop_first() {
+            // Unlike taking the map, this keeps its allocation, which the subscriber is about to need again.
+            self.wakers.push(waker);
+        }
+    }
+
+    pub(super) fn wake_all(&mut self) {
+        self.wake_idle();
+        for request in std::mem::take(&mut self.requests).into_values() {
+            self.wakers.push(request.waker);
+        }
+    }
+
+    pub(super) fn take_wakers(&mut self) -> Wakers {
+        std::mem::take(&mut self.wakers)
+    }
+}
