@@ -41,7 +41,8 @@ struct LazyTask {
 
 impl LazyTask {
     fn wake(&self, spawn: impl FnOnce()) {
-        if self.started.swap(true, Ordering::Relaxed) { self.notifier.notify_one() } else { spawn() }
+        let was_started = self.started.swap(true, Ordering::Relaxed);
+        if was_started { self.notifier.notify_one() } else { spawn() }
     }
 }
 
@@ -88,7 +89,10 @@ pub(crate) struct Presences {
 /// Gives the node an input and carries out its effects.
 fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, PresenceError> {
     let this = driver.extension::<Presences>().ok_or(PresenceError::Stopped)?;
-    let (mut senders, mut wakers, mut tick, mut deadline) = (Vec::new(), Vec::new(), false, false);
+    let mut senders = Vec::new();
+    let mut wakers = Vec::new();
+    let mut needs_tick = false;
+    let mut has_new_deadline = false;
     let result = {
         let mut state = this.state.lock();
         let state = state.as_mut().ok_or(PresenceError::Stopped)?;
@@ -98,23 +102,37 @@ fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, Pr
             match effect {
                 Effect::Transmit(id) => senders.extend(state.senders.get(&id).cloned()),
                 Effect::Wake(number) => wakers.extend(state.wakers.remove(&number)),
-                Effect::Tick => tick = true,
-                Effect::Deadline => deadline = true,
+                Effect::Tick => needs_tick = true,
+                Effect::Deadline => has_new_deadline = true,
             }
         }
         result
     };
-    let owned = || this.driver.get().and_then(Weak::upgrade);
+    let owned_driver = || this.driver.get().and_then(Weak::upgrade);
     for sender in senders {
-        sender.task.wake(|| owned().into_iter().for_each(|driver| spawn_sender(&driver, sender.clone())));
+        sender.task.wake(|| {
+            if let Some(driver) = owned_driver() {
+                spawn_sender(&driver, sender.clone());
+            }
+        });
     }
-    if tick {
-        this.timer.wake(|| drop(owned().map(|driver| driver.spawn_lasting("presence timer", run_timer))));
+    if needs_tick {
+        this.timer.wake(|| {
+            if let Some(driver) = owned_driver() {
+                driver.spawn_lasting("presence timer", run_timer);
+            }
+        });
     }
-    if deadline {
-        this.delay_timer.wake(|| drop(owned().map(|driver| driver.spawn_lasting("leave delay", run_delays))));
+    if has_new_deadline {
+        this.delay_timer.wake(|| {
+            if let Some(driver) = owned_driver() {
+                driver.spawn_lasting("leave delay", run_delays);
+            }
+        });
     }
-    wakers.into_iter().for_each(Waker::wake);
+    for waker in wakers {
+        waker.wake();
+    }
     Ok(result)
 }
 
@@ -143,12 +161,18 @@ pub(super) fn poll<R>(
     let mut waker = Some(context.waker().clone());
     let checked = update(driver, |state| {
         let ready = state.command(check).transpose();
-        if ready.is_none() {
-            waker = waker.take().and_then(|waker| state.wakers.insert(number, waker));
+        if ready.is_none()
+            && let Some(new) = waker.take()
+        {
+            waker = state.wakers.insert(number, new);
         }
         ready
     });
-    checked.unwrap_or_else(|error| Some(Err(error))).map_or(Poll::Pending, Poll::Ready)
+    match checked {
+        Ok(Some(result)) => Poll::Ready(result),
+        Ok(None) => Poll::Pending,
+        Err(error) => Poll::Ready(Err(error)),
+    }
 }
 
 /// Waits until `holds` is true, for at most `timeout`. Returns false if the time ran out.
@@ -158,8 +182,12 @@ pub(super) async fn wait(
     timeout: Duration,
     holds: impl Fn(&Node) -> bool,
 ) -> Result<bool, PresenceError> {
-    let held = poll_fn(|context| poll(driver, number, context, |node| holds(node).then_some(())));
-    Ok(tokio::time::timeout(timeout, held).await.ok().transpose()?.is_some())
+    let check = |node: &mut Node| if holds(node) { Some(()) } else { None };
+    let held = poll_fn(|context| poll(driver, number, context, check));
+    match tokio::time::timeout(timeout, held).await {
+        Ok(result) => result.map(|()| true),
+        Err(_elapsed) => Ok(false),
+    }
 }
 
 fn spawn_sender(driver: &Arc<Driver>, sender: Arc<Sender>) {
@@ -173,8 +201,11 @@ fn spawn_sender(driver: &Arc<Driver>, sender: Arc<Sender>) {
 impl Sender {
     /// Runs `act` unless the link has ended. A later session with the same peer has another sender.
     fn with_node<R>(self: &Arc<Self>, driver: &Driver, act: impl FnOnce(&mut Node) -> R) -> Option<R> {
-        let is_current = |state: &State| state.senders.get(&self.id).is_some_and(|it| Arc::ptr_eq(it, self));
-        update(driver, |state| is_current(state).then(|| act(&mut state.node))).ok()?
+        let result = update(driver, |state| {
+            let is_current = state.senders.get(&self.id).is_some_and(|sender| Arc::ptr_eq(sender, self));
+            if is_current { Some(act(&mut state.node)) } else { None }
+        });
+        result.ok()?
     }
 }
 
@@ -223,7 +254,7 @@ async fn run_timer(driver: Arc<Driver>) {
     }
 }
 
-/// Gives the node the time at each of its deadlines, as every [`update`] does.
+/// Wakes up at each deadline of a leave delay. The call of [`update`] gives the node the time, which ends that delay.
 async fn run_delays(driver: Arc<Driver>) {
     let Some(this) = driver.extension::<Presences>() else { return };
     while let Ok(deadline) = update(&driver, |state| state.node.next_deadline()) {
@@ -259,7 +290,7 @@ impl Extension for Presences {
     fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
         let id = link_id(&session.peer);
         let is_current =
-            |sender: &&Arc<Sender>| sender.session.as_ref().is_some_and(|it| Arc::ptr_eq(it, session));
+            |sender: &&Arc<Sender>| sender.session.as_ref().is_some_and(|own| Arc::ptr_eq(own, session));
         let sender = update(driver, |state| {
             let sender = state.senders.get(&id).filter(is_current).cloned()?;
             if learned.has(Capability::Presence) {
@@ -297,7 +328,9 @@ impl Extension for Presences {
                 state.node.unlisten();
                 std::mem::take(&mut state.wakers)
             });
-            wakers.into_iter().flat_map(BTreeMap::into_values).for_each(Waker::wake);
+            for waker in wakers.unwrap_or_default().into_values() {
+                waker.wake();
+            }
         }
     }
 
@@ -308,14 +341,17 @@ impl Extension for Presences {
         service: Service,
         request: &Bytes,
     ) -> Option<Result<Bytes, Declined>> {
-        (service == Service::Presence).then(|| {
-            let Some(batch) = Batch::decode(request) else {
-                driver.ignore(from, WireError::Malformed);
-                return Err(Declined::Malformed);
-            };
-            let applied = update(driver, |state| state.node.handle_batch(link_id(from), &batch));
-            applied.map(|()| Bytes::new()).map_err(|_| Declined::Busy)
-        })
+        if service != Service::Presence {
+            return None;
+        }
+        let Some(batch) = Batch::decode(request) else {
+            driver.ignore(from, WireError::Malformed);
+            return Some(Err(Declined::Malformed));
+        };
+        match update(driver, |state| state.node.handle_batch(link_id(from), &batch)) {
+            Ok(()) => Some(Ok(Bytes::new())),
+            Err(_) => Some(Err(Declined::Busy)),
+        }
     }
 
     fn visit_groups(&self, after: &[u8], visit: &mut VisitGroups<'_>) {
@@ -325,7 +361,11 @@ impl Extension for Presences {
     }
 
     fn close(&self, _driver: &Driver) {
-        let state = self.state.lock().take();
-        state.into_iter().flat_map(|state| state.wakers.into_values()).for_each(Waker::wake);
+        let Some(mut state) = self.state.lock().take() else { return };
+        let wakers = std::mem::take(&mut state.wakers);
+        drop(state);
+        for waker in wakers.into_values() {
+            waker.wake();
+        }
     }
 }

@@ -30,13 +30,16 @@ pub(super) async fn until_answered(driver: &Driver, number: u64, query: u64) -> 
 }
 
 /// A query of the application. Dropping it cancels the query.
-struct OpenQuery<'a>(&'a Driver, u64);
+struct OpenQuery<'a> {
+    driver: &'a Driver,
+    query: u64,
+}
 
 impl OpenQuery<'_> {
     async fn outcome(self) -> Result<Outcome, PresenceError> {
-        until_answered(self.0, self.1, self.1).await?;
-        // Checked last, when the capabilities of the peers that were asked are known.
-        let (nodes, outcome) = command(self.0, |node| (node.outdated(), node.take_outcome(self.1)))?;
+        until_answered(self.driver, self.query, self.query).await?;
+        // Outdated peers are looked for only now, when the capabilities of all that were asked are known.
+        let (nodes, outcome) = command(self.driver, |node| (node.outdated(), node.take_outcome(self.query)))?;
         if nodes.is_empty() {
             outcome.ok_or(PresenceError::Stopped)
         } else {
@@ -47,7 +50,7 @@ impl OpenQuery<'_> {
 
 impl Drop for OpenQuery<'_> {
     fn drop(&mut self) {
-        release(self.0, self.1, |node| drop(node.take_outcome(self.1)));
+        release(self.driver, self.query, |node| drop(node.take_outcome(self.query)));
     }
 }
 
@@ -84,7 +87,7 @@ impl Presence {
     async fn ask(&self, question: Question) -> Result<Outcome, PresenceError> {
         let driver = self.settled_driver().await?;
         let query = command(&driver, |node| node.query(&self.group, question))?;
-        let mut outcome = OpenQuery(&driver, query).outcome().await?;
+        let mut outcome = OpenQuery { driver: &driver, query }.outcome().await?;
         outcome.missing.extend(driver.absent_peers().into_iter().map(|peer| peer.node));
         Ok(outcome)
     }
@@ -127,7 +130,7 @@ impl Muster {
         let opened = command(driver, |node| node.listen(delay))?;
         let (number, query) = opened.ok_or(PresenceError::AlreadyWatching)?;
         let watcher = GroupWatcher { driver: Arc::downgrade(driver), number };
-        OpenQuery(driver, query).outcome().await?;
+        OpenQuery { driver, query }.outcome().await?;
         Ok(watcher)
     }
 }

@@ -58,7 +58,7 @@ impl DelayedView {
     /// Returns an entry of the replica as the view shows it.
     pub(super) fn shown(&self, entry: Entry) -> Entry {
         let Some(pinned) = self.pinned_record(&entry) else { return entry };
-        // The key stays, because the node that recalled the entry may have sent another.
+        // Only the metadata is replaced. The node that answered the recall may have sent another key for this entry.
         let record = Record::new(entry.record.key.clone(), pinned.meta.clone());
         Entry::new(&entry.id().owner, entry.id().number, record)
     }
@@ -110,8 +110,8 @@ impl DelayedView {
         self.unconfirmed.insert(entry.record.key.clone(), entry);
     }
 
-    /// Pins the entries that the replica lacks, if their owner `has_feed`. Returns those owners. Must be called before
-    /// the watchers take their first snapshot.
+    /// Pins the entries that the replica lacks, if this node is subscribed to their owner (`has_feed`). Returns those
+    /// owners. Must be called before the watchers take their first snapshot.
     pub(super) fn pin(&mut self, has_feed: impl Fn(LinkId) -> bool) -> Vec<LinkId> {
         let mut pinned: BTreeMap<LinkId, BTreeMap<u64, Record>> = BTreeMap::new();
         for entry in self.entries() {
@@ -151,7 +151,8 @@ impl DelayedView {
 
     /// Keeps an entry whose key is not in the replica for the time `remaining`, unless the view has the key.
     pub(super) fn hold(&mut self, links: &Links, entry: Entry, remaining: Duration) {
-        let (key, due) = (entry.record.key.clone(), links.now.saturating_add(remaining));
+        let key = entry.record.key.clone();
+        let due = links.now.saturating_add(remaining);
         if !self.departed.contains_key(&key) && !self.unconfirmed.contains_key(&key) {
             self.bytes += DEPARTED_BYTES + entry.record.len();
             self.deadlines.insert((due, key.clone()));

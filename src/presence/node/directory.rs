@@ -21,7 +21,9 @@ impl Listing {
     fn set_owner(&mut self, links: &mut Links, group: &Group, owner: LinkId, registered: bool) {
         let changed = if registered { self.owners.insert(owner) } else { self.owners.remove(&owner) };
         if changed && !links.breaks(Mutation::NewOwnerNotReported) {
-            self.watchers.keys().for_each(|watcher| links.mark(*watcher, Topic::Owners, group));
+            for watcher in self.watchers.keys() {
+                links.mark(*watcher, Topic::Owners, group);
+            }
         }
     }
 
@@ -79,7 +81,8 @@ impl Directory {
     pub(super) fn poll_owners(&mut self, links: &Links, to: LinkId, group: &Group) -> Option<Message> {
         let listing = self.groups.get_mut(group)?;
         let lookup = listing.watchers.get_mut(to)?.take();
-        let answer = lookup.map(|it| Answer { round: it.round, unpromised: unpromised(links, it.placement) });
+        let answer = lookup
+            .map(|lookup| Answer { round: lookup.round, unpromised: unpromised(links, lookup.placement) });
         Some(Message::Owners { owners: listing.owners.iter().copied().collect(), answer })
     }
 
@@ -94,7 +97,10 @@ impl Directory {
         let ignores_promises = links.breaks(Mutation::QueryIgnoresPromises);
         let mut nodes = if ignores_promises { Vec::new() } else { unpromised(links, placement)? };
         if let Some(listing) = self.groups.get(group) {
-            nodes.extend(listing.owners.iter().chain(listing.watchers.keys().filter(|_| watchers)));
+            nodes.extend(&listing.owners);
+            if watchers {
+                nodes.extend(listing.watchers.keys());
+            }
         }
         Some(nodes)
     }
@@ -110,9 +116,12 @@ impl Directory {
 
 /// Returns the nodes that may have entries without being registered here, or `None` for all.
 fn unpromised(links: &Links, placement: Placement) -> Option<Vec<LinkId>> {
-    let unpromised =
-        links.unpromised(placement).filter(|_| !links.breaks(Mutation::DirectoryIgnoresPromises));
     // With another placement, the asking node may have peers that this node does not know.
-    let same_peers = placement == links.placement || links.breaks(Mutation::PlacementNotCompared);
-    same_peers.then(|| unpromised.collect())
+    if placement != links.placement && !links.breaks(Mutation::PlacementNotCompared) {
+        return None;
+    }
+    if links.breaks(Mutation::DirectoryIgnoresPromises) {
+        return Some(Vec::new());
+    }
+    Some(links.unpromised(placement).collect())
 }

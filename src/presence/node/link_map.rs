@@ -42,7 +42,7 @@ impl<V> LinkMap<V> {
     pub(super) fn remove(&mut self, id: LinkId) {
         if let Ok(index) = self.find(id) {
             self.0.remove(index);
-            // A round may have asked every node.
+            // A lookup that asked every node has grown the vector, and most of those nodes are removed again.
             self.0.shrink_to_fit();
         }
     }

@@ -46,6 +46,16 @@ pub(super) enum Topic {
     Repeat,
 }
 
+/// The two nodes that hold a copy of an owner's [tenure](super::tenure). They are the same node unless the owner is the
+/// reporter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Keepers {
+    /// The node that reports the group's events.
+    pub(super) reporter: LinkId,
+    /// The node that adopts the tenure if its owner fails.
+    pub(super) witness: LinkId,
+}
+
 /// The lists of peers that the two ends of a link exchange while their placements differ.
 #[derive(Debug, Default)]
 struct PeerLists {
@@ -93,7 +103,8 @@ impl Link {
 
     /// True if the peer may still rely on the promise of an earlier placement.
     pub(super) fn has_stale_promise(&self) -> bool {
-        self.sent - u64::from(self.in_flight.is_some()) < self.withdrawn_by
+        let acknowledged = if self.in_flight.is_some() { self.sent - 1 } else { self.sent };
+        acknowledged < self.withdrawn_by
     }
 }
 
@@ -162,16 +173,15 @@ impl Links {
     }
 
     /// Returns the reporter and the witness of this node's tenure in `group`, or `None` if no node listens.
-    pub(super) fn keepers(&self, group: &Group) -> Option<[LinkId; 2]> {
+    pub(super) fn keepers(&self, group: &Group) -> Option<Keepers> {
         let listeners = || self.listeners.iter().map(|(id, rank)| (*id, *rank));
         let reporter = best_listener(group, listeners())?;
         if reporter != self.me || self.breaks(Mutation::NoWitness) {
-            return Some([reporter; 2]);
+            return Some(Keepers { reporter, witness: reporter });
         }
-        Some([
-            reporter,
-            best_listener(group, listeners().filter(|(id, _)| *id != self.me)).unwrap_or(reporter),
-        ])
+        let others = listeners().filter(|(id, _)| *id != self.me);
+        let witness = best_listener(group, others).unwrap_or(reporter);
+        Some(Keepers { reporter, witness })
     }
 
     pub(super) fn rank(&self, id: LinkId) -> Rank {
@@ -222,13 +232,18 @@ impl Links {
         Some(link.peer)
     }
 
+    /// Recomputes the placement after a link was added or removed, and withdraws the promises of the old one.
     fn place(&mut self) {
         self.placement = self.all.keys().fold(0, |sum, id| sum.wrapping_add(*id));
         self.epoch += 1;
-        self.all.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.compare_peers(id));
+        let ids: Vec<LinkId> = self.all.keys().copied().collect();
+        for id in ids {
+            self.compare_peers(id);
+        }
         for link in self.all.values_mut() {
             link.lists.sent = false;
-            if std::mem::take(&mut link.promised) {
+            if link.promised {
+                link.promised = false;
                 link.withdrawn_by = link.sent + 1;
             }
         }
@@ -238,7 +253,8 @@ impl Links {
     }
 
     pub(super) fn activate(&mut self) {
-        if !std::mem::replace(&mut self.active, true) {
+        if !self.active {
+            self.active = true;
             self.announce();
         }
     }
@@ -250,14 +266,24 @@ impl Links {
 
     pub(super) fn handle_promise(&mut self, from: LinkId, promise: Option<Placement>) {
         let Some(link) = self.all.get_mut(&from) else { return };
-        if std::mem::replace(&mut link.promise, promise) != promise {
-            if link.lists.theirs.take_if(|(then, _)| promise.is_some_and(|now| now != *then)).is_some() {
-                link.lists.unreached.clear();
-            }
-            self.epoch += 1;
-            self.effects.push(Effect::Tick);
-            // If the placements agreed only between two ticks, no tick sends the list of peers.
-            self.effects.extend(link.is_direct().then_some(Effect::Transmit(from)));
+        if link.promise == promise {
+            return;
+        }
+        link.promise = promise;
+        // The peer's list of peers is outdated once it promises another placement than that of the list.
+        if let Some(promised) = promise
+            && let Some((listed, _)) = &link.lists.theirs
+            && *listed != promised
+        {
+            link.lists.theirs = None;
+            link.lists.unreached.clear();
+        }
+        self.epoch += 1;
+        self.effects.push(Effect::Tick);
+        // A direct link may need this node's list of peers again. If the placements agreed only between two ticks, no
+        // tick notices a change and sends it.
+        if link.is_direct() {
+            self.effects.push(Effect::Transmit(from));
         }
     }
 
@@ -275,7 +301,9 @@ impl Links {
             let was_direct = link.is_direct();
             let agrees = link.promise == Some(self.placement);
             link.disagreed_ticks = if agrees { 0 } else { link.disagreed_ticks.saturating_add(1) };
-            changed.extend((was_direct != link.is_direct()).then_some(*id));
+            if link.is_direct() != was_direct {
+                changed.push(*id);
+            }
         }
         self.effects.extend(changed.iter().map(|id| Effect::Transmit(*id)));
         changed
@@ -289,9 +317,9 @@ impl Links {
         link.room_queries = Some(room_queries);
         for (other, link) in &mut self.all {
             link.lists.sent = false;
-            self.effects.extend(
-                (self.active && (*other == id || link.is_direct())).then_some(Effect::Transmit(*other)),
-            );
+            if self.active && (*other == id || link.is_direct()) {
+                self.effects.push(Effect::Transmit(*other));
+            }
         }
     }
 
@@ -327,7 +355,9 @@ impl Links {
         let unreached = theirs.iter().filter(|peer| !self.all.contains_key(&link_id(peer)));
         // The peer may not have noticed a restart yet.
         let is_replaced = |old: &Peer| {
-            self.all.values().any(|it| it.peer.node == old.node && it.peer.incarnation > old.incarnation)
+            self.all
+                .values()
+                .any(|link| link.peer.node == old.node && link.peer.incarnation > old.incarnation)
         };
         let unreached = unreached.filter(|peer| !is_replaced(peer)).cloned().collect();
         if let Some(link) = self.all.get_mut(&id) {
@@ -337,26 +367,34 @@ impl Links {
 
     /// Notes that the peer has begun a round or a query, whose result must name the nodes that it cannot reach.
     pub(super) fn offer_peers(&mut self, to: LinkId) {
-        self.all.get_mut(&to).into_iter().for_each(|link| link.lists.wanted = true);
+        if let Some(link) = self.all.get_mut(&to) {
+            link.lists.wanted = true;
+        }
     }
 
+    /// Returns this node's list of peers, if `to` has another placement and needs the list.
     pub(super) fn poll_peers(&mut self, to: LinkId) -> Option<Message> {
-        let shares = to != self.me && !self.breaks(Mutation::PeersNotShared);
-        let link = self.all.get_mut(&to).filter(|link| link.room_queries == Some(true) && shares)?;
-        let is_wanted = std::mem::take(&mut link.lists.wanted) || link.is_direct();
-        if !is_wanted || link.promise == Some(self.placement) || std::mem::replace(&mut link.lists.sent, true)
-        {
+        if to == self.me || self.breaks(Mutation::PeersNotShared) {
             return None;
         }
-        // A peer that has not answered yet may have no presence.
-        let peers =
-            self.all.values().filter(|link| link.room_queries.is_some()).map(|link| link.peer.clone());
+        let link = self.all.get_mut(&to).filter(|link| link.room_queries == Some(true))?;
+        let is_wanted = link.lists.wanted || link.is_direct();
+        link.lists.wanted = false;
+        if !is_wanted || link.promise == Some(self.placement) || link.lists.sent {
+            return None;
+        }
+        link.lists.sent = true;
+        let mut peers = Vec::new();
         let mut bytes = 0;
-        let fits = |peer: &Peer| {
-            bytes += peer_len(peer);
-            bytes <= MAX_PEERS_BYTES
-        };
-        Some(Message::Peers(self.placement, peers.take_while(fits).collect()))
+        // A peer whose capabilities have not arrived is left out, because it may not support presence.
+        for link in self.all.values().filter(|link| link.room_queries.is_some()) {
+            bytes += peer_len(&link.peer);
+            if bytes > MAX_PEERS_BYTES {
+                break;
+            }
+            peers.push(link.peer.clone());
+        }
+        Some(Message::Peers(self.placement, peers))
     }
 }
 
@@ -376,7 +414,9 @@ impl Links {
     /// Queues a topic that has no group for every other node.
     pub(super) fn mark_peers(&mut self, topic: Topic) {
         let peers: Vec<LinkId> = self.all.keys().copied().filter(|id| *id != self.me).collect();
-        peers.into_iter().for_each(|to| self.mark(to, topic, &Group::from("")));
+        for to in peers {
+            self.mark(to, topic, &Group::from(""));
+        }
     }
 
     pub(super) fn pop(&mut self, to: LinkId) -> Option<(Topic, Group)> {
@@ -391,15 +431,19 @@ impl Links {
 
     /// Makes `messages` the batch in flight. Returns `None` if the batch would tell the peer nothing new.
     pub(super) fn seal(&mut self, to: LinkId, messages: Vec<(Group, Message)>) -> Option<Arc<Batch>> {
-        let early = self.breaks(Mutation::PromiseBeforeRegistrations);
+        let promises_early = self.breaks(Mutation::PromiseBeforeRegistrations);
         let link = self.all.get_mut(&to)?;
         if !self.active || (messages.is_empty() && link.promised) {
             return None;
         }
-        // Registrations that are queued after the promise are of new groups, whose `track` has not returned.
-        link.promised |= early || !matches!(link.queued.first(), Some((Topic::Registration, _)));
+        // The promise waits until all registrations are sent, and then stays. Registrations that are queued after it
+        // are of new groups, whose `track` has not returned.
+        let has_queued_registration = matches!(link.queued.first(), Some((Topic::Registration, _)));
+        if !has_queued_registration || promises_early {
+            link.promised = true;
+        }
         link.sent += 1;
-        let promise = link.promised.then_some(self.placement);
+        let promise = if link.promised { Some(self.placement) } else { None };
         link.in_flight = Some(Arc::new(Batch { seq: link.sent, promise, messages }));
         link.in_flight.clone()
     }
@@ -421,5 +465,6 @@ fn best_listener(group: &Group, candidates: impl Iterator<Item = (LinkId, Rank)>
 }
 
 #[cfg(test)]
-#[path = "golden.rs"]
-mod golden;
+mod tests {
+    mod golden;
+}

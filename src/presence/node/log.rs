@@ -51,7 +51,9 @@ impl Log {
     pub(super) fn close(&mut self, position: u64) {
         self.readers -= 1;
         let passed = position.saturating_sub(self.start) as usize;
-        self.diffs.iter_mut().skip(passed).for_each(|diff| diff.unread -= 1);
+        for diff in self.diffs.iter_mut().skip(passed) {
+            diff.unread -= 1;
+        }
         self.trim(usize::MAX);
     }
 

@@ -24,7 +24,8 @@ pub(crate) struct Batch {
 impl Batch {
     /// Decodes the body of a call. Returns `None` if it is malformed or has trailing bytes.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        postcard::take_from_bytes(body).ok().and_then(|(batch, rest)| rest.is_empty().then_some(batch))
+        let (batch, rest) = postcard::take_from_bytes(body).ok()?;
+        if rest.is_empty() { Some(batch) } else { None }
     }
 }
 
@@ -124,14 +125,20 @@ impl Reply {
         next: impl FnOnce(&Found) -> Question,
     ) -> Self {
         let entries = Self::fill(&mut found, budget);
-        let next = entries.last().filter(|_| found.next().is_some()).map(next);
+        let next = match entries.last() {
+            Some(last) if found.next().is_some() => Some(next(last)),
+            Some(_) | None => None,
+        };
         Self::Entries { entries, next }
     }
 
     /// Takes the entries of one page.
     pub(super) fn fill(found: &mut impl Iterator<Item = Found>, budget: usize) -> Vec<Found> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
-        while let Some(entry) = (bytes < budget).then(|| found.next()).flatten() {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        while bytes < budget
+            && let Some(entry) = found.next()
+        {
             bytes += entry.max_len();
             entries.push(entry);
         }

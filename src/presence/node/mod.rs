@@ -173,7 +173,11 @@ impl Node {
         let mut nodes =
             if self.owner.is_visible(group) { Vec::new() } else { self.owner.awaited(&self.links, group) };
         let witness = self.tenures.awaited(group).and_then(|id| self.links.all.get(&id));
-        nodes.extend(witness.map(|link| link.peer.node.clone()).filter(|node| !nodes.contains(node)));
+        if let Some(link) = witness
+            && !nodes.contains(&link.peer.node)
+        {
+            nodes.push(link.peer.node.clone());
+        }
         nodes
     }
 
@@ -189,7 +193,9 @@ impl Node {
     }
 
     pub(crate) fn untrack_all(&mut self) {
-        self.owner.groups().for_each(|group| self.tenures.end(&mut self.links, group));
+        for group in self.owner.groups() {
+            self.tenures.end(&mut self.links, group);
+        }
         self.owner.remove_all(&mut self.links);
     }
 
@@ -198,11 +204,8 @@ impl Node {
         self.links.activate();
         let watcher = self.links.next_number();
         let create = || Box::new(Replica::new(&self.links, group.clone(), watcher));
-        self.replicas.entry(group.clone()).or_insert_with(create).add_watcher(
-            &mut self.links,
-            watcher,
-            delay,
-        );
+        let replica = self.replicas.entry(group.clone()).or_insert_with(create);
+        replica.add_watcher(&mut self.links, watcher, delay);
         watcher
     }
 
@@ -290,14 +293,16 @@ impl Node {
         self.remove_link(id, false);
     }
 
+    /// Removes the state of a peer. With `report`, the rounds and queries that waited for it name it as missing.
     fn remove_link(&mut self, id: LinkId, report: bool) {
         let Some(peer) = self.links.remove(id) else { return };
+        let missing = if report { Some(&peer.node) } else { None };
         self.directory.handle_link_down(&mut self.links, id);
         for replica in self.replicas.values_mut() {
-            replica.handle_link_down(&mut self.links, id, report.then_some(&peer.node));
+            replica.handle_link_down(&mut self.links, id, missing);
         }
         self.link_changed(id);
-        self.queries.handle_link_down(&mut self.links, id, report.then_some(&peer.node));
+        self.queries.handle_link_down(&mut self.links, id, missing);
         if self.links.rank(id) != Rank::Closed {
             self.handle_rank(id, Rank::Closed);
         }
@@ -308,20 +313,28 @@ impl Node {
 
     fn link_changed(&mut self, id: LinkId) {
         self.owner.handle_link_change(&mut self.links, id);
-        self.replicas.values_mut().for_each(|replica| replica.handle_link_change(&mut self.links, id));
+        for replica in self.replicas.values_mut() {
+            replica.handle_link_change(&mut self.links, id);
+        }
     }
 
     /// Replaces the set of peers whose links make no progress. Rounds do not wait for them.
     pub(crate) fn handle_suspects(&mut self, suspects: &[Peer]) {
-        self.links.all.values_mut().for_each(|link| link.suspect = suspects.contains(&link.peer));
-        self.replicas.values_mut().for_each(|replica| replica.advance(&mut self.links));
+        for link in self.links.all.values_mut() {
+            link.suspect = suspects.contains(&link.peer);
+        }
+        for replica in self.replicas.values_mut() {
+            replica.advance(&mut self.links);
+        }
         self.queries.advance_all(&mut self.links);
         self.pass_on();
     }
 
     pub(crate) fn handle_tick(&mut self) {
         for id in self.links.tick() {
-            self.replicas.values_mut().for_each(|replica| replica.reconcile(&mut self.links, id));
+            for replica in self.replicas.values_mut() {
+                replica.reconcile(&mut self.links, id);
+            }
         }
         self.reporter.handle_tick(&mut self.links, &mut self.queries);
         self.pass_on();
@@ -329,15 +342,17 @@ impl Node {
 
     /// Applies a batch, unless it is a retransmission. The caller acknowledges it in both cases.
     pub(crate) fn handle_batch(&mut self, from: LinkId, batch: &Batch) {
-        let repeats = self.links.breaks(Mutation::DuplicateApplied);
+        let applies_duplicates = self.links.breaks(Mutation::DuplicateApplied);
         let Some(link) = self.links.all.get_mut(&from) else { return };
-        if batch.seq <= link.received && !repeats {
+        if batch.seq <= link.received && !applies_duplicates {
             return;
         }
         link.received = batch.seq;
         self.links.activate();
         self.links.handle_promise(from, batch.promise);
-        batch.messages.iter().for_each(|(group, message)| self.handle_message(from, group, message));
+        for (group, message) in &batch.messages {
+            self.handle_message(from, group, message);
+        }
         self.pass_on();
     }
 
@@ -354,23 +369,25 @@ impl Node {
             }
             Message::Unsubscribe => self.owner.handle_unsubscribe(from, group),
             Message::Owners { owners, answer } => {
-                self.replica(group, |it, links| it.handle_owners(links, from, owners, answer.as_ref()));
+                self.replica(group, |replica, links| {
+                    replica.handle_owners(links, from, owners, answer.as_ref())
+                });
             }
             Message::Changes { id, changes, synced } => {
-                self.replica(group, |it, links| it.handle_changes(links, (from, *id), changes, &[], *synced));
+                self.replica(group, |replica, links| {
+                    replica.handle_changes(links, from, *id, changes, &[], *synced)
+                });
             }
             Message::Leaves { id, changes, left, synced } => {
-                self.replica(group, |it, links| {
-                    it.handle_changes(links, (from, *id), changes, left, *synced)
+                self.replica(group, |replica, links| {
+                    replica.handle_changes(links, from, *id, changes, left, *synced)
                 });
             }
             Message::Peers(placement, peers) => links.handle_peers(from, *placement, peers),
             Message::Ask(id, question) => {
-                links
-                    .all
-                    .get_mut(&from)
-                    .into_iter()
-                    .for_each(|it| _ = it.questions.insert(*id, question.clone()));
+                if let Some(link) = links.all.get_mut(&from) {
+                    link.questions.insert(*id, question.clone());
+                }
                 links.offer_peers(from);
                 links.mark(from, Topic::Reply(*id), group);
             }
@@ -419,7 +436,8 @@ impl Node {
         if let Some(batch) = &link.in_flight {
             return Some(batch.clone());
         }
-        let (mut messages, mut budget) = (Vec::new(), self.links.settings.batch_bytes);
+        let mut messages = Vec::new();
+        let mut budget = self.links.settings.batch_bytes;
         if let Some(peers) = self.links.poll_peers(to) {
             budget = budget.saturating_sub(peers.max_len());
             messages.push((Group::from(""), peers));
@@ -438,13 +456,18 @@ impl Node {
     }
 
     fn poll_message(&mut self, to: LinkId, topic: Topic, group: &Group, budget: usize) -> Option<Message> {
-        let (links, replica) = (&mut self.links, self.replicas.get(group));
+        let links = &mut self.links;
+        let replica = self.replicas.get(group);
         match topic {
             Topic::Registration => Some(self.owner.poll_registration(to, group)),
-            Topic::Watch => replica.and_then(|it| it.poll_watch(links, to)).or(Some(Message::Unwatch)),
+            Topic::Watch => {
+                let watch = replica.and_then(|replica| replica.poll_watch(links, to));
+                Some(watch.unwrap_or(Message::Unwatch))
+            }
             Topic::Owners => self.directory.poll_owners(links, to, group),
             Topic::Subscription => {
-                replica.and_then(|it| it.poll_subscription(to)).or(Some(Message::Unsubscribe))
+                let subscribe = replica.and_then(|replica| replica.poll_subscription(to));
+                Some(subscribe.unwrap_or(Message::Unsubscribe))
             }
             Topic::Changes => self.owner.poll_changes(links, to, group, budget),
             Topic::Ask(id) => self.queries.poll_question(to, id),

@@ -73,18 +73,14 @@ impl Owner {
 
     /// Returns about `budget` bytes of the entries of `key` whose numbers are above `after`. It scans the group,
     /// because an index would cost memory for every entry.
-    pub(super) fn page(
-        &self,
-        links: &Links,
-        group: &Group,
-        (key, after): (&str, u64),
-        budget: usize,
-    ) -> Reply {
+    pub(super) fn page(&self, links: &Links, group: &Group, key: &str, after: u64, budget: usize) -> Reply {
         let (Some(owned), Some(me)) = (self.groups.get(group), links.all.get(&links.me)) else {
             return Reply::Count(0);
         };
-        let matching = owned.entries.range((Excluded(after), Unbounded)).filter(|(_, it)| &*it.key == key);
-        let found = matching.map(|(number, it)| Found::new(Entry::new(&me.peer, *number, it.clone()), None));
+        let matching =
+            owned.entries.range((Excluded(after), Unbounded)).filter(|(_, record)| &*record.key == key);
+        let found =
+            matching.map(|(number, record)| Found::new(Entry::new(&me.peer, *number, record.clone()), None));
         Reply::page(found, budget, |last| Question::Key { key: key.into(), after: last.id.number })
     }
 
@@ -96,7 +92,7 @@ impl Owner {
 
     /// Returns the nodes whose acknowledgement `group` needs to become visible.
     pub(super) fn awaited(&self, links: &Links, group: &Group) -> Vec<NodeId> {
-        let directory = (!self.registered.contains(group)).then(|| links.directory(group));
+        let directory = if self.registered.contains(group) { None } else { Some(links.directory(group)) };
         let awaited =
             links.all.iter().filter(|(id, link)| link.has_stale_promise() || Some(**id) == directory);
         awaited.map(|(_, link)| link.peer.node.clone()).collect()
@@ -109,7 +105,8 @@ impl Owner {
         let owned = slot.or_default();
         owned.entries.insert(number, record);
         if owned.directory.is_none() {
-            let directory = *owned.directory.insert(links.directory(&group));
+            let directory = links.directory(&group);
+            owned.directory = Some(directory);
             owned.visible = links.breaks(Mutation::VisibleBeforeAck);
             links.mark(directory, Topic::Registration, &group);
         }
@@ -130,7 +127,9 @@ impl Owner {
         let numbers = |owned: &OwnedGroup| owned.entries.keys().copied().collect::<Vec<_>>();
         let all: Vec<_> = self.groups.iter().map(|(group, owned)| (group.clone(), numbers(owned))).collect();
         for (group, numbers) in all {
-            numbers.into_iter().for_each(|number| self.remove(links, &group, number, Removal::Delayed));
+            for number in numbers {
+                self.remove(links, &group, number, Removal::Delayed);
+            }
         }
     }
 
@@ -138,7 +137,9 @@ impl Owner {
         let Some(owned) = self.groups.get_mut(group) else { return };
         owned.entries.remove(&number);
         owned.changed(links, group, number, removal);
-        if let Some(directory) = owned.directory.take_if(|_| owned.entries.is_empty()) {
+        if owned.entries.is_empty()
+            && let Some(directory) = owned.directory.take()
+        {
             owned.visible = false;
             self.registered.remove(group);
             links.mark(directory, Topic::Registration, group);
@@ -155,8 +156,11 @@ impl Owner {
     pub(super) fn handle_link_change(&mut self, links: &mut Links, changed: LinkId) {
         self.groups.retain(|group, owned| {
             owned.feeds.remove(changed);
-            if let Some(before) = owned.directory.filter(|_| !links.breaks(Mutation::RegistrationNotMoved)) {
-                let after = *owned.directory.insert(links.directory_after(group, before, changed));
+            if let Some(before) = owned.directory
+                && !links.breaks(Mutation::RegistrationNotMoved)
+            {
+                let after = links.directory_after(group, before, changed);
+                owned.directory = Some(after);
                 if after != before {
                     self.registered.remove(group);
                     links.mark(before, Topic::Registration, group);
@@ -179,10 +183,10 @@ impl Owner {
 
     /// Makes the registered groups visible, unless a former directory could still deny that they exist.
     fn reveal(&mut self, links: &mut Links) {
-        let must_wait = || {
-            links.all.values().any(Link::has_stale_promise) && !links.breaks(Mutation::StalePromiseIgnored)
-        };
-        if self.registered.is_empty() || must_wait() {
+        if self.registered.is_empty() {
+            return;
+        }
+        if links.all.values().any(Link::has_stale_promise) && !links.breaks(Mutation::StalePromiseIgnored) {
             return;
         }
         for group in std::mem::take(&mut self.registered) {
@@ -205,7 +209,8 @@ impl Owner {
         if feed.id != id && !links.breaks(Mutation::FeedNotRestarted) {
             *feed = Feed::default();
         }
-        (feed.id, feed.round) = (id, Some(round));
+        feed.id = id;
+        feed.round = Some(round);
         links.mark(from, Topic::Changes, group);
     }
 
@@ -233,7 +238,9 @@ impl Owner {
         let OwnedGroup { entries, feeds, .. } = self.groups.get_mut(group)?;
         let feed = feeds.get_mut(to)?;
         let knows_leaves = links.all.get(&to).is_some_and(|link| link.room_queries == Some(true));
-        let (mut changes, mut left, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut left = Vec::new();
+        let mut bytes = 0;
         while bytes < budget {
             // Joins go first, so that a key whose entry is replaced does not appear to leave.
             let (number, removal) = match entries.range(feed.cursor..).next() {
@@ -257,11 +264,17 @@ impl Owner {
         if more {
             links.mark(to, Topic::Changes, group);
         }
-        let synced = feed.round.take_if(|_| !more || links.breaks(Mutation::SyncedEarly));
+        let mut synced = None;
+        if !more || links.breaks(Mutation::SyncedEarly) {
+            synced = feed.round.take();
+        }
         if !left.is_empty() {
             return Some(Message::Leaves { id: feed.id, changes, left, synced });
         }
-        (synced.is_some() || !changes.is_empty()).then_some(Message::Changes { id: feed.id, changes, synced })
+        if changes.is_empty() && synced.is_none() {
+            return None;
+        }
+        Some(Message::Changes { id: feed.id, changes, synced })
     }
 }
 

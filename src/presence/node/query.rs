@@ -80,12 +80,15 @@ impl Queries {
         question: Question,
         purpose: Purpose,
     ) -> u64 {
-        let (id, directory, placement) = (links.next_number(), links.directory(group), links.placement);
+        let id = links.next_number();
+        let directory = links.directory(group);
+        let placement = links.placement;
         let mut pending = LinkMap::default();
         let watchers = matches!(purpose, Purpose::Recall(_));
         pending.get_or_insert(directory, Question::Nodes { placement, watchers });
         links.mark(directory, Topic::Ask(id), group);
-        let (unpromised, outcome) = (Some(links.unpromised(placement).collect()), Outcome::default());
+        let unpromised = Some(links.unpromised(placement).collect());
+        let outcome = Outcome::default();
         self.open.insert(id, Query { group: group.clone(), purpose, outcome, question, unpromised, pending });
         self.advance(links, id);
         id
@@ -93,7 +96,9 @@ impl Queries {
 
     /// Stops waiting for the directory, and asks every node instead.
     pub(super) fn skip_lookup(&mut self, links: &mut Links, id: u64) {
-        self.open.get_mut(&id).into_iter().for_each(|query| query.ask(links, id, None));
+        if let Some(query) = self.open.get_mut(&id) {
+            query.ask(links, id, None);
+        }
     }
 
     /// Ends a query. The nodes that have not replied count as missing.
@@ -106,6 +111,7 @@ impl Queries {
         self.ended.push((id, query));
     }
 
+    /// Moves a query on while no node that it waits for can reply: first past its lookup, and then to its end.
     fn advance(&mut self, links: &mut Links, id: u64) {
         if self.open.get(&id).is_some_and(|query| !query.is_waiting(links)) {
             self.skip_lookup(links, id);
@@ -117,10 +123,13 @@ impl Queries {
 
     /// Ends the queries that wait only for peers that cannot reply.
     pub(super) fn advance_all(&mut self, links: &mut Links) {
-        self.open.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.advance(links, id));
+        let ids: Vec<u64> = self.open.keys().copied().collect();
+        for id in ids {
+            self.advance(links, id);
+        }
     }
 
-    /// With `report`, the queries that waited for the peer name it.
+    /// Stops waiting for a peer that went down. The queries that waited for it add `report` to their missing nodes.
     pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId, report: Option<&NodeId>) {
         for query in self.open.values_mut().filter(|query| query.pending.get(gone).is_some()) {
             query.outcome.missing.extend(report.cloned());
@@ -140,13 +149,14 @@ impl Queries {
                 query.pending.remove(from);
             }
             (Some(question), Reply::Entries { entries, next }) => {
-                query.outcome.entries.extend(entries.iter().map(|it| (it.entry(), it.remaining)));
-                match next.as_ref().filter(|_| !links.breaks(Mutation::FirstPageOnly)) {
-                    Some(next) => {
-                        question.clone_from(next);
-                        links.mark(from, Topic::Ask(id), &query.group);
-                    }
-                    None => query.pending.remove(from),
+                query.outcome.entries.extend(entries.iter().map(|found| (found.entry(), found.remaining)));
+                if let Some(next) = next
+                    && !links.breaks(Mutation::FirstPageOnly)
+                {
+                    question.clone_from(next);
+                    links.mark(from, Topic::Ask(id), &query.group);
+                } else {
+                    query.pending.remove(from);
                 }
             }
         }

@@ -112,10 +112,12 @@ impl Replica {
 
     pub(super) fn add_watcher(&mut self, links: &mut Links, watcher: u64, delay: Duration) {
         if self.readers.is_empty() {
-            // A tick reports only the links that become direct later.
+            // Subscribe to the links that are direct already. A tick reports only those that become direct later.
             let direct: Vec<LinkId> =
-                links.all.iter().filter(|(_, it)| it.is_direct()).map(|(id, _)| *id).collect();
-            direct.into_iter().for_each(|id| self.reconcile(links, id));
+                links.all.iter().filter(|(_, link)| link.is_direct()).map(|(id, _)| *id).collect();
+            for id in direct {
+                self.reconcile(links, id);
+            }
         }
         self.round = watcher;
         self.readers.insert(watcher, Box::new(Reader { delay, ..Reader::default() }));
@@ -135,10 +137,13 @@ impl Replica {
         let Some(reader) = self.readers.remove(&watcher) else { return };
         let mut log = &mut self.log;
         if let Some(view) = self.views.get_mut(&reader.delay) {
-            (view.watchers, view.idle_until) = (view.watchers - 1, links.now.saturating_add(reader.delay));
+            view.watchers -= 1;
+            view.idle_until = links.now.saturating_add(reader.delay);
             log = &mut view.log;
         }
-        reader.position.into_iter().for_each(|position| log.close(position));
+        if let Some(position) = reader.position {
+            log.close(position);
+        }
         self.starting.remove(&watcher);
         self.parked.remove(&watcher);
         self.arm(links);
@@ -150,7 +155,9 @@ impl Replica {
         if is_unused {
             links.mark(self.directory, Topic::Watch, &self.group);
             if !links.breaks(Mutation::NeverUnsubscribes) {
-                self.sources.keys().for_each(|id| links.mark(*id, Topic::Subscription, &self.group));
+                for id in self.sources.keys() {
+                    links.mark(*id, Topic::Subscription, &self.group);
+                }
             }
         }
         is_unused
@@ -170,12 +177,15 @@ impl Replica {
         if watcher > self.looked_up {
             self.skip_lookup(links);
         }
-        if let Some(reader) = self.readers.get_mut(&watcher).filter(|_| self.starting.remove(&watcher)) {
-            let silent =
-                self.sources.values().filter(|source| source.is_awaited() && source.synced < watcher);
-            reader.missing.extend(silent.map(|source| source.peer.node.clone()).chain(links.unreached()));
-            links.effects.push(Effect::Wake(watcher));
+        let Some(reader) = self.readers.get_mut(&watcher) else { return };
+        let was_starting = self.starting.remove(&watcher);
+        if !was_starting {
+            return;
         }
+        let silent = self.sources.values().filter(|source| source.is_awaited() && source.synced < watcher);
+        reader.missing.extend(silent.map(|source| source.peer.node.clone()));
+        reader.missing.extend(links.unreached());
+        links.effects.push(Effect::Wake(watcher));
     }
 
     pub(super) fn count(&self, watcher: u64) -> Count {
@@ -196,7 +206,9 @@ impl Replica {
         if let Some(position) = &mut reader.position {
             if !log.has_dropped(*position) {
                 let event = log.read(position);
-                self.parked.extend(event.is_none().then_some(watcher));
+                if event.is_none() {
+                    self.parked.insert(watcher);
+                }
                 return event;
             }
             log.close(*position);
@@ -230,7 +242,9 @@ impl Replica {
     /// Reports the leaves that are due, and ends the views that have had no watcher for their delay.
     pub(super) fn handle_timeout(&mut self, links: &mut Links) {
         self.views.retain(|_, view| view.watchers > 0 || view.idle_until > links.now);
-        self.views.values_mut().for_each(|view| view.expire(links));
+        for view in self.views.values_mut() {
+            view.expire(links);
+        }
         self.wake(links);
     }
 
@@ -242,12 +256,16 @@ impl Replica {
 
     fn arm(&mut self, links: &mut Links) {
         let next = self.views.values().filter_map(|view| view.next_deadline()).min();
-        if next != self.timer {
-            if let Some(due) = std::mem::replace(&mut self.timer, next) {
-                links.timers.remove(&(due, self.group.clone()));
-            }
-            links.timers.extend(next.map(|due| (due, self.group.clone())));
-            links.effects.extend(next.map(|_| Effect::Deadline));
+        if next == self.timer {
+            return;
+        }
+        if let Some(due) = self.timer {
+            links.timers.remove(&(due, self.group.clone()));
+        }
+        self.timer = next;
+        if let Some(due) = next {
+            links.timers.insert((due, self.group.clone()));
+            links.effects.push(Effect::Deadline);
         }
     }
 }
@@ -255,8 +273,13 @@ impl Replica {
 // Peers.
 impl Replica {
     pub(super) fn poll_watch(&self, links: &Links, to: LinkId) -> Option<Message> {
-        let lookup = Lookup { round: self.round, placement: links.placement };
-        (to == self.directory).then(|| Message::Watch((self.round > self.looked_up).then_some(lookup)))
+        if to != self.directory {
+            return None;
+        }
+        let needs_lookup = self.round > self.looked_up;
+        let lookup =
+            if needs_lookup { Some(Lookup { round: self.round, placement: links.placement }) } else { None };
+        Some(Message::Watch(lookup))
     }
 
     pub(super) fn poll_subscription(&self, to: LinkId) -> Option<Message> {
@@ -275,10 +298,16 @@ impl Replica {
         }
         let before = std::mem::replace(&mut self.owners, owners.to_vec());
         self.owners.sort_unstable();
+        for id in owners {
+            self.reconcile(links, *id);
+        }
+        if let Some(answer) = answer {
+            self.handle_answer(links, answer);
+        }
         // A former owner is reconciled last, so that it confirms the round while it is still a source.
-        owners.iter().for_each(|id| self.reconcile(links, *id));
-        answer.into_iter().for_each(|answer| self.handle_answer(links, answer));
-        before.into_iter().for_each(|id| self.reconcile(links, id));
+        for id in before {
+            self.reconcile(links, id);
+        }
         self.advance(links);
     }
 
@@ -289,7 +318,9 @@ impl Replica {
             return;
         }
         let others = answer.unpromised.clone().unwrap_or_else(|| links.all.keys().copied().collect());
-        others.into_iter().chain(self.unpromised.clone()).for_each(|id| self.subscribe(links, id));
+        for id in others.into_iter().chain(self.unpromised.clone()) {
+            self.subscribe(links, id);
+        }
         if answer.round == self.round {
             self.unpromised.clear();
         }
@@ -306,26 +337,40 @@ impl Replica {
     pub(super) fn handle_changes(
         &mut self,
         links: &mut Links,
-        (from, id): (LinkId, u64),
+        from: LinkId,
+        subscription: u64,
         changes: &[(u64, Option<Record>)],
         left: &[u64],
         synced: Option<u64>,
     ) {
-        let is_current = |source: &&mut Source| source.id == id || links.breaks(Mutation::OldFeedApplied);
-        let Some(source) = self.sources.get_mut(from).filter(is_current) else { return };
-        self.load_progress += u64::from(!source.loaded && synced.is_none());
-        source.loaded |= synced.is_some();
+        let Some(source) = self.sources.get_mut(from) else { return };
+        if source.id != subscription && !links.breaks(Mutation::OldFeedApplied) {
+            return;
+        }
+        if synced.is_some() {
+            source.loaded = true;
+        } else if !source.loaded {
+            self.load_progress += 1;
+        }
         let is_confirmed = synced.is_some_and(|round| round >= source.recall_round);
         if let Some(round) = synced
             && (is_confirmed || links.breaks(Mutation::RoundEndsWhilePinned))
         {
             source.synced = source.synced.max(round);
         }
-        // Before the other removals, so that a dropped entry of the same key is its last and keeps the delay.
-        let (before, after) = changes.split_at(changes.iter().take_while(|it| it.1.is_some()).count());
-        before.iter().for_each(|(number, it)| self.apply(links, from, *number, it.clone(), Removal::Delayed));
-        left.iter().for_each(|number| self.apply(links, from, *number, None, Removal::Immediate));
-        after.iter().for_each(|(number, it)| self.apply(links, from, *number, it.clone(), Removal::Delayed));
+        // The immediate leaves go before the first delayed removal. If a key loses an entry in each way, the delayed one
+        // is then its last, and the key keeps its leave delay.
+        let first_removal = changes.iter().take_while(|(_, record)| record.is_some()).count();
+        let (before, after) = changes.split_at(first_removal);
+        for (number, record) in before {
+            self.apply(links, from, *number, record.clone(), Removal::Delayed);
+        }
+        for number in left {
+            self.apply(links, from, *number, None, Removal::Immediate);
+        }
+        for (number, record) in after {
+            self.apply(links, from, *number, record.clone(), Removal::Delayed);
+        }
         if is_confirmed {
             self.end_recall(links, from);
         }
@@ -353,7 +398,8 @@ impl Replica {
 
     /// Moves the watch if the directory has changed. The subscriptions stay, so that no entry flickers.
     pub(super) fn handle_link_change(&mut self, links: &mut Links, changed: LinkId) {
-        let (before, after) = (self.directory, links.directory_after(&self.group, self.directory, changed));
+        let before = self.directory;
+        let after = links.directory_after(&self.group, self.directory, changed);
         if after != before {
             self.directory = after;
             links.mark(before, Topic::Watch, &self.group);
@@ -380,8 +426,12 @@ impl Replica {
     }
 
     fn subscribe(&mut self, links: &mut Links, to: LinkId) {
-        let Some(link) = links.all.get(&to).filter(|_| self.sources.get(to).is_none()) else { return };
-        let (peer, id) = (link.peer.clone(), links.next_number());
+        let Some(link) = links.all.get(&to) else { return };
+        if self.sources.get(to).is_some() {
+            return;
+        }
+        let peer = link.peer.clone();
+        let id = links.next_number();
         let source = Source {
             peer,
             id,
@@ -395,7 +445,7 @@ impl Replica {
         links.mark(to, Topic::Subscription, &self.group);
     }
 
-    /// Ends the rounds that wait for suspect nodes at most.
+    /// Ends the rounds for which every owner has confirmed or is suspect.
     pub(super) fn advance(&mut self, links: &mut Links) {
         if self.starting.is_empty() {
             return;
@@ -438,10 +488,11 @@ impl Replica {
             }
             (Some(_), None) => {
                 let Some(old) = entries.remove(&number) else { return };
-                let last = self.keys.get_mut(&old.key).is_none_or(|count| {
+                let mut last = true;
+                if let Some(count) = self.keys.get_mut(&old.key) {
                     *count -= 1;
-                    *count == 0
-                });
+                    last = *count == 0;
+                }
                 if last {
                     self.keys.remove(&old.key);
                 }

@@ -55,10 +55,17 @@ enum Stage {
     Reported,
 }
 
+/// The reporter's copy of an owner's tenure.
+#[derive(Clone, Copy, Debug)]
+struct ReportedTenure {
+    number: u64,
+    ended: bool,
+}
+
 #[derive(Debug, Default)]
 struct Status {
-    /// The number of each owner's tenure, and whether it has ended.
-    tenures: LinkMap<(u64, bool)>,
+    /// By owner.
+    tenures: LinkMap<ReportedTenure>,
     stage: Stage,
     /// True once the stream has yielded `Occupied`.
     announced: bool,
@@ -92,7 +99,7 @@ pub(super) struct Reporter {
 
 /// True if this node is the group's reporter, and knows of no node that a count would miss.
 fn may_vacate(links: &Links, group: &Group) -> bool {
-    links.reaches_all() && links.keepers(group).is_some_and(|[reporter, _]| reporter == links.me)
+    links.reaches_all() && links.keepers(group).is_some_and(|keepers| keepers.reporter == links.me)
 }
 
 // Inputs.
@@ -113,7 +120,9 @@ impl Reporter {
     /// Removes and returns the groups of which this node has a tenure of `owner`. The caller must review each.
     pub(super) fn take_tenures(&mut self, owner: LinkId) -> Vec<Group> {
         let mut groups = Vec::new();
-        for (group, status) in self.groups.iter_mut().filter(|(_, it)| it.tenures.get(owner).is_some()) {
+        for (group, status) in
+            self.groups.iter_mut().filter(|(_, status)| status.tenures.get(owner).is_some())
+        {
             status.tenures.remove(owner);
             groups.push(group.clone());
         }
@@ -134,7 +143,8 @@ impl Reporter {
         let was_witness = self.witnessed.remove(&(from, group.clone()));
         if let Notice::Report { number, ended } = notice {
             let status = self.groups.entry(group.clone()).or_default();
-            *status.tenures.get_or_insert(from, (number, ended)) = (number, ended);
+            let tenure = ReportedTenure { number, ended };
+            *status.tenures.get_or_insert(from, tenure) = tenure;
             self.review(links, queries, group);
             return false;
         }
@@ -151,20 +161,25 @@ impl Reporter {
     }
 
     pub(super) fn handle_count(&mut self, links: &mut Links, group: &Group, id: u64, outcome: &Outcome) {
-        let Some(Stage::Counting { query, epoch }) = self.groups.get(group).map(|it| it.stage) else {
+        let Some(Stage::Counting { query, epoch }) = self.groups.get(group).map(|status| status.stage) else {
             return;
         };
+        if query != id {
+            return;
+        }
         let is_empty = outcome.count == 0 && outcome.missing.is_empty();
-        if query == id && (is_empty || links.breaks(Mutation::VacancyNotChecked)) {
+        if is_empty || links.breaks(Mutation::VacancyNotChecked) {
             self.set_stage(links, group, Stage::Empty { epoch });
-        } else if query == id {
+        } else {
             self.set_stage(links, group, Stage::Due);
         }
     }
 
     pub(super) fn handle_tick(&mut self, links: &mut Links, queries: &mut Queries) {
         if links.reaches_all() {
-            std::mem::take(&mut self.due).iter().for_each(|group| self.count(links, queries, group));
+            for group in std::mem::take(&mut self.due) {
+                self.count(links, queries, &group);
+            }
         }
     }
 
@@ -182,16 +197,22 @@ impl Reporter {
         let mut occupied = Vec::new();
         for (group, status) in self.groups.iter_mut().filter(|(group, _)| is_contested(links, group)) {
             status.contested = !links.breaks(Mutation::OccupiedNotRepeated);
-            occupied.extend((status.stage == Stage::Occupied).then(|| group.clone()));
+            if status.stage == Stage::Occupied {
+                occupied.push(group.clone());
+            }
         }
-        occupied.iter().for_each(|group| self.set_stage(links, group, Stage::Occupied));
+        for group in &occupied {
+            self.set_stage(links, group, Stage::Occupied);
+        }
     }
 
     /// Chooses the stage of a group whose tenures have changed.
     pub(super) fn review(&mut self, links: &mut Links, queries: &mut Queries, group: &Group) {
         let Some(Status { tenures, stage, announced, .. }) = self.groups.get_mut(group) else { return };
-        *announced &= *stage != Stage::Reported;
-        if tenures.is_empty() || tenures.values().any(|(_, ended)| !ended) {
+        if *stage == Stage::Reported {
+            *announced = false;
+        }
+        if tenures.is_empty() || tenures.values().any(|tenure| !tenure.ended) {
             self.settle(links, group);
         } else if *stage == Stage::Occupied && self.vacancy_bytes >= links.settings.vacancy_bytes {
             self.missed += 1;
@@ -218,7 +239,11 @@ impl Reporter {
     fn settle(&mut self, links: &mut Links, group: &Group) {
         self.set_stage(links, group, Stage::Occupied);
         let Some(status) = self.groups.get_mut(group) else { return };
-        let ended = status.tenures.iter().filter(|(_, (_, ended))| *ended).map(|(id, it)| (*id, it.0));
+        let ended = status
+            .tenures
+            .iter()
+            .filter(|(_, tenure)| tenure.ended)
+            .map(|(owner, tenure)| (*owner, tenure.number));
         for (owner, number) in ended.collect::<Vec<_>>() {
             status.tenures.remove(owner);
             links.mark(owner, Topic::Settled(number), group);
@@ -242,7 +267,9 @@ impl Reporter {
             self.delayed.insert((until, group.clone()));
             links.effects.push(Effect::Deadline);
         }
-        status.announced &= !(status.contested && stage == Stage::Occupied);
+        if status.contested && stage == Stage::Occupied {
+            status.announced = false;
+        }
         if stage == Stage::Due {
             self.due.insert(group.clone());
             links.effects.push(Effect::Tick);
@@ -250,7 +277,9 @@ impl Reporter {
             self.due.remove(group);
         }
         if status.place.is_none() && (!status.announced || matches!(stage, Stage::Empty { .. })) {
-            self.unread.insert(*status.place.insert(links.next_number()), group.clone());
+            let place = links.next_number();
+            status.place = Some(place);
+            self.unread.insert(place, group.clone());
             links.effects.extend(self.stream.map(Effect::Wake));
         }
     }
@@ -261,7 +290,7 @@ impl Reporter {
     /// Settles the group that was reported last, which the application has now handled.
     pub(super) fn confirm(&mut self, links: &mut Links) {
         let is_reported =
-            |group: &Group| self.groups.get(group).is_some_and(|it| it.stage == Stage::Reported);
+            |group: &Group| self.groups.get(group).is_some_and(|status| status.stage == Stage::Reported);
         if let Some(group) = self.reported.take().filter(is_reported) {
             self.settle(links, &group);
         }
@@ -276,26 +305,27 @@ impl Reporter {
             let (_, group) = self.unread.pop_first()?;
             let Some(status) = self.groups.get_mut(&group) else { continue };
             status.place = None;
-            match (std::mem::replace(&mut status.announced, true), status.stage) {
-                (false, stage) => {
-                    status.contested = false;
-                    self.set_stage(links, &group, stage);
-                    return Some(GroupEvent::Occupied(group));
-                }
-                (true, Stage::Empty { epoch }) if epoch == links.epoch && may_vacate(links, &group) => {
+            let stage = status.stage;
+            if !status.announced {
+                status.announced = true;
+                status.contested = false;
+                self.set_stage(links, &group, stage);
+                return Some(GroupEvent::Occupied(group));
+            }
+            match stage {
+                Stage::Empty { epoch } if epoch == links.epoch && may_vacate(links, &group) => {
                     self.set_stage(links, &group, Stage::Reported);
-                    (self.reported, self.has_vacated) = (Some(group.clone()), true);
+                    self.reported = Some(group.clone());
+                    self.has_vacated = true;
                     return Some(GroupEvent::Vacated(group));
                 }
-                (true, Stage::Empty { .. }) => self.count(links, queries, &group),
-                (
-                    true,
-                    Stage::Occupied
-                    | Stage::Delayed { .. }
-                    | Stage::Due
-                    | Stage::Counting { .. }
-                    | Stage::Reported,
-                ) => {}
+                // The cluster has changed since the count began.
+                Stage::Empty { .. } => self.count(links, queries, &group),
+                Stage::Occupied
+                | Stage::Delayed { .. }
+                | Stage::Due
+                | Stage::Counting { .. }
+                | Stage::Reported => {}
             }
         }
     }

@@ -33,10 +33,11 @@ impl Node {
         if let Some(query) = replica.views.get(&delay)?.recall {
             return Some(query);
         }
-        let except = BTreeSet::from_iter(replica.loaded().chain(self.links.cut_off())).into_iter().collect();
-        let question = Question::Recall { delay, except, after: (0, 0) };
+        let except: BTreeSet<LinkId> = replica.loaded().chain(self.links.cut_off()).collect();
+        let question = Question::Recall { delay, except: except.into_iter().collect(), after: (0, 0) };
         let query = self.queries.start(&mut self.links, group, question, Purpose::Recall(delay));
-        Some(*replica.views.get_mut(&delay)?.recall.insert(query))
+        replica.views.get_mut(&delay)?.recall = Some(query);
+        Some(query)
     }
 
     pub(crate) fn is_asking(&self, query: u64) -> bool {
@@ -60,18 +61,22 @@ impl Node {
         self.outcomes.remove(&query)
     }
 
-    /// Passes the results of an input from one role to the next.
+    /// Finishes an input: updates this node's rank, hands each ended query to the role that started it, and wakes the
+    /// `track` calls that no longer wait for a witness.
     pub(super) fn pass_on(&mut self) {
         self.update_rank();
         for (id, query) in std::mem::take(&mut self.queries.ended) {
-            let (group, outcome) = (&query.group, query.outcome);
+            let group = &query.group;
+            let outcome = query.outcome;
             match query.purpose {
                 Purpose::Call => {
                     self.outcomes.insert(id, outcome);
                     self.links.effects.push(Effect::Wake(id));
                 }
                 Purpose::Recall(delay) => {
-                    self.replica(group, |it, links| it.handle_recall(links, (delay, id), outcome.entries));
+                    self.replica(group, |replica, links| {
+                        replica.handle_recall(links, delay, id, outcome.entries)
+                    });
                 }
                 Purpose::Vacancy => self.reporter.handle_count(&mut self.links, group, id, &outcome),
             }
@@ -88,13 +93,14 @@ impl Node {
                 Reply::Nodes(self.directory.nodes(&self.links, group, placement, watchers))
             }
             Question::Count => Reply::Count(self.owner.count(group) as u64),
-            Question::Key { key, after } => self.owner.page(&self.links, group, (&key, after), budget),
+            Question::Key { key, after } => self.owner.page(&self.links, group, &key, after, budget),
             Question::Departed { delay, after } => {
                 let view = self.replicas.get(group).and_then(|replica| replica.views.get(&delay));
                 view.map_or(Reply::Count(0), |view| view.page(self.links.now, delay, &after, budget))
             }
             Question::Recall { delay, except, after } => {
-                let page = self.replicas.get(group).and_then(|it| it.page(delay, except, after, budget));
+                let page =
+                    self.replicas.get(group).and_then(|replica| replica.page(delay, except, after, budget));
                 page.unwrap_or_else(|| {
                     self.reply(group, Question::Departed { delay, after: "".into() }, budget)
                 })
@@ -117,9 +123,10 @@ impl Node {
             return None;
         }
         self.reporter.leave_delay = leave_delay;
-        let stream = *self.reporter.stream.insert(self.links.next_number());
+        let stream = self.links.next_number();
+        self.reporter.stream = Some(stream);
         self.pass_on();
-        // A link keeps the order of its topics.
+        // A link sends its topics in order, so a peer that has answered this query has also received the new rank.
         let query = self.query(&Group::from(""), Question::Count);
         self.ask_all(query);
         Some((stream, query))
@@ -146,12 +153,12 @@ impl Node {
 
     /// Applies a change of this node's rank before any peer hears of it, so that no `Vacated` follows the message.
     fn update_rank(&mut self) {
-        let is_cut_off =
-            || self.links.cut_off().next().is_some() && !self.links.breaks(Mutation::CutOffReporterKept);
-        let rank = match self.reporter.stream {
-            None => Rank::Closed,
-            Some(_) if is_cut_off() => Rank::CutOff,
-            Some(_) => Rank::Full,
+        let rank = if self.reporter.stream.is_none() {
+            Rank::Closed
+        } else if self.links.cut_off().next().is_some() && !self.links.breaks(Mutation::CutOffReporterKept) {
+            Rank::CutOff
+        } else {
+            Rank::Full
         };
         if rank != self.links.rank(self.links.me) {
             self.links.mark_peers(Topic::Listening);
@@ -167,14 +174,17 @@ impl Node {
         if rank > before && from != self.links.me && self.reporter.has_vacated {
             self.links.mark(from, Topic::Repeat, &Group::from(""));
         }
-        // Also without a change, because a rise and a fall coalesce.
+        // The peer may have reported groups as vacated while it had the full rank. That holds even if its rank looks
+        // unchanged, because a rise and a fall can coalesce into one message.
         if rank < Rank::Full {
             self.reporter.repeat(&mut self.links, |links, group| links.yields_to(from, group));
         }
         if rank != before {
             self.links.epoch += 1;
             self.tenures.handle_listeners(&mut self.links);
-            self.owner.groups().for_each(|group| self.tenures.begin(&mut self.links, group, false));
+            for group in self.owner.groups() {
+                self.tenures.begin(&mut self.links, group, false);
+            }
         }
     }
 
@@ -190,7 +200,8 @@ impl Node {
             if !self.links.breaks(Mutation::TenureNotAdopted) {
                 self.tenures.begin(&mut self.links, &group, true);
             }
-            // Through the local link, the group would be without a tenure for a moment, and be announced again.
+            // The local reporter gets the adopted tenure at once. If it came through the local link, the group would
+            // be without a tenure for a moment, and `Occupied` would be reported again.
             match self.tenures.poll_notice(&self.links, self.links.me, &group) {
                 Some(notice @ Notice::Report { .. }) => self.handle_notice(self.links.me, &group, notice),
                 _ => self.reporter.review(&mut self.links, &mut self.queries, &group),

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::links::{LinkId, Links, Topic};
+use super::links::{Keepers, LinkId, Links, Topic};
 use super::message::{Message, Notice};
 use crate::types::Group;
 
@@ -23,8 +23,7 @@ use crate::types::Group;
 struct Tenure {
     number: u64,
     ended: bool,
-    /// The reporter and the witness.
-    keepers: [LinkId; 2],
+    keepers: Keepers,
     /// True once a witness has acknowledged the tenure.
     witnessed: bool,
     /// The former witness, while it is the only other node that certainly has the tenure.
@@ -33,11 +32,13 @@ struct Tenure {
 
 impl Tenure {
     fn holders(&self) -> impl Iterator<Item = LinkId> {
-        self.keepers.into_iter().chain(self.former)
+        [self.keepers.reporter, self.keepers.witness].into_iter().chain(self.former)
     }
 
     fn send(&self, links: &mut Links, group: &Group) {
-        self.holders().for_each(|to| links.mark(to, Topic::Tenure, group));
+        for to in self.holders() {
+            links.mark(to, Topic::Tenure, group);
+        }
     }
 }
 
@@ -57,7 +58,7 @@ impl Tenures {
 
     /// Returns the witness whose acknowledgement a `track` in `group` waits for.
     pub(super) fn awaited(&self, group: &Group) -> Option<LinkId> {
-        self.groups.get(group).filter(|tenure| !tenure.witnessed).map(|tenure| tenure.keepers[1])
+        self.groups.get(group).filter(|tenure| !tenure.witnessed).map(|tenure| tenure.keepers.witness)
     }
 
     /// Starts a tenure, unless one is running. An `adopted` tenure has ended already.
@@ -66,9 +67,9 @@ impl Tenures {
             return;
         }
         let Some(keepers) = links.keepers(group) else { return };
-        let witnessed = adopted || keepers[1] == links.me;
-        // A new number, because the reporter may be settling the previous tenure.
+        let witnessed = adopted || keepers.witness == links.me;
         let former = self.groups.get(group).and_then(|tenure| tenure.former);
+        // The tenure gets a new number, because the reporter may be settling the previous one.
         let tenure = Tenure { number: links.next_number(), ended: adopted, keepers, witnessed, former };
         tenure.send(links, group);
         self.groups.insert(group.clone(), tenure);
@@ -77,7 +78,7 @@ impl Tenures {
     pub(super) fn end(&mut self, links: &mut Links, group: &Group) {
         if let Some(tenure) = self.groups.get_mut(group).filter(|tenure| !tenure.ended) {
             tenure.ended = true;
-            links.mark(tenure.keepers[0], Topic::Tenure, group);
+            links.mark(tenure.keepers.reporter, Topic::Tenure, group);
         }
     }
 
@@ -90,15 +91,17 @@ impl Tenures {
                 self.dropped.extend(reached.map(|to| (to, group.clone())));
             }
             if keepers != Some(tenure.keepers) {
+                // The old keepers are told, and then the new ones.
                 tenure.send(links, group);
-                let former = tenure.former.unwrap_or(tenure.keepers[1]);
-                tenure.keepers = keepers.unwrap_or([links.me; 2]);
-                let [reporter, witness] = tenure.keepers;
-                let is_kept =
-                    reporter == links.me && witness != links.me && ![reporter, witness].contains(&former);
-                tenure.former = is_kept.then_some(former);
+                let former = tenure.former.unwrap_or(tenure.keepers.witness);
+                tenure.keepers = keepers.unwrap_or(Keepers { reporter: links.me, witness: links.me });
+                let Keepers { reporter, witness } = tenure.keepers;
+                let keeps_former =
+                    reporter == links.me && witness != links.me && former != reporter && former != witness;
+                tenure.former = if keeps_former { Some(former) } else { None };
                 tenure.send(links, group);
-                if tenure.keepers[1] == links.me && !std::mem::replace(&mut tenure.witnessed, true) {
+                if witness == links.me && !tenure.witnessed {
+                    tenure.witnessed = true;
                     self.released.push(group.clone());
                 }
             }
@@ -115,15 +118,17 @@ impl Tenures {
             let Message::Tenure(Notice::Report { number, .. } | Notice::Witness(number)) = message else {
                 continue;
             };
-            let is_awaited = |it: &&mut Tenure| (it.keepers[1], it.number) == (from, *number);
-            let Some(tenure) = self.groups.get_mut(group).filter(is_awaited) else { continue };
+            let Some(tenure) = self.groups.get_mut(group) else { continue };
+            if tenure.keepers.witness != from || tenure.number != *number {
+                continue;
+            }
             if let Some(former) = tenure.former.take() {
                 links.mark(former, Topic::Tenure, group);
             }
             if !tenure.witnessed {
                 tenure.witnessed = true;
                 self.released.push(group.clone());
-                if tenure.keepers[0] == links.me {
+                if tenure.keepers.reporter == links.me {
                     links.mark(links.me, Topic::Tenure, group);
                 }
             }
@@ -131,10 +136,12 @@ impl Tenures {
     }
 
     pub(super) fn handle_settled(&mut self, links: &mut Links, from: LinkId, group: &Group, number: u64) {
-        // A former reporter may have relied on a tenure that has moved away and ended since.
-        let is_settled = |it: &&Tenure| it.ended && (it.keepers[0], it.number) == (from, number);
-        if let Some(tenure) = self.groups.get(group).filter(is_settled) {
-            // Also to the reporter, which may have received the tenure again meanwhile.
+        let Some(tenure) = self.groups.get(group) else { return };
+        // Only the current reporter counts. A former one may have relied on a tenure that has moved away and ended
+        // since.
+        if tenure.ended && tenure.keepers.reporter == from && tenure.number == number {
+            // All holders are told that the tenure is gone. That includes the reporter, which may have received it
+            // again meanwhile.
             tenure.send(links, group);
             self.groups.remove(group);
         }
@@ -145,13 +152,20 @@ impl Tenures {
         let Some(&Tenure { number, ended, keepers, witnessed, former }) = self.groups.get(group) else {
             return Some(if was_dropped { Notice::Moved } else { Notice::Gone });
         };
-        if to == keepers[0] {
-            // Without a witness, a crash after the report of the first entry would lose the report of the last.
-            (witnessed || to != links.me).then_some(Notice::Report { number, ended })
-        } else if to == keepers[1] {
+        if to == keepers.reporter {
+            // The local reporter waits for the witness. Otherwise a crash after it has reported the first entry would
+            // lose the report of the last.
+            if to == links.me && !witnessed {
+                return None;
+            }
+            Some(Notice::Report { number, ended })
+        } else if to == keepers.witness {
             Some(Notice::Witness(number))
+        } else if former == Some(to) {
+            // The former witness keeps the tenure until the new one has acknowledged it.
+            None
         } else {
-            (former != Some(to)).then_some(Notice::Moved)
+            Some(Notice::Moved)
         }
     }
 }

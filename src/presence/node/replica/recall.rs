@@ -28,7 +28,8 @@ impl Replica {
         let sources =
             self.sources.iter().filter(|(id, _)| **id >= owner && except.binary_search(id).is_err());
         let mut found = sources.flat_map(|(id, source)| {
-            let entries = source.entries.range((Excluded(if *id == owner { number } else { 0 }), Unbounded));
+            let after = if *id == owner { number } else { 0 };
+            let entries = source.entries.range((Excluded(after), Unbounded));
             entries
                 .map(|(number, record)| Found::new(Entry::new(&source.peer, *number, record.clone()), None))
         });
@@ -41,19 +42,23 @@ impl Replica {
     pub(in super::super) fn handle_recall(
         &mut self,
         links: &mut Links,
-        (delay, query): (Duration, u64),
+        delay: Duration,
+        query: u64,
         mut entries: Vec<(Entry, Option<Duration>)>,
     ) {
         let Some(view) = self.views.get_mut(&delay).filter(|view| view.recall == Some(query)) else { return };
-        entries.retain(|(_, remaining)| {
-            !links
-                .breaks(remaining.map_or(Mutation::SilentOwnerNotRecalled, |_| Mutation::DepartedNotRecalled))
-        });
+        if links.breaks(Mutation::SilentOwnerNotRecalled) {
+            entries.retain(|(_, remaining)| remaining.is_some());
+        }
+        if links.breaks(Mutation::DepartedNotRecalled) {
+            entries.retain(|(_, remaining)| remaining.is_none());
+        }
         // The latest departure of a key counts.
         entries.sort_by_key(|(_, remaining)| std::cmp::Reverse(remaining.unwrap_or(delay)));
         let mut to_confirm = BTreeSet::new();
         for (entry, remaining) in entries {
-            let (owner, number) = (link_id(&entry.id().owner), entry.id().number);
+            let owner = link_id(&entry.id().owner);
+            let number = entry.id().number;
             if remaining.is_none() && links.all.contains_key(&owner) {
                 if self.sources.get(owner).is_none_or(|source| !source.entries.contains_key(&number)) {
                     to_confirm.insert(owner);

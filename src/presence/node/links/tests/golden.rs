@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::{best, best_listener, link_id};
 use crate::golden::{assert_covers, check, check_postcard, peer};
+use crate::presence::node::links::{best, best_listener, link_id};
 use crate::presence::node::message::{Answer, Batch, Found, Lookup, Message, Notice, Question, Rank, Reply};
 use crate::presence::types::{Entry, Record};
 
