@@ -16,7 +16,8 @@ impl<T: Copy> Choice<T> {
     pub(crate) fn find(self, given: &str) -> Option<T> {
         let letters = |name: &str| super::input::trim(name).replace(['_', '-', ' '], "").to_ascii_lowercase();
         let given = letters(given);
-        self.variants.get(self.names.iter().position(|name| letters(name) == given)?).copied()
+        let index = self.names.iter().position(|name| letters(name) == given)?;
+        self.variants.get(index).copied()
     }
 
     /// Deserializes the enum `name` as the derived implementation does, so that its wire encoding is the

@@ -19,7 +19,8 @@ pub(crate) fn trim(text: &str) -> &str {
 /// trimmed, because running peers know it by its exact bytes.
 pub(crate) fn warn_if_padded(option: &str, name: &str) {
     let is_invisible = |c: &char| c.is_control() || matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}');
-    let padding = name.chars().next().into_iter().chain(name.chars().next_back()).find(|c| c.is_whitespace());
+    let ends = [name.chars().next(), name.chars().next_back()];
+    let padding = ends.into_iter().flatten().find(|c| c.is_whitespace());
     if let Some(found) = padding.or_else(|| name.chars().find(is_invisible)) {
         let code = u32::from(found);
         tracing::warn!(
@@ -46,7 +47,7 @@ pub(crate) fn bytes<'de, D: Deserializer<'de>, T: Unsigned>(deserializer: D) -> 
 /// Deserializes a rate in bytes per second: a size, optionally followed by `/s`.
 #[cfg(feature = "cache")]
 pub(crate) fn rate<'de, D: Deserializer<'de>, T: Unsigned>(deserializer: D) -> Result<T, D::Error> {
-    // "Mb/s" means bits, so the unit must end in a capital B
+    // "Mb/s" means bits, so the unit must end in a capital B.
     let parse =
         |text: &str| parse_bytes(text.strip_suffix("/s").filter(|size| size.ends_with('B')).unwrap_or(text));
     Quantity::new(parse, "bytes per second, such as \"64MiB/s\"").read(deserializer)
@@ -71,9 +72,10 @@ pub(crate) fn optional_bytes<'de, D: Deserializer<'de>, T: Unsigned>(
 /// Deserializes a switch: `true`, or a string such as `"true"`, `"on"` or `"0"`.
 #[cfg(feature = "cache")]
 pub(crate) fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    match deserializer.is_human_readable() {
-        true => deserializer.deserialize_any(Switch),
-        false => bool::deserialize(deserializer),
+    if deserializer.is_human_readable() {
+        deserializer.deserialize_any(Switch)
+    } else {
+        bool::deserialize(deserializer)
     }
 }
 
@@ -86,9 +88,12 @@ fn parse_number(text: &str) -> Option<u64> {
 }
 
 fn parse_bytes(text: &str) -> Option<u64> {
-    // `ByteSize` saturates on overflow
-    let size = || text.parse::<bytesize::ByteSize>().ok().map(|size| size.0).filter(|size| *size < u64::MAX);
-    parse_number(text).or_else(size)
+    if let Some(number) = parse_number(text) {
+        return Some(number);
+    }
+    let size = text.parse::<bytesize::ByteSize>().ok()?.0;
+    // `ByteSize` saturates on overflow.
+    if size == u64::MAX { None } else { Some(size) }
 }
 
 /// Reads a `T` from a number, or from a string by means of `parse`.
@@ -104,17 +109,19 @@ impl<T: Unsigned> Quantity<T> {
     }
 
     fn read<'de, D: Deserializer<'de>>(self, deserializer: D) -> Result<T, D::Error> {
-        match deserializer.is_human_readable() {
-            true => deserializer.deserialize_any(self),
-            false => T::deserialize(deserializer),
+        if deserializer.is_human_readable() {
+            deserializer.deserialize_any(self)
+        } else {
+            T::deserialize(deserializer)
         }
     }
 
     #[cfg(feature = "cache")]
     fn read_optional<'de, D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<T>, D::Error> {
-        match deserializer.is_human_readable() {
-            true => deserializer.deserialize_option(optional::Optional(self)),
-            false => Option::deserialize(deserializer),
+        if deserializer.is_human_readable() {
+            deserializer.deserialize_option(optional::Optional(self))
+        } else {
+            Option::deserialize(deserializer)
         }
     }
 
@@ -141,8 +148,10 @@ impl<'de, T: Unsigned> Visitor<'de> for Quantity<T> {
 
     /// Accepts whole numbers, which Helm and JavaScript write as `1.048576e+06` or `3.0`.
     fn visit_f64<E: de::Error>(self, value: f64) -> Result<T, E> {
-        let exact = value.fract() == 0.0 && (0.0..=(1u64 << f64::MANTISSA_DIGITS) as f64).contains(&value);
-        self.convert(exact.then_some(value as u64), Unexpected::Float(value))
+        let max_exact = (1u64 << f64::MANTISSA_DIGITS) as f64;
+        let is_exact = value.fract() == 0.0 && (0.0..=max_exact).contains(&value);
+        let whole = if is_exact { Some(value as u64) } else { None };
+        self.convert(whole, Unexpected::Float(value))
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {

@@ -36,18 +36,23 @@ enum State {
 }
 
 pub(super) fn rows(driver: &Driver) -> Vec<CacheRow> {
-    let (published, caches) = (driver.node.published(), driver.extension::<Caches>().map(Caches::all));
-    let is_up = |peer: &Peer| *peer == published.me || published.connection(peer).is_some_and(|c| !c.suspect);
+    let published = driver.node.published();
+    let caches = driver.extension::<Caches>().map(Caches::all);
+    let is_up = |peer: &Peer| {
+        *peer == published.me || published.connection(peer).is_some_and(|connection| !connection.suspect)
+    };
     caches.iter().flatten().take(MAX_CACHES).map(|cache| row(cache, driver, &is_up)).collect()
 }
 
 fn row(cache: &HostedCache, driver: &Driver, is_up: &impl Fn(&Peer) -> bool) -> CacheRow {
-    let (all, availability) = (cache.status(), cache.availability(driver));
+    let all = cache.status();
+    let availability = cache.availability(driver);
     let mut shown: Vec<(State, &PartitionStatus)> = all
         .iter()
         .map(|status| (state(status, availability.get(&status.partition), is_up), status))
         .collect();
     let complete = shown.iter().filter(|(state, _)| *state >= State::Moving).count();
+    // If not all partitions fit on the page, the most urgent ones are kept.
     shown.sort_by_key(|(state, _)| *state);
     shown.truncate(MAX_PARTITIONS);
     shown.sort_by_key(|(_, status)| status.partition);

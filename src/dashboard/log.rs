@@ -84,12 +84,12 @@ impl Extension for EventLog {
 
     fn suspicion_changed(&self, driver: &Driver) {
         let mut state = self.0.lock();
-        let now = driver.suspects();
-        let before = std::mem::replace(&mut state.suspects, now.clone());
-        for peer in now.iter().filter(|peer| !before.contains(peer)) {
+        let suspects = driver.suspects();
+        let before = std::mem::replace(&mut state.suspects, suspects.clone());
+        for peer in suspects.iter().filter(|peer| !before.contains(peer)) {
             state.record(driver, format!("{} stopped responding", peer.node));
         }
-        for peer in before.iter().filter(|peer| !now.contains(peer)) {
+        for peer in before.iter().filter(|peer| !suspects.contains(peer)) {
             state.record(driver, format!("{} responds again", peer.node));
         }
     }
@@ -97,12 +97,14 @@ impl Extension for EventLog {
     fn view_changed(&self, driver: &Driver) {
         let mut state = self.0.lock();
         let ready_with = driver.node.with_published(|published| {
-            (driver.status_of(published) == Status::Ready).then(|| published.view.len())
+            if driver.status_of(published) == Status::Ready { Some(published.view.len()) } else { None }
         });
-        if std::mem::replace(&mut state.ready_with, ready_with) != ready_with {
-            if let Some(nodes) = ready_with {
-                state.record(driver, format!("ready in a cluster of {nodes}"));
-            }
+        if ready_with == state.ready_with {
+            return;
+        }
+        state.ready_with = ready_with;
+        if let Some(nodes) = ready_with {
+            state.record(driver, format!("ready in a cluster of {nodes}"));
         }
     }
 }

@@ -52,7 +52,8 @@ enum NodeState {
 }
 
 pub(super) async fn take(driver: &Arc<Driver>) -> Snapshot {
-    let (published, log) = (driver.node.published(), driver.extension::<EventLog>());
+    let published = driver.node.published();
+    let log = driver.extension::<EventLog>();
     let mut states = BTreeMap::new();
     for gone in log.map(|log| log.departed(driver.now())).unwrap_or_default() {
         states.insert(gone.node, if gone.orderly { NodeState::Stopped } else { NodeState::Lost });

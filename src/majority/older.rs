@@ -28,16 +28,22 @@ impl OlderVoters {
     ) {
         let mut has_missed_departure = is_outdated;
         for peer in &departures.absent {
-            has_missed_departure |= absences.add(peer, now);
+            let is_news = absences.add(peer, now);
+            if is_news {
+                has_missed_departure = true;
+            }
         }
         if has_missed_departure && !departures.stable.is_empty() {
+            // The sender's voters replace this node's. They are only names, so the set starts empty, and each is
+            // admitted once its incarnation is known.
             self.unmet = departures.stable.iter().take(MAX_REMEMBERED).cloned().collect();
             voters.install(BTreeSet::new(), voters.term().max(1));
             self.admit(seen, voters, absences);
         }
+        // The sender has dropped some of this node's voters, without a vote.
+        let is_given_up = |peer: &Peer| departures.given_up.contains(peer);
         if departures.given_up.iter().any(|peer| voters.contains(peer)) {
-            let staying = voters.installed().into_iter().filter(|peer| !departures.given_up.contains(peer));
-            let staying: BTreeSet<Peer> = staying.cloned().collect();
+            let staying = voters.installed().into_iter().filter(|peer| !is_given_up(peer)).cloned().collect();
             voters.install(staying, voters.forced_term());
         }
     }
@@ -48,7 +54,7 @@ impl OlderVoters {
             let absent = absences.absent().map(|(peer, _)| peer);
             match absent.chain(&seen.view).find(|peer| peer.node == name) {
                 Some(peer) => voters.admit(peer),
-                // The sender lists the voters that are absent, so this one has ended.
+                // The sender would have listed this voter as absent if it might still run. So it has ended.
                 None if seen.is_agreed => {}
                 None => self.unmet.push(name),
             }

@@ -38,9 +38,10 @@ impl Replacement {
         earliest(self.continues_at.filter(is_ahead), Some(self.provisional_until).filter(is_ahead))
     }
 
-    /// Handles a minority, and returns `true` if it continues now. It `has_former_size` with as many nodes as voters.
+    /// Handles a view in which this node is in the minority. Returns `true` if the minority continues now.
     ///
-    /// If restarted nodes give it most of the voters' names, `last_vanished` is when the last of the others left.
+    /// `has_former_size` is true if the view has as many nodes as there are voters. `last_vanished` is set if the view
+    /// would be a majority with restarted nodes counted as voters: it is when the last of the other voters left.
     pub(super) fn handle_minority(
         &mut self,
         has_former_size: bool,

@@ -6,10 +6,16 @@ use super::absences::MAX_REMEMBERED;
 use super::message::{Ballot, Departures, Proposal, Vote, Voting};
 use crate::types::Peer;
 
+/// The fields of a peer's last ballot that do not list voters.
+#[derive(Clone, Copy, Debug)]
+struct LastBallot {
+    term: u64,
+    vote: Vote,
+}
+
 #[derive(Clone, Debug, Default)]
 struct Statement {
-    /// The term and the vote of its last ballot.
-    ballot: Option<(u64, Vote)>,
+    ballot: Option<LastBallot>,
     /// The sets of voters in that ballot.
     promised: Vec<Proposal>,
     absent: BTreeSet<Peer>,
@@ -42,32 +48,33 @@ impl Statements {
         absent.iter().all(|other| nominated.is_some_and(|nominated| nominated.contains(other)))
     }
 
-    /// Returns the term and the vote of the last ballot of `peer`.
-    fn ballot(&self, peer: &Peer) -> Option<(u64, Vote)> {
+    fn ballot(&self, peer: &Peer) -> Option<LastBallot> {
         self.statements.get(peer)?.ballot
     }
 
     /// Returns the proposal that `peer` votes for.
     pub(super) fn proposal(&self, peer: &Peer) -> Option<Proposal> {
-        match self.ballot(peer)? {
-            (_, Vote::For(proposal)) => Some(proposal),
-            (_, Vote::AnyAgreed | Vote::OnlyListed) => None,
+        match self.ballot(peer)?.vote {
+            Vote::For(proposal) => Some(proposal),
+            Vote::AnyAgreed | Vote::OnlyListed => None,
         }
     }
 
     /// Returns `true` if the last ballot of `peer` is of the term of `proposal`, and lists its members.
     pub(super) fn lists(&self, peer: &Peer, proposal: Proposal) -> bool {
-        let has_term = self.ballot(peer).is_some_and(|(term, _)| term == proposal.term);
+        let has_term = self.ballot(peer).is_some_and(|ballot| ballot.term == proposal.term);
         has_term && self.statements.get(peer).is_some_and(|statement| statement.promised.contains(&proposal))
     }
 
     /// Returns `true` if `peer` promises any members in `term` by agreeing on them.
     pub(super) fn accepts_agreed(&self, peer: &Peer, voting: Voting, term: u64) -> bool {
-        match self.ballot(peer) {
-            // A node without a term must first hear whether it is joining a minority.
-            None => term > 0 || voting.is_older(),
-            Some((theirs, Vote::AnyAgreed)) => theirs == 0 || theirs == term,
-            Some((_, Vote::OnlyListed | Vote::For(_))) => false,
+        let Some(ballot) = self.ballot(peer) else {
+            // A node without a term waits for the peer's ballot, which tells whether it is joining a minority.
+            return term > 0 || voting.is_older();
+        };
+        match ballot.vote {
+            Vote::AnyAgreed => ballot.term == 0 || ballot.term == term,
+            Vote::OnlyListed | Vote::For(_) => false,
         }
     }
 
@@ -100,7 +107,7 @@ impl Statements {
         let absent: BTreeSet<Peer> = departures.absent.iter().take(MAX_REMEMBERED).cloned().collect();
         let statement = self.statements.entry(from.clone()).or_default();
         let mut new: Vec<Peer> = absent.difference(&statement.absent).cloned().collect();
-        // Release 0.1.2 lists no absent peer in an answer, and withdraws no nomination by that.
+        // Release 0.1.2 sends an empty list of absent peers when it answers a message. That withdraws no nomination.
         if !absent.is_empty() {
             statement.nominated.retain(|peer| absent.contains(peer));
         }
@@ -111,7 +118,7 @@ impl Statements {
         }
         statement.absent = absent;
         statement.promised = ballot.map(|ballot| ballot.voters.proposals()).unwrap_or_default();
-        statement.ballot = ballot.map(|ballot| (ballot.voters.term(), ballot.vote));
+        statement.ballot = ballot.map(|ballot| LastBallot { term: ballot.voters.term(), vote: ballot.vote });
         new
     }
 

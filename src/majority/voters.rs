@@ -123,7 +123,8 @@ impl Voters {
             self.sets.retain(|set| set.term > theirs.term);
         }
         for set in theirs.sets.into_iter().take(MAX_SETS) {
-            // Such a drop needs this node's own promise. Passed on without it, it would only block other nodes.
+            // A proposed drop that includes this node cannot be installed without this node's own vote. Adopting
+            // the set without that vote would pass it on, and only block other nodes.
             let needs_own_vote = set.term > theirs.term && set.peers.contains(me);
             if !needs_own_vote {
                 self.add(set);
@@ -169,9 +170,10 @@ impl VoterSet {
         if other.term > self.term {
             return false;
         }
-        match self.is_installed {
-            true => self.peers.is_superset(&other.peers),
-            false => !other.is_installed && self.peers == other.peers,
+        if self.is_installed {
+            self.peers.is_superset(&other.peers)
+        } else {
+            !other.is_installed && self.peers == other.peers
         }
     }
 }
