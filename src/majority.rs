@@ -27,6 +27,7 @@
 //! nomination counts as a vote, and their voters replace this node's if they name an absent peer that is new here.
 
 mod absences;
+mod announcements;
 mod message;
 mod older;
 mod replacement;
@@ -43,6 +44,7 @@ use crate::types::{NodeId, Peer};
 
 pub(crate) use absences::Fate;
 use absences::{Absences, MAX_REMEMBERED};
+use announcements::{Announcements, Summary};
 pub(crate) use message::{Ballot, Departures, Voting};
 use message::{Proposal, Vote};
 use older::OlderVoters;
@@ -107,16 +109,6 @@ impl Audience {
     }
 }
 
-/// The state whose changes all peers are told of.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Summary {
-    term: u64,
-    vote: Vote,
-    absent: BTreeSet<Peer>,
-    /// The voters, unless the node accepts any agreed members.
-    voters: Option<Voters>,
-}
-
 /// See the [module documentation](self). Methods are getters, inputs (`handle_*`), commands and outputs.
 #[derive(Clone, Debug)]
 pub(crate) struct StableView {
@@ -142,11 +134,7 @@ pub(crate) struct StableView {
     now: Duration,
     /// The next timeout for the overdue peers.
     recheck_at: Option<Duration>,
-    told: Summary,
-    /// The peers that have stopped being absent with the last change of `told`.
-    recently_gone: BTreeSet<Peer>,
-    /// The peers that wait for a node which is gone.
-    uninformed: BTreeSet<Peer>,
+    announcements: Announcements,
 }
 
 // Getters.
@@ -169,9 +157,7 @@ impl StableView {
             changed_at: Duration::ZERO,
             now: Duration::ZERO,
             recheck_at: None,
-            told: Summary { term: 0, vote: Vote::OnlyListed, absent: BTreeSet::new(), voters: None },
-            recently_gone: BTreeSet::new(),
-            uninformed: BTreeSet::new(),
+            announcements: Announcements::new(),
         }
     }
 
@@ -332,7 +318,8 @@ impl StableView {
         }
         self.absences.forget_absences(|peer| self.seen.members.contains_key(peer));
         for peer in before.members.keys().filter(|peer| !self.seen.view.contains(*peer)) {
-            // Others may have agreed on a view with it since it was given up.
+            // If the peer had been given up and has returned, others may have made it a voter again. So it is awaited
+            // anew.
             self.absences.forget_given_up(|gone| gone == peer);
             self.absences.add(peer, now);
         }
@@ -353,7 +340,8 @@ impl StableView {
         ballot: Option<Ballot>,
         now: Duration,
     ) {
-        // Before that, its voters would make this node a minority for no other reason than the order of two events.
+        // The message waits until its sender is in the view. Applied earlier, its voters would make this node a
+        // minority only because the message overtook the view change.
         if !self.seen.view.contains(from) {
             return self.statements.defer(from, departures, ballot);
         }
@@ -434,7 +422,7 @@ impl StableView {
             Some(_) | None => {}
         }
         if newly_missed.iter().any(|peer| self.absences.fate(peer).is_some()) {
-            self.uninformed.insert(from.clone());
+            self.announcements.add_uninformed(from);
         }
     }
 
@@ -494,11 +482,12 @@ impl StableView {
         self.arm_recheck();
     }
 
-    /// Applies rule 5.
+    /// Takes the vote from the nodes that have ended, and finds out which have restarted (rule 5).
     fn remove_ended(&mut self) {
         self.remove_votes_of_ended();
         let have_all_restarted = self.missing_voters().iter().all(|voter| self.has_restarted(voter));
-        // While links return, the news would make a majority of peers that have yet to meet the other side.
+        // While a split heals, the restart of only some missing voters does not count. Taking those out could make a
+        // majority of peers that have yet to meet the other side.
         let trusts_restarts = have_all_restarted || (self.has_majority() && !self.is_healing);
         let former = self.absent().map(|(peer, _)| peer).chain(self.with_fate(Fate::GivenUp));
         let has_ended =
@@ -524,35 +513,43 @@ impl StableView {
             voters = self.members();
             voters.extend(absent);
         }
-        self.voters.install(voters, u64::from(has_lost_company));
+        // Losing a peer with which this node has agreed begins term 1, so the voters stop following the members.
+        let term = if has_lost_company { 1 } else { 0 };
+        self.voters.install(voters, term);
     }
 
-    /// Promises the members if rule 2 or 3 allows that, and otherwise withdraws the proposal.
+    /// Promises the members as the next voters if the voters may grow (rule 2) or drop the missing ones (rule 3).
+    /// Otherwise withdraws the proposal.
     fn vote(&mut self) {
         let members = self.members();
         let hash = Proposal::new(&members, 0).members;
-        let is_dropping = |proposal: Proposal| proposal.members == hash && proposal.term > self.voters.term();
-        let proposals = self.other_members().filter_map(|(peer, _)| self.statements.proposal(peer));
-        let seconded =
-            proposals.filter(|proposal| is_dropping(*proposal)).map(|proposal| proposal.term).max();
-        let may_begin = self.seen.is_agreed && (seconded.is_some() || self.should_propose());
-        let is_complete = self.missing_voters().is_empty();
-        let has_promised = self.proposal.is_some_and(is_dropping);
-        let term = if (has_promised || may_begin) && self.has_majority() {
-            let least = self.voters.next_term(&members).max(self.withdrawn_term.saturating_add(1));
-            Some(least.max(seconded.unwrap_or(0)))
-        } else {
-            is_complete.then_some(self.voters.term())
-        };
+        let term = self.term_to_promise(&members, hash);
         let proposal = term.map(|term| Proposal { term, members: hash });
-        if let Some(earlier) = std::mem::replace(&mut self.proposal, proposal)
+        if let Some(earlier) = self.proposal
             && proposal.is_none_or(|proposal| proposal.members != earlier.members)
         {
             self.withdrawn_term = self.withdrawn_term.max(earlier.term);
         }
+        self.proposal = proposal;
         if let Some(term) = term {
             self.voters.promise(members, term);
         }
+    }
+
+    /// Returns the term in which `members`, which have this `hash`, may become the voters: a later one if that drops a
+    /// voter, the current one if no voter is missing, and otherwise `None`.
+    fn term_to_promise(&self, members: &BTreeSet<Peer>, hash: u64) -> Option<u64> {
+        let is_drop = |proposal: Proposal| proposal.members == hash && proposal.term > self.voters.term();
+        let proposals = self.other_members().filter_map(|(peer, _)| self.statements.proposal(peer));
+        let proposed_by_peer =
+            proposals.filter(|proposal| is_drop(*proposal)).map(|proposal| proposal.term).max();
+        let may_begin = self.seen.is_agreed && (proposed_by_peer.is_some() || self.should_propose());
+        let has_promised = self.proposal.is_some_and(is_drop);
+        if (has_promised || may_begin) && self.has_majority() {
+            let least = self.voters.next_term(members).max(self.withdrawn_term.saturating_add(1));
+            return Some(least.max(proposed_by_peer.unwrap_or(0)));
+        }
+        if self.missing_voters().is_empty() { Some(self.voters.term()) } else { None }
     }
 
     /// Returns `true` if it is time to drop the missing voters, and no other member must propose that first.
@@ -602,18 +599,24 @@ impl StableView {
 
     fn install_members(&mut self, term: u64) {
         self.voters.install(self.members(), term);
-        self.proposal = self.proposal.map(|proposal| Proposal { term, ..proposal });
+        if let Some(proposal) = &mut self.proposal {
+            proposal.term = term;
+        }
         self.absences.forget_given_up(|peer| self.seen.members.contains_key(peer));
     }
 
-    /// Applies rule 6.
+    /// Lets a minority continue once new nodes have replaced the missing ones (rule 6).
     fn continue_if_replaced(&mut self) {
         if self.has_majority() {
             return self.replacement.handle_return();
         }
-        let has_names = self.voters.shortfall(|voter| self.in_view(&voter.node).is_some()).is_none();
-        let vanished = self.absent().filter(|(peer, _)| !self.has_restarted(peer));
-        let last_vanished = vanished.map(|(_, since)| since).max().filter(|_| has_names);
+        let has_majority_by_name =
+            self.voters.shortfall(|voter| self.in_view(&voter.node).is_some()).is_none();
+        let mut last_vanished = None;
+        if has_majority_by_name {
+            let vanished = self.absent().filter(|(peer, _)| !self.has_restarted(peer));
+            last_vanished = vanished.map(|(_, since)| since).max();
+        }
         let has_former_size = self.seen.members.len() >= self.voters.installed_len();
         if self.replacement.handle_minority(has_former_size, last_vanished, self.seen.is_agreed, self.now) {
             self.continue_alone();
@@ -628,13 +631,18 @@ impl StableView {
         self.give_up_non_voters(&former);
     }
 
+    /// Keeps a timeout armed while any absent peer is overdue.
     fn arm_recheck(&mut self) {
-        let grace = self.absences.grace();
-        let delay = if self.seen.is_agreed { grace } else { grace.min(DISPUTE_DELAY) };
-        let armed = self.recheck_at.filter(|at| *at > self.now);
-        let next = armed.unwrap_or(self.now.saturating_add(delay));
-        let is_any_overdue = self.overdue().next().is_some();
-        self.recheck_at = is_any_overdue.then_some(next);
+        if self.overdue().next().is_none() {
+            self.recheck_at = None;
+            return;
+        }
+        let is_armed = self.recheck_at.is_some_and(|at| at > self.now);
+        if !is_armed {
+            let grace = self.absences.grace();
+            let delay = if self.seen.is_agreed { grace } else { grace.min(DISPUTE_DELAY) };
+            self.recheck_at = Some(self.now.saturating_add(delay));
+        }
     }
 }
 
@@ -646,32 +654,29 @@ impl StableView {
         let may_delay_drain = self.seen.draining.contains(&self.me) && self.now < drain_deadline;
         let mut next = earliest(self.absences.next_due(self.now), self.recheck_at);
         next = earliest(next, self.replacement.poll_timeout(self.now));
-        earliest(next, may_delay_drain.then_some(drain_deadline))
+        if may_delay_drain {
+            next = earliest(next, Some(drain_deadline));
+        }
+        next
     }
 
     /// Returns the connected peers that need this node's message again. Each new link needs it too.
     pub(crate) fn poll_audience(&mut self) -> Option<Audience> {
-        let uninformed = std::mem::take(&mut self.uninformed);
         let vote = self.own_vote();
         let summary = Summary {
             term: self.voters.term(),
             vote,
             absent: self.absent().map(|(peer, _)| peer.clone()).collect(),
-            voters: (vote != Vote::AnyAgreed).then(|| self.voters.clone()),
+            voters: if vote == Vote::AnyAgreed { None } else { Some(self.voters.clone()) },
         };
-        if summary != self.told {
-            self.recently_gone = self.told.absent.difference(&summary.absent).cloned().collect();
-            self.told = summary;
-            return Some(Audience::All);
-        }
-        (!uninformed.is_empty()).then_some(Audience::Only(uninformed))
+        self.announcements.take_audience(summary)
     }
 
     /// Returns the departures for the peer `to`. Of the gone peers, they name those that it may be waiting for and those
     /// that `matters` selects.
     pub(crate) fn departures(&self, to: &Peer, matters: impl Fn(&Peer) -> bool) -> Departures {
         let is_named = |peer: &&Peer| {
-            let is_awaited = self.recently_gone.contains(*peer) || self.statements.misses(to, peer);
+            let is_awaited = self.announcements.is_recently_gone(peer) || self.statements.misses(to, peer);
             *peer != to && (is_awaited || matters(peer))
         };
         let mut departures = Departures {

@@ -1,0 +1,58 @@
+//! Decides which peers must be sent this node's departures and ballot again.
+
+use std::collections::BTreeSet;
+
+use super::message::Vote;
+use super::{Audience, Voters};
+use crate::types::Peer;
+
+/// The state whose changes all peers are told of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Summary {
+    pub(super) term: u64,
+    pub(super) vote: Vote,
+    pub(super) absent: BTreeSet<Peer>,
+    /// The voters, unless the node accepts any agreed members.
+    pub(super) voters: Option<Voters>,
+}
+
+/// The state that the peers were last told, and the peers that need to be told again.
+#[derive(Clone, Debug)]
+pub(super) struct Announcements {
+    told: Summary,
+    /// The peers that have stopped being absent with the last change of `told`.
+    recently_gone: BTreeSet<Peer>,
+    /// The peers that wait for a node which is gone.
+    uninformed: BTreeSet<Peer>,
+}
+
+impl Announcements {
+    pub(super) fn new() -> Self {
+        Self {
+            told: Summary { term: 0, vote: Vote::OnlyListed, absent: BTreeSet::new(), voters: None },
+            recently_gone: BTreeSet::new(),
+            uninformed: BTreeSet::new(),
+        }
+    }
+
+    /// Returns `true` if `peer` was absent until the last announcement, so that other nodes may still wait for it.
+    pub(super) fn is_recently_gone(&self, peer: &Peer) -> bool {
+        self.recently_gone.contains(peer)
+    }
+
+    /// Notes that `peer` waits for a node whose fate this node knows.
+    pub(super) fn add_uninformed(&mut self, peer: &Peer) {
+        self.uninformed.insert(peer.clone());
+    }
+
+    /// Returns the peers that must be told of `current`, and counts them as told.
+    pub(super) fn take_audience(&mut self, current: Summary) -> Option<Audience> {
+        let uninformed = std::mem::take(&mut self.uninformed);
+        if current != self.told {
+            self.recently_gone = self.told.absent.difference(&current.absent).cloned().collect();
+            self.told = current;
+            return Some(Audience::All);
+        }
+        if uninformed.is_empty() { None } else { Some(Audience::Only(uninformed)) }
+    }
+}
