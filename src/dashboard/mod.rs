@@ -99,7 +99,8 @@ impl Page {
         if let Some((_, json)) = latest.as_ref().filter(|(taken, _)| taken.elapsed() < SNAPSHOT_TTL) {
             return json.clone();
         }
-        let json = Bytes::from(serde_json::to_vec(&snapshot::take(driver).await).unwrap_or_default());
+        let snapshot = snapshot::take(driver).await;
+        let json = Bytes::from(serde_json::to_vec(&snapshot).unwrap_or_default());
         *latest = Some((Instant::now(), json.clone()));
         json
     }

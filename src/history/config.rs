@@ -129,7 +129,8 @@ impl HistoryConfig {
     /// Returns a [`ConfigError`] that names the first invalid option.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if !(1..=200).contains(&self.name.len()) || self.name.contains('\0') {
-            let (given, allowed) = (format!("{:?}", self.name), "1 to 200 bytes, without a zero byte".into());
+            let given = format!("{:?}", self.name);
+            let allowed = "1 to 200 bytes, without a zero byte".into();
             return Err(ConfigError::OutOfRange { option: "name", given, allowed });
         }
         within("max_messages", self.max_messages, 1..=1_000_000)?;
@@ -142,26 +143,25 @@ impl HistoryConfig {
     }
 
     pub(super) fn cache_config(&self) -> CacheConfig {
+        let write_mode =
+            if self.rules.breaks(Mutation::AsyncAppend) { WriteMode::Async } else { WriteMode::Sync };
+        let loss_policy = match (self.require_majority, self.expected_nodes) {
+            (true, _) if self.rules.breaks(Mutation::EmptyStart) => LossPolicy::Majority,
+            // Waits for the owners that may be running, because an empty start would move their messages.
+            (true, _) => LossPolicy::Auto,
+            // A reset reports the loss, so a partition need not wait for an operator.
+            (false, Some(_)) => LossPolicy::Majority,
+            // Crashed nodes may be replaced under other names, which leaves no majority of the former ones.
+            (false, None) => LossPolicy::AnySide,
+        };
         let named = CacheConfig::new(format!("{CACHE_PREFIX}{}", self.name));
         CacheConfig { merge_rules: self.merge_rules, ..named }
             .partitions(64)
             .replicas(self.replicas)
             .expected_nodes(self.expected_nodes)
             .require_majority(self.require_majority)
-            .write_mode(if self.rules.breaks(Mutation::AsyncAppend) {
-                WriteMode::Async
-            } else {
-                WriteMode::Sync
-            })
-            .loss_policy(match (self.require_majority, self.expected_nodes) {
-                (true, _) if self.rules.breaks(Mutation::EmptyStart) => LossPolicy::Majority,
-                // Waits for the owners that may be running, because an empty start would move their messages.
-                (true, _) => LossPolicy::Auto,
-                // A reset reports the loss, so a partition need not wait for an operator.
-                (false, Some(_)) => LossPolicy::Majority,
-                // Crashed nodes may be replaced under other names, which leaves no majority of the former ones.
-                (false, None) => LossPolicy::AnySide,
-            })
+            .write_mode(write_mode)
+            .loss_policy(loss_policy)
             .loss_grace(LOSS_GRACE)
             // The key of a record contains the group's name, of up to 64 KiB.
             .max_record_len(MAX_PAYLOAD_LEN + (65 << 10))

@@ -103,8 +103,8 @@ impl Muster {
         let cache = self.cache(config.cache_config()).await?;
         let new = Arc::new(Shared::new(self.driver().clone(), cache.clone(), config.clone()));
         let shared = cache.attach(&new);
-        if let Some(histories) = self.driver().extension::<Histories>().filter(|_| Arc::ptr_eq(&shared, &new))
-        {
+        let is_first_handle = Arc::ptr_eq(&shared, &new);
+        if is_first_handle && let Some(histories) = self.driver().extension::<Histories>() {
             histories.start_sweeper(&shared);
             histories.serve(self.driver(), &cache);
         }
@@ -183,10 +183,11 @@ impl History {
         key: impl AsRef<[u8]>,
         payload: impl Into<Bytes>,
     ) -> Result<Position, HistoryError> {
-        let key = match key.as_ref() {
-            key if (1..=MAX_KEY_LEN).contains(&key.len()) => Bytes::copy_from_slice(key),
-            key => return Err(HistoryError::KeyLength { given: key.len(), max: MAX_KEY_LEN }),
-        };
+        let key = key.as_ref();
+        if !(1..=MAX_KEY_LEN).contains(&key.len()) {
+            return Err(HistoryError::KeyLength { given: key.len(), max: MAX_KEY_LEN });
+        }
+        let key = Bytes::copy_from_slice(key);
         publisher::publish(&self.0, group.into(), Some(key), payload.into()).await
     }
 
@@ -238,7 +239,9 @@ impl History {
         let from = if let Start::After(position) = start { position.mark.next() } else { u64::MAX };
         let mut page = self.0.read(&group, from).await?;
         let mut cursor = Cursor::new(start, tag, &page, self.0.config.rules);
-        let (mut reset, mut messages, mut next) = (None, Vec::new(), cursor.position());
+        let mut reset = None;
+        let mut messages = Vec::new();
+        let mut next = cursor.position();
         // Messages that arrive meanwhile are left to the next call, so the retention limits bound the result.
         let last = page.extent.last;
         while messages.len() < limit {

@@ -22,7 +22,8 @@ pub(super) struct Tag([u8; 6]);
 impl Tag {
     pub(super) fn of(scope: &str, history: &str, group: &[u8]) -> Self {
         let parts = [scope.as_bytes(), history.as_bytes(), group];
-        let [_, _, tag @ ..] = parts.iter().fold(0, |seed, part| xxh3_64_with_seed(part, seed)).to_be_bytes();
+        let hash = parts.iter().fold(0, |seed, part| xxh3_64_with_seed(part, seed));
+        let [_, _, tag @ ..] = hash.to_be_bytes();
         Self(tag)
     }
 }
@@ -59,9 +60,11 @@ impl Position {
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (tag, rest) = bytes.split_first_chunk()?;
         let (epoch, rest) = rest.split_first_chunk()?;
-        let mark =
-            Mark { epoch: u64::from_be_bytes(*epoch), offset: u64::from_be_bytes(*rest.first_chunk()?) };
-        Some(Self { tag: Tag(*tag), mark }).filter(|position| position.to_bytes() == bytes)
+        let offset = rest.first_chunk()?;
+        let mark = Mark { epoch: u64::from_be_bytes(*epoch), offset: u64::from_be_bytes(*offset) };
+        let position = Self { tag: Tag(*tag), mark };
+        // Encoding it again verifies the checksum.
+        if position.to_bytes() == bytes { Some(position) } else { None }
     }
 }
 

@@ -67,10 +67,14 @@ impl HistorySubscription {
         loop {
             let event = match follower.poll(*id, cursor.mark(), context.waker()) {
                 Next::Message(mark, content) => cursor.advance(mark, content),
-                Next::Page(page) => cursor.next_in(&page).or_else(|| {
-                    follower.forget(*id);
-                    None
-                }),
+                Next::Page(page) => {
+                    let event = cursor.next_in(&page);
+                    if event.is_none() {
+                        // The page is used up.
+                        follower.forget(*id);
+                    }
+                    event
+                }
                 Next::Wait | Next::WaitForRead => return Poll::Pending,
                 Next::Closed => return Poll::Ready(None),
             };

@@ -39,7 +39,8 @@ impl Muster {
         key: impl AsRef<str>,
         meta: impl AsRef<[u8]>,
     ) -> Result<Tracked, PresenceError> {
-        let (driver, group) = (self.driver(), group.into());
+        let driver = self.driver();
+        let group = group.into();
         group.check(driver.config.max_group_len)?;
         let record = Record::new(checked_key(key.as_ref())?, checked_meta(meta.as_ref())?);
         until_settled(driver).await?;
@@ -80,11 +81,13 @@ pub(super) async fn until_settled(driver: &Driver) -> Result<(), PresenceError> 
 
 /// Waits for the end of a watcher's round, and ends it if it makes no progress.
 async fn until_started(driver: &Driver, group: &Group, watcher: u64) -> Result<(), PresenceError> {
-    let (half, deadline) = (driver.config.rpc_timeout / 2, driver.now() + driver.config.join_timeout);
+    let half_timeout = driver.config.rpc_timeout / 2;
+    let deadline = driver.now() + driver.config.join_timeout;
     let mut progress = None;
-    while !wait(driver, watcher, half, |node| !node.is_starting(group, watcher)).await? {
+    while !wait(driver, watcher, half_timeout, |node| !node.is_starting(group, watcher)).await? {
         command(driver, |node| {
-            let before = progress.replace(node.load_progress(group));
+            let before = progress;
+            progress = Some(node.load_progress(group));
             if before.is_none() {
                 // A silent directory must not hide the entries of the nodes that do answer.
                 node.skip_lookup(group);
@@ -136,7 +139,7 @@ impl Tracked {
         self.remove(Removal::Immediate);
     }
 
-    /// Does nothing the second time.
+    /// Removes the entry. It takes the handle to the driver, so the drop after `leave_now` does nothing.
     fn remove(&mut self, removal: Removal) {
         if let Some(driver) = std::mem::take(&mut self.driver).upgrade() {
             release(&driver, self.id.number, |node| node.untrack(&self.group, self.id.number, removal));
@@ -286,8 +289,8 @@ impl Watcher {
     /// Returns the next event if there is one, without waiting.
     pub fn try_recv(&mut self) -> Option<PresenceEvent> {
         let driver = self.driver.upgrade()?;
-        let event = command(&driver, |node| node.poll_event(&self.group, self.number)).ok()??;
-        Some(with_absent_nodes(&driver, event))
+        let polled = command(&driver, |node| node.poll_event(&self.group, self.number)).ok()?;
+        polled.map(|event| with_absent_nodes(&driver, event))
     }
 }
 
