@@ -143,7 +143,7 @@ impl MusterBuilder {
 /// Fails if the current runtime has no timers. Tokio reveals that only by panicking when a timer is used.
 fn check_timers() -> Result<(), StartError> {
     if tokio::runtime::Handle::try_current().is_err() {
-        // `Driver::start` reports the missing runtime
+        // `Driver::start` reports the missing runtime.
         return Ok(());
     }
     let mut context = Context::from_waker(Waker::noop());
@@ -153,7 +153,7 @@ fn check_timers() -> Result<(), StartError> {
 
 fn extensions() -> Vec<Box<dyn Extension>> {
     vec![
-        // Before the caches, so that their tasks have ended when those tell the peers.
+        // Actors and services come before the caches, so that their tasks have ended when the caches tell the peers.
         #[cfg(feature = "cache")]
         Box::<crate::actors::Actors>::default(),
         #[cfg(feature = "cache")]

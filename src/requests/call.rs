@@ -12,12 +12,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::wire::{self, Address, Status, Timed};
 use super::{Handlers, MAX_NAME_LEN, Request, RequestError, is_reserved};
-use crate::Muster;
 use crate::coop;
 use crate::driver::Driver;
 use crate::driver::calls::CallError;
 use crate::driver::session::Session;
-use crate::muster::FOREVER;
+use crate::muster::{FOREVER, Muster};
 use crate::types::{Group, NodeId};
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capability;
@@ -82,7 +81,7 @@ impl Outgoing {
                 Err(error) => handlers.outcomes.count_failure(error.may_have_run()),
             }
         }
-        // A request that fails at once has not waited for anything.
+        // A request that fails at once has not waited, so a loop of them would otherwise never yield.
         coop::spend().await;
         answer
     }
@@ -91,10 +90,12 @@ impl Outgoing {
     /// to `node` can overtake this one.
     async fn ask(&self, node: NodeId, on_sent: impl FnOnce()) -> Result<Option<Bytes>, RequestError> {
         let answer = async {
-            match () {
-                () if self.address.handler.len() > MAX_NAME_LEN => Ok((Status::NoSuchHandler, Bytes::new())),
-                () if node == self.driver.node.me().node => self.ask_here(&node, on_sent).await,
-                () => self.ask_peer(&node, on_sent).await,
+            if self.address.handler.len() > MAX_NAME_LEN {
+                Ok((Status::NoSuchHandler, Bytes::new()))
+            } else if node == self.driver.node.me().node {
+                self.ask_here(&node, on_sent).await
+            } else {
+                self.ask_peer(&node, on_sent).await
             }
         };
         let answer = timeout_at(self.deadline, answer).await;
@@ -143,9 +144,10 @@ impl Outgoing {
             Err(CallError::Busy | CallError::Declined(Declined::Busy)) => Ok((Status::Busy, Bytes::new())),
             Err(CallError::Unreachable) => {
                 let is_refused = session.refuses_requests.load(Ordering::Acquire);
-                match is_refused && !is_reserved(&self.address.handler) {
-                    true => Ok((Status::ShuttingDown, Bytes::new())),
-                    false => Err(RequestError::NodeLost { node }),
+                if is_refused && !is_reserved(&self.address.handler) {
+                    Ok((Status::ShuttingDown, Bytes::new()))
+                } else {
+                    Err(RequestError::NodeLost { node })
                 }
             }
             Err(CallError::TimedOut) => Err(RequestError::TimedOut { node }),
@@ -170,9 +172,13 @@ impl Outgoing {
 
     /// Returns the nodes that may hold `group`.
     async fn holders(&self, group: &Group) -> BTreeSet<NodeId> {
-        let (driver, now) = (&self.driver, Instant::now());
+        let driver = &self.driver;
+        let now = Instant::now();
         let lookup_deadline = now + LOOKUP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);
-        let lookup = async { timeout_at(lookup_deadline, driver.holders(group)).await.ok()?.1.ok() };
+        let lookup = async {
+            let (_router, holders) = timeout_at(lookup_deadline, driver.holders(group)).await.ok()?;
+            holders.ok()
+        };
         let mut nodes = driver.nodes_to_ask(lookup).await;
         nodes.insert(driver.node.me().node.clone());
         nodes
@@ -221,7 +227,8 @@ impl Muster {
         payload: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, RequestError> {
-        let (node, address) = (NodeId::new(node.as_ref())?, Address { handler: handler.into(), group: None });
+        let node = NodeId::new(node.as_ref())?;
+        let address = Address { handler: handler.into(), group: None };
         let driver = self.driver();
         let request = Outgoing::new(driver, address, payload.into(), driver.config.max_payload_len, timeout)?;
         request.ask_and_count(node.clone()).await?.ok_or(RequestError::BadReply { node })
@@ -245,14 +252,16 @@ impl Muster {
         payload: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Replies, RequestError> {
-        let (driver, group) = (self.driver(), group.into());
+        let driver = self.driver();
+        let group = group.into();
         group.check(driver.config.max_group_len)?;
         let address = Address { handler: handler.into(), group: Some(group.clone()) };
         let max = driver.config.max_payload_len;
         let request = Arc::new(Outgoing::new(driver, address, payload.into(), max, timeout)?);
-        let (mut calls, mut all) = (JoinSet::new(), Replies::default());
+        let mut calls = JoinSet::new();
+        let mut all = Replies::default();
         for node in request.holders(&group).await {
-            // Stands if the runtime drops the task.
+            // The answer replaces this error. It remains if the runtime drops the task.
             all.failed.insert(node.clone(), RequestError::NodeLost { node: node.clone() });
             let request = request.clone();
             calls.spawn_on(async move { (request.ask_and_count(node.clone()).await, node) }, &driver.runtime);
@@ -261,8 +270,14 @@ impl Muster {
             let Ok((answer, node)) = ended else { continue };
             all.failed.remove(&node);
             match answer {
-                Ok(reply) => all.replies.extend(reply.map(|reply| (node, reply))),
-                Err(error) => drop(all.failed.insert(node, error)),
+                Ok(Some(reply)) => {
+                    all.replies.insert(node, reply);
+                }
+                // The node does not hold the group.
+                Ok(None) => {}
+                Err(error) => {
+                    all.failed.insert(node, error);
+                }
             }
         }
         Ok(all)

@@ -13,13 +13,12 @@ use tokio::time::{Instant, sleep};
 
 use super::wire::{self, Address, Status, Timed};
 use super::{MAX_NAME_LEN, Outcomes, ServeError, is_reserved, request};
-use crate::Muster;
 use crate::driver::Driver;
 use crate::driver::accepted::{Accepted, Gauge, Held};
 use crate::driver::extension::{Extension, HandOver, Served};
 use crate::driver::member::report_panic;
 use crate::driver::session::Session;
-use crate::muster::FOREVER;
+use crate::muster::{FOREVER, Muster};
 use crate::panics::catch_future;
 use crate::sync::Mutex;
 use crate::types::{Group, NodeId};
@@ -70,10 +69,11 @@ impl Charge {
     fn new(entry: &Arc<Entry>, from: &NodeId, bytes: usize) -> Option<Self> {
         let mut used = entry.used.lock();
         let used = used.entry(from.clone()).or_default();
-        (*used == 0 || *used + bytes <= BUDGET_BYTES).then(|| {
-            *used += bytes;
-            Self { entry: entry.clone(), from: from.clone(), bytes }
-        })
+        if *used > 0 && *used + bytes > BUDGET_BYTES {
+            return None;
+        }
+        *used += bytes;
+        Some(Self { entry: entry.clone(), from: from.clone(), bytes })
     }
 
     fn add(&mut self, bytes: usize) {
@@ -111,7 +111,7 @@ struct State {
     has_served_application: bool,
     /// True once the application's handlers get no further requests.
     is_refusing: bool,
-    /// Held while the peers are told of that.
+    /// Held while the peers are being told that this node refuses requests.
     farewells: Gauge,
 }
 
@@ -151,7 +151,9 @@ impl Handlers {
             charge.add(payload.len());
             reply(status, payload).await;
             drop(running);
-            scope.upgrade().inspect(|driver| driver.report_progress());
+            if let Some(driver) = scope.upgrade() {
+                driver.report_progress();
+            }
         };
         self.spawn(driver, task);
         Ok(())
@@ -160,10 +162,12 @@ impl Handlers {
     fn admit(&self, handler: &str, request: &Request) -> Result<(Charge, Held), Status> {
         let state = self.state.lock();
         let entry = state.entries.get(handler).ok_or(Status::NoSuchHandler)?;
-        let accepted = match is_reserved(handler) {
-            true => &state.reserved,
-            false if state.is_refusing => return Err(Status::ShuttingDown),
-            false => &state.application,
+        let accepted = if is_reserved(handler) {
+            &state.reserved
+        } else if state.is_refusing {
+            return Err(Status::ShuttingDown);
+        } else {
+            &state.application
         };
         let bytes = request.payload.len().max(MIN_CHARGE);
         let charge = Charge::new(entry, &request.from, bytes).ok_or(Status::Busy)?;
@@ -227,7 +231,8 @@ impl Extension for Handlers {
             session.refuses_requests.store(true, Ordering::Release);
             return Some(answer_now(Status::Replied));
         }
-        let (scope, caller) = (driver.clone(), session.clone());
+        let scope = driver.clone();
+        let caller = session.clone();
         let reply = move |status, payload: Bytes| async move {
             let body = wire::encode(&status, &payload);
             drop(payload);
@@ -235,7 +240,7 @@ impl Extension for Handlers {
         };
         Some(match self.start(driver, &handler, request, reply) {
             Ok(()) => Served::Later,
-            // Release 0.1.2 cannot decode the other status.
+            // Release 0.1.2 cannot decode `ShuttingDown`.
             Err(Status::ShuttingDown) if service == Service::Requests => answer_now(Status::NoSuchHandler),
             Err(status) => answer_now(status),
         })
@@ -264,15 +269,16 @@ impl Extension for Handlers {
 
     fn hand_over(&self, left: &mut HandOver) {
         let state = self.state.lock();
-        left.requests += match state.is_refusing {
-            true => state.application.all(),
-            false => state.application.before_drain() + state.reserved.before_drain(),
+        left.requests += if state.is_refusing {
+            state.application.all()
+        } else {
+            state.application.before_drain() + state.reserved.before_drain()
         };
         left.owes_farewells |= state.farewells.get() > 0;
     }
 
     fn close(&self, driver: &Driver) {
-        // Dropping it aborts the tasks.
+        // Dropping the old state aborts the tasks.
         let state = std::mem::replace(&mut *self.state.lock(), State { closed: true, ..State::default() });
         driver.contain("drop", || drop(state));
     }

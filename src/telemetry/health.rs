@@ -84,12 +84,16 @@ impl Muster {
 pub(crate) fn health(driver: &Driver) -> Health {
     if driver.is_stopped() {
         let stopped = Check::new(vec![Reason::Stopped]);
-        let (live, serving, started) = (stopped.clone(), stopped.clone(), stopped.clone());
+        let live = stopped.clone();
+        let serving = stopped.clone();
+        let started = stopped.clone();
         return Health { live, serving, started, safe_to_restart: Check::new(Vec::new()), majority: stopped };
     }
     let published = driver.node.published();
     let mut serving = driver.obstacles();
-    driver.extensions().for_each(|extension| extension.check_serving(driver, &mut serving));
+    for extension in driver.extensions() {
+        extension.check_serving(driver, &mut serving);
+    }
     let mut restart = serving.clone();
     if published.draining {
         serving.push(Reason::Draining);
@@ -107,11 +111,17 @@ pub(crate) fn health(driver: &Driver) -> Health {
     }
     let mut started = if published.draining { serving.clone() } else { restart.clone() };
     started.retain(|reason| *reason != Reason::ViewChange || !driver.is_past_waiting());
-    driver.extensions().for_each(|extension| extension.check_started(driver, &mut started));
-    driver.extensions().for_each(|extension| extension.check_restart(driver, &mut restart));
+    for extension in driver.extensions() {
+        extension.check_started(driver, &mut started);
+    }
+    for extension in driver.extensions() {
+        extension.check_restart(driver, &mut restart);
+    }
     let mut majority = Vec::from_iter(driver.minority());
     if majority.is_empty() {
-        driver.extensions().for_each(|extension| extension.check_majority(&mut majority));
+        for extension in driver.extensions() {
+            extension.check_majority(&mut majority);
+        }
     }
     Health {
         live: Check::new(Vec::new()),

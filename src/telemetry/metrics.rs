@@ -45,7 +45,9 @@ struct Histogram {
 impl Histogram {
     fn record(&mut self, duration: Duration) {
         for (count, bound) in self.buckets.iter_mut().zip(BUCKETS) {
-            *count += u64::from(duration.as_secs_f64() <= bound);
+            if duration.as_secs_f64() <= bound {
+                *count += 1;
+            }
         }
         self.count += 1;
         self.sum = self.sum.saturating_add(duration);
@@ -56,10 +58,18 @@ impl Extension for ViewChanges {
     fn view_changed(&self, driver: &Driver) {
         let mut timing = self.0.lock();
         let (status, hash) = driver.node.with_published(|published| (published.status, published.hash));
-        let (now, started) = (driver.now(), timing.ready_in.is_some());
+        let now = driver.now();
+        let was_ever_ready = timing.ready_in.is_some();
         if status != Status::Ready {
-            timing.since = timing.since.or(started.then_some(now));
-        } else if timing.ready_in.replace(hash) != Some(hash) && started || timing.since.is_some() {
+            if was_ever_ready {
+                timing.since.get_or_insert(now);
+            }
+            return;
+        }
+        // A change can also lead straight from one ready view to the next, and then takes no time.
+        let is_new_view = was_ever_ready && timing.ready_in != Some(hash);
+        timing.ready_in = Some(hash);
+        if is_new_view || timing.since.is_some() {
             let duration = now.saturating_sub(timing.since.take().unwrap_or(now));
             timing.durations.record(duration);
             #[cfg(feature = "metrics")]

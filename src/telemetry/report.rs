@@ -31,7 +31,9 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn of(driver: &Driver) -> Self {
-        let (health, counters, counts) = (health(driver), driver.counters(), driver.node.counts());
+        let health = health(driver);
+        let counters = driver.counters();
+        let counts = driver.node.counts();
         let numbers = [
             ("groups", counts.groups as u64),
             ("members", counts.members as u64),
@@ -69,8 +71,11 @@ impl Extension for Reporter {
         service: Service,
         _: &Bytes,
     ) -> Option<Result<Bytes, Declined>> {
-        let encode = || postcard::to_allocvec(&Report::of(driver)).map_err(|_| Declined::Malformed);
-        (service == Service::Status).then(|| encode().map(Bytes::from))
+        if service != Service::Status {
+            return None;
+        }
+        let encoded = postcard::to_allocvec(&Report::of(driver));
+        Some(encoded.map(Bytes::from).map_err(|_| Declined::Malformed))
     }
 }
 

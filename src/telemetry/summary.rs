@@ -111,10 +111,9 @@ impl Muster {
     pub fn summary(&self) -> Summary {
         let driver = self.driver();
         let published = driver.node.published();
-        let peers = |suspect: bool| {
-            let wanted = published.connected.iter().filter(|c| c.suspect || !suspect);
-            wanted.map(|c| c.peer.clone()).collect::<Vec<Peer>>()
-        };
+        let connected = published.connected.iter().map(|connection| connection.peer.clone());
+        let suspect = published.connected.iter().filter(|connection| connection.suspect);
+        let suspect = suspect.map(|connection| connection.peer.clone());
         let stopped = driver.is_stopped();
         let (broadcasts_open, broadcasts_served) = driver.node.in_flight();
         Summary {
@@ -123,8 +122,8 @@ impl Muster {
             status: self.status(),
             view: self.members(),
             view_hash: self.view_hash(),
-            connected: if stopped { Vec::new() } else { peers(false) },
-            suspect: if stopped { Vec::new() } else { peers(true) },
+            connected: if stopped { Vec::new() } else { connected.collect() },
+            suspect: if stopped { Vec::new() } else { suspect.collect() },
             capabilities: if stopped { Default::default() } else { driver.peer_capabilities() },
             settled: published.settled,
             draining: published.draining,

@@ -38,8 +38,8 @@ impl Exporter {
         let samples = table::sample(driver, view_change_durations(driver).count);
         metrics::with_recorder(|recorder| {
             for Sample { name, help, kind, labels, value } in &samples {
-                let (key, before) =
-                    (key(name, labels), exported.insert((name, labels.clone()), (*kind, *value)));
+                let key = key(name, labels);
+                let before = exported.insert((name, labels.clone()), (*kind, *value));
                 match kind {
                     Kind::Counter => {
                         recorder.describe_counter((*name).into(), None, (*help).into());
@@ -66,7 +66,9 @@ impl Exporter {
             recorder.describe_histogram(DURATION_NAME.into(), Some(Unit::Seconds), DURATION_HELP.into());
             let histogram =
                 recorder.register_histogram(&key(DURATION_NAME, &table::scope_labels(driver)), &METADATA);
-            durations.iter().for_each(|duration| histogram.record(duration.as_secs_f64()));
+            for duration in &durations {
+                histogram.record(duration.as_secs_f64());
+            }
         });
     }
 }

@@ -83,7 +83,9 @@ pub(super) fn sample(driver: &Driver, view_changes: u64) -> Vec<Sample> {
 }
 
 fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
-    let (published, health, counts) = (driver.node.published(), health(driver), driver.node.counts());
+    let published = driver.node.published();
+    let health = health(driver);
+    let counts = driver.node.counts();
     let status = driver.status_of(&published);
     let is = |wanted| u64::from(status == wanted);
     let statuses = [
@@ -109,7 +111,8 @@ fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
 }
 
 fn traffic(table: &mut Table, driver: &Driver) {
-    let (counters, (open, relayed)) = (driver.counters(), driver.node.in_flight());
+    let counters = driver.counters();
+    let (open, relayed) = driver.node.in_flight();
     table.one("muster_broadcasts_started_total", "Broadcasts started on this node.", counters.broadcasts);
     let decisions = [("targeted", counters.targeted), ("flooded", counters.flooded)];
     table.by(
@@ -195,7 +198,9 @@ fn service(table: &mut Table, sample: &crate::owners::stats::Sample) {
 fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::HostedCache) {
     use crate::cache::node::Availability::{Complete, Degraded, Unavailable};
 
-    let (stats, availability, partitions) = (cache.read_stats(), cache.availability(driver), cache.status());
+    let stats = cache.read_stats();
+    let availability = cache.availability(driver);
+    let partitions = cache.status();
     let operations = [("read", stats.reads), ("write", stats.writes)];
     table.by("muster_cache_operations_total", "Operations started on this node.", "kind", &operations);
     let errors = [("no", stats.failed), ("unknown", stats.unknown)];
@@ -219,11 +224,11 @@ fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::Hoste
     table.one(
         "muster_cache_records",
         "Records in this node's replicas.",
-        partitions.iter().map(|p| p.records).sum(),
+        partitions.iter().map(|partition| partition.records).sum(),
     );
     let lag = partitions.iter().filter_map(|partition| partition.lag).sum();
     table.one("muster_cache_replication_lag_writes", "Writes that some replica has not acknowledged.", lag);
-    let count = |state| availability.values().filter(|it| **it == state).count() as u64;
+    let count = |state| availability.values().filter(|actual| **actual == state).count() as u64;
     let states =
         [("complete", count(Complete)), ("degraded", count(Degraded)), ("unavailable", count(Unavailable))];
     table.by("muster_cache_partitions", "Partitions, by state.", "state", &states);

@@ -39,7 +39,8 @@ impl Display for Scrape<'_> {
         samples.sort_by_key(|sample| sample.name);
         let mut previous = None;
         for Sample { name, help, kind, labels, value } in samples {
-            if previous.replace(name) != Some(name) {
+            if previous != Some(name) {
+                previous = Some(name);
                 let kind = match kind {
                     Kind::Counter => "counter",
                     Kind::Gauge => "gauge",
