@@ -494,13 +494,16 @@ impl CacheConfig {
     }
 
     fn validate_name(&self) -> Result<(), ConfigError> {
-        let (length, option) = (self.name.len(), "name");
+        let length = self.name.len();
+        let option = "name";
         if !NAME_LEN.contains(&length) {
-            let (given, allowed) = (format!("{length} bytes long"), "1 to 255 bytes".into());
+            let given = format!("{length} bytes long");
+            let allowed = "1 to 255 bytes".into();
             return Err(ConfigError::OutOfRange { option, given, allowed });
         }
         if self.name.contains('\0') {
-            let (given, allowed) = (format!("{:?}", self.name), "text without a zero byte".into());
+            let given = format!("{:?}", self.name);
+            let allowed = "text without a zero byte".into();
             return Err(ConfigError::OutOfRange { option, given, allowed });
         }
         Ok(())
@@ -526,7 +529,8 @@ impl CacheConfig {
             // size.
             let voters = self.replicas.saturating_mul(2).saturating_sub(1);
             let Some(nodes) = self.expected_nodes else {
-                let (given, allowed) = ("none".into(), format!("{voters} to 1024 with write_mode strong"));
+                let given = "none".into();
+                let allowed = format!("{voters} to 1024 with write_mode strong");
                 return Err(ConfigError::OutOfRange { option: "expected_nodes", given, allowed });
             };
             let voters = ("2 * replicas - 1", voters);
@@ -598,7 +602,8 @@ impl CacheConfig {
         let given = record.encoded_len() as u64;
         let max = self.max_record_len as u64;
         if given > max {
-            let (what, option) = ("the record in bytes".into(), "max_record_len".into());
+            let what = "the record in bytes".into();
+            let option = "max_record_len".into();
             return Err(CacheError::TooLarge { what, given, max, option });
         }
         Ok(partition)
@@ -627,7 +632,8 @@ impl CacheConfig {
     /// # Errors
     /// Returns [`CacheError::KeyIsNotPartition`] if `key_field` and `partition_field` differ.
     pub fn partition_of_key(&self, key: &Term) -> Result<PartitionId, CacheError> {
-        let (key_field, partition_field) = (self.key_field, self.partition_field);
+        let key_field = self.key_field;
+        let partition_field = self.partition_field;
         if key_field == partition_field {
             Ok(self.partition_of(key))
         } else {
@@ -744,7 +750,8 @@ impl CacheConfig {
         let list = |column: usize| {
             differences.iter().filter_map(|row| row.get(column).cloned()).collect::<Vec<_>>().join(", ")
         };
-        let (name, peer) = (self.name.clone(), peer.clone());
+        let name = self.name.clone();
+        let peer = peer.clone();
         Err(CacheError::ConfigMismatch { name, option: list(0), here: list(1), there: list(2), peer })
     }
 
@@ -764,8 +771,12 @@ impl CacheTerms {
     /// Returns each option that differs, as its name, this value and the other value.
     fn differences(&self, theirs: &Self) -> Vec<[String; 3]> {
         let difference = |index: usize| {
-            let (here, there) = (self.0.get(index), theirs.0.get(index));
-            let (option, _) = here.or(there).filter(|_| here != there)?;
+            let here = self.0.get(index);
+            let there = theirs.0.get(index);
+            if here == there {
+                return None;
+            }
+            let (option, _) = here.or(there)?;
             let value = |term: Option<&(String, String)>| {
                 term.filter(|(name, _)| name == option).map_or("unknown".into(), |(_, value)| value.clone())
             };
@@ -776,5 +787,4 @@ impl CacheTerms {
 }
 
 #[cfg(test)]
-#[path = "config_tests.rs"]
 mod tests;

@@ -72,8 +72,16 @@ impl Nested for Pattern {
         };
         match self {
             Self::Any | Self::Var(_) | Self::Exact(_) => {}
-            Self::List(inner) | Self::Tuple(inner) => inner.iter_mut().for_each(&mut take),
-            Self::Map(inner) => inner.values_mut().for_each(take),
+            Self::List(inner) | Self::Tuple(inner) => {
+                for pattern in inner {
+                    take(pattern);
+                }
+            }
+            Self::Map(inner) => {
+                for pattern in inner.values_mut() {
+                    take(pattern);
+                }
+            }
         }
     }
 }
@@ -279,7 +287,9 @@ const MAP: u8 = 0x14;
 fn write_all(tag: u8, patterns: &[Pattern], out: &mut impl Sink) {
     out.put(&[tag]);
     write_varint(patterns.len() as u64, out);
-    patterns.iter().for_each(|pattern| pattern.write(out));
+    for pattern in patterns {
+        pattern.write(out);
+    }
 }
 
 fn read_all(
@@ -417,7 +427,10 @@ impl RecordPattern {
     /// if the record does not match.
     pub fn bindings(&self, record: &Record) -> Option<Vec<Term>> {
         let mut bound = BTreeMap::new();
-        all_fit(&self.fields, record.fields(), &mut bound).then(|| bound.into_values().cloned().collect())
+        if !all_fit(&self.fields, record.fields(), &mut bound) {
+            return None;
+        }
+        Some(bound.into_values().cloned().collect())
     }
 
     /// Checks that the pattern has a field at index `field`. `option` names the option that requires the
@@ -497,5 +510,4 @@ impl<'de> Deserialize<'de> for RecordPattern {
 }
 
 #[cfg(test)]
-#[path = "pattern_tests.rs"]
 mod tests;

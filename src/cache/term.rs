@@ -381,9 +381,9 @@ impl fmt::Debug for Term {
 
 fn tuple(items: &[Term], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut tuple = f.debug_tuple("");
-    items.iter().for_each(|item| {
+    for item in items {
         tuple.field(item);
-    });
+    }
     if items.is_empty() { f.write_str("()") } else { tuple.finish() }
 }
 

@@ -32,11 +32,14 @@ impl Update<'_> {
 
     /// Replaces the current record. Returns `false`, and refreshes it, if another write came in between.
     pub(super) async fn commit(&mut self, new: Option<Record>) -> Result<bool, CacheError> {
-        match self.cache.until_deadline(self.deadline)?.swap(self.key, self.current.take(), new).await? {
-            Swap::Done => return Ok(true),
-            Swap::Found(current) => self.current = current,
+        let cache = self.cache.until_deadline(self.deadline)?;
+        match cache.swap(self.key, self.current.take(), new).await? {
+            Swap::Done => Ok(true),
+            Swap::Found(current) => {
+                self.current = current;
+                Ok(false)
+            }
         }
-        Ok(false)
     }
 }
 
@@ -228,10 +231,11 @@ impl Cache {
 
     /// Returns a handle whose next operation ends by `deadline`.
     pub(super) fn until_deadline(&self, deadline: Duration) -> Result<Self, CacheError> {
-        match deadline.saturating_sub(self.driver.now()) {
-            left if left < Duration::from_millis(1) => Err(CacheError::Timeout { applied: Applied::No }),
-            left => Ok(self.with(CallOptions::new().timeout(left))),
+        let left = deadline.saturating_sub(self.driver.now());
+        if left < Duration::from_millis(1) {
+            return Err(CacheError::Timeout { applied: Applied::No });
         }
+        Ok(self.with(CallOptions::new().timeout(left)))
     }
 
     pub(super) async fn swap(

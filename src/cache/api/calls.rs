@@ -53,11 +53,11 @@ impl Cache {
 
     /// Returns the options for one partition. A session's read must see the session's last writes to it.
     fn options_for(&self, partition: PartitionId, operation: &Command, options: &Options) -> Options {
-        let session = self.session.as_ref().filter(|_| !operation.is_write());
-        Options {
-            at_least: session.map(|session| session.get(partition)).unwrap_or_default(),
-            ..options.clone()
-        }
+        let at_least = match &self.session {
+            Some(session) if !operation.is_write() => session.get(partition),
+            Some(_) | None => Vec::new(),
+        };
+        Options { at_least, ..options.clone() }
     }
 
     /// Runs one operation on one partition.
@@ -74,7 +74,7 @@ impl Cache {
 
     /// Answers a read from the local replica if possible, without reading the clock or queueing.
     fn try_read_local(&self, partition: PartitionId, read: &ReadCommand) -> Option<Answer> {
-        // the slow path reports invalid options
+        // Invalid options are reported by the slow path.
         let (write_mode, read_mode, _) = self.options.resolve(self.config()).ok()?;
         if self.driver.is_stopped() {
             return None;
@@ -193,7 +193,9 @@ impl Cache {
                 }
             }
         }
-        responses.iter().for_each(|(_, answer)| self.hosted.stats.record_result(answer));
+        for (_, answer) in &responses {
+            self.hosted.stats.record_result(answer);
+        }
         responses
     }
 
@@ -204,7 +206,7 @@ impl Cache {
         options: &Options,
     ) -> Vec<PartitionResponse> {
         let mut responses = Vec::with_capacity(operations.len());
-        // operations beyond `max_pending` would be rejected as busy
+        // Operations beyond `max_pending` would be rejected as busy.
         let window_len = MAX_IN_FLIGHT.min(self.config().max_pending).max(1);
         let mut operations = operations.into_iter().peekable();
         while operations.peek().is_some() {
@@ -249,7 +251,7 @@ impl Cache {
     /// Updates the session from a response. `asked` are the versions that a read was required to see.
     fn update_session(&self, partition: PartitionId, asked: &[Version], is_write: bool, answer: &Answer) {
         let Some(session) = &self.session else { return };
-        if let Some(version) = written(answer).filter(|_| is_write) {
+        if is_write && let Some(version) = written(answer) {
             session.record_write(partition, version);
         } else if answer.is_ok() && !is_write {
             session.collapse(partition, asked);
@@ -271,10 +273,10 @@ impl Cache {
     pub(super) fn locate_key(&self, key: Term, partition_term: Term) -> Result<Option<Key>, CacheError> {
         key.check()?;
         partition_term.check()?;
-        Ok(match self.config().key_field == self.config().partition_field {
-            true => (key == partition_term).then_some(Key { key, scope: None }),
-            false => Some(Key { key, scope: Some(partition_term) }),
-        })
+        if self.config().key_field != self.config().partition_field {
+            return Ok(Some(Key { key, scope: Some(partition_term) }));
+        }
+        Ok(if key == partition_term { Some(Key { key, scope: None }) } else { None })
     }
 
     pub(super) fn records(&self, reply: Reply) -> Result<Vec<Record>, CacheError> {
@@ -318,7 +320,9 @@ pub(super) struct Merged {
 /// An error that is not specific to a partition (such as `Stopped`) fails the whole operation, unless another
 /// partition may have changed data; then it is reported per partition.
 pub(super) fn merge_responses(responses: Vec<PartitionResponse>) -> Result<Merged, CacheError> {
-    let (mut answers, mut missing, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut missing = Vec::new();
+    let mut refused = Vec::new();
     let mut uncounted = false;
     let mut maybe_applied = false;
     let mut fatal = None;
@@ -347,7 +351,7 @@ pub(super) fn merge_responses(responses: Vec<PartitionResponse>) -> Result<Merge
             }
         }
     }
-    // a whole-operation error would claim that nothing changed, which is false after a partial delete
+    // An error for the whole operation would claim that nothing changed, which is false after a partial delete.
     let changed = |reply: &Reply| matches!(reply.outcome, Outcome::Written(_) | Outcome::Removed(_));
     match fatal {
         Some(error) if !maybe_applied && !answers.iter().any(changed) => return Err(error),

@@ -103,7 +103,7 @@ impl Cache {
     }
 
     async fn delete_in(&self, key: Key) -> Result<u64, CacheError> {
-        let scoped = key.scope.is_some().then(|| key.clone());
+        let scoped = if key.scope.is_some() { Some(key.clone()) } else { None };
         match (self.call(key.partition(self.config()), self.delete_command(vec![key])).await, scoped) {
             (Err(CacheError::NeedsUpgrade { .. }), Some(key)) => Box::pin(self.delete_by_patterns(key)).await,
             (reply, _) => self.removed(&reply?),
@@ -111,12 +111,11 @@ impl Cache {
     }
 
     fn delete_command(&self, keys: Vec<Key>) -> Command {
-        match self.config().key_field == self.config().partition_field {
-            true => {
-                Operation::Write(WriteOp::DeleteKeys(keys.into_iter().map(|key| key.key).collect())).into()
-            }
-            false => WriteCommand::Delete(keys).into(),
+        if self.config().key_field != self.config().partition_field {
+            return WriteCommand::Delete(keys).into();
         }
+        let keys = keys.into_iter().map(|key| key.key).collect();
+        Operation::Write(WriteOp::DeleteKeys(keys)).into()
     }
 
     /// Deletes by key and partition value among nodes of release 0.1.0, whose delete by key ignores the
@@ -203,8 +202,9 @@ impl Cache {
     ) -> Result<u64, CacheError> {
         let mut commands = Vec::new();
         for (partition, keys) in groups {
-            commands
-                .extend(into_chunks(keys, Key::wire_len).map(|keys| (partition, self.delete_command(keys))));
+            for chunk in into_chunks(keys, Key::wire_len) {
+                commands.push((partition, self.delete_command(chunk)));
+            }
         }
         self.sum(merge_responses(self.call_all(commands).await)?)
     }

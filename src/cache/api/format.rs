@@ -11,11 +11,11 @@ impl Cache {
     /// [`CacheError::NeedsUpgrade`], which names `feature`, if one does. [`CacheError::Timeout`] if this node
     /// does not learn the releases of its peers in time.
     pub(super) async fn require_new_format(&self, feature: &str) -> Result<(), CacheError> {
-        match self.hosted.has_new_format() {
-            true => Ok(()),
-            // Boxed, so that the futures of all writes need not have room for the first one's wait.
-            false => Box::pin(self.switch_format(feature)).await,
+        if self.hosted.has_new_format() {
+            return Ok(());
         }
+        // Only the first write waits here. Its future is boxed so that it does not enlarge that of every write.
+        Box::pin(self.switch_format(feature)).await
     }
 
     async fn switch_format(&self, feature: &str) -> Result<(), CacheError> {

@@ -5,8 +5,6 @@
 
 mod atomic;
 pub(crate) mod encoding;
-#[cfg(test)]
-mod golden;
 mod shape;
 mod ttl;
 mod wrapper_limit;
@@ -280,7 +278,7 @@ where
         for (partition, answer) in self.cache.call_all(operations).await {
             match answer {
                 Ok(reply) => found.push(self.cache.records(reply)?.into_iter().next()),
-                // these errors are not specific to a partition
+                // These errors are not specific to a partition.
                 Err(error @ (CacheError::Stopped | CacheError::ConfigMismatch { .. })) => return Err(error),
                 Err(error) => drop(missing.entry(partition).or_insert(error)),
             }
@@ -289,7 +287,9 @@ where
             let found = Found::Records(found.into_iter().flatten().collect());
             return Err(CacheError::Partial { found, missing: missing.into_iter().collect() });
         }
-        found.iter().for_each(|record| self.cache.hosted.stats.record_lookup(record.is_some()));
+        for record in &found {
+            self.cache.hosted.stats.record_lookup(record.is_some());
+        }
         found.iter().map(|record| record.as_ref().map(Self::value).transpose()).collect()
     }
 
@@ -357,10 +357,12 @@ where
         K: 'a,
         V: 'a,
     {
-        let (mut records, mut packed) = (Vec::new(), false);
+        let mut records = Vec::new();
+        let mut packed = false;
         let max = self.cache.config().max_batch_records;
-        // maps an index in `records` to its index in `pairs`
-        let (mut indices, mut refused) = (Vec::new(), Vec::new());
+        // `indices` maps an index in `records` to its index in `pairs`.
+        let mut indices = Vec::new();
+        let mut refused = Vec::new();
         for (index, (key, value)) in (0u64..).zip(pairs) {
             if records.len() + refused.len() == max {
                 return Err(self.cache.too_many("the number of records in the batch"));
@@ -509,4 +511,9 @@ where
         let namespace = Pattern::Exact(Term::Str(self.namespace.clone()));
         vec![Pattern::Tuple(vec![namespace, var(1)]), Pattern::Any]
     }
+}
+
+#[cfg(test)]
+mod tests {
+    mod golden;
 }

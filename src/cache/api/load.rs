@@ -20,8 +20,10 @@ use crate::cache::operation::{
 use crate::cache::{Applied, CacheError, Outcome, ReadMode, Record, Reply, Term};
 use crate::driver::random_seed;
 
-/// The first and the longest interval at which a node asks for a lease that another node holds.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
+/// The first interval at which a node asks for a lease that another node holds.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The limit up to which that interval doubles.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The error of a caller that has waited for failing loads.
 const GAVE_UP: CacheError = CacheError::Timeout { applied: Applied::No };
 
@@ -64,14 +66,19 @@ impl Attempt<'_> {
         if let Some(record) = self.caller.shared(self.key) {
             return Ok(Some(record));
         }
-        let mut interval = POLL_INTERVAL.0;
+        let mut interval = MIN_POLL_INTERVAL;
         while self.is_available {
-            let (audience, asked) = (self.caller.audience(), Instant::now());
+            let audience = self.caller.audience();
+            let asked = Instant::now();
             self.lease.get_or_insert_default();
             let status = match self.request(LeaseAction::Acquire).await.map(|reply| reply.outcome) {
                 Ok(Outcome::Records(mut records)) if !records.is_empty() => {
                     self.lease = None;
-                    return Ok(records.pop().inspect(|record| self.caller.share(audience, self.key, record)));
+                    let record = records.pop();
+                    if let Some(record) = &record {
+                        self.caller.share(audience, self.key, record);
+                    }
+                    return Ok(record);
                 }
                 Ok(outcome) => LeaseStatus::from_outcome(&outcome),
                 Err(error) if error.is_retryable() => {
@@ -80,7 +87,8 @@ impl Attempt<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            let status = *self.lease.insert(status.ok_or_else(|| self.cache.unexpected_response())?);
+            let status = status.ok_or_else(|| self.cache.unexpected_response())?;
+            self.lease = Some(status);
             let time_of = |ago: Option<Duration>| asked.checked_sub(ago?);
             if let Some(at) = time_of(status.failed_ago) {
                 self.caller.report_failure(at, status.failures);
@@ -89,7 +97,7 @@ impl Attempt<'_> {
                 break;
             }
             tokio::time::sleep(interval).await;
-            interval = (interval * 2).min(POLL_INTERVAL.1);
+            interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
         Ok(None)
     }
@@ -111,7 +119,8 @@ impl Attempt<'_> {
 
     /// Asks the primary to store a loaded record. Returns the key's record afterwards.
     async fn store(&self, loaded: &Loaded) -> Result<Option<Record>, CacheError> {
-        let (config, record) = (self.cache.config(), &loaded.record);
+        let config = self.cache.config();
+        let record = &loaded.record;
         let partition = self.key.partition(config);
         self.fill(record, None).check(config, partition)?;
         if !self.is_available {
@@ -128,7 +137,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Stores a loaded record if possible, and shares the result. `early` had arrived when the load began.
+    /// Stores a loaded record if possible, and shares the result with the waiting callers. A record that is not stored
+    /// goes only to `early`, the callers that had arrived when the load began.
     async fn finish(&self, loaded: Loaded, early: Audience) -> Result<(Record, LoadEnd), CacheError> {
         let late = self.caller.audience();
         let end = match self.store(&loaded).await {
@@ -237,7 +247,7 @@ impl Cache {
             Err(error) => return Err(error.into()),
         };
         let (_, _, timeout) = self.options.resolve(self.config())?;
-        // Declared before the attempt, so that the next caller finds the lease released.
+        // `turn` is declared before the attempt, and so dropped after it: the next caller finds the lease released.
         let (mut turn, flight) = self.hosted.loads.join(key.stable_hash());
         let caller = Caller::new(flight);
         let mut attempt = Attempt {
@@ -263,7 +273,7 @@ impl Cache {
             return Err(GAVE_UP.into());
         }
         let work = async {
-            // Under the lease, so that the other nodes pause too.
+            // The backoff is spent under the lease, so that the other nodes pause too.
             if !backoff.is_zero() {
                 tokio::time::sleep(backoff).await;
             }

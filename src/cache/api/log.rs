@@ -32,7 +32,8 @@ impl Cache {
         if !self.hosted.has_new_format() {
             self.until_deadline(deadline)?.require_new_format("history").await?;
         }
-        let (cache, partition) = (self.until_deadline(deadline)?, command.partition(self.config()));
+        let cache = self.until_deadline(deadline)?;
+        let partition = command.partition(self.config());
         let is_edit = command.is_edit();
         let check = || if is_edit { self.require_edits(partition) } else { Ok(()) };
         check()?;
@@ -53,10 +54,12 @@ impl Cache {
         then: impl FnOnce(Option<Answer>, bool) + Send + 'static,
     ) {
         let options = self.check_open().and_then(|()| self.options());
-        let Some(options) = options.ok().filter(|_| self.hosted.has_new_format()) else {
-            return then(None, false);
+        let options = match options {
+            Ok(options) if self.hosted.has_new_format() => options,
+            Ok(_) | Err(_) => return then(None, false),
         };
-        let (partition, options) = (command.partition(self.config()), Options { deadline, ..options });
+        let partition = command.partition(self.config());
+        let options = Options { deadline, ..options };
         let write = WriteCommand::Log(Box::new(command)).into();
         self.hosted.stats.record_start(&write);
         let then = |answer, has_waited| then(Some(answer), has_waited);
@@ -170,10 +173,11 @@ impl Cache {
     /// becomes that state while it lives.
     pub(crate) fn attach<T: Any + Send + Sync>(&self, new: &Arc<T>) -> Arc<T> {
         let mut attached = self.hosted.attached.lock();
-        let existing = attached.as_ref().and_then(Weak::upgrade).and_then(|it| it.downcast().ok());
-        existing.unwrap_or_else(|| {
-            *attached = Some(Arc::downgrade(new) as Weak<dyn Any + Send + Sync>);
-            new.clone()
-        })
+        let existing = attached.as_ref().and_then(Weak::upgrade).and_then(|state| state.downcast().ok());
+        if let Some(existing) = existing {
+            return existing;
+        }
+        *attached = Some(Arc::downgrade(new) as Weak<dyn Any + Send + Sync>);
+        new.clone()
     }
 }

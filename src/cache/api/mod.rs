@@ -291,7 +291,7 @@ impl Cache {
         loop {
             let changed = self.hosted.events.changed.notified();
             tokio::pin!(changed);
-            // register before reading the state, so that no change is missed
+            // Register before reading the state, so that no change is missed.
             changed.as_mut().enable();
             let readiness = self.readiness();
             let closed = self.is_closed();
@@ -321,8 +321,10 @@ impl Cache {
     /// # }
     /// ```
     pub fn status(&self, partition: PartitionId) -> Option<PartitionStatus> {
-        (partition.get() < self.config().partitions)
-            .then(|| self.hosted.inspect(partition, |node| node.status(partition)))
+        if partition.get() >= self.config().partitions {
+            return None;
+        }
+        Some(self.hosted.inspect(partition, |node| node.status(partition)))
     }
 
     /// Returns the cache's counters on this node.
@@ -508,11 +510,13 @@ impl Cache {
     }
 
     fn check_partition(&self, partition: PartitionId) -> Result<(), CacheError> {
-        let (given, partitions) = (u64::from(partition.get()), u64::from(self.config().partitions));
+        let given = u64::from(partition.get());
+        let partitions = u64::from(self.config().partitions);
         if given < partitions {
             return Ok(());
         }
-        let (what, option) = ("the partition".into(), "partitions".into());
+        let what = "the partition".into();
+        let option = "partitions".into();
         Err(CacheError::TooLarge { what, given, max: partitions - 1, option })
     }
 }

@@ -91,8 +91,10 @@ impl CallOptions {
     /// Returns the read mode for the fast path, or `None` if other overrides need validation by
     /// [`Self::resolve`].
     pub(super) fn fast_path_read_mode(&self, config: &CacheConfig) -> Option<ReadMode> {
-        let plain = self.write_mode.is_none() && self.timeout.is_none();
-        plain.then(|| self.read_mode.unwrap_or(config.read_mode))
+        if self.write_mode.is_some() || self.timeout.is_some() {
+            return None;
+        }
+        Some(self.read_mode.unwrap_or(config.read_mode))
     }
 
     /// Validates the overrides and returns the effective write mode, read mode and timeout.
@@ -101,12 +103,14 @@ impl CallOptions {
         config: &CacheConfig,
     ) -> Result<(WriteMode, ReadMode, Duration), CacheError> {
         let write_mode = self.write_mode.unwrap_or(config.write_mode);
-        let strong = [write_mode, config.write_mode].map(|mode| mode == WriteMode::Strong);
-        if strong[0] != strong[1] {
+        let is_call_strong = write_mode == WriteMode::Strong;
+        let is_cache_strong = config.write_mode == WriteMode::Strong;
+        if is_call_strong != is_cache_strong {
             return Err(CacheError::Config(ConfigError::OutOfRange {
                 option: "write_mode",
                 given: format!("{write_mode} for one call"),
-                allowed: if strong[1] { "strong (the mode of the cache)" } else { "async, sync" }.into(),
+                allowed: if is_cache_strong { "strong (the mode of the cache)" } else { "async, sync" }
+                    .into(),
             }));
         }
         let read_mode = self.read_mode.unwrap_or(config.read_mode);

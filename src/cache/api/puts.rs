@@ -111,7 +111,8 @@ impl Cache {
     /// the iterator is not consumed.
     pub(super) fn too_many(&self, what: &str) -> CacheError {
         let max = self.config().max_batch_records as u64;
-        let (what, option) = (what.into(), "max_batch_records".into());
+        let what = what.into();
+        let option = "max_batch_records".into();
         CacheError::TooLarge { what, given: max.saturating_add(1), max, option }
     }
 
@@ -126,7 +127,8 @@ impl Cache {
             .into_iter()
             .map(|(partition, records)| (partition, into_chunks(records, Record::encoded_len)))
             .collect();
-        let (mut applied, mut failed) = (0, Vec::new());
+        let mut applied = 0;
+        let mut failed = Vec::new();
         while !chunks.is_empty() {
             let next = chunks.iter_mut().filter_map(|(partition, chunks)| {
                 let records = chunks.next()?;
@@ -139,7 +141,7 @@ impl Cache {
                     Err(error) => failed.push((partition, error)),
                 }
             }
-            // after a failed chunk, the partition's remaining chunks are not sent
+            // After a failed chunk, the partition's remaining chunks are not sent.
             chunks.retain(|(partition, chunks)| {
                 chunks.len() > 0 && !failed.iter().any(|(failed, _)| failed == partition)
             });
@@ -151,7 +153,9 @@ impl Cache {
 
 /// Splits items into chunks of at most [`BATCH_BYTES`], in order. A larger item gets a chunk of its own.
 pub(super) fn into_chunks<T>(items: Vec<T>, len: fn(&T) -> usize) -> std::vec::IntoIter<Vec<T>> {
-    let (mut chunks, mut chunk, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut chunks = Vec::new();
+    let mut chunk = Vec::new();
+    let mut bytes = 0;
     for item in items {
         let length = len(&item);
         if bytes + length > BATCH_BYTES && !chunk.is_empty() {

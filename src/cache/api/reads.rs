@@ -146,7 +146,7 @@ impl Cache {
     {
         let pattern = self.pattern(pattern)?;
         if self.config().table == Table::OrderedSet && partition == Partition::All {
-            // bindings may not include the key, so fetch and sort whole records
+            // The bindings may not include the key, so whole records are fetched and sorted.
             return match self.match_objects(partition, pattern.clone()).await {
                 Ok(records) => Ok(bindings(&pattern, &records)),
                 Err(CacheError::Partial { found: Found::Records(records), missing }) => {
@@ -218,7 +218,7 @@ impl Cache {
         }
         if self.config().table == Table::OrderedSet {
             let key_field = self.config().key_field;
-            // a stable sort keeps equal keys in partition order
+            // A stable sort keeps equal keys in partition order.
             found.sort_by(|a, b| a.get(key_field).cmp(&b.get(key_field)));
         }
         complete(found, missing, Found::Records)

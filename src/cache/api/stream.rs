@@ -54,7 +54,7 @@ pub struct CacheStream<T> {
     convert: fn(Row) -> Result<T, CacheError>,
 }
 
-/// The next page of a stream.
+/// The place in the partitions from which a stream reads its next page.
 struct Position {
     cache: Cache,
     page: Page,

@@ -122,7 +122,7 @@ impl Cache {
     /// # Cancel safety
     /// This method is cancel safe: a read has no effect on the cache.
     pub async fn ttl(&self, key: impl Into<Term>) -> Result<Option<TimeToLive>, CacheError> {
-        Ok(self.life_of(&self.get_key(key).await?))
+        Ok(self.longest_ttl(&self.get_key(key).await?))
     }
 
     /// Like [`Cache::ttl`], for the key's records whose partition field equals `partition`.
@@ -137,10 +137,10 @@ impl Cache {
         key: impl Into<Term>,
         partition: impl Into<Term>,
     ) -> Result<Option<TimeToLive>, CacheError> {
-        Ok(self.life_of(&self.get_by_key_partition(key, partition).await?))
+        Ok(self.longest_ttl(&self.get_by_key_partition(key, partition).await?))
     }
 
-    fn life_of(&self, records: &[Record]) -> Option<TimeToLive> {
+    fn longest_ttl(&self, records: &[Record]) -> Option<TimeToLive> {
         let remaining =
             |deadline: Duration| TimeToLive::Remaining(deadline.saturating_sub(self.driver.now()));
         records.iter().map(|record| record.deadline().map_or(TimeToLive::Unlimited, remaining)).max()

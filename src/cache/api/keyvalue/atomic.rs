@@ -99,6 +99,7 @@ where
         if is_packed_key(&key) {
             self.cache.require_new_format(PACKED).await?;
         }
+        // The range of `V` is that of the widest primitive integer whose bounds convert to it.
         let widest = |bounds: &[i64]| bounds.iter().copied().find(|n| V::try_from(*n).is_ok()).unwrap_or(0);
         let min = widest(&[i64::MIN, i32::MIN.into(), i16::MIN.into(), i8::MIN.into()]);
         let max = widest(&[63, 32, 31, 16, 15, 8, 7].map(|bits| i64::MAX >> (63 - bits)));
@@ -171,7 +172,8 @@ where
         let term = key.key.clone();
         let load_record = || async move {
             let entry = self.entry(term, &load().await?).map_err(CacheError::from)?;
-            Ok::<_, E>(Loaded { record: entry.record, new_format: entry.packed.then_some(PACKED) })
+            let new_format = if entry.packed { Some(PACKED) } else { None };
+            Ok::<_, E>(Loaded { record: entry.record, new_format })
         };
         let record = self.cache.get_or_load_in(key, load_record).await?;
         Ok(Self::value(&record)?)

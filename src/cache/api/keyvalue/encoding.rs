@@ -33,7 +33,10 @@ pub(crate) fn packed(bytes: Vec<u8>) -> Term {
 
 fn packed_bytes(term: &Term) -> Option<&[u8]> {
     let Term::Map(map) = term else { return None };
-    let Term::Tuple(items) = map.get(&Term::Nil).filter(|_| map.len() == 1)? else { return None };
+    if map.len() != 1 {
+        return None;
+    }
+    let Term::Tuple(items) = map.get(&Term::Nil)? else { return None };
     match items.as_slice() {
         [Term::Str(tag), Term::Bytes(bytes)] if tag == TAG => Some(bytes),
         _ => None,
@@ -79,11 +82,13 @@ pub(crate) fn from_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermE
 fn value_term<T: Serialize + DeserializeOwned>(value: &T) -> Result<Term, TermError> {
     // The record takes one level.
     let levels = MAX_TERM_DEPTH - 1;
-    let ((term, is_compacted), reading) = (to_compact_term(value, levels)?, Reading::default());
-    match is_compacted && (reading.read::<T>(&term).is_err() || reading.guessed_bytes.get()) {
-        true => to_term_within(value, levels),
-        false => Ok(term),
+    let (term, is_compacted) = to_compact_term(value, levels)?;
+    if !is_compacted {
+        return Ok(term);
     }
+    let reading = Reading::default();
+    let is_misread = reading.read::<T>(&term).is_err() || reading.guessed_bytes.get();
+    if is_misread { to_term_within(value, levels) } else { Ok(term) }
 }
 
 /// Encodes a value. One whose term is longer than `room` bytes is packed if that makes it fit.
@@ -95,9 +100,11 @@ pub(crate) fn encode_value<T: Serialize + DeserializeOwned>(
     let too_long = term.as_ref().is_some_and(|term| term.encoded_len() > room);
     let reading = Reading::default();
     let mut from_term = None;
-    if let Some(read_back) = term.as_ref().filter(|_| !too_long).and_then(|term| reading.read::<T>(term).ok())
-    {
-        from_term = reading.guessed.get().then(|| shape(&read_back)).transpose()?;
+    if !too_long && let Some(read_back) = term.as_ref().and_then(|term| reading.read::<T>(term).ok()) {
+        // Only a type that lets the term say what it holds can read it as another value.
+        if reading.guessed.get() {
+            from_term = Some(shape(&read_back)?);
+        }
         if from_term.is_none() || from_term == Some(shape(value)?) {
             return Ok(term.unwrap_or_default());
         }
@@ -154,20 +161,26 @@ pub(super) fn encode_key<T: Serialize + DeserializeOwned>(key: &T) -> Result<Ter
 
 /// Decodes a key for a listing. The error names the key, because the caller has to remove it.
 pub(crate) fn decode_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError> {
-    let unguessed = || {
-        let reading = Reading::default();
-        let key = reading.read::<T>(term)?;
-        match reading.guessed.get() {
-            true => Err(TermError::Custom("it would be read back as a different key".into())),
-            false => Ok(key),
-        }
-    };
-    packed_bytes(term).map_or_else(|| guess_key(term).map_or_else(unguessed, Ok), from_msgpack).map_err(
-        |error| {
-            let (key, name) = (term.to_string(), std::any::type_name::<T>());
-            TermError::Custom(format!("cannot list the key {key:.200} as {name}: {error}"))
-        },
-    )
+    read_key(term).map_err(|error| {
+        let key = term.to_string();
+        let name = std::any::type_name::<T>();
+        TermError::Custom(format!("cannot list the key {key:.200} as {name}: {error}"))
+    })
+}
+
+fn read_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError> {
+    if let Some(bytes) = packed_bytes(term) {
+        return from_msgpack(bytes);
+    }
+    if let Some(key) = guess_key(term) {
+        return Ok(key);
+    }
+    let reading = Reading::default();
+    let key = reading.read::<T>(term)?;
+    if reading.guessed.get() {
+        return Err(TermError::Custom("it would be read back as a different key".into()));
+    }
+    Ok(key)
 }
 
 /// Reads a key whose type leaves it to the term to say what it holds. An enum and a tuple have the same term, so
@@ -194,5 +207,4 @@ fn guess_key<T: Serialize + DeserializeOwned>(term: &Term) -> Option<T> {
 }
 
 #[cfg(test)]
-#[path = "encoding_tests.rs"]
 mod tests;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::encoding::{decode_key, decode_value, encode_key, encode_value, is_packed};
 use crate::cache::Term;
+use crate::cache::api::keyvalue::encoding::{decode_key, decode_value, encode_key, encode_value, is_packed};
 use crate::golden::check;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
