@@ -37,8 +37,6 @@ pub mod replica;
 #[doc(hidden)]
 pub mod store;
 pub mod term;
-#[cfg(test)]
-mod test_network;
 pub mod version;
 
 pub use crate::cache::api::{
@@ -67,3 +65,8 @@ pub use self::{
     store::{Entry, Store, Write},
     version::{Lineage, MAX_LINEAGE},
 };
+
+#[cfg(test)]
+mod tests {
+    pub(super) mod network;
+}

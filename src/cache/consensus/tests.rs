@@ -3,7 +3,7 @@
 //! counter has one config.
 
 use super::*;
-use crate::cache::test_network::{Adapter, Network};
+use crate::cache::tests::network::{Adapter, Network};
 use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Incarnation;

@@ -8,7 +8,7 @@ use crate::cache::config::Table;
 use crate::cache::error::Applied;
 use crate::cache::operation::{Operation, Outcome, ReadOp, WriteOp};
 use crate::cache::term::{Record, Term};
-use crate::cache::test_network::{Adapter, Filter, Network};
+use crate::cache::tests::network::{Adapter, Filter, Network};
 use crate::record;
 use crate::types::Incarnation;
 

@@ -8,7 +8,7 @@ use crate::cache::operation::Reply;
 use crate::cache::operation::WriteOp;
 use crate::cache::store::Loser;
 use crate::cache::term::{Record, Term};
-use crate::cache::test_network::{Adapter, MAX_STEPS, Network};
+use crate::cache::tests::network::{Adapter, MAX_STEPS, Network};
 use crate::record;
 use crate::test_size::scaled;
 use crate::types::{Incarnation, NodeId};

@@ -10,7 +10,7 @@ use crate::cache::error::Applied;
 use crate::cache::operation::WriteOp;
 use crate::cache::replica::{Budget, Members, Rules};
 use crate::cache::store::{SnapshotHeader, Write};
-use crate::cache::test_network::{Adapter, Network};
+use crate::cache::tests::network::{Adapter, Network};
 use crate::cache::version::MAX_LINEAGE;
 use crate::types::{Incarnation, NodeId};
 use crate::{pattern, record};

@@ -15,10 +15,10 @@ use crate::transport::Lane;
 use crate::types::Peer;
 
 /// A run that takes more steps than this is a livelock.
-pub(super) const MAX_STEPS: usize = 200_000;
+pub(in crate::cache) const MAX_STEPS: usize = 200_000;
 
 /// Connects one kind of core to the network, and holds what its tests configure and observe.
-pub(super) trait Adapter: Sized {
+pub(in crate::cache) trait Adapter: Sized {
     type Node;
     type Message;
 
@@ -35,24 +35,24 @@ pub(super) trait Adapter: Sized {
 }
 
 /// Selects messages by sender, receiver and content.
-pub(super) type Filter<M> = Option<Box<dyn Fn(&Peer, &Peer, &M) -> bool>>;
+pub(in crate::cache) type Filter<M> = Option<Box<dyn Fn(&Peer, &Peer, &M) -> bool>>;
 
 /// A sender, a receiver and a lane.
 type Route = (Peer, Peer, Lane);
 
 /// The network. It dereferences to its adapter, so that a test reaches the fields of both.
-pub(super) struct Network<A: Adapter> {
-    pub(super) adapter: A,
-    pub(super) nodes: BTreeMap<Peer, A::Node>,
-    pub(super) now: Duration,
+pub(in crate::cache) struct Network<A: Adapter> {
+    pub(in crate::cache) adapter: A,
+    pub(in crate::cache) nodes: BTreeMap<Peer, A::Node>,
+    pub(in crate::cache) now: Duration,
     /// The messages in flight, each with its earliest arrival time.
-    pub(super) queues: BTreeMap<Route, VecDeque<(Duration, A::Message)>>,
+    pub(in crate::cache) queues: BTreeMap<Route, VecDeque<(Duration, A::Message)>>,
     /// The messages to hold back, along with those behind them on the same lane.
-    pub(super) hold: Filter<A::Message>,
+    pub(in crate::cache) hold: Filter<A::Message>,
     /// The messages to drop while their link stays up.
-    pub(super) lose: Filter<A::Message>,
+    pub(in crate::cache) lose: Filter<A::Message>,
     /// If `Some`, a message takes between 1 ms and this long. Otherwise it takes no time.
-    pub(super) max_delay_ms: Option<usize>,
+    pub(in crate::cache) max_delay_ms: Option<usize>,
     /// The links that are up, each in both directions.
     links: BTreeSet<(Peer, Peer)>,
     rng: SplitMix64,
@@ -60,37 +60,37 @@ pub(super) struct Network<A: Adapter> {
 
 impl<A: Adapter> Network<A> {
     /// Creates a network without nodes.
-    pub(super) fn empty(seed: u64, now: Duration, adapter: A) -> Self {
+    pub(in crate::cache) fn empty(seed: u64, now: Duration, adapter: A) -> Self {
         let (nodes, queues, hold, lose, max_delay_ms, links) = Default::default();
         let rng = SplitMix64::seed_from_u64(seed);
         Self { adapter, nodes, now, queues, hold, lose, max_delay_ms, links, rng }
     }
 
     /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
-    pub(super) fn random_below(&mut self, bound: usize) -> usize {
+    pub(in crate::cache) fn random_below(&mut self, bound: usize) -> usize {
         (self.rng.next_u64() % bound.max(1) as u64) as usize
     }
 
     /// Returns a random time below `bound` milliseconds.
-    pub(super) fn random_ms(&mut self, bound: usize) -> Duration {
+    pub(in crate::cache) fn random_ms(&mut self, bound: usize) -> Duration {
         Duration::from_millis(self.random_below(bound) as u64)
     }
 
-    pub(super) fn peers(&self) -> Vec<Peer> {
+    pub(in crate::cache) fn peers(&self) -> Vec<Peer> {
         self.nodes.keys().cloned().collect()
     }
 
     /// Returns the peers to which `me` has a link.
-    pub(super) fn linked(&self, me: &Peer) -> Vec<Peer> {
+    pub(in crate::cache) fn linked(&self, me: &Peer) -> Vec<Peer> {
         self.links.iter().filter(|(a, _)| a == me).map(|(_, b)| b.clone()).collect()
     }
 
-    pub(super) fn in_flight(&self) -> usize {
+    pub(in crate::cache) fn in_flight(&self) -> usize {
         self.queues.values().map(VecDeque::len).sum()
     }
 
     /// Brings a link up, or cuts it and drops its messages. Both ends are told at once.
-    pub(super) fn set_link(&mut self, a: &Peer, b: &Peer, up: bool) {
+    pub(in crate::cache) fn set_link(&mut self, a: &Peer, b: &Peer, up: bool) {
         if a == b || self.links.contains(&(a.clone(), b.clone())) == up {
             return;
         }
@@ -106,7 +106,7 @@ impl<A: Adapter> Network<A> {
     }
 
     /// Links the peers of `side` to each other, and cuts their links to all others.
-    pub(super) fn connect(&mut self, side: &[Peer]) {
+    pub(in crate::cache) fn connect(&mut self, side: &[Peer]) {
         for a in side {
             for b in self.linked(a).iter().chain(side) {
                 self.set_link(a, b, side.contains(b));
@@ -115,7 +115,7 @@ impl<A: Adapter> Network<A> {
     }
 
     /// Removes a node and cuts its links. The other nodes keep their views.
-    pub(super) fn crash(&mut self, me: &Peer) {
+    pub(in crate::cache) fn crash(&mut self, me: &Peer) {
         self.nodes.remove(me);
         self.queues.retain(|(_, to, _), _| to != me);
         self.connect(std::slice::from_ref(me));
@@ -123,7 +123,7 @@ impl<A: Adapter> Network<A> {
 
     /// Queues a message, or drops it if the link is down. A message from a node to itself needs no link,
     /// which lets an adapter interleave local inputs with the traffic.
-    pub(super) fn send(&mut self, from: &Peer, to: &Peer, lane: Lane, message: A::Message) {
+    pub(in crate::cache) fn send(&mut self, from: &Peer, to: &Peer, lane: Lane, message: A::Message) {
         if from == to || self.links.contains(&(from.clone(), to.clone())) {
             let delay_ms = self.max_delay_ms.map_or(0, |max| 1 + self.random_below(max));
             let arrival = self.now + Duration::from_millis(delay_ms as u64);
@@ -148,14 +148,14 @@ impl<A: Adapter> Network<A> {
     }
 
     /// Delivers the messages now queued from `from` to `to`, but not the responses.
-    pub(super) fn deliver_queued(&mut self, from: &Peer, to: &Peer) {
+    pub(in crate::cache) fn deliver_queued(&mut self, from: &Peer, to: &Peer) {
         for route in Lane::ALL.map(|lane| (from.clone(), to.clone(), lane)) {
             (0..self.queues.get(&route).map_or(0, VecDeque::len)).for_each(|_| self.deliver_first(&route));
         }
     }
 
     /// Delivers one message that is due, from a random lane. Returns false if there is none.
-    pub(super) fn deliver_one(&mut self) -> bool {
+    pub(in crate::cache) fn deliver_one(&mut self) -> bool {
         let due = self.arrivals().filter(|(_, at)| *at <= self.now);
         let due: Vec<Route> = due.map(|(route, _)| route.clone()).collect();
         let choice = self.random_below(due.len());
@@ -164,7 +164,7 @@ impl<A: Adapter> Network<A> {
 
     /// Advances the clock to the next deadline or arrival, and fires the timers that are due. Returns false
     /// if there is neither by the time `limit`.
-    pub(super) fn advance(&mut self, limit: Duration) -> bool {
+    pub(in crate::cache) fn advance(&mut self, limit: Duration) -> bool {
         let deadlines = self.nodes.values().filter_map(|node| self.adapter.poll_timeout(node));
         let next = deadlines.chain(self.arrivals().map(|(_, at)| at)).min();
         let Some(next) = next.filter(|next| *next <= limit) else { return false };
@@ -178,12 +178,12 @@ impl<A: Adapter> Network<A> {
     }
 
     /// Delivers messages until none is due, without advancing the clock.
-    pub(super) fn run(&mut self) {
+    pub(in crate::cache) fn run(&mut self) {
         assert!((0..MAX_STEPS).any(|_| !self.deliver_one()), "the network does not quiesce");
     }
 
     /// Advances the clock by `time`, delivering each message and firing each timer when it is due.
-    pub(super) fn run_for(&mut self, time: Duration) {
+    pub(in crate::cache) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         for _ in 0..MAX_STEPS {
             self.run();
