@@ -260,7 +260,10 @@ impl Running {
             && !driver.is_stopping()
             && !driver.links(|links| links.has_connection(node))
             && self.0.dials.lock().begin(node, driver.now());
-        due.then(|| Attempt { shared: self.0.clone(), node: node.clone() })
+        if !due {
+            return None;
+        }
+        Some(Attempt { shared: self.0.clone(), node: node.clone() })
     }
 
     /// Runs an incoming connection until it breaks or is no longer needed, then drops both halves.
@@ -323,7 +326,8 @@ impl Attempt {
 impl Drop for Attempt {
     fn drop(&mut self) {
         let Shared { driver, dials, resume_interval, attempted, .. } = &*self.shared;
-        let (now, seed) = (driver.now(), driver.me().incarnation.get());
+        let now = driver.now();
+        let seed = driver.me().incarnation.get();
         let is_resuming = driver.links(|links| links.is_resuming(&self.node));
         let max_wait = if is_resuming { *resume_interval } else { Duration::MAX };
         dials.lock().end(&self.node, now, seed, max_wait);

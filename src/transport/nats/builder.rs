@@ -378,7 +378,8 @@ fn read_servers(servers: &[String]) -> Result<(Vec<ServerAddr>, Option<Login>), 
             if user.is_empty() {
                 return Err(unusable("the user name is missing"));
             }
-            if login.as_ref().is_some_and(|first| (&first.user, &first.password) != (&user, &password)) {
+            let differs = |first: &Login| first.user != user || first.password != password;
+            if login.as_ref().is_some_and(differs) {
                 return Err(unusable("they differ from those in another URL"));
             }
             login = Some(Login { number, user, password });

@@ -45,8 +45,14 @@ pub(super) struct CongestionWindow {
 impl CongestionWindow {
     /// Creates a window for links with this `ping_timeout`. A ping and its reply cross up to four queues.
     pub(super) fn new(ping_timeout: Duration) -> Self {
-        let (target, size) = (ping_timeout / 12, MIN_WINDOW as u64);
-        Self { target, min_round_trip: None, size, sent: 0, confirmed: 0, marks: VecDeque::new() }
+        Self {
+            target: ping_timeout / 12,
+            min_round_trip: None,
+            size: MIN_WINDOW as u64,
+            sent: 0,
+            confirmed: 0,
+            marks: VecDeque::new(),
+        }
     }
 
     /// Returns the bytes that may be sent. The last chunk may exceed them.
@@ -54,8 +60,8 @@ impl CongestionWindow {
         usize::try_from(self.size.saturating_sub(self.sent - self.confirmed)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the bytes that the next message may take. A message arrives only as a whole, so on a slow line it
-    /// holds one chunk.
+    /// Returns the bytes that the next message may take, at most a quarter of the window. The peer can read no part
+    /// of a message until all of it has arrived, so on a slow line a message should hold only one chunk.
     pub(super) fn next_len(&self) -> usize {
         self.capacity().min(usize::try_from(self.size / 4).unwrap_or(usize::MAX))
     }
@@ -101,13 +107,16 @@ impl CongestionWindow {
 
     /// Marks the end of the bytes sent so far. Ids must not decrease.
     pub(super) fn mark(&mut self, id: u64, now: Time) {
-        let (in_flight, was_full) = (self.sent - self.confirmed, self.capacity() == 0);
+        let in_flight = self.sent - self.confirmed;
+        let was_full = self.capacity() == 0;
         self.marks.push_back(Mark { id, position: self.sent, in_flight, was_full, at: now });
     }
 
     /// Forgets the bytes in flight and the measurements, for a new path. The position continues.
     pub(super) fn reset(&mut self) {
-        (self.min_round_trip, self.size, self.confirmed) = (None, MIN_WINDOW as u64, self.sent);
+        self.min_round_trip = None;
+        self.size = MIN_WINDOW as u64;
+        self.confirmed = self.sent;
         self.marks.clear();
     }
 }

@@ -156,16 +156,21 @@ impl Envelope {
             OPEN => read(&bytes).map(|(from, dialer, window)| Envelope::Open { from, dialer, window }),
             ACCEPT => read(&bytes).map(|(key, window)| Envelope::Accept { key, window }),
             DATA => {
-                let (key, number, taken) = (key(&mut bytes)?, number(&mut bytes)?, number(&mut bytes)?);
+                let key = read_key(&mut bytes)?;
+                let number = read_u64(&mut bytes)?;
+                let taken = read_u64(&mut bytes)?;
                 Ok(Envelope::Data { key, number, taken, segment: bytes })
             }
             CREDIT => {
-                let (key, taken) = (key(&mut bytes)?, number(&mut bytes)?);
-                whole(&bytes).map(|()| Envelope::Credit { key, taken })
+                let key = read_key(&mut bytes)?;
+                let taken = read_u64(&mut bytes)?;
+                expect_end(&bytes)?;
+                Ok(Envelope::Credit { key, taken })
             }
             CLOSE => {
-                let key = key(&mut bytes)?;
-                whole(&bytes).map(|()| Envelope::Close { key })
+                let key = read_key(&mut bytes)?;
+                expect_end(&bytes)?;
+                Ok(Envelope::Close { key })
             }
             kind => Err(EnvelopeError::UnknownKind(kind)),
         }
@@ -207,15 +212,15 @@ fn read<'a, T: Deserialize<'a>>(bytes: &'a Bytes) -> Result<T, EnvelopeError> {
     packet::fields(bytes).map_err(|_| EnvelopeError::Malformed)
 }
 
-fn number(bytes: &mut Bytes) -> Result<u64, EnvelopeError> {
+fn read_u64(bytes: &mut Bytes) -> Result<u64, EnvelopeError> {
     bytes.try_get_u64_le().map_err(|_| EnvelopeError::Malformed)
 }
 
-fn key(bytes: &mut Bytes) -> Result<Key, EnvelopeError> {
-    Ok(Key { dialer: number(bytes)?, acceptor: number(bytes)? })
+fn read_key(bytes: &mut Bytes) -> Result<Key, EnvelopeError> {
+    Ok(Key { dialer: read_u64(bytes)?, acceptor: read_u64(bytes)? })
 }
 
-fn whole(bytes: &Bytes) -> Result<(), EnvelopeError> {
+fn expect_end(bytes: &Bytes) -> Result<(), EnvelopeError> {
     if bytes.is_empty() { Ok(()) } else { Err(EnvelopeError::Malformed) }
 }
 

@@ -70,15 +70,16 @@ impl Connector {
         is_current: bool,
     ) -> Result<(Client, Owned), TransportError> {
         let is_current = Arc::new(AtomicBool::new(is_current));
-        let (signals, reports) = (self.signals.clone(), is_current.clone());
+        let signals = self.signals.clone();
+        let reports = is_current.clone();
         let mut options = self.options.clone().event_callback(move |event| {
             if reports.load(Ordering::Acquire) {
                 signals.handle_event(&event);
             }
             std::future::ready(())
         });
-        // The others stay in the list: with `retry_on_initial_connect`, a client that has lost the race ends only
-        // when it has connected.
+        // The other servers stay in the list behind `first`. With `retry_on_initial_connect`, a client that has lost
+        // the race ends only when it has connected, which it might never do to `first` alone.
         let mut servers = self.servers.clone();
         if let Some(first) = &first {
             servers.retain(|server| server != first);
@@ -94,12 +95,13 @@ impl Connector {
         Ok((client, Owned { connector: self, discovered, is_current }))
     }
 
-    /// Adds the limit and its option to the client's bare "timed out".
+    /// Describes a failed connect. The client's error for a timeout names neither the limit nor its option, so this
+    /// adds both.
     fn explain(&self, error: &ConnectError) -> TransportError {
         if error.kind() != ConnectErrorKind::TimedOut {
             return failed(format!("could not connect to NATS: {error}"));
         }
-        // The options have no getter.
+        // `ConnectOptions` has no getter for the timeout, so it is read from the `Debug` output.
         let options = format!("{:?}", self.options);
         let limit =
             options.split_once(r#""connection_timeout": "#).and_then(|(_, rest)| rest.split_once(','));
@@ -131,8 +133,10 @@ pub(super) struct Failover {
     silence: TickTimeout,
     /// The client's count of received bytes at the last check.
     received: u64,
-    /// The next step of the race, and its earliest time.
-    step: (usize, Time),
+    /// The number of the race's next step, from 0. Each step begins the attempts of [`Owned::targets`].
+    step: usize,
+    /// The earliest time of that step.
+    step_at: Time,
     attempts: Vec<Attempt>,
     outcome: Option<Outcome>,
 }
@@ -146,18 +150,30 @@ impl Failover {
         let (client, owned) = match source {
             Source::Client(client) => (client.clone(), None),
             Source::Connect(servers, options) => {
-                let (servers, options) = (servers.clone(), ConnectOptions::clone(options));
-                let connector = Arc::new(Connector { servers, options, signals: signals.clone() });
-                connector.connect(None, true).await.map(|(client, owned)| (client, Some(owned)))?
+                let connector = Arc::new(Connector {
+                    servers: servers.clone(),
+                    options: ConnectOptions::clone(options),
+                    signals: signals.clone(),
+                });
+                let (client, owned) = connector.connect(None, true).await?;
+                (client, Some(owned))
             }
         };
-        let (timeout, step) = (Duration::MAX, (0, Time::ZERO));
-        let silence = TickTimeout::new(Time::ZERO, timeout);
-        Ok((client, Self { owned, timeout, silence, received: 0, step, attempts: Vec::new(), outcome: None }))
+        let failover = Self {
+            owned,
+            timeout: Duration::MAX,
+            silence: TickTimeout::new(Time::ZERO, Duration::MAX),
+            received: 0,
+            step: 0,
+            step_at: Time::ZERO,
+            attempts: Vec::new(),
+            outcome: None,
+        };
+        Ok((client, failover))
     }
 
-    /// Starts watching. The timeout leaves an idle link, which is silent for a third of `ping_timeout` anyway,
-    /// the time to resume.
+    /// Starts watching. A race begins after two fifths of `ping_timeout`. An idle link may have been silent for a
+    /// third of `ping_timeout` already, and the rest is the time in which its session must resume.
     pub(super) fn watch(&mut self, ping_timeout: Duration, now: Time) {
         self.timeout = ping_timeout / 5 * 2;
         self.reset(now);
@@ -169,7 +185,9 @@ impl Failover {
         self.attempts.retain_mut(|attempt| {
             let Poll::Ready(outcome) = attempt.as_mut().poll(context) else { return true };
             succeeded |= outcome.is_some();
-            self.outcome = self.outcome.take().or(outcome);
+            if self.outcome.is_none() {
+                self.outcome = outcome;
+            }
             false
         });
         succeeded
@@ -178,15 +196,17 @@ impl Failover {
     /// Advances the state machine, and returns the client that replaces `client`, if any.
     pub(super) fn check(&mut self, client: &Client, now: Time) -> Option<Client> {
         let received = client.statistics().in_bytes.load(Ordering::Relaxed);
-        if std::mem::replace(&mut self.received, received) != received {
+        if received != self.received {
+            self.received = received;
             self.reset(now);
         } else if let Some(outcome) = self.outcome.take() {
             tracing::warn!(silent_for = ?self.timeout, "the NATS server is silent; using a new connection");
             self.reset(now);
             return self.finish(client, outcome);
-        } else if self.silence.poll(now) && now >= self.step.1 {
+        } else if self.silence.poll(now) && now >= self.step_at {
             let attempts = self.attempts_of_step(client);
-            self.step = (self.step.0 + 1, now + STEP);
+            self.step += 1;
+            self.step_at = now + STEP;
             self.attempts.extend(attempts);
             if self.attempts.is_empty() {
                 self.reset(now);
@@ -196,29 +216,35 @@ impl Failover {
     }
 
     fn reset(&mut self, now: Time) {
-        (self.silence, self.step, self.outcome) = (TickTimeout::new(now, self.timeout), (0, now), None);
+        self.silence = TickTimeout::new(now, self.timeout);
+        self.step = 0;
+        self.step_at = now;
+        self.outcome = None;
         self.attempts.clear();
     }
 
     fn attempts_of_step(&self, client: &Client) -> Vec<Attempt> {
         let Some(owned) = &self.owned else {
-            return if self.step.0 == 0 { vec![Box::pin(find_server(client.clone()))] } else { Vec::new() };
+            return if self.step == 0 { vec![Box::pin(find_server(client.clone()))] } else { Vec::new() };
         };
         let attempt = |first| -> Attempt {
             Box::pin(replace(owned.connector.clone(), first, client.server_info().server_id))
         };
-        owned.targets(self.step.0).into_iter().map(attempt).collect()
+        owned.targets(self.step).into_iter().map(attempt).collect()
     }
 
     fn finish(&mut self, old: &Client, outcome: Outcome) -> Option<Client> {
         let Outcome::Connected(connected) = outcome else {
             let client = old.clone();
-            self.attempts.push(Box::pin(async move { client.force_reconnect().await.ok().and(None) }));
+            self.attempts.push(Box::pin(async move {
+                client.force_reconnect().await.ok();
+                None
+            }));
             return None;
         };
         let (client, owned) = *connected;
-        let (signals, was_connected) =
-            (owned.connector.signals.clone(), old.connection_state() == State::Connected);
+        let signals = owned.connector.signals.clone();
+        let was_connected = old.connection_state() == State::Connected;
         owned.is_current.store(true, Ordering::Release);
         if let Some(old) = self.owned.replace(owned) {
             old.is_current.store(false, Ordering::Release);
@@ -239,6 +265,7 @@ async fn replace(connector: Arc<Connector>, first: Option<ServerAddr>, silent: S
     let connected = connector.connect(first, false).await;
     let (client, owned) =
         connected.inspect_err(|error| tracing::debug!(%error, "a NATS failover attempt failed")).ok()?;
+    // The silent server answers again. The old connection gets a head start, because it may recover too.
     if client.server_info().server_id == silent {
         tokio::time::sleep(STEP).await;
     }
@@ -248,5 +275,6 @@ async fn replace(connector: Arc<Connector>, first: Option<ServerAddr>, silent: S
 /// Looks for a better server for a supplied client. A needless reconnect would drop the application's own messages.
 async fn find_server(client: Client) -> Option<Outcome> {
     let pool = client.server_pool().await.ok()?;
-    reconnect_helps(&pool, &client.server_info().server_id).await.then_some(Outcome::Reconnect)
+    let helps = reconnect_helps(&pool, &client.server_info().server_id).await;
+    if helps { Some(Outcome::Reconnect) } else { None }
 }

@@ -43,8 +43,10 @@ async fn greetings(pool: &[Server]) -> Vec<Option<io::Result<String>>> {
 pub(super) async fn reconnect_helps(pool: &[Server], silent: &str) -> bool {
     let answers = greetings(pool).await;
     let greeted = || answers.iter().flatten().flatten();
-    greeted().next().is_some()
-        && (answers.iter().any(Option::is_none) || !greeted().any(|info| info.contains(silent)))
+    let any_greets = greeted().next().is_some();
+    let any_hangs = answers.iter().any(Option::is_none);
+    let silent_one_greets = greeted().any(|info| info.contains(silent));
+    any_greets && (any_hangs || !silent_one_greets)
 }
 
 /// Keeps a reconnecting client from servers that would cost it a whole connection timeout.
@@ -58,10 +60,12 @@ impl ServerChoice {
     /// Returns the first server that greets, if any server hangs. Otherwise the client chooses, at random or in
     /// order. Its options do not reveal which, and the first responsive server is a valid choice for both.
     pub(super) async fn choose(self, pool: Vec<Server>) -> Option<ReconnectToServer> {
-        // A server may greet and then fail the handshake every time, so the client gets every other turn.
+        // A server may greet and then fail the handshake every time. After a failed choice, the client therefore
+        // chooses the next server itself.
         let last = self.last.lock().take();
         let failed = |last: Server| {
-            pool.iter().any(|it| it.addr == last.addr && it.failed_attempts > last.failed_attempts)
+            pool.iter()
+                .any(|server| server.addr == last.addr && server.failed_attempts > last.failed_attempts)
         };
         if pool.len() < 2 || !pool.iter().any(|server| server.did_connect) || last.is_some_and(failed) {
             return None;

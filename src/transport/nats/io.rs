@@ -1,6 +1,6 @@
 //! The I/O of a NATS node: its subscriptions, its outbox, the state of its connection to NATS, and discovery.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,19 +8,19 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_nats::connection::State;
-use async_nats::message::OutboundMessage;
-use async_nats::{Client, Message, Subject};
+use async_nats::{Client, Message};
 use futures_sink::Sink;
 use tokio::time::Instant;
 
-use super::congestion::CongestionWindow;
-use super::connection::RawConnection;
-use super::directory::Directory;
-use super::envelope::{Envelope, Key, PresenceKind};
+use super::directory::{Directory, DueDial};
+use super::envelope::{Envelope, PresenceKind};
 use super::failover::Failover;
+use super::outbox::Outbox;
 use super::output::Uplink;
+use super::recently_closed::RecentlyClosed;
 use super::subject::{InstanceId, Subjects};
 use super::subscriptions::Subscriptions;
+use super::table::ConnectionTable;
 use super::{NatsLimits, Shared, within};
 use crate::transport::driver::{Event, Io};
 use crate::transport::link::{Packet, RawId, Refusal, Time};
@@ -30,25 +30,6 @@ use crate::types::{NodeId, Peer};
 const BATCH: usize = 256;
 /// The interval for polling the client's connection state, in case the client reports no events.
 const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-pub(super) struct Connection {
-    pub(super) wire: RawConnection,
-    /// Its marks are numbered by [`RawConnection::sent`].
-    pub(super) window: CongestionWindow,
-    /// The peer's subjects, by lane.
-    pub(super) subjects: [Subject; 3],
-    /// The reply subject on which the server reports that the peer has no subscription.
-    pub(super) reply_to: Subject,
-}
-
-impl Connection {
-    pub(super) fn handle_credit(&mut self, taken: u64, now: Time) {
-        self.wire.acknowledged(taken);
-        if taken <= self.wire.sent() {
-            self.window.handle_confirmed(taken, now);
-        }
-    }
-}
 
 pub(super) struct NatsIo {
     pub(super) end: Arc<Shared>,
@@ -64,25 +45,16 @@ pub(super) struct NatsIo {
     pub(super) ping_timeout: Duration,
     pub(super) uplink: Uplink,
     pub(super) longest_packet: usize,
+    /// The client's count of its connects at the last check. A change reveals a reconnect.
     pub(super) connects: u64,
-    pub(super) last_raw: u64,
-    pub(super) connections: BTreeMap<RawId, Connection>,
-    pub(super) keys: BTreeMap<Key, RawId>,
-    pub(super) instances: BTreeMap<InstanceId, RawId>,
-    /// The instances of connections closed during this pass, whose refusals may not have been handled yet.
-    pub(super) closed: BTreeMap<RawId, InstanceId>,
-    pub(super) recently_closed: BTreeMap<Key, (Subject, Time)>,
+    pub(super) connections: ConnectionTable,
+    pub(super) recently_closed: RecentlyClosed,
     /// Reduced initial send windows, in bytes, for instances that dropped messages.
     pub(super) slow: BTreeMap<InstanceId, u32>,
-    /// Connections that have output but no capacity.
-    pub(super) blocked: BTreeSet<RawId>,
-    /// Connections that have received data and may owe credit.
-    pub(super) touched: BTreeSet<RawId>,
-    /// Connections whose handshake is incomplete, by the time of their next probe.
-    pub(super) unlinked: BTreeSet<(Time, RawId)>,
+    /// The buffer for the packets of one data message. Empty between messages.
     pub(super) packets: Vec<Packet>,
-    pub(super) outbox: VecDeque<OutboundMessage>,
-    pub(super) outbox_bytes: usize,
+    pub(super) outbox: Outbox,
+    /// True once the node has announced its start with `Hello`.
     pub(super) greeted: bool,
     /// True once the first round of discovery is complete.
     pub(super) tried: bool,
@@ -97,7 +69,7 @@ impl Drop for NatsIo {
 
 impl Io for NatsIo {
     fn read(&mut self) -> bool {
-        self.closed.clear();
+        self.connections.forget_closed();
         for _ in 0..BATCH {
             let Some(message) = self.arrived.pop_front() else { break };
             self.handle_message(&message);
@@ -112,14 +84,13 @@ impl Io for NatsIo {
 
     fn handle_refused(&mut self, raw: RawId, _: Option<&NodeId>, refusal: &Refusal) -> bool {
         self.end.stats().refused += 1;
-        let open = self.connections.get(&raw).map(|connection| connection.wire.instance);
         // After `Known`, the node returns with a higher incarnation.
-        if let Some(instance) = open.or_else(|| self.closed.get(&raw).copied())
+        if let Some(instance) = self.connections.instance_of(raw)
             && !matches!(refusal, Refusal::Known { .. })
         {
             self.directory.refused(instance);
         }
-        // The names decide which end dials, and both have sought the other.
+        // Every peer counts as sought: both ends have discovered each other, and only their names decide which dials.
         true
     }
 
@@ -135,13 +106,14 @@ impl Io for NatsIo {
         if !self.directory.online {
             return;
         }
-        if !std::mem::replace(&mut self.greeted, true) {
+        if !self.greeted {
+            self.greeted = true;
             self.announce(PresenceKind::Hello);
         }
-        while let Some((node, instance, dialer)) = self.directory.due(now) {
+        while let Some(DueDial { node, instance, dialer }) = self.directory.due(now) {
             self.end.stats().dials += 1;
             let from = self.directory.presence(PresenceKind::Beat, self.linked());
-            let (window, _) = self.window(instance);
+            let window = self.initial_window(instance);
             let [to, ..] = self.subjects.lanes(&node, instance);
             self.publish(to, Envelope::Open { from, dialer, window }.encode());
         }
@@ -163,8 +135,8 @@ impl Io for NatsIo {
     fn write(&mut self) {
         self.write_connections();
         // Return credit last, because the data written above has already carried some of it.
-        for raw in std::mem::take(&mut self.touched) {
-            let Some(connection) = self.connections.get_mut(&raw) else { continue };
+        for raw in self.connections.take_received() {
+            let Some(connection) = self.connections.get_mut(raw) else { continue };
             if let Some(credit) = connection.wire.credit() {
                 let [to, ..] = connection.subjects.clone();
                 self.publish(to, credit.encode());
@@ -210,7 +182,7 @@ impl Io for NatsIo {
                 if self.outbox.is_empty() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
-            // The name is then free when shutdown returns.
+            // Wait until the server has dropped the subscriptions, so that the name is free when shutdown returns.
             let token = Envelope::Presence(self.directory.presence(PresenceKind::Leaving, 0)).encode();
             self.subscriptions.close(&self.client, token).await;
             self.client.flush().await.ok();
@@ -230,8 +202,10 @@ impl NatsIo {
         if self.subscriptions.is_closed() {
             return Some("the NATS client was closed during start-up");
         }
-        let stranded = self.directory.start_timed_out(now);
-        stranded.then_some("the connection to NATS was lost during start-up and was not restored in time")
+        if self.directory.start_timed_out(now) {
+            return Some("the connection to NATS was lost during start-up and was not restored in time");
+        }
+        None
     }
 
     /// Passes messages to the client until it is full, and returns whether the outbox shrank.
@@ -243,14 +217,12 @@ impl NatsIo {
                 Poll::Ready(Err(_)) => {
                     // The client is permanently closed.
                     self.outbox.clear();
-                    self.outbox_bytes = 0;
                     return true;
                 }
                 Poll::Ready(Ok(())) => {}
             }
-            let Some(message) = self.outbox.pop_front() else { return any };
+            let Some(message) = self.outbox.pop() else { return any };
             let len = message.payload.len();
-            self.outbox_bytes -= len;
             any = true;
             match Pin::new(&mut self.client).start_send(message) {
                 Ok(()) => {
@@ -280,10 +252,12 @@ impl NatsIo {
         }
         let denial = self.end.signals.denial.lock().take();
         let probes = self.subscriptions.check(&self.client, connected, denial, now);
-        let outage = match self.subscriptions.outage() {
-            _ if self.subscriptions.is_closed() => Some("the NATS client was closed"),
-            _ if !connected => Some("the connection to NATS was lost"),
-            outage => outage,
+        let outage = if self.subscriptions.is_closed() {
+            Some("the NATS client was closed")
+        } else if !connected {
+            Some("the connection to NATS was lost")
+        } else {
+            self.subscriptions.outage()
         };
         match outage.map(str::to_owned) {
             Some(reason) if self.directory.online => self.go_offline(reason, now),
@@ -310,13 +284,12 @@ impl NatsIo {
         tracing::warn!(me = %self.end.driver.node(), reason, "this node cannot receive from NATS");
         self.end.driver.push(Event::Offline(Some(reason)));
         // Messages in flight may have been lost, so close all raw connections.
-        for raw in self.connections.keys().copied().collect::<Vec<_>>() {
+        for raw in self.connections.ids() {
             self.close(raw, false);
         }
         self.directory.handle_disconnect(now);
         self.uplink.window.reset();
         self.outbox.clear();
-        self.outbox_bytes = 0;
     }
 
     fn go_online(&mut self, now: Time) {

@@ -5,7 +5,7 @@
 //! The node then subscribes to that subject and repeats the claim, so that of two nodes that start
 //! simultaneously at least one receives the other's claim.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,10 +21,13 @@ use super::directory::{Directory, DirectoryConfig};
 use super::envelope::{Envelope, Key, Presence, PresenceKind};
 use super::failover::Failover;
 use super::io::NatsIo;
+use super::outbox::Outbox;
 use super::output::Uplink;
+use super::recently_closed::RecentlyClosed;
 use super::stats::Signals;
 use super::subject::{InstanceId, Subjects};
 use super::subscriptions::{Subscriptions, Topic};
+use super::table::ConnectionTable;
 use super::{Inner, Shared, connection, envelope, failed, within};
 use crate::transport::TransportError;
 use crate::transport::link::{RawId, Time};
@@ -39,13 +42,14 @@ impl Inner {
     /// Runs the start-up sequence. Discovery continues in the driver's task after this returns.
     pub(super) async fn join(&self, end: &Arc<Shared>) -> Result<NatsIo, TransportError> {
         let Settings { node, prefix, limits, link, .. } = &self.settings;
-        let (driver, signals) = (&end.driver, &end.signals);
+        let Shared { driver, signals } = &**end;
         let (client, mut failover) = Failover::connect(&self.settings.source, signals).await?;
         let max_payload = client.max_payload();
         if max_payload < connection::MIN_MESSAGE + envelope::DATA_PREFIX {
             return Err(failed(format!("the server's max_payload of {max_payload} bytes is too small")));
         }
-        let (instance, seed) = (InstanceId(random()?), random()?);
+        let instance = InstanceId(random()?);
+        let seed = random()?;
         let subjects = Subjects::new(prefix, &driver.inbound().terms().scope);
         let config = DirectoryConfig {
             beat: limits.presence_interval,
@@ -73,7 +77,8 @@ impl Inner {
         permissions.verify(&mut presence, subjects.presence(), None, &probe).await?;
         let claim = directory.presence(PresenceKind::Hello, 0);
         let name = self.claim(&mut permissions, &subjects, &mut inbox, &claim).await?;
-        // Both watchdogs allow a sixth of this time for a probe to come back.
+        // The failover and the subscriptions' watchdog allow a sixth of this time for a probe to come back, so it
+        // must cover six round trips.
         let timeout = link.ping_timeout.max(permissions.round_trip.saturating_mul(6));
         failover.watch(timeout, driver.now());
         let arrived = permissions.early;
@@ -102,19 +107,11 @@ impl Inner {
             uplink,
             longest_packet: link.max_frame.saturating_add(PACKET_EXTRA),
             connects,
-            last_raw: 0,
-            connections: BTreeMap::new(),
-            keys: BTreeMap::new(),
-            instances: BTreeMap::new(),
-            closed: BTreeMap::new(),
-            recently_closed: BTreeMap::new(),
+            connections: ConnectionTable::default(),
+            recently_closed: RecentlyClosed::default(),
             slow: BTreeMap::new(),
-            blocked: BTreeSet::new(),
-            touched: BTreeSet::new(),
-            unlinked: BTreeSet::new(),
             packets: Vec::new(),
-            outbox: VecDeque::new(),
-            outbox_bytes: 0,
+            outbox: Outbox::default(),
             greeted: false,
             leaving: false,
             tried: false,
@@ -137,18 +134,18 @@ impl Inner {
         let holders = subjects.name(node);
         let [reply, ..] = subjects.lanes(node, claim.instance);
         let bytes: Bytes = Envelope::Claim(claim.clone()).encode();
-        let live = within(limits.claim_timeout, async {
+        let answer = within(limits.claim_timeout, async {
             let asked = client.publish_with_reply(holders.clone(), reply.clone(), bytes.clone());
             asked.await.map_err(failed)?;
             while let Some(message) = inbox.next().await {
-                if let Some(live) = verdict(&message, claim) {
-                    return Ok(live);
+                if let Some(verdict) = verdict(&message, claim) {
+                    return Ok(verdict);
                 }
             }
             Err(closed())
         });
         // A holder that does not answer in time counts as absent.
-        if let Some(live) = live.await.transpose()?.flatten() {
+        if let Some(Verdict::HeldBy(live)) = answer.await.transpose()? {
             return Err(TransportError::Superseded { node: node.clone(), live });
         }
         let mut name = client.subscribe(holders.clone()).await.map_err(failed)?;
@@ -183,7 +180,9 @@ impl PermissionCheck<'_> {
         reply: Option<Subject>,
         bytes: &Bytes,
     ) -> Result<(), TransportError> {
-        let (client, early, round_trip) = (self.client, &mut self.early, &mut self.round_trip);
+        let client = self.client;
+        let early = &mut self.early;
+        let round_trip = &mut self.round_trip;
         let began = Instant::now();
         let loopback = async {
             match reply {
@@ -220,18 +219,23 @@ fn closed() -> TransportError {
     failed("the connection to NATS was closed")
 }
 
-/// Interprets a reply to `claim`: `Some(None)` if the name is free, `Some(Some(_))` with the holder's
-/// incarnation if it is taken, and `None` for an unrelated message.
-fn verdict(message: &Message, claim: &Presence) -> Option<Option<Incarnation>> {
+/// The answer to a claim of a name.
+enum Verdict {
+    Free,
+    HeldBy(Incarnation),
+}
+
+/// Interprets a reply to `claim`. Returns `None` for an unrelated message.
+fn verdict(message: &Message, claim: &Presence) -> Option<Verdict> {
     if message.status == Some(StatusCode::NO_RESPONDERS) {
-        return Some(None);
+        return Some(Verdict::Free);
     }
     match Envelope::decode(message.payload.clone()) {
         Ok(Envelope::Taken(holder)) if holder.node == claim.node && holder.instance != claim.instance => {
-            Some(Some(holder.incarnation))
+            Some(Verdict::HeldBy(holder.incarnation))
         }
         Ok(Envelope::Presence(Presence { node, kind: PresenceKind::Leaving, .. })) if node == claim.node => {
-            Some(None)
+            Some(Verdict::Free)
         }
         Ok(_) | Err(_) => None,
     }

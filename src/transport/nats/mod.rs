@@ -57,10 +57,13 @@ pub(crate) mod fuzz;
 mod greeting;
 mod io;
 mod join;
+mod outbox;
 mod output;
+mod recently_closed;
 mod stats;
 mod subject;
 mod subscriptions;
+mod table;
 mod traffic;
 
 use std::fmt;
@@ -187,7 +190,10 @@ impl NatsTransport {
 
     /// Discards the frames that a crashed node cannot send.
     fn unless_crashed(&self, sent: Result<(), SendError>) -> Result<(), SendError> {
-        sent.or_else(|error| if self.0.crashed.load(Ordering::Acquire) { Ok(()) } else { Err(error) })
+        match sent {
+            Err(_) if self.0.crashed.load(Ordering::Acquire) => Ok(()),
+            sent => sent,
+        }
     }
 }
 
@@ -214,7 +220,8 @@ impl Transport for NatsTransport {
             let (driver, alive) = LinkDriver::new(me, inbound, settings.link.clone());
             driver.links(crate::transport::link::Links::delay_acks);
             driver.links(|links| links.allow_last_dial(MAX_RECONNECT_DELAY));
-            let (wake, on_event) = (driver.waker().clone(), settings.on_event.clone());
+            let wake = driver.waker().clone();
+            let on_event = settings.on_event.clone();
             let signals = Arc::new(Signals { wake, on_event, ..Signals::default() });
             Ok((Arc::new(Shared { driver, signals }), alive))
         })?;

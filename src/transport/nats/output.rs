@@ -15,9 +15,6 @@ use crate::transport::Lane;
 use crate::transport::driver::WriterStep;
 use crate::transport::link::{Links, Output, RawId, Time};
 
-/// The limit on bytes that wait for the NATS client. Above it, frames stay in the link layer's queues.
-const OUTBOX: usize = 4 << 20;
-
 /// The line from this node to its server. Its marks are credit messages that the node sends to itself.
 pub(super) struct Uplink {
     pub(super) window: CongestionWindow,
@@ -36,23 +33,22 @@ impl NatsIo {
     }
 
     fn publish_with(&mut self, subject: Subject, reply: Option<Subject>, payload: Bytes) {
-        self.outbox_bytes += payload.len();
-        self.outbox.push_back(OutboundMessage { subject, payload, reply, headers: None });
+        self.outbox.push(OutboundMessage { subject, payload, reply, headers: None });
     }
 
     /// Probes the connections whose handshake is incomplete. Each end then waits for the other's next
     /// message, and a loss is detected only when a later message arrives.
     pub(super) fn probe_unlinked(&mut self, now: Time) {
-        while let Some((_, raw)) = self.unlinked.first().copied().filter(|(at, _)| *at <= now) {
-            self.unlinked.pop_first();
-            let Some(connection) = self.connections.get_mut(&raw) else { continue };
+        while let Some(raw) = self.connections.pop_due_probe(now) {
+            let Some(connection) = self.connections.get_mut(raw) else { continue };
             let node = &connection.wire.node;
             if self.end.driver.links(|links| links.is_linked(node) && links.connection(node) == Some(raw)) {
                 continue;
             }
-            self.unlinked.insert((now + PROBE, raw));
-            let (probe, reply_to) = (connection.wire.probe_message(), connection.reply_to.clone());
+            let probe = connection.wire.probe_message();
+            let reply_to = connection.reply_to.clone();
             let [to, ..] = connection.subjects.clone();
+            self.connections.schedule_probe(raw, now + PROBE);
             self.publish_with(to, Some(reply_to), probe);
         }
     }
@@ -60,17 +56,22 @@ impl NatsIo {
     /// Writes the output of all connections, one message of each in turn.
     pub(super) fn write_connections(&mut self) {
         let now = self.end.driver.now();
-        let mut ready = std::mem::take(&mut self.blocked);
-        self.end.driver.links(|links| ready.extend(std::iter::from_fn(|| links.poll_dirty())));
+        let mut ready = self.connections.take_blocked();
+        self.end.driver.links(|links| {
+            while let Some(raw) = links.poll_dirty() {
+                ready.insert(raw);
+            }
+        });
         let mut last = self.uplink.turn;
-        while let Some(&raw) = ready.range((Bound::Excluded(last), Bound::Unbounded)).next().or(ready.first())
-        {
+        loop {
+            let following = ready.range((Bound::Excluded(last), Bound::Unbounded)).next();
+            let Some(&raw) = following.or(ready.first()) else { break };
             last = raw;
             if !self.write_turn(raw, now) {
                 ready.remove(&raw);
             }
         }
-        // The latest mark may have been dropped.
+        // Repeat an overdue mark. If NATS has dropped it, the uplink's window would stay full for ever.
         let Uplink { window, marked_at, .. } = &self.uplink;
         if window.capacity() == 0 && now >= *marked_at + window.min_round_trip() + PROBE {
             self.publish_mark(now);
@@ -79,24 +80,26 @@ impl NatsIo {
 
     /// Writes about one message of a connection, and returns whether it can write another.
     fn write_turn(&mut self, raw: RawId, now: Time) -> bool {
-        let Some(connection) = self.connections.get_mut(&raw) else { return false };
-        if self.outbox_bytes >= OUTBOX {
-            self.blocked.insert(raw);
+        let Some(connection) = self.connections.get_mut(raw) else { return false };
+        if self.outbox.is_full() {
+            self.connections.mark_blocked(raw);
             return false;
         }
         let message = self.limits.message.min(self.client.max_payload().saturating_sub(DATA_PREFIX));
         let message = message.max(MIN_MESSAGE);
-        // A departing node has no session left to protect, and little time.
-        let (leaving, uplink) = (self.leaving, &mut self.uplink);
-        let budget = |own: &CongestionWindow, shared: &CongestionWindow| match leaving {
-            true => message,
-            false => message.min(own.next_len()).min(shared.next_len()),
+        let leaving = self.leaving;
+        // A departing node ignores the congestion windows: it has no session left to protect, and little time.
+        let budget = |own: &CongestionWindow, shared: &CongestionWindow| {
+            if leaving { message } else { message.min(own.next_len()).min(shared.next_len()) }
         };
-        let (wire, window) = (&mut connection.wire, &mut connection.window);
+        let uplink = &mut self.uplink;
+        let wire = &mut connection.wire;
+        let window = &mut connection.window;
         let allowed = budget(window, &uplink.window);
         let (filled, packets) = self.end.driver.links(|links| fill(links, wire, message, allowed, leaving));
         self.end.stats().packets_out += packets as u64;
-        let (closed, has_frames) = (filled == WriterStep::Closed, wire.has_frames());
+        let closed = filled == WriterStep::Closed;
+        let has_frames = wire.has_frames();
         let more = !closed && wire.pending() >= allowed;
         let messages: Vec<_> = std::iter::from_fn(|| wire.next_message(message, closed)).collect();
         let mut probe = None;
@@ -107,12 +110,19 @@ impl NatsIo {
             uplink.window.handle_sent(bytes);
             window.handle_sent(bytes);
             window.mark(wire.sent(), now);
-            // Otherwise the credit would wait for a delayed acknowledgement, which matters on a short path.
-            probe = (window.capacity() == 0 && window.min_round_trip() < PROBE).then(|| wire.probe_message());
+            // Ask for credit at once. Otherwise it would travel with the peer's delayed acknowledgement, and on a
+            // short path that delay is long compared with the round trip.
+            if window.capacity() == 0 && window.min_round_trip() < PROBE {
+                probe = Some(wire.probe_message());
+            }
         }
-        let probe = probe.or_else(|| wire.probe(now)).map(|probe| (Lane::Control, probe));
+        if probe.is_none() {
+            probe = wire.probe(now);
+        }
         let waits = wire.pending() > 0 || !wire.has_capacity(budget(window, &uplink.window));
-        let (subjects, reply_to) = (connection.subjects.clone(), connection.reply_to.clone());
+        let subjects = connection.subjects.clone();
+        let reply_to = connection.reply_to.clone();
+        let probe = probe.map(|probe| (Lane::Control, probe));
         for (lane, bytes) in messages.into_iter().chain(probe) {
             self.publish_with(subjects[lane.index()].clone(), Some(reply_to.clone()), bytes);
         }
@@ -124,7 +134,7 @@ impl NatsIo {
             self.send_close(raw);
             self.forget(raw);
         } else if waits {
-            self.blocked.insert(raw);
+            self.connections.mark_blocked(raw);
         }
         more && !waits
     }
@@ -148,13 +158,13 @@ fn fill(
 ) -> (WriterStep, usize) {
     let mut packets = 0;
     while wire.pending() < message {
-        let room = wire.has_capacity(allowed);
+        let has_capacity = wire.has_capacity(allowed);
         // After a shutdown the link layer returns its remaining frames regardless of capacity, so the window
         // has to be enforced here.
-        if leaving && !room {
+        if leaving && !has_capacity {
             return (WriterStep::Idle, packets);
         }
-        match links.poll_output(wire.raw, room) {
+        match links.poll_output(wire.raw, has_capacity) {
             Output::Packet(packet) => {
                 wire.push(packet);
                 packets += 1;

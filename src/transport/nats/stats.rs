@@ -64,7 +64,8 @@ pub(super) struct Signals {
     /// The text of the first permissions violation that has not been taken yet.
     pub(super) denial: Mutex<Option<String>>,
     pub(super) denied: Notify,
-    /// The errors of the server alone. Those of the client, one per failed reconnect, are not logged.
+    /// The number of errors that the server has reported, which limits their log lines. The client's own errors, one
+    /// per failed reconnect, are neither counted here nor logged.
     pub(super) server_errors: AtomicU64,
 }
 

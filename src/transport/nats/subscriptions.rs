@@ -28,14 +28,24 @@ use crate::transport::link::Time;
 const BATCH: usize = 64;
 /// The watchdog's ticks per `ping_timeout`. Counting ticks discounts a pause of the process.
 const TICKS_PER_TIMEOUT: u32 = 12;
-/// For the inbox, the name and the presence subscription: the silent ticks after which it is probed, and after
-/// which it is lost although another still receives. On a slow line a probe waits behind a window of data. The
-/// acknowledgements of that data reach only the inbox, and the loss of the other two is less urgent.
-const LIMITS: [(u32, u32); 3] = [(2, 12), (6, 144), (6, 144)];
+/// The limits of the inbox, the name and the presence subscription. On a slow line a probe waits behind a window of
+/// data. The acknowledgements of that data reach only the inbox, and the loss of the other two is less urgent.
+const LIMITS: [SilenceLimits; 3] = [
+    SilenceLimits { probe_after: 2, lost_after: 12 },
+    SilenceLimits { probe_after: 6, lost_after: 144 },
+    SilenceLimits { probe_after: 6, lost_after: 144 },
+];
 /// The ticks after which the subscriptions are lost if all of them are silent.
 const SILENCE_TICKS: u32 = 6;
 /// The ticks within which renewed subscriptions must receive.
 const RENEWAL_TICKS: u32 = 4;
+
+/// The silent ticks that one subscription is allowed.
+struct SilenceLimits {
+    probe_after: u32,
+    /// Applies while another subscription still receives. Otherwise [`SILENCE_TICKS`] does.
+    lost_after: u32,
+}
 
 type Renewal = Pin<Box<dyn Future<Output = Option<[Subscriber; 3]>> + Send>>;
 
@@ -79,9 +89,16 @@ impl Subscriptions {
         probe: Bytes,
         ping_timeout: Duration,
     ) -> Self {
-        let (state, reason, tick) =
-            (State::Receiving, "the server was silent".to_owned(), ping_timeout / TICKS_PER_TIMEOUT);
-        Self { subscribers, topics, probe, state, reason, silent_ticks: [0; 3], tick, next_tick: Time::ZERO }
+        Self {
+            subscribers,
+            topics,
+            probe,
+            state: State::Receiving,
+            reason: "the server was silent".to_owned(),
+            silent_ticks: [0; 3],
+            tick: ping_timeout / TICKS_PER_TIMEOUT,
+            next_tick: Time::ZERO,
+        }
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -90,7 +107,7 @@ impl Subscriptions {
 
     /// Returns the reason why the subscriptions are not known to work, if they are not.
     pub(super) fn outage(&self) -> Option<&str> {
-        (!matches!(self.state, State::Receiving)).then_some(self.reason.as_str())
+        if matches!(self.state, State::Receiving) { None } else { Some(&self.reason) }
     }
 
     /// Appends the messages that have arrived to `into`, and returns whether anything happened.
@@ -143,7 +160,8 @@ impl Subscriptions {
         if let Some(denial) = denial.filter(|text| text.to_ascii_lowercase().contains("for subscription"))
             && matches!(self.state, State::Receiving | State::Renewed { .. })
         {
-            (self.state, self.reason) = (State::Lost, denial);
+            self.state = State::Lost;
+            self.reason = denial;
         }
         if !connected {
             self.silent_ticks = [0; 3];
@@ -163,9 +181,10 @@ impl Subscriptions {
             State::Receiving => {
                 self.silent_ticks = self.silent_ticks.map(|ticks| ticks + 1);
                 let all_silent = self.silent_ticks.iter().all(|ticks| *ticks > SILENCE_TICKS);
-                let is_lost = |index: &usize| all_silent || self.silent_ticks[*index] > LIMITS[*index].1;
+                let is_lost =
+                    |index: &usize| all_silent || self.silent_ticks[*index] > LIMITS[*index].lost_after;
                 let Some(lost) = (0..3).find(is_lost) else {
-                    return std::array::from_fn(|index| self.silent_ticks[index] > LIMITS[index].0);
+                    return std::array::from_fn(|index| self.silent_ticks[index] > LIMITS[index].probe_after);
                 };
                 self.reason = format!("test messages to `{}` are not received", self.topics[lost].probe);
             }
@@ -185,8 +204,10 @@ impl Subscriptions {
         let client = client.clone();
         let [inbox, name, presence] = self.topics.each_ref().map(|topic| topic.pattern.clone());
         self.state = State::Renewing(Box::pin(async move {
-            let (inbox, name) = (client.subscribe(inbox).await.ok()?, client.subscribe(name).await.ok()?);
-            Some([inbox, name, client.subscribe(presence).await.ok()?])
+            let inbox = client.subscribe(inbox).await.ok()?;
+            let name = client.subscribe(name).await.ok()?;
+            let presence = client.subscribe(presence).await.ok()?;
+            Some([inbox, name, presence])
         }));
     }
 
@@ -196,7 +217,8 @@ impl Subscriptions {
     /// The client's flush only writes to the socket, and a server discards unread input when the connection
     /// closes. A message that comes back shows that it has read the rest.
     pub(super) async fn close(&mut self, client: &Client, token: Bytes) {
-        let ([inbox, name, presence], [own, ..]) = (&mut self.subscribers, &self.topics);
+        let [inbox, name, presence] = &mut self.subscribers;
+        let [own, ..] = &self.topics;
         name.unsubscribe().await.ok();
         presence.unsubscribe().await.ok();
         if client.publish(own.probe.clone(), token.clone()).await.is_ok() {

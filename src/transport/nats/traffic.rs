@@ -10,17 +10,14 @@ use bytes::Bytes;
 
 use super::congestion::CongestionWindow;
 use super::connection::{BreakReason, PROBE, RawConnection};
+use super::directory::PendingDial;
 use super::envelope::{Envelope, Key, Presence, PresenceKind};
-use super::io::{Connection, NatsIo};
+use super::io::NatsIo;
 use super::subject::{InstanceId, connection_of_reply};
+use super::table::Connection;
 use crate::transport::driver::Event;
 use crate::transport::link::RawId;
 use crate::types::NodeId;
-
-/// The number of closed connections remembered in order to repeat their `Close`.
-const MAX_CLOSED: usize = 256;
-/// The minimum interval between repetitions of a `Close`.
-const CLOSE_REPEAT_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 
 // Input.
 impl NatsIo {
@@ -60,12 +57,14 @@ impl NatsIo {
                 self.uplink.window.handle_confirmed(taken, self.end.driver.now());
             }
             Envelope::Credit { key, taken } => {
-                if let Some(connection) = self.keys.get(&key).and_then(|raw| self.connections.get_mut(raw)) {
+                if let Some(raw) = self.connections.id_of_key(key)
+                    && let Some(connection) = self.connections.get_mut(raw)
+                {
                     connection.handle_credit(taken, self.end.driver.now());
                 }
             }
             Envelope::Close { key } => {
-                if let Some(raw) = self.keys.get(&key).copied() {
+                if let Some(raw) = self.connections.id_of_key(key) {
                     self.slow_down(raw);
                     self.close(raw, false);
                 }
@@ -93,8 +92,8 @@ impl NatsIo {
 
     /// Closes the instance's connection if it dates from before `epoch`.
     fn close_old(&mut self, instance: InstanceId, epoch: u64) {
-        let Some(raw) = self.instances.get(&instance).copied() else { return };
-        if self.connections.get(&raw).is_some_and(|connection| connection.wire.epoch < epoch) {
+        let Some(raw) = self.connections.id_of_instance(instance) else { return };
+        if self.connections.get(raw).is_some_and(|connection| connection.wire.epoch < epoch) {
             self.close(raw, false);
         }
     }
@@ -134,8 +133,9 @@ impl NatsIo {
         if !self.directory.knows(from.instance) {
             return;
         }
-        if let Some(old) = self.instances.get(&from.instance).copied() {
-            if self.connections.get(&old).is_some_and(|old| old.wire.key.dialer == dialer) {
+        if let Some(old) = self.connections.id_of_instance(from.instance) {
+            let is_duplicate = self.connections.get(old).is_some_and(|old| old.wire.key.dialer == dialer);
+            if is_duplicate {
                 return;
             }
             // The peer dials only when it has no connection, so the old one is dead.
@@ -149,30 +149,36 @@ impl NatsIo {
         }
         let key = Key { dialer, acceptor: self.directory.random() };
         let [to, ..] = self.subjects.lanes(&from.node, from.instance);
-        let (ours, _) = self.window(from.instance);
+        let ours = self.initial_window(from.instance);
         self.publish(to, Envelope::Accept { key, window: ours }.encode());
         self.open(key, (from.node, from.instance), from.epoch, window);
     }
 
     fn on_accept(&mut self, key: Key, window: u32) {
-        let Some((node, instance, epoch)) = self.directory.pending_dial(key.dialer) else { return };
+        let Some(PendingDial { node, instance, epoch }) = self.directory.pending_dial(key.dialer) else {
+            return;
+        };
         if !self.leaving {
             self.open(key, (node, instance), epoch, window);
         }
     }
 
     fn on_data(&mut self, key: Key, number: u64, taken: u64, segment: Bytes) {
-        let Some(raw) = self.keys.get(&key).copied() else {
+        let Some(raw) = self.connections.id_of_key(key) else {
             self.repeat_close(key);
             return;
         };
-        let Some(connection) = self.connections.get_mut(&raw) else { return };
+        let Some(connection) = self.connections.get_mut(raw) else { return };
         connection.handle_credit(taken, self.end.driver.now());
         let received = connection.wire.receive(number, segment, &mut self.packets);
-        self.touched.insert(raw);
+        self.connections.mark_received(raw);
         if !self.packets.is_empty() {
             let packets = self.packets.drain(..);
-            self.end.driver.feed(|links, now| packets.for_each(|p| links.handle_packet(raw, p, now)));
+            self.end.driver.feed(|links, now| {
+                for packet in packets {
+                    links.handle_packet(raw, packet, now);
+                }
+            });
         }
         if let Err(broken) = received {
             match broken {
@@ -186,22 +192,17 @@ impl NatsIo {
 
 // Connections.
 impl NatsIo {
-    fn open(&mut self, key: Key, to: (NodeId, InstanceId), epoch: u64, window: u32) {
+    fn open(&mut self, key: Key, (node, instance): (NodeId, InstanceId), epoch: u64, their_window: u32) {
         self.end.stats().opened += 1;
-        self.last_raw += 1;
-        let raw = RawId(self.last_raw);
-        let subjects = self.subjects.lanes(&to.0, to.1);
-        let instance = to.1;
-        let mut wire = RawConnection::new(raw, key, to, epoch, self.longest_packet);
-        let (ours, max_window) = self.window(instance);
-        wire.windows(ours, max_window, window);
+        let raw = self.connections.next_id();
+        let subjects = self.subjects.lanes(&node, instance);
+        let mut wire = RawConnection::new(raw, key, (node, instance), epoch, self.longest_packet);
+        wire.windows(self.initial_window(instance), self.max_window(), their_window);
         self.directory.opened(instance);
-        self.keys.insert(key, raw);
-        self.instances.insert(instance, raw);
         let reply_to = format!("{}{}", self.reply_to, raw.0).into();
         let window = CongestionWindow::new(self.ping_timeout);
-        self.connections.insert(raw, Connection { wire, window, subjects, reply_to });
-        self.unlinked.insert((self.end.driver.now() + PROBE, raw));
+        self.connections.insert(Connection { wire, window, subjects, reply_to });
+        self.connections.schedule_probe(raw, self.end.driver.now() + PROBE);
         self.end.driver.feed(|links, now| links.handle_opened(raw, now));
     }
 
@@ -218,54 +219,42 @@ impl NatsIo {
     /// Shrinks the initial window of the next connection to this peer. The peer has closed the current one,
     /// most likely because messages were dropped.
     fn slow_down(&mut self, raw: RawId) {
-        let Some(connection) = self.connections.get(&raw) else { return };
+        let Some(connection) = self.connections.get(raw) else { return };
         if self.slow.len() >= self.limits.peers {
             self.slow.clear();
         }
         self.slow.insert(connection.wire.instance, connection.wire.reduced_window());
     }
 
-    /// Returns the initial and the maximum send window for this instance, in bytes.
-    pub(super) fn window(&self, instance: InstanceId) -> (u32, u32) {
-        let max_window = u32::try_from(self.limits.window).unwrap_or(u32::MAX);
-        (self.slow.get(&instance).copied().unwrap_or(max_window), max_window)
+    /// Returns the send window with which a connection to this instance begins, in bytes.
+    pub(super) fn initial_window(&self, instance: InstanceId) -> u32 {
+        self.slow.get(&instance).copied().unwrap_or(self.max_window())
+    }
+
+    /// Returns the size to which a send window may grow, in bytes.
+    fn max_window(&self) -> u32 {
+        u32::try_from(self.limits.window).unwrap_or(u32::MAX)
     }
 
     /// Sends `Close`, and remembers the connection so that the message can be repeated.
     pub(super) fn send_close(&mut self, raw: RawId) {
-        let Some(connection) = self.connections.get(&raw) else { return };
-        let (key, [to, ..]) = (connection.wire.key, connection.subjects.clone());
-        if self.recently_closed.len() >= MAX_CLOSED {
-            let oldest =
-                self.recently_closed.iter().min_by_key(|(_, (_, sent_at))| *sent_at).map(|(key, _)| *key);
-            oldest.and_then(|oldest| self.recently_closed.remove(&oldest));
-        }
-        self.recently_closed.insert(key, (to.clone(), self.end.driver.now()));
+        let Some(connection) = self.connections.get(raw) else { return };
+        let key = connection.wire.key;
+        let [to, ..] = connection.subjects.clone();
+        self.recently_closed.insert(key, to.clone(), self.end.driver.now());
         self.publish(to, Envelope::Close { key }.encode());
     }
 
     /// Repeats `Close` after data arrived on a closed connection, since the peer may have missed it.
     fn repeat_close(&mut self, key: Key) {
-        let now = self.end.driver.now();
-        let Some((to, sent_at)) =
-            self.recently_closed.get_mut(&key).filter(|(_, sent_at)| now >= *sent_at + CLOSE_REPEAT_INTERVAL)
-        else {
-            return;
-        };
-        *sent_at = now;
-        let to = to.clone();
-        self.publish(to, Envelope::Close { key }.encode());
+        if let Some(to) = self.recently_closed.poll_repeat(key, self.end.driver.now()) {
+            self.publish(to, Envelope::Close { key }.encode());
+        }
     }
 
     pub(super) fn forget(&mut self, raw: RawId) {
-        let Some(Connection { wire, .. }) = self.connections.remove(&raw) else { return };
-        self.keys.remove(&wire.key);
-        self.closed.insert(raw, wire.instance);
-        if self.instances.get(&wire.instance) == Some(&raw) {
-            self.instances.remove(&wire.instance);
+        if let Some(instance) = self.connections.remove(raw) {
+            self.directory.closed(instance, self.end.driver.now());
         }
-        self.blocked.remove(&raw);
-        self.touched.remove(&raw);
-        self.directory.closed(wire.instance, self.end.driver.now());
     }
 }

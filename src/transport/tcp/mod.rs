@@ -262,7 +262,9 @@ async fn bind(
     advertise: Option<SocketAddr>,
 ) -> Result<TcpListener, String> {
     let mut addresses = resolve("listen", listen).await?;
-    if let (Some(advertise), [listen]) = (advertise, &mut addresses[..]) {
+    if let Some(advertise) = advertise
+        && let [listen] = &mut addresses[..]
+    {
         *listen = wildcard_for(*listen, advertise, |ip| UdpSocket::bind((ip, 0)).is_ok());
     }
     if let Some(open) =

@@ -112,12 +112,13 @@ impl Endpoint {
     /// Parses `host:port`. Returns `None` if it is malformed or cannot be dialled.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         if let Ok(address) = text.parse().map(canonical) {
-            return (!unusable(address)).then_some(Self::Address(address));
+            return if unusable(address) { None } else { Some(Self::Address(address)) };
         }
         let (host, port) = text.rsplit_once(':')?;
         let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         let is_name = !host.is_empty() && text.len() <= MAX_ENDPOINT_LEN && host.chars().all(legal);
-        (is_name && matches!(port.parse::<u16>(), Ok(1..))).then(|| Self::Name(text.to_owned()))
+        let has_port = matches!(port.parse::<u16>(), Ok(1..));
+        if is_name && has_port { Some(Self::Name(text.to_owned())) } else { None }
     }
 }
 
