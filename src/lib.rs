@@ -46,9 +46,10 @@
 //! its question; a history gives a group one order.
 //!
 //! Broadcasts are not stored, so a gap follows a crash, a link that is down for longer than the reconnect grace, or a
-//! full mailbox. Orderly restarts cause none. [`guide::gaps`] shows how to resynchronize, and
-//! [`guide::protocol`] has the exact conditions.
+//! full mailbox. Orderly restarts cause none. [`guide::rooms`] shows how to resynchronize, and
+//! [`Muster`](Muster#delivery-guarantee) has the exact conditions.
 //!
+//! Async calls need a [Tokio runtime](Muster#tokio-runtime).
 //! Calls and streams take part in Tokio's cooperative budget, so a loop of them yields to other tasks even if this node
 //! answers each at once. A single poll with a no-op waker, as by `now_or_never`, does not yield for that reason.
 //!
@@ -76,13 +77,13 @@
 #![cfg_attr(feature = "history", doc = "* [`history`] adds ordered groups that subscribers can resume.")]
 //! * [`Muster::first_hop`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
 //!   applications that carry payloads themselves. [`Ring`], [`View`] and [`ViewHash`] are their inputs.
-//! * [`guide`] is the manual. [`guide::architecture`] has the glossary.
+//! * [`guide`] is the manual. Start with [`guide::rooms`].
 //!
 //! # Cargo features
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `cache` (default) | the replicated cache, and partitioned services |
+//! | `cache` (default) | the replicated cache, actors and partitioned services |
 //! | `history` (default) | ordered groups that subscribers can resume |
 //! | `presence` (default) | the users online in a group |
 //! | `tcp` | a TCP mesh, with TLS or a shared secret |

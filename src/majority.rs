@@ -25,6 +25,24 @@
 //! # Older releases
 //! They send only [`Departures`], and know no terms. Beside them, a voter is dropped only after its grace period, a
 //! nomination counts as a vote, and their voters replace this node's if they name an absent peer that is new here.
+//!
+//! # Effects on the voters
+//!
+//! | event | the voters |
+//! |---|---|
+//! | a node joins the majority | become the nodes of that side, within a few round trips |
+//! | a node joins a minority | stay as they are |
+//! | a node drains | become the nodes of the majority before the drain ends, if the others would otherwise lose the majority |
+//! | a node shuts down | lose that node |
+//! | a node vanishes | keep it for 25 s (`loss_grace` in a cache), unless a node joins or drains sooner. Its data is awaited for that long in either case. |
+//! | a node returns to the majority | are adopted by that node, which votes again once all have agreed on a view |
+//!
+//! The nodes confirm each change of the voters to each other, so that at most one side is the majority. If the network
+//! splits during that exchange, it can happen that no side is. No node loses its vote while a link between two of the
+//! majority's nodes is broken.
+//!
+//! When a replaced minority continues, its nodes log a warning, and their caches report `DataLoss`. If the former
+//! majority returns within an hour, its writes win the merge.
 
 mod absences;
 mod announcements;

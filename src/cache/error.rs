@@ -307,7 +307,7 @@ pub enum CacheError {
         version: Option<Version>,
     },
     /// The consensus group of a `Strong` cache cannot decide, and the call needs it to. The cache continues by
-    /// itself once the cause is gone; see the [guide](crate::guide::cache#strong-mode).
+    /// itself once the cause is gone; see the [guide](crate::guide::strong#recovery).
     #[error(
         "the consensus group cannot decide: {reason}{}{}; nothing was changed",
         if nodes.is_empty() { "" } else { ": " },

@@ -1,87 +1,132 @@
-//! The manual, one topic per page. Its examples are doc tests.
+//! The manual, one topic per page.
 //!
-//! * [`protocol`]: how broadcasts are routed while the cluster changes, and the exact guarantees.
-//! * [`gaps`]: how members learn that they have missed broadcasts, and how to resynchronize.
-#![cfg_attr(feature = "cache", doc = "* [`cache`]: the cache's modes, guarantees, limits and errors.")]
-#![cfg_attr(feature = "cache", doc = "* [`owners`]: your own partitioned state, with one owner per key.")]
-#![cfg_attr(
-    feature = "cache",
-    doc = "* [`actors`]: one task per key, for rooms with their own timers and database."
-)]
-#![cfg_attr(feature = "presence", doc = "* [`presence`]: tracking the users online in a group.")]
-#![cfg_attr(feature = "history", doc = "* [`history`]: ordered groups, and resuming after a disconnect.")]
-//! * [`discovery`]: how to set up a TCP mesh, and how its nodes find each other.
-#![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS for the TCP mesh.")]
-#![cfg_attr(feature = "nats-no-provider", doc = "* [`nats`]: running over an existing NATS cluster.")]
-//! * [`own_transport`]: running over another network.
-//! * [`clients`]: serving Phoenix, Supabase and `EventSource` clients.
-//! * [`regions`]: broadcasting across several clusters.
-//! * [`operations`]: probes, rollouts, sizing, metrics and Kubernetes.
-//! * [`dependencies`]: choosing a TLS provider, build tools and security advisories.
-//! * [`upgrade`]: compatibility between releases, and rolling upgrades.
-//! * [`growth`]: formulas for messages, bytes and memory by cluster size.
-//! * [`performance`]: measurements, with their commands and hardware.
-#![cfg_attr(feature = "testing", doc = "* [`simulation`]: testing your server or transport under faults.")]
-//! * [`architecture`]: the source layout for contributors, and the glossary.
+//! * [`rooms`]: a WebSocket server, from one node to three. Start here.
+#![cfg_attr(feature = "presence", doc = "* [`presence`]: who is online.")]
+#![cfg_attr(feature = "history", doc = "* [`history`]: ordered messages that clients can resume.")]
+#![cfg_attr(feature = "cache", doc = "* [`actors`]: one task for each room or document.")]
+#![cfg_attr(feature = "cache", doc = "* [`owners`]: your own state for whole partitions of keys.")]
+#![cfg_attr(feature = "cache", doc = "* [`cache`]: shared data, counters and database rows.")]
+#![cfg_attr(feature = "cache", doc = "* [`strong`]: a linearizable cache.")]
+//! * [`failures`]: crashes, pauses and network splits.
+//! * [`timeouts`]: the timeouts, and how they depend on each other.
+#![cfg_attr(feature = "tcp-no-provider", doc = "* [`tcp`]: connecting machines directly.")]
+#![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS.")]
+#![cfg_attr(feature = "nats-no-provider", doc = "* [`nats`]: connecting through NATS.")]
+//! * [`own_transport`]: connecting over your own sockets.
+//! * [`operations`]: probes, rollouts, Kubernetes and metrics.
+//! * [`upgrade`]: upgrading a running cluster.
+//! * [`performance`]: measurements, and costs by cluster size.
+//! * [`clients`]: Phoenix, Supabase, Socket.IO and `EventSource` clients.
+#![cfg_attr(feature = "testing", doc = "* [`simulation`]: testing your server under faults.")]
+//! * [`dependencies`]: the Rust version, TLS providers and `protoc`.
+//! * [`internals`]: the source and the protocol, for contributors.
+
+// Each page is also read as Markdown in the repository. It therefore writes its links by reference, and defines them at
+// its foot as relative paths. The definitions here come first, so rustdoc uses them instead. A link to an optional
+// feature falls back to the list of features. `tests/api/manual/links.rs` checks that both sets agree.
+//
+// Code blocks have no hidden lines. Those marked `ignore` are compiled by the tests, which compare them with the page.
 
 #[cfg(feature = "cache")]
 pub mod actors {
+    //! [`ServiceConfig`]: crate::owners::ServiceConfig
+    //! [`Start`]: crate::actors::Start
+    //! [actors-module]: crate::actors#failing-code
+    //! [fencing-tokens]: crate::guide::owners#fencing-tokens
+    //! [majority]: crate::guide::failures#the-majority
+    //! [probes]: crate::guide::operations#probes
+    //!
     #![doc = include_str!("actors.md")]
-}
-
-pub mod architecture {
-    #![doc = include_str!("architecture.md")]
 }
 
 #[cfg(feature = "cache")]
 pub mod cache {
+    //! [`Cache`]: crate::cache::Cache
+    //! [`KeyValue`]: crate::cache::KeyValue
+    //! [`LossPolicy`]: crate::cache::LossPolicy
+    //! [`Session`]: crate::cache::Session
+    //! [cache-module]: crate::cache
+    //! [majority]: crate::guide::failures#the-majority
+    //! [recovery]: crate::guide::failures#recovering-without-a-majority
+    //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
+    //! [strong]: crate::guide::strong
+    //!
     #![doc = include_str!("cache.md")]
 }
 
 pub mod clients {
+    //! [history]: crate::guide::history
+    //!
     #![doc = include_str!("clients.md")]
 }
 
-/// The former name of [`performance`], kept because module paths are public API.
-#[doc(hidden)]
-pub mod cost {}
-
 pub mod dependencies {
+    //! [`Muster`]: crate::Muster#tokio-runtime
+    //!
     #![doc = include_str!("dependencies.md")]
 }
 
-pub mod discovery {
-    #![doc = include_str!("discovery.md")]
-}
-
-pub mod gaps {
-    #![doc = include_str!("gaps.md")]
-}
-
-pub mod growth {
-    #![doc = include_str!("growth.md")]
+pub mod failures {
+    //! [accept_loss]: crate::Muster::accept_loss
+    //! [owners]: crate::guide::owners
+    //! [stalled]: crate::guide::cache#losing-too-many-replicas
+    //! [strong]: crate::guide::strong
+    //! [timeouts]: crate::guide::timeouts
+    //!
+    #![doc = include_str!("failures.md")]
 }
 
 #[cfg(feature = "history")]
 pub mod history {
+    //! [`HistoryConfig`]: crate::history::HistoryConfig
+    //! [history-module]: crate::history
+    //! [split]: crate::guide::failures#a-split-and-its-heal
+    //!
     #![doc = include_str!("history.md")]
+}
+
+pub mod internals {
+    #![doc = include_str!("internals.md")]
 }
 
 #[cfg(feature = "nats-no-provider")]
 pub mod nats {
+    //! [failures]: crate::guide::failures
+    //! [nats-module]: crate::transport::nats
+    //! [timeouts]: crate::guide::timeouts
+    //!
     #![doc = include_str!("nats.md")]
 }
 
 pub mod operations {
+    //! [`Health`]: crate::Health
+    //! [majority]: crate::guide::failures#the-majority
+    //! [recovery]: crate::guide::failures#recovering-without-a-majority
+    //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
+    //! [strong]: crate::guide::strong
+    //!
     #![doc = include_str!("operations.md")]
 }
 
 pub mod own_transport {
+    #![cfg_attr(feature = "conformance", doc = "[`Harness`]: crate::testing::conformance::Harness")]
+    //! [`Harness`]: crate#cargo-features
+    //! [`Transport`]: crate::transport::Transport
+    //! [endpoint-module]: crate::transport::endpoint
+    //!
     #![doc = include_str!("own_transport.md")]
 }
 
 #[cfg(feature = "cache")]
 pub mod owners {
+    //! [actors]: crate::guide::actors
+    //! [cache]: crate::guide::cache
+    //! [failures]: crate::guide::failures
+    //! [majority]: crate::guide::failures#the-majority
+    //! [owners-module]: crate::owners
+    //! [probes]: crate::guide::operations#probes
+    //! [timeouts]: crate::guide::timeouts
+    //!
     #![doc = include_str!("owners.md")]
 }
 
@@ -91,27 +136,105 @@ pub mod performance {
 
 #[cfg(feature = "presence")]
 pub mod presence {
+    //! [`Watcher`]: crate::presence::Watcher
+    //! [failures]: crate::guide::failures
+    //! [presence-module]: crate::presence#group-events
+    //! [receive-messages]: crate::guide::rooms#2-receive-messages
+    //!
     #![doc = include_str!("presence.md")]
 }
 
-pub mod protocol {
-    #![doc = include_str!("protocol.md")]
-}
-
-pub mod regions {
-    #![doc = include_str!("regions.md")]
+pub mod rooms {
+    //! [`Config`]: crate::Config
+    //! [`Gap`]: crate::Gap
+    //! [`Inbox`]: crate::Inbox
+    //! [`Muster`]: crate::Muster
+    //! [`Publisher`]: crate::Publisher
+    //! [`Receipt`]: crate::Receipt
+    //! [actors]: crate::guide::actors
+    //! [failures]: crate::guide::failures
+    //! [history]: crate::guide::history
+    //! [operations]: crate::guide::operations
+    //! [presence]: crate::guide::presence
+    //! [requests-module]: crate::requests
+    #![cfg_attr(feature = "tcp-no-provider", doc = "[security]: crate::guide::security")]
+    //! [security]: crate#cargo-features
+    //!
+    #![doc = include_str!("rooms.md")]
 }
 
 #[cfg(feature = "tcp-no-provider")]
 pub mod security {
+    //! [tcp]: crate::guide::tcp
+    //! [tcp-module]: crate::transport::tcp#security
+    //!
     #![doc = include_str!("security.md")]
 }
 
 #[cfg(feature = "testing")]
 pub mod simulation {
+    //! [`Network`]: crate::transport::memory::Network
+    //!
     #![doc = include_str!("simulation.md")]
 }
 
+#[cfg(feature = "cache")]
+pub mod strong {
+    //! [`WriteMode`]: crate::cache::WriteMode
+    //! [consensus]: crate::guide::dependencies#the-consensus-feature
+    //!
+    #![doc = include_str!("strong.md")]
+}
+
+#[cfg(feature = "tcp-no-provider")]
+pub mod tcp {
+    //! [security]: crate::guide::security
+    //! [tcp-module]: crate::transport::tcp
+    //!
+    #![doc = include_str!("tcp.md")]
+}
+
+pub mod timeouts {
+    //! [`Config`]: crate::Config
+    //! [`LinkConfig`]: crate::transport::link::LinkConfig
+    //! [failures]: crate::guide::failures
+    //! [recovery]: crate::guide::failures#recovering-without-a-majority
+    //!
+    #![doc = include_str!("timeouts.md")]
+}
+
 pub mod upgrade {
+    //! [recovery]: crate::guide::failures#recovering-without-a-majority
+    //!
     #![doc = include_str!("upgrade.md")]
 }
+
+// Former pages, kept because module paths are public API.
+
+/// See [`internals`].
+#[doc(hidden)]
+pub mod architecture {}
+
+/// See [`performance`].
+#[doc(hidden)]
+pub mod cost {}
+
+/// See the `tcp` page.
+#[doc(hidden)]
+pub mod discovery {}
+
+/// See [`rooms`] and [`failures`].
+#[doc(hidden)]
+pub mod gaps {}
+
+/// See [`performance`].
+#[doc(hidden)]
+pub mod growth {}
+
+/// See [`internals`].
+#[doc(hidden)]
+pub mod protocol {}
+
+/// See `examples/regions/README.md`.
+#[doc(hidden)]
+pub mod regions {}

@@ -61,7 +61,7 @@ pub struct HistoryConfig {
     /// group. Range: 1 ms to 5 minutes. Default: 10 s.
     #[serde(with = "input::duration")]
     pub timeout: Duration,
-    /// Whether a node outside the [majority](crate::guide::operations#network-splits) refuses to publish and to read.
+    /// Whether a node outside the [majority](crate::guide::failures#the-majority) refuses to publish and to read.
     /// No position then changes at a heal. Default: `false`.
     #[serde(deserialize_with = "input::switch")]
     pub require_majority: bool,

@@ -20,6 +20,143 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Resets
+//!
+//! A position consists of an offset, counted from 1 in each group, and an *epoch*, which identifies the primary that
+//! assigned it.
+//!
+//! | event | subscribers get |
+//! |---|---|
+//! | a node joins, drains or restarts in order | every message |
+//! | one node crashes, also repeatedly or between append and broadcast | every message |
+//! | a node is cut off for up to 30 s and publishes nothing, or a subscriber reads slowly | every message that is still retained |
+//! | the next messages were trimmed, have expired or were evicted | `Trimmed`, and then the messages after them |
+//! | the group is cleared, all its replicas are lost, or it is evicted as a whole | `Lost`, and then the new messages |
+//! | a group has had no message for `max_age` plus 7 days | `Lost` |
+//! | both sides of a network split publish to a group | every message of both; on the losing side, first `Lost` |
+//!
+//! **Losing one node or link.** A publish needs more than half of its group's replicas, which by default is both. It
+//! therefore waits until the cluster has dropped a failed one: over TCP 2.2 s after a crash (`reconnect_grace`), and
+//! 3 s after silence (`ping_timeout`). Plain broadcasts do not wait for that.
+//!
+//! **Losing several nodes.** A group whose replicas are all absent is unavailable until their nodes restart, or for at
+//! most 30 s, and then continues empty. While most nodes are absent, the others also wait that long before they read a
+//! group to which they have not published since. Calls fail with a retryable error meanwhile, and subscribers wait.
+//!
+//! # Removals
+//!
+//! These rules apply to [`History::remove`] and [`History::clear`]:
+//!
+//! * **Other nodes** stop serving the message from their buffers when the call's broadcast reaches them, for which the
+//!   call waits up to 1 s. A node that is cut off does so after the heal.
+//! * **A removed message keeps its offset**, and counts against `max_messages` and `max_bytes` until it is trimmed.
+//! * **Idempotency keys** stay in use, so a retry brings back no removed or cleared message.
+//! * **Memory is released, not overwritten.** A replica's replication log can keep the original write until later
+//!   writes replace it. No call reads it from there.
+//!
+//! # Network splits
+//!
+//! Each side that has a replica of a group keeps publishing, in an epoch of its own. A side without one starts an empty
+//! log after 30 s. **After the heal, the losing side's messages are appended behind the winner's: once each, and in
+//! their order.** The group needs no publisher or reader for that, and once the cache has merged the group's partition,
+//! calls to the group wait until it is done.
+//!
+//! ```text
+//! majority   1 2 3 a b                 after the heal   1 2 3 a b x y z
+//! minority   1 2 3 x y z
+//! ```
+//!
+//! The majority wins. If there are several sides and none is the majority, the one with the most nodes wins. A side
+//! that has published nothing to a group follows the other side's log if that continues its own, and then nobody gets a
+//! reset. If the winning side has started an empty log, the merge also appends the messages from before the split, so
+//! they follow the messages that the winning side has published since.
+//!
+//! | subscriber | receives after the heal |
+//! |---|---|
+//! | on the winning side | `x y z`, like any other messages |
+//! | on a losing side | `Lost`, back to `3`, and then `a b x y z` |
+//!
+//! A moved message has a new position, and [`former_position`](crate::history::HistoryMessage::former_position) returns
+//! its first one. Resuming from a former position gives `Lost`. The merge continues through a crash of the primary and
+//! through another split.
+//!
+//! * **Idempotency keys** count across the sides. If both have used a key within `idempotency_window`, only the
+//!   winner's message remains. So does the winner's copy of a publish that was in flight and reached both sides. That
+//!   copy has no former position, although the losing side may have acknowledged it at another. Such a publish can
+//!   appear twice only if the winner has already trimmed or evicted its copy.
+//! * **Retention** applies to the merged log, so moved messages can push older ones out. A moved message expires at its
+//!   original time, or with the message before it if that is later.
+//! * **A removal** on any side applies to every copy of its message after the heal. `remove` also accepts a former
+//!   position, and a position from another side.
+//! * **A clear** on any side also removes the messages that other sides published before it, and their retries. The
+//!   nodes' clocks decide that order, to within a few network delays. The side with the latest clear wins, also against
+//!   the majority, and the other sides' later messages move behind its own.
+//! * **A publish, removal or clear with an unknown outcome** may take effect only after the heal.
+//!
+//! An acknowledged message is still lost in these cases:
+//!
+//! | cause | reported by |
+//! |---|---|
+//! | every replica crashes, such as a cut-off node before the merge | `data_losses` and a warning, if a partition continues without its replicas; the end of a side that never returns cannot be detected |
+//! | it is trimmed, expires or is evicted before the merge | `messages_lost` and a warning, unless the group was evicted as a whole |
+//!
+//! The counters are in [`History::stats`](crate::history::History::stats), next to `messages_reappended`. The primary
+//! counts, so add them up over all nodes. A step that a new primary repeats counts twice.
+//!
+//! Set `require_majority` if positions must not change: a side without the
+//! [majority](crate::guide::failures#the-majority) then refuses to publish, edit and subscribe, and its subscribers
+//! wait. A group without a replica on the majority's side is unavailable until its nodes return or restart, or until
+//! you call [`accept_loss`](crate::Muster::accept_loss).
+//!
+//! If only the link between two nodes is down, calls on either of them fail for the groups that the other one serves,
+//! and their subscribers of those groups catch up when it returns.
+//!
+//! # Limits
+//!
+//! Beside the retention limits of [`HistoryConfig`], a node queues up to 64 MiB of publishes, and further calls wait up
+//! to their timeout. A group retains the messages of up to 10,240 epochs. It opens an epoch with its first publish
+//! after a change of its replicas, so the default `max_messages` is always reached first.
+//!
+//! Apart from `max_memory`, a node buffers up to 1 MiB of recent messages for each group with local subscribers, and a
+//! subscriber that is behind holds one page of 256 KiB, which it may share. A page also lists the group's epochs, in
+//! about 15 bytes each.
+//!
+//! Names of groups that begin with the bytes `\xffhistory\0`, and of caches that begin with `muster.history/`, are
+//! reserved. They appear in events, metrics and readiness reports.
+//!
+//! # Storage and traffic
+//!
+//! **Appending.** A group's messages are records in one cache partition, next to a *head* that lists its last 64
+//! epochs. The partition's primary appends in one step, at a cost that does not depend on the length of the history. It
+//! opens a new epoch whenever the partition has one, so two primaries never assign the same position. As in Raft, each
+//! epoch continues one earlier position, so a single position identifies everything before it. Earlier epochs are in
+//! records of 64 each, which expire with their messages. A publish reads those only if it opens an epoch, trims the
+//! last message of one, or is a retry.
+//!
+//! **Reading.** A read is confirmed by the replicas like a write, so it shows no message that a crash could undo.
+//!
+//! **Merging.** After a split, the cache holds a head from each side. The primary appends the loser's messages in steps
+//! of up to 1,024, and each step records in the winner's head how far it has come. A message keeps the identity of its
+//! first append, by which a step skips those that the winner already has. Each primary searches for groups with several
+//! heads after a change of the cluster, and every 30 s otherwise.
+//!
+//! **Removing.** The primary replaces the message with a tombstone, and records the removal for later merges. The last
+//! step of a merge applies those records in a scan of the group's messages. For `max_age` after a merge, and for a
+//! position that is not in the group, a removal scans them too. Each page carries a stamp of the last edit, and a node
+//! drops its buffers when that changes.
+//!
+//! **Following.** A node joins a group once, however many subscribers it has, and they share its reads. Each broadcast
+//! names the position before it. The node reads a group's history when a missing broadcast is 20 ms late, and after an
+//! edit or a known gap.
+//!
+//! **Checking.** After a possible gap or a change of the view, again 0.5 s, 2.5 s and 10.5 s later, and every 30 s
+//! otherwise, a node asks each node for the versions of its partitions. Where one has changed, it asks the primary
+//! which groups have. It has the primary compare the positions of those groups, and of the groups that it has itself
+//! advanced, with their heads, 512 in a request, and reads only the groups that differ. A quiet group therefore causes
+//! no traffic, whatever is published to other groups. It costs its name and position in a check only if the primary
+//! cannot tell what has changed: in a new epoch, after an eviction in its partition, or after writes to more than about
+//! 150 of the partition's groups since the last check.
 
 // `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
 // one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
@@ -170,6 +307,8 @@ impl History {
     /// `group` within [`HistoryConfig::idempotency_window`]. Then it returns the position of that message,
     /// whatever its payload.
     ///
+    /// A retry can append again if the key, or the record of the node's last append, was evicted.
+    ///
     /// # Errors
     /// Returns [`HistoryError::KeyLength`] unless the key has 1 to [`MAX_KEY_LEN`] bytes, and otherwise the
     /// same errors as [`History::publish`].
@@ -312,7 +451,7 @@ impl History {
     /// Removes the message at `position` from the replicas and from the buffers of all subscribers.
     ///
     /// Readers skip it without a reset, and those that have already received it are not told. `position` can also
-    /// be one that the message had before a network split healed. See the [guide](crate::guide::history#removing-messages).
+    /// be one that the message had before a network split healed. See the [rules](crate::history#removals).
     ///
     /// Returns `true` if the message is removed, by this call or an earlier one, and `false` if the group does not
     /// hold it. If another side of a split holds it, it is removed there at the heal in both cases.

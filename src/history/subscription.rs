@@ -21,6 +21,69 @@ use crate::types::Group;
 /// Created by [`History::subscribe`](super::History::subscribe). While the group is unreachable, the stream
 /// waits. A slow reader delays no publisher and holds at most one page, of 256 KiB or one message. It gets a
 /// [`Reset`](super::Reset) if it falls behind the retention limits.
+///
+/// # Examples
+///
+/// A client needs the starting position and that of each reset, not only those of messages. Without a position, the
+/// client below starts at the last 50 messages again, and is not told about earlier ones that it has missed.
+///
+/// ```
+/// use muster_router::history::{History, HistoryError, HistoryEvent, Start};
+/// use tokio::sync::mpsc::Sender;
+///
+/// enum Update {
+///     Subscribed,
+///     Message(Vec<u8>),
+///     Reload,
+/// }
+///
+/// /// Serves one browser. Each update carries a position, and `resume` is the last one that it has received.
+/// async fn follow(
+///     history: History,
+///     resume: Option<String>,
+///     browser: Sender<(String, Update)>,
+/// ) -> Result<(), HistoryError> {
+///     let start = match resume {
+///         Some(position) => Start::After(position.parse()?),
+///         None => Start::Last(50),
+///     };
+///     let mut room = history.subscribe("room:42", start).await?;
+///     // Send the start position first, so that a browser can resume before it has received any message.
+///     let mut update = Update::Subscribed;
+///     while browser.send((room.position().to_string(), update)).await.is_ok() {
+///         update = match room.recv().await {
+///             Some(HistoryEvent::Message(message)) => Update::Message(message.payload().to_vec()),
+///             Some(HistoryEvent::Reset(_)) => Update::Reload,
+///             None => break, // this node has stopped; the browser resumes on another
+///         };
+///     }
+///     Ok(())
+/// }
+/// # // A browser that has seen no message, and then misses 60, receives all of them.
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use muster_router::{Muster, transport::memory::Network};
+/// # use tokio::time::{Duration, timeout};
+/// # let muster = Muster::builder("chat").transport(Network::new().node("a")).start().await?;
+/// # let history = muster.history("rooms").await?;
+/// # let visit = async |resume: &mut Option<String>| {
+/// #     let (browser, mut updates) = tokio::sync::mpsc::channel(8);
+/// #     let server = tokio::spawn(follow(history.clone(), resume.clone(), browser));
+/// #     let mut received = Vec::new();
+/// #     while let Ok(Some((position, update))) = timeout(Duration::from_secs(10), updates.recv()).await {
+/// #         *resume = Some(position);
+/// #         if let Update::Message(payload) = update { received.extend(payload) }
+/// #     }
+/// #     server.abort();
+/// #     received
+/// # };
+/// # let mut resume = None;
+/// # assert!(visit(&mut resume).await.is_empty());
+/// # for number in 0..60u8 { history.publish("room:42", vec![number]).await?; }
+/// # assert_eq!(visit(&mut resume).await, Vec::from_iter(0..60));
+/// # Ok(())
+/// # }
+/// ```
 pub struct HistorySubscription {
     follower: Arc<Follower>,
     id: u64,

@@ -175,6 +175,9 @@ impl InboxHandle {
     /// Returns [`JoinError::InboxClosed`] if the inbox was closed or dropped, and otherwise the same errors as
     /// [`Muster::join`].
     ///
+    /// # Panics
+    /// May panic if it is polled outside a [Tokio runtime](Muster#tokio-runtime) with timers.
+    ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped before it completes, the join is undone.
     pub async fn join(&self, group: impl Into<Group>) -> Result<(), JoinError> {

@@ -189,11 +189,16 @@ impl Muster {
     }
 
     /// Declares that the nodes which have vanished will not return, so that the reachable ones are the
-    /// [majority](crate::guide::operations#network-splits) again. Call it on any one of them.
+    /// [majority](crate::guide::failures#the-majority) again. Call it on any one of them.
     ///
     /// The caches and histories that are open on this node continue without the data that only those nodes had. A
     /// `Strong` cache does so only if its voters can decide, and otherwise logs a warning. **If the absent nodes are
     /// still running, both sides accept writes**, and one side's lose when they meet.
+    ///
+    /// Without this call, a cache with `require_majority` that is outside its majority fails its calls with `NoQuorum`.
+    /// It also fails [`safe_to_restart`](crate::Health::safe_to_restart), unless none of the survivors had it open, and
+    /// so does a service with that option. If the majority survives but all replicas of a partition have crashed, such
+    /// a cache fails that partition's calls with `NotActive`, and `safe_to_restart` with `CacheLacksOwners`.
     pub fn accept_loss(&self) {
         self.driver().accept_loss();
     }
@@ -203,6 +208,10 @@ impl Muster {
     /// The node leaves the network, the scope's tasks end, its caches close, and every subscription closes
     /// with [`ClosedReason::Stopped`](crate::ClosedReason::Stopped). The transport can then be started again.
     /// To hand data over to other nodes, call [`Muster::drain`] first.
+    ///
+    /// A shutdown waits up to 500 ms for this node's open broadcasts. It then waits up to 500 ms for its peers to
+    /// confirm a last report, which lists the broadcasts that are still open. A peer that gets no last report gives its
+    /// members a gap.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The shutdown starts on the first poll and continues if the future is

@@ -21,6 +21,9 @@ impl Muster {
     /// Returns a [`JoinError`] if the group name is invalid, the join times out, or this node is draining,
     /// superseded or stopped. The member is not registered in that case.
     ///
+    /// # Panics
+    /// May panic if it is polled outside a [Tokio runtime](Muster#tokio-runtime) with timers.
+    ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped before it completes, the join is undone and
     /// `subscriber` is dropped. The subscriber may already have received messages by then.
@@ -149,6 +152,9 @@ impl Muster {
     /// # Errors
     /// Returns the same errors as [`Muster::join`].
     ///
+    /// # Panics
+    /// May panic if it is polled outside a [Tokio runtime](Muster#tokio-runtime) with timers.
+    ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped before it completes, the join is undone.
     pub async fn subscribe(&self, group: impl Into<Group>) -> Result<Subscription, JoinError> {
@@ -238,7 +244,7 @@ impl Muster {
     /// The nodes answer at slightly different times, so the count is approximate while members join and
     /// leave. A node whose link goes down, or that stays silent for
     /// [`Config::rpc_timeout`](crate::Config#structfield.rpc_timeout), is listed in [`MemberCount::missing`];
-    /// so is one that has [vanished](crate::guide::gaps#missing-nodes). The other nodes are still counted.
+    /// so is one that has [vanished](crate::guide::failures#missing-nodes). The other nodes are still counted.
     ///
     /// # Errors
     /// Returns a [`CountError`] if the scope has stopped or the group name is invalid.

@@ -117,7 +117,7 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 /// When an [acknowledged](Delivery::Acknowledged) broadcast (the default) returns `Ok`, **each member that had
 /// joined receives it or gets a [`Gap`](crate::Gap)**, from [`Subscription::recv_or_gap`] or
 /// [`Subscriber::on_gap`](crate::Subscriber::on_gap). This covers crashes, lost links and full mailboxes, for
-/// senders that the member's node meets; the [gaps guide](crate::guide::gaps#limits) has the exceptions. No
+/// senders that the member's node meets; the exceptions are [below](#limits-of-the-guarantee). No
 /// member receives a broadcast twice, and one caller's broadcasts to a group arrive
 /// [in order](crate::Subscriber#ordering).
 ///
@@ -134,6 +134,77 @@ pub type MemberRef = crate::node::MemberRef<Member>;
 ///   which more than [`max_unacknowledged`](crate::Config::max_unacknowledged) bytes are due to the member's node.
 /// * The subscriber has capacity. A full mailbox or channel drops messages (see
 ///   [`Overflow`](crate::Overflow)).
+///
+/// # Limits of the guarantee
+///
+/// * It does not cover a sender that starts, broadcasts and ends without ever reaching the member's node.
+/// * A node that is cut off may go on broadcasting after the majority has presumed it dead. If it never returns, the
+///   majority's members get no further gap, because they cannot tell this from a crash. The sender's receipts name
+///   their nodes.
+/// * A broadcast that began before a member's join may or may not reach that member.
+/// * [`Delivery::AtMostOnce`] broadcasts can be lost without a gap. [`Counters`](crate::Counters) counts those that an
+///   origin or a router drops. They are ordered only with each other, and only in a `Ready` cluster.
+/// * Messages to a single node are not ordered with the rest of their group.
+/// * Broadcasts of different nodes have no causal order. If a member receives a question from one node and answers from
+///   another, a member on a third node can receive the answer first.
+/// * Peers are trusted. Malformed frames are counted and dropped, but a peer that violates the protocol can break any
+///   guarantee.
+///
+/// # Backpressure
+///
+/// A node retains each broadcast until it is acknowledged, and charges it to a *budget* for every node that it waits
+/// for. When one of these limits is reached, `broadcast` waits and `try_broadcast` returns `Busy`:
+///
+/// | limit at an origin | bytes | broadcasts |
+/// |---|---|---|
+/// | one destination (a *budget*) | `max_unacknowledged` | `dedupe_window` / 2 |
+/// | all deferred broadcasts | one budget | one budget |
+/// | all destinations together | four budgets | four budgets |
+/// | distance from the low watermark | | 32 x `dedupe_window`, at most 33,554,432 |
+/// | unacknowledged `AtMostOnce` frames on one link, also at a router | `max_unacknowledged`, at least 1 MiB | |
+///
+/// A group with at most 1/64 of a budget in flight may exceed the first three limits by half, so a quiet group passes a
+/// node that a busy group has saturated. Three or more nodes that are slow at once can reach the limit for all
+/// destinations, and then delay every group. Routers and holders queue only what the origins retain, so the same limits
+/// bound their memory.
+///
+/// A suspect holder does not hold up its groups. Once it has been suspect for 250 ms and its budget is full, further
+/// broadcasts leave it out: their receipts name it, and its members get a gap when it answers again.
+///
+/// Delivery to the members on this node has limits too. Joins and leaves do not wait for it.
+///
+/// * The threads that send or receive broadcasts deliver them, within a shared budget of 10,000 deliveries. One task
+///   makes the rest, in slices of that size, and yields between them. The node thus keeps answering its peers.
+/// * Groups with a backlog take turns of 1,000 deliveries, also in the middle of one broadcast. A slow subscriber is
+///   charged by time. `Summary::backlog` reports the queued work.
+/// * A node acknowledges a broadcast only after delivering it, so that group's callers slow down to the node's pace.
+/// * A local caller delivers to a group of fewer than 256 members itself, whatever the budget. So does
+///   `broadcast_local` for any group. Both queue behind a backlog of the same group.
+/// * A group's backlog takes this node's own broadcasts up to a million deliveries, about 4,000 broadcasts or 16 MB.
+///   Beyond that, `broadcast` waits and `try_broadcast` returns `Busy`.
+/// * Broadcasts from subscribers, and those of `try_broadcast` behind waiting calls, queue up to 1,024 per group and
+///   64 MiB in total. A group with nothing queued may use as much again.
+/// * The senders' budgets bound the backlog of acknowledged broadcasts. `Delivery::AtMostOnce` broadcasts are dropped
+///   while the backlog exceeds 256 MiB or four times `max_unacknowledged`, whichever is more. The members get a
+///   [`Gap`](crate::Gap).
+///
+/// # Tokio runtime
+///
+/// [`MusterBuilder::start`](crate::MusterBuilder::start) must run in a Tokio runtime with timers, and the TCP and NATS
+/// transports also need I/O. If one is missing, `start` returns an error. Tokio reveals a missing driver only by
+/// panicking, so its message is printed too, and a build with `panic = "abort"` aborts. The scope's tasks then run on
+/// that runtime.
+///
+/// **Poll the async methods of this crate in a Tokio runtime with timers.** They create their timers on the calling
+/// task, so they can panic under another executor. That includes joins and [`subscribe`](Self::subscribe),
+/// [`request`](Self::request), `track` and the other presence calls, calls to actors and owners,
+/// [`until_ready`](Self::until_ready) and [`graceful_shutdown`](Self::graceful_shutdown). A call that succeeds without
+/// waiting can still panic when it next has to wait.
+///
+/// Methods that are not async work on any thread. Examples are [`try_broadcast`](Self::try_broadcast),
+/// [`broadcast_local`](Self::broadcast_local), [`inbox`](Self::inbox), [`serve`](Self::serve) and
+/// [`health`](Self::health). So does dropping a handle or a guard. [`Inbox::recv`] uses no timer, so any executor can
+/// poll it.
 #[derive(Clone)]
 pub struct Muster(Arc<Handle>);
 

@@ -31,6 +31,9 @@ impl Muster {
     /// ([`MAX_META_LEN`]) has an invalid length, if this node is draining, superseded or stopped, or if
     /// discovery or the confirmation takes longer than `join_timeout`.
     ///
+    /// # Panics
+    /// May panic if it is polled outside a [Tokio runtime](Muster#tokio-runtime) with timers.
+    ///
     /// # Cancel safety
     /// This method is cancel safe. Dropping the future removes the entry; watchers may see it join and leave.
     pub async fn track(

@@ -133,7 +133,7 @@ pub struct Snapshot {
     pub entries: Vec<Entry>,
     /// The nodes that may have entries and did not answer, sorted. Their entries may be absent or out of
     /// date. It includes the nodes that a peer is connected to and this node is not, and those that have
-    /// [vanished](crate::guide::gaps#missing-nodes).
+    /// [vanished](crate::guide::failures#missing-nodes).
     pub missing: Vec<NodeId>,
 }
 

@@ -31,7 +31,7 @@ pub struct Replies {
     /// The reply of each node that holds the group and has answered.
     pub replies: BTreeMap<NodeId, Bytes>,
     /// The nodes that may hold the group and gave no reply, each with the reason. This includes the nodes that have
-    /// [vanished](crate::guide::gaps#missing-nodes).
+    /// [vanished](crate::guide::failures#missing-nodes).
     pub failed: BTreeMap<NodeId, RequestError>,
 }
 
@@ -218,6 +218,9 @@ impl Muster {
     /// Returns a [`RequestError`], which tells whether the handler [may have run](RequestError::may_have_run). A
     /// missing handler and a lost node end the call without waiting for the timeout.
     ///
+    /// # Panics
+    /// May panic if it is polled outside a [Tokio runtime](Muster#tokio-runtime) with timers.
+    ///
     /// # Cancel safety
     /// If the future is dropped, the handler may still run.
     pub async fn request(
@@ -242,6 +245,9 @@ impl Muster {
     /// # Errors
     /// Returns a [`RequestError`] only if nothing was sent: an argument is invalid, or the scope has stopped. The
     /// errors of single nodes are in [`Replies::failed`].
+    ///
+    /// # Panics
+    /// May panic if it is polled outside a [Tokio runtime](Muster#tokio-runtime) with timers.
     ///
     /// # Cancel safety
     /// If the future is dropped, the handler may still run on some or all of the nodes.

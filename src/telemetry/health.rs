@@ -22,12 +22,26 @@ pub struct Health {
     /// hand-overs that it can finish. Unlike `safe_to_restart`, it does not wait for more nodes, for an operator
     /// or for a broken link between two other nodes.
     /// It covers only the caches and histories that are open, so open them before you answer the probe.
+    ///
+    /// It waits for a transfer however long that takes. A partition that lacks owners or a majority stops counting 5 s
+    /// after the last change among the cache's nodes. So the check passes on the first node that has a new cache, and
+    /// on the replacements after a double crash.
+    ///
+    /// A broken link between two other nodes keeps the cluster from agreeing on a view. A new node that reaches them
+    /// all then passes `serving` after four heartbeat intervals (40 s), and this check once it has its replicas, so
+    /// that a rollout can replace those two. Its `until_ready` still waits for the agreement. If one of the two
+    /// unlinked nodes drains, its drain can time out, because it cannot offer its replicas to the other.
     pub started: Check,
     /// For a rollout. Passes when the cluster is stable and every cache is fully replicated on its assigned
     /// owners, or when this node has finished draining or has stopped.
+    ///
+    /// It assumes a graceful shutdown. It also fails if a peer has not answered a frame or a ping, if a cache lacks the
+    /// majority that it requires or could not write without this node, or if a `Strong` cache has no voter to spare. A
+    /// survivor of several crashes may hold the last replica of a stalled partition, and its `graceful_shutdown` can
+    /// then fail until you call [`Muster::accept_loss`].
     pub safe_to_restart: Check,
     /// For an alert. Fails while this node may be on the smaller side of a
-    /// [network split](crate::guide::operations#network-splits), which the survivor of several crashes may also be.
+    /// [network split](crate::guide::failures#the-majority), which the survivor of several crashes may also be.
     /// It also fails while a history or an `Async` or `Sync` cache lacks the majority of its own nodes.
     pub majority: Check,
 }

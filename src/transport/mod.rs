@@ -151,8 +151,8 @@ pub enum TransportError {
 ///
 /// # Contract
 ///
-/// A *session* with a peer lasts from [`Receiver::peer_up`] to [`Receiver::peer_down`]. The conformance suite
-/// (feature `testing`) checks these rules:
+/// A *session* with a peer lasts from [`Receiver::peer_up`] to [`Receiver::peer_down`]. The conformance suite (feature
+/// `conformance`) checks these rules:
 ///
 /// * **Order.** Within a session, the frames of one lane arrive in order and without gaps or duplicates.
 /// * **Session start.** `peer_up` returns at *both* ends before any frame of the session is transmitted or
@@ -174,6 +174,42 @@ pub enum TransportError {
 /// With `panic = "unwind"`, a panic in `try_send`, `send` or `shutdown` is caught, logged and counted in
 /// [`Counters::panics`](crate::Counters). The router treats the frame as not accepted and sends it again, so
 /// an implementation must not panic after it has accepted a frame.
+///
+/// # Reasons for the contract
+///
+/// | rule | reason |
+/// |---|---|
+/// | Frames to one peer on one lane arrive in order, exactly once. Lanes do not block each other. | Broadcast order and cumulative acknowledgements depend on it. |
+/// | Both ends report a peer as up before either sends it a frame. | A flood would miss a peer that is connected but not yet reported. |
+/// | Both ends report a peer as down before either reports it as up again. No frame of the old session arrives afterwards. | Both ends must reset their state about each other together. |
+/// | A restarted node is a new peer with a higher incarnation. The old peer goes down first. | State from a dead process must not apply to its successor. |
+/// | A short connection break loses no frame and takes no peer down. | Each view change causes flooding. |
+/// | A full queue returns `Busy` with the frame. | Memory stays bounded, and the router can use another path. |
+/// | `send` and `try_send` do not call back into the scope. Reports about one peer are not concurrent. | The caller may hold a lock that a report needs. |
+/// | Discovery settles once, after all known nodes have been tried. | A node that is certainly alone can serve at once. |
+/// | Nothing is reported after `shutdown`. A later start has a new incarnation. | A scope can be stopped and started again. |
+///
+/// # Implementing the trait directly
+///
+/// An `Endpoint` also makes the following reports. They are optional for other transports, but readiness and gap
+/// reports are less exact without them.
+///
+/// | report | when |
+/// |---|---|
+/// | `discovery_started` | First. The node is then not ready before `discovery_settled`. |
+/// | `started_alone` | Before `discovery_settled`, if other nodes or seeds are known and none has answered. |
+/// | `expect_dials` | Before `discovery_settled`, if nodes that this one does not know may dial it, as they dial a seed. An `Endpoint` leaves this report to you. |
+/// | `discovery_settled` | If none of the known nodes answers, only after `Inbound::singleton_timeout`. |
+/// | `problem(Refused)` | Before `discovery_settled`, if every known node that answered refused the link. The first session clears it. |
+/// | `problem(NameTaken)` | Another process has taken the name. During the start, `start` fails with `Superseded` instead. |
+/// | `peer_left` | Just before `peer_down`, if the peer shut down and all its frames were delivered. |
+/// | `peer_died` | Just before `peer_down`, if the peer's address refuses connections. Never for a peer that is only silent. |
+/// | `link_refused` | For each refused handshake. |
+///
+/// You can implement the trait directly, for example on a system that already has ordered, acknowledged sessions. You
+/// must then uphold the contract yourself, and should check it with the suite. Report `Problem::Offline` while the
+/// transport cannot receive, and forward every report if you wrap another transport. To use the link layer without
+/// Tokio, drive [`Links`](crate::transport::link::Links) directly.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
     /// Returns the name under which this transport joins the network.
@@ -227,9 +263,10 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns `true` if the scope may accept a broadcast before it has offered the frame to [`Transport::try_send`]. The
     /// value must never change.
     ///
-    /// The scope then encodes and sends outside its node-wide lock, so its threads serve different peers at once. It keeps
-    /// a refused frame and offers it again, and only later broadcasts find the queue full. The built-in transports return
-    /// `true`. With the default, `Busy` refuses the very broadcast that is being started.
+    /// The scope then encodes and sends outside its node-wide lock, so its threads serve different peers at once. It
+    /// keeps a refused frame and offers it again, and only later broadcasts find the queue full. The built-in
+    /// transports return `true`, and a wrapper should pass the value on. An [`endpoint::Endpoint`] does not set it for
+    /// the transport that holds it. With the default, `Busy` refuses the very broadcast that is being started.
     fn allows_deferred_sends(&self) -> bool {
         false
     }
@@ -312,7 +349,7 @@ pub trait Receiver: Send + Sync + 'static {
     /// The node is then not ready before that report, even if it has peers.
     fn discovery_started(&self) {}
     /// Reports, before [`Receiver::discovery_settled`], that other nodes or seeds are known and none has answered. The
-    /// node is then outside the [majority](crate::guide::operations#network-splits) until it meets another.
+    /// node is then outside the [majority](crate::guide::failures#the-majority) until it meets another.
     fn started_alone(&self) {}
     /// Reports, before [`Receiver::discovery_settled`], that nodes which knew an earlier process at this address may
     /// take `within` to dial it again. Until then, a node that has met no other acquires no

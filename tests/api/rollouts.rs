@@ -1,4 +1,4 @@
-//! The probes of the operations guide's manifest, played through cold starts, rollouts and crashes.
+//! The probes of the manifests in `examples/kubernetes`, played through cold starts, rollouts and crashes.
 
 mod kubernetes;
 mod manifest;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use muster_router::cache::{Cache, CacheConfig};
 use muster_router::record;
 
-use self::kubernetes::{Failure, StatefulSet};
-use self::manifest::{Manifest, Probe};
+use self::kubernetes::{Failure, Workload};
+use self::manifest::{Controller, Manifest, Probe};
 use crate::support::WATCHDOG;
 
 const KEYS: i64 = 40;
@@ -18,8 +18,8 @@ fn config(name: &str) -> CacheConfig {
     CacheConfig::new(name).partitions(8)
 }
 
-async fn cold_start(manifest: Manifest, caches: &[CacheConfig]) -> Result<StatefulSet, Failure> {
-    let mut set = StatefulSet::new(manifest);
+async fn cold_start(manifest: Manifest, caches: &[CacheConfig]) -> Result<Workload, Failure> {
+    let mut set = Workload::new(manifest);
     set.apply(|image| image.caches = caches.to_vec()).await?;
     Ok(set)
 }
@@ -39,10 +39,25 @@ async fn count_keys(cache: &Cache) -> i64 {
     found
 }
 
-// Catches: a startup probe that waits for pods which the rollout replaces only after it has passed, or for an operator
-#[cfg(feature = "consensus")]
+// Catches: a manifest whose cold start deadlocks, or whose rollout loses data
 #[tokio::test(start_paused = true)]
-async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
+async fn both_manifests_pass_a_cold_start_and_a_rollout() {
+    for manifest in [Manifest::stateful_set(), Manifest::deployment()] {
+        let keeps_names = matches!(manifest.controller, Controller::StatefulSet { .. });
+        let mut set = cold_start(manifest, &[config("users").partitions(2)]).await.unwrap();
+        let first_name = set.name(0).to_owned();
+        fill(set.cache(0, "users"), "value").await;
+        set.apply(|_| {}).await.unwrap();
+        assert_eq!((0..3).any(|index| set.name(index) == first_name), keeps_names);
+        assert_eq!(count_keys(set.cache(0, "users")).await, KEYS);
+        assert_eq!(set.unfinished_drains, 0);
+        assert!(set.muster(0).health().majority.ok);
+    }
+}
+
+/// Plays a cold start, a rollout that adds caches of every kind, and a rollout that must keep their data.
+#[cfg(feature = "consensus")]
+async fn play_rollouts(manifest: Manifest) -> Workload {
     use muster_router::cache::WriteMode;
 
     let old = [config("pairs").min_copies(2), config("triples").replicas(3).min_copies(2)];
@@ -52,7 +67,7 @@ async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
         config("strong").write_mode(WriteMode::Strong).expected_nodes(Some(3)),
     ]
     .map(|cache| cache.partitions(2));
-    let mut set = cold_start(Manifest::from_guide(), &old).await.unwrap();
+    let mut set = cold_start(manifest, &old).await.unwrap();
     for cache in &old {
         fill(set.cache(0, &cache.name), "value").await;
     }
@@ -62,7 +77,7 @@ async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
     });
     adds_caches.await.unwrap();
     for ordinal in 0..3 {
-        assert_eq!(set.cache(0, "pods").get_key(format!("chat-{ordinal}")).await.unwrap().len(), 1);
+        assert_eq!(set.cache(0, "pods").get_key(set.name(ordinal)).await.unwrap().len(), 1);
     }
     for cache in &new {
         fill(set.cache(0, &cache.name), "value").await;
@@ -72,7 +87,14 @@ async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
         assert_eq!(count_keys(set.cache(2, &cache.name)).await, KEYS, "{}", cache.name);
     }
     assert_eq!(set.unfinished_drains, 0);
+    set
+}
 
+// Catches: a startup probe that waits for pods which the rollout replaces only after it has passed, or for an operator
+#[cfg(feature = "consensus")]
+#[tokio::test(start_paused = true)]
+async fn the_stateful_set_passes_rollouts_and_a_double_crash() {
+    let mut set = play_rollouts(Manifest::stateful_set()).await;
     set.crash(&[1, 2]).await;
     set.run().await.unwrap();
     // The replacements serve, although some partitions wait for an operator.
@@ -88,6 +110,35 @@ async fn the_manifest_passes_a_cold_start_rollouts_and_a_double_crash() {
     assert_eq!(count_keys(set.cache(2, "triples")).await, KEYS);
 }
 
+// Catches: a hand-over that fails because the next pod joins while the previous one drains
+#[cfg(feature = "consensus")]
+#[tokio::test(start_paused = true)]
+async fn the_deployment_passes_rollouts() {
+    play_rollouts(Manifest::deployment()).await;
+}
+
+// Catches: a startup probe that waits for a majority, which pods with new names do not restore by themselves
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_deployment_passes_a_double_crash_and_then_needs_an_operator() {
+    let caches = [config("triples").replicas(3), config("majority").require_majority(true)];
+    let caches = caches.map(|cache| cache.partitions(2));
+    let mut set = cold_start(Manifest::deployment(), &caches).await.unwrap();
+    fill(set.cache(0, "triples"), "value").await;
+
+    set.crash(&[1, 2]).await;
+    set.run().await.unwrap();
+    for health in (0..3).map(|index| set.muster(index).health()) {
+        assert!(health.serving.ok && !health.majority.ok && !health.safe_to_restart.ok, "{health:?}");
+    }
+    set.muster(0).accept_loss();
+    let is_safe = || (0..3).all(|index| set.muster(index).health().safe_to_restart.ok);
+    crate::support::eventually("safe", is_safe).await;
+    set.apply(|_| {}).await.unwrap();
+    assert_eq!(set.unfinished_drains, 0);
+    assert_eq!(count_keys(set.cache(0, "triples")).await, KEYS);
+}
+
 // Catches: a new pod that waits for an agreement which only the replacement of an old pod can bring
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
@@ -96,7 +147,7 @@ async fn a_rollout_passes_a_broken_link_between_two_old_pods() {
     let caches = caches.map(|cache| cache.partitions(4));
     let cases = [(3, [0, 1]), (4, [0, 2])];
     for (replicas, ends) in cases.into_iter().take(if cfg!(debug_assertions) { 1 } else { 2 }) {
-        let mut manifest = Manifest { replicas, ..Manifest::from_guide() };
+        let mut manifest = Manifest { replicas, ..Manifest::stateful_set() };
         manifest.startup.failure_threshold = 70;
         let mut set = cold_start(manifest, &caches).await.unwrap();
         for cache in &caches {
@@ -130,7 +181,7 @@ async fn keys_after_a_slow_rollout(manifest: Manifest) -> i64 {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_startup_probe_keeps_the_data_of_a_slow_rollout() {
     // Many releases of Kubernetes ignore `minReadySeconds` under `Parallel`.
-    let manifest = Manifest { min_ready: Duration::ZERO, ..Manifest::from_guide() };
+    let manifest = Manifest { min_ready: Duration::ZERO, ..Manifest::stateful_set() };
     assert_eq!(keys_after_a_slow_rollout(manifest.clone()).await, KEYS);
 
     let startup = Probe { path: "/serving", ..manifest.startup };
@@ -142,12 +193,12 @@ async fn the_startup_probe_keeps_the_data_of_a_slow_rollout() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_wrong_manifest_or_image_stops_at_its_first_pod() {
-    let mut manifest = Manifest::from_guide();
+    let mut manifest = Manifest::stateful_set();
     manifest.startup.failure_threshold = 20;
     let killed = |pod: &str| Some(Failure::Killed(pod.into()));
     let unlisted = Manifest { publish_not_ready_addresses: false, ..manifest.clone() };
     assert_eq!(cold_start(unlisted, &[]).await.err(), killed("chat-0"));
-    let ordered = Manifest { parallel: false, ..manifest.clone() };
+    let ordered = Manifest { controller: Controller::StatefulSet { parallel: false }, ..manifest.clone() };
     assert_eq!(cold_start(ordered, &[]).await.err(), killed("chat-0"));
 
     let mut set = cold_start(manifest.clone(), &[config("users")]).await.unwrap();

@@ -107,6 +107,10 @@ impl Cache {
 
     /// Adds `delta` to the counter `[key, count]`, and returns the new count. A missing counter starts at 0.
     ///
+    /// Without a network split, a `Sync` or `Strong` counter ends between the sum of its acknowledged increments and
+    /// that sum plus the increments with an unknown outcome. For a busy counter, prefer this method to
+    /// [`Cache::update`].
+    ///
     /// # Errors
     /// Returns the same errors as [`Cache::increment_field`]. Use that method unless `key_field` and
     /// `partition_field` are 0.

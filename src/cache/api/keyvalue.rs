@@ -31,14 +31,39 @@ use crate::config::ConfigError;
 ///
 /// A map returns every value that it accepts. Keys and values are stored as
 /// [terms](crate::cache::term#conversion-from-rust-values) if they can be read back from those, and otherwise as
-/// tagged MessagePack. A value that neither form preserves is rejected; see the
-/// [guide](crate::guide::cache#typed-keys-and-values).
+/// tagged MessagePack. A value that neither form preserves is rejected; see
+/// [below](#stored-forms).
 ///
 /// **Keys must serialize deterministically**: equal keys to equal data, and different keys to different data. A
 /// key that contains a `HashSet` or a `HashMap` does not qualify; use the `BTree` collections.
 ///
 /// A type may evolve as serde allows, for example by gaining a field with a default. A stored value that cannot
 /// be deserialized as `V` is an error, not a missing entry.
+///
+/// # Stored forms
+///
+/// `KeyValue` reads each value back before it stores it, and uses the first form that preserves it:
+///
+/// | form | used for | raw reads and patterns see |
+/// |---|---|---|
+/// | a [term](crate::cache::term#conversion-from-rust-values) | most types | its fields |
+/// | MessagePack | enums inside untagged, internally tagged or flattened types; integers beyond `i64`; NaN; deep nesting; a value whose term exceeds `max_record_len` | `{nil: ("muster/msgpack", bytes)}` |
+///
+/// In a value, a sequence of 16 or more `u8`, such as a `Vec<u8>`, is stored as a byte string instead of a list, unless
+/// it is part of an untagged, internally tagged or flattened type. Both forms are read.
+///
+/// A key is stored as its term, unless it has none or another key of its type has the same term. Such a key works in
+/// every call by key even if it cannot be read back, as with `skip_serializing_if` without `default`, or an untagged
+/// `i64` variant after an `f64` one. `keys`, `entries` and their streams then fail with an error that names the key,
+/// until it is removed.
+///
+/// A put fails with `Term` if neither form preserves the value. That affects an untagged variant that an earlier
+/// variant also accepts, and `Some(None)` or `Some(())` in a value that needs MessagePack. Untagged variants that
+/// serialize identically cannot be told apart, and come back as the first of them. In a term, -0.0 becomes 0.0.
+///
+/// A read fails with `Term` if the type would recurse without end on the stored value, as `struct N(Option<Box<N>>)`
+/// does on a number. Do not put such a type inside an untagged, internally tagged or flattened one: serde decodes those
+/// from its own buffer, which has no such limit.
 ///
 /// # Examples
 /// ```

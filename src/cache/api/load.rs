@@ -186,11 +186,31 @@ impl Cache {
     ///
     /// If the load fails, panics or is cancelled, one waiting caller runs its own `load` next: at once, or after a
     /// growing pause from the second failure on. If the loading node crashes, that happens within two seconds. The
-    /// [guide](crate::guide::cache#loading-on-a-miss) has all cases.
+    /// table below has all cases.
     ///
     /// The timeout applies to each request to the cache, and to the wait for other callers' loads from the first one
     /// that fails. It never applies to `load`. `load` must not call this method for the same key, because it would
     /// wait for itself.
+    ///
+    /// | event | effect |
+    /// |---|---|
+    /// | the key is put during the load | The put wins, and all callers return its value. |
+    /// | the key is deleted during the load, on any node: by key, by a pattern that its key fits, or with all others | The delete wins, also if the key had no record. The loader's caller gets the row, which is not stored, and the next call loads again. |
+    /// | the partition's owners change, or a split heals, during the load | The row is not stored, because a delete may have been missed. A second loader may run. |
+    /// | the sides of a split are merged | If the other side has written to a partition, the rows that either side has loaded into it since the split are deleted, because they may have been invalidated. The next call loads again. |
+    /// | the row exceeds a [limit](crate::cache#limits), or the partition is unavailable | The caller gets the row uncached, after the timeout of the request that failed. Each node then runs its own loader. |
+    /// | the loader fails or panics | Only its caller sees that error. One waiting caller runs its own loader next: at once after one failure, then after 150 ms, 600 ms and each 1.2 s, for up to half of the timeout after the first failure. That makes five loads by default. Those still waiting get `Timeout`, at the latest when the timeout has passed. |
+    /// | the loader is cancelled | One waiting caller runs its own loader next. |
+    /// | the loader's node crashes | Another node loads once the lease has expired, within 2 s. |
+    ///
+    /// [`CacheStats::loads_uncached`](crate::cache::CacheStats::loads_uncached) counts the rows that were not stored.
+    /// Such a row also serves the callers on its node that were waiting when its load began. No timeout applies to a
+    /// loader, nor to its waiters until a load fails. A caller that has not waited for a failed load never pauses.
+    ///
+    /// During a split, each side caches its rows and does not see the other's deletes. In the
+    /// [merge](crate::cache#network-splits-and-pauses), a loaded row counts as a delete of its key, also in a conflict.
+    /// It stays a loaded row through `touch`, but not through a put or an atomic operation. A node that has started
+    /// alone shares no history with the cluster, so merging one of its partitions deletes all of the loaded rows there.
     ///
     /// # Errors
     /// * The error of this call's `load`.

@@ -234,6 +234,9 @@ impl Cache {
     /// default). An idle link is pinged every second; on the memory network it carries only a heartbeat every 10 s.
     /// The method visits every partition, so call it about once a second, not for every request.
     ///
+    /// On a node that takes part in a merge, a partition counts as incomplete until the merge has finished. A node that
+    /// has found no peers is ready alone, unless `expected_nodes` is set; it then waits for more than half of them.
+    ///
     /// # Examples
     /// ```
     /// # use muster_router::{Muster, cache::CacheConfig, transport::memory::Network};

@@ -67,7 +67,7 @@ impl CallOptions {
     }
 
     /// Sets the time to live of the records written, or with `None` writes them without one. Range: 1 ms to
-    /// 100 years. The [guide](crate::guide::cache#expiry) says which writes keep an existing deadline.
+    /// 100 years. The [rules for expiry](crate::cache#expiry) say which writes keep an existing deadline.
     #[must_use]
     pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Self {
         self.ttl = Some(ttl.into());

@@ -78,6 +78,10 @@ impl WriteVersions {
 /// is not recorded, and neither is a failed one, unless it is known to have been applied
 /// ([`CacheError::Uncounted`]).
 ///
+/// In a `Strong` cache, a write is lost only after a reported loss, or with a token from an earlier cluster. A
+/// partition remembers 64 epochs and assumes that any older write is present, so discard tokens when the whole cluster
+/// restarts. After `WriteLost`, check for the write before you tell the user, because a merge may have restored it.
+///
 /// # Examples
 /// ```
 /// # use muster_router::{Muster, transport::memory::Network};

@@ -14,6 +14,13 @@ impl Muster {
     /// only once, so serve each scope at a path of its own. The [operations guide](crate::guide::operations#metrics)
     /// lists the metrics.
     ///
+    /// A cache's series also have the label `cache`, and a service's have `service` and `kind` (`partitions` or
+    /// `actors`). No label names a group, a member or a peer.
+    ///
+    /// When a cache is closed or the scope stops, its gauges leave the text, except for `muster_health{check="live"}`,
+    /// which becomes 0. The facade cannot remove a series, so there they all become 0. If an alert fires on a low
+    /// value, add `and on (scope, node) muster_health{check="live"} == 1`.
+    ///
     /// # Examples
     /// ```
     /// # use muster_router::{Muster, transport::memory::Network};

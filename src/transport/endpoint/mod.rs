@@ -15,8 +15,56 @@
 //!   try_send, send, shutdown: forwarded to the Endpoint
 //! ```
 //!
-//! The [`own_transport`](crate::guide::own_transport) guide lists the steps. It also shows a shorter way, in
-//! which the library does the discovery and the authentication too.
+//! The [`own_transport`](crate::guide::own_transport) guide shows a shorter way, in which the library does the
+//! discovery and the authentication too.
+//!
+//! # Steps
+//!
+//! An endpoint dials nodes by name and has no seeds, so your discovery must list every node.
+//! `tests/transport/own_transport/channels.rs` is a complete transport of this kind.
+//!
+//! 1. **Hold an `Endpoint`**, and forward `node`, `send`, `try_send`, `max_frame` and `shutdown` to it.
+//! 2. **Set [`LinkConfig::max_frame`](crate::transport::link::LinkConfig::max_frame)** to your network's message limit
+//!    minus [`MESSAGE_OVERHEAD`]. WebSocket libraries often allow 16 MiB. A message above the network's limit breaks
+//!    the connection on every retransmission. The value must exceed the scope's `max_payload_len` and be equal on all
+//!    nodes, and such a frame must take well under `ping_timeout` to send.
+//! 3. **Start.** Bind your listener, then call [`Endpoint::start`]. Do not dial before that. In its closure:
+//!    * register the node's name with your discovery, through a guard that removes it again, and fail if the name is
+//!      taken;
+//!    * spawn your tasks with [`Running::spawn`], so that they end with the incarnation;
+//!    * return the names of the known peers.
+//! 4. **Accept.** Pass each inbound connection to [`Running::accepted`] in its own task. The call returns when the
+//!    connection ends. Authenticate first and pass the verified name; otherwise the link layer trusts the name in the
+//!    peer's greeting. By default, connections beyond [`MAX_CONNECTIONS`] are dropped and counted.
+//! 5. **Dial.** Call [`Running::attempt`] for each known name, every 50 ms or more often, and when discovery changes.
+//!    With a longer period, an outage just below `reconnect_grace` can end a session. The call returns `None` while the
+//!    peer is connected or in back-off. Put a timeout on your own dial and handshake. If both ends dial, one connection
+//!    is closed, so it is cheaper to dial only from the lower name.
+//!
+//! An endpoint does not turn on [deferred sends](super::Transport::allows_deferred_sends), so the scope sends each
+//! broadcast under a node-wide lock.
+//!
+//! # Common mistakes
+//!
+//! The last column names the tests of the conformance suite.
+//!
+//! | mistake | effect | detected by |
+//! |---|---|---|
+//! | one loop that alternates between reading and writing | both ends block while writing | `order_per_lane`, `shutdown_while_sending` |
+//! | a message limit below `max_frame` plus overhead | the connection breaks on the same frame forever | `large_and_empty_frames` |
+//! | an unbounded queue between endpoint and socket | memory grows when a peer stops reading | `back_pressure` |
+//! | a sink that reports a flush too early | the last frames of a burst are delayed or lost | `order_per_lane`, `down_after_the_last_frame` |
+//! | dropping a connection instead of closing it | frames in flight are lost | `down_after_the_last_frame` |
+//! | holding connections in tasks that `Running::spawn` did not start | they report events or keep the name after shutdown | `restart_on_the_same_value`, `shutdown_while_sending` |
+//! | letting a second node register a live name | the first is no longer dialled, and peers confuse the two | `duplicate_identity`, if `Harness::refuses_duplicates` is true |
+//! | a discovery entry that outlives its node | a restart is refused, or waits for a dead peer | `down_after_the_last_frame`, `restart_on_the_same_value`, `crash_is_down_for_the_others` |
+//! | returning no names from `start` although peers are known | the node serves alone before it meets them | `discovery_settles_once` |
+//! | dialling without a timeout | the start waits for an address that drops packets | not covered; write your own test |
+//! | passing your protocol's pings or text messages to the endpoint | they fail to decode and break the connection | `malformed` in `Endpoint::stats` |
+//!
+//! To inject faults into an `Endpoint`, use [`Endpoint::break_connection`] for `blip`, and [`Endpoint::abort`] for
+//! `crash`. For `cut`, break the connection and hide the two nodes from each other in discovery.
+//! `testing::conformance::patient_links()` returns timeouts that are long enough for a loaded machine.
 
 mod connection;
 mod dials;

@@ -103,7 +103,7 @@ pub struct NatsLimits {
     ///
     /// Each message counts as at least 4 KiB. Choose the bandwidth-delay product, and keep the window times
     /// the number of peers below the server's per-client buffer (`max_pending`, 64 MiB by default). On a
-    /// [slow line](crate::guide::nats#slow-lines) the transport sends less by itself.
+    /// [slow line](crate::transport::nats#slow-lines) the transport sends less by itself.
     #[serde(deserialize_with = "input::bytes")]
     pub window: usize,
     /// The maximum number of data bytes per NATS message. Range: 512 bytes to 64 MiB. Default: 64 KiB.
@@ -260,7 +260,7 @@ impl NatsBuilder {
     /// Uses an already connected client, which stays connected after shutdown.
     ///
     /// Build it from [`NatsTransport::connect_options`]. If its server is silent while another could take it, the
-    /// transport [makes it reconnect](crate::guide::nats#failover).
+    /// transport [makes it reconnect](crate::transport::nats#failover).
     ///
     /// Cannot be combined with [`servers`](NatsBuilder::servers), [`options`](NatsBuilder::options) or
     /// [`on_event`](NatsBuilder::on_event).

@@ -45,6 +45,82 @@
 //!
 //! Each node runs one task, which makes all reports to its [`Inbound`] handle; `try_send` only queues.
 //! Requires a Tokio runtime of either flavour with the time and I/O drivers enabled.
+//!
+//! # Failures
+//!
+//! | event | result |
+//! |---|---|
+//! | a node is killed | The next message to it gets a "no responders" reply. It is suspect at once, and down after `reconnect_grace` plus 350 ms. |
+//! | a node freezes or its machine disappears | It is suspect after `suspect_after`, and down after `ping_timeout`. |
+//! | the server restarts, or a client disconnects | The affected links are suspect. Nothing is lost if the outage ends within `reconnect_grace`. Sessions last 350 ms longer, for the next reconnect of a client with `connect_options()`. |
+//! | a server freezes | Its nodes [move to another server](#failover) after 1.2 s. Nothing is lost if the links resume within `ping_timeout`. |
+//! | the permission to subscribe is revoked | The node subscribes again until that succeeds. Its links behave as in a disconnect. |
+//! | a starting node has other `vnodes` than the running ones | It is not ready until its first link, and `until_ready` gives the refusals. The running nodes are not affected. |
+//! | NATS is unavailable for longer | Every node is alone and misses the others' broadcasts. They reconnect when NATS returns. |
+//! | a slow consumer | The gap causes a retransmission with a smaller window, which then grows again. |
+//! | a second node uses a live name | Its start fails. A holder of the name that does not answer within `claim_timeout` is superseded, and stops serving when it resumes. |
+//! | `shutdown` | Queued frames are sent for up to `shutdown_timeout`. A goodbye then takes the node down at its peers. |
+//!
+//! A node that cannot receive reports `Problem::Offline`, and is neither ready nor serving until it recovers. It checks
+//! a silent subscription by publishing to it. This also covers a client given to `.client(..)`, which does not pass the
+//! server's errors on; detection then takes up to 60 % of `ping_timeout`, or up to 12 times `ping_timeout` if only some
+//! subjects are revoked.
+//!
+//! Small packets to one node share a NATS message, and large ones are split to fit the server's `max_payload`. At most
+//! `window` bytes are in flight to each node.
+//!
+//! While NATS is unavailable, all peers are suspect, and receipts do not wait for suspect peers. A broadcast that is
+//! confirmed during the outage arrives only if NATS returns within `reconnect_grace`. A longer grace keeps a killed
+//! node in the view for longer, and its groups are flooded meanwhile.
+//!
+//! # Slow lines
+//!
+//! All peers share a node's line to its server. They take turns in chunks of 16 KiB, and the node keeps only as much in
+//! flight as the line carries in a round trip plus a twelfth of `ping_timeout` (250 ms). Pings and acknowledgements
+//! pass the data that is held back, so a large broadcast ends no session. The node measures its uplink with messages to
+//! itself, and the path to each peer with that peer's replies. Each limit starts at 16 KiB and at most doubles per
+//! round trip.
+//!
+//! With the default timeouts, a line must carry one chunk per second, a chunk for each receiving peer within
+//! `stall_timeout`, and a chunk from each sending peer within 2 s. At 1 Mbit/s that allows about 70 receivers, or
+//! 15 senders, at a time. Raise `ping_timeout` and `stall_timeout` for more. A line that slows down abruptly must first
+//! carry what was in flight, which can end sessions.
+//!
+//! # Failover
+//!
+//! A node looks for another server when it has received no byte for 40 % of `ping_timeout` (1.2 s), or for longer if
+//! its round trip to the server exceeded a sixth of `ping_timeout` at the start. It opens a new connection every
+//! 100 ms: to the configured servers in their order, and then also to those that the cluster advertises. An unreachable
+//! address, or a load balancer that picks the frozen server again, therefore delays it little. The node uses the first
+//! connection that succeeds, unless the old one has received something by then.
+//!
+//! After an ordinary disconnect the client reconnects by itself, to a random server or as `retain_servers_order()`
+//! says. With `connect_options()` it first checks which servers greet it within 250 ms, and if one hangs, it takes the
+//! first that does.
+//!
+//! A client given to `.client(..)` cannot be replaced. The node makes it reconnect if its server no longer greets and
+//! another does. The sessions can end first if the client's socket is full, its servers expect TLS first, only its own
+//! connection is dead, or a load balancer picks the frozen server again. Prefer `.servers(..)` with `.options(..)`, and
+//! otherwise build the client from `connect_options()`.
+//!
+//! The client's `connection_timeout` covers the TCP, TLS and NATS handshakes with one server. Raise it for a slower
+//! handshake. Each server that hangs delays a start by that time.
+//!
+//! # Monitoring
+//!
+//! [`NatsTransport::stats`] counts messages, gaps, slow consumers and lost connections. `.on_event(..)` receives the
+//! client's events. `nats sub 'muster.rooms.presence'` shows the nodes of the scope `rooms`, and
+//! `muster.rooms.node.chat-1.>` carries the traffic to one node, by lane.
+//!
+//! Each scope needs its own transport value. Scopes on one NATS cluster stay separate, because every subject contains
+//! the scope's name.
+//!
+//! # TLS providers
+//!
+//! With `nats-no-provider`, pass a configuration from `ClientConfig::builder_with_provider` to
+//! `ConnectOptions::tls_client_config`. Otherwise the client uses the installed default provider, or else the only one
+//! in the build. If there is neither, the start fails with `StartError::TransportPanicked`. A connection without TLS
+//! needs no provider.
 
 mod builder;
 mod congestion;
@@ -148,7 +224,7 @@ impl NatsTransport {
     /// `reconnect_to_server_callback`.
     ///
     /// Do not shorten `ping_interval`: pings wait behind data, so a large broadcast could disconnect a slow line.
-    /// The transport itself [leaves a frozen server](crate::guide::nats#failover).
+    /// The transport itself [leaves a frozen server](crate::transport::nats#failover).
     pub fn connect_options() -> ConnectOptions {
         let choice = ServerChoice::default();
         ConnectOptions::new()

@@ -313,7 +313,7 @@ impl TcpBuilder {
     /// A host name is resolved again, with backoff, while no node behind it is linked. The seeds may include
     /// this node's own address, so all nodes can use the same list.
     ///
-    /// A seed may also be a [load balancer](crate::guide::discovery#a-load-balancer-as-the-seed) in front of the
+    /// A seed may also be a [load balancer](crate::transport::tcp#a-load-balancer-as-the-seed) in front of the
     /// nodes, or a name that resolves to one of them at a time.
     ///
     /// `address` may also be a list, as from an environment variable or a file: addresses separated by
@@ -369,7 +369,7 @@ impl TcpBuilder {
 
     /// Enables SWIM gossip, by which nodes discover each other and tell a dead node from a broken link.
     ///
-    /// See the [discovery guide](crate::guide::discovery).
+    /// See the [module documentation](crate::transport::tcp#gossip).
     #[cfg(feature = "gossip-no-provider")]
     pub fn gossip(mut self, options: GossipOptions) -> Self {
         self.gossip = Some(options);
@@ -430,6 +430,26 @@ impl TcpBuilder {
     /// `incoming` yields the connections that peers open to this node. `dial` opens one to an address: a seed,
     /// or the address that another node advertises. Each [`seed`](Self::seed) and the required
     /// [`advertise`](Self::advertise) is one address of up to 270 bytes, which `dial` gets unchanged.
+    ///
+    /// | subject | rule |
+    /// |---|---|
+    /// | Connections | `Socket::new` takes a byte stream. `Socket::from_messages` takes a `Stream` and a `Sink` of `Bytes`; filter out pings and text messages. Over TCP, set `TCP_NODELAY` at both ends. |
+    /// | Message size | At most `Socket::MAX_MESSAGE` (16 KiB), whatever the size of a frame. Set your library's limit to that, because it buffers messages from unauthenticated peers. |
+    /// | Addresses | Any text of up to 270 bytes without control characters. Each node advertises one, which all others must be able to dial. Addresses are sent to peers before authentication and are logged, so keep credentials out of them. |
+    /// | Discovery | One reachable seed is enough: nodes tell each other their peers' addresses, and redial those without the seed. A node that is its own only seed restarts alone until a peer dials it, so list several, or a load balancer in front of all nodes.  |
+    /// | Security | `build_with` requires `.secret(..)` or `.insecure()`. The secret does not encrypt; for that, supply encrypted connections, such as `wss://`. |
+    /// | Limits | `TcpLimits` apply. The limit per IP address counts only sockets with a `Socket::peer_ip`. Behind a proxy, pass the client's address or none. |
+    /// | Not available | `listen`, `dns`, `tls` and `gossip`. All nodes of a cluster must use `build_with`. |
+    /// | Shutdown | The transport keeps the incoming stream until it is dropped, so that it can start again. Until then, a stopped node looks hung to those that dial it, so drop the `Muster` after `shutdown`. |
+    ///
+    /// | failure | result |
+    /// |---|---|
+    /// | A dial fails, panics or exceeds `TcpLimits::connect_timeout`. | One warning per address and cause. The address is dialled again, with backoff. |
+    /// | A dial fails with `ErrorKind::ConnectionRefused`. | The same. If the peer's session then ends, it is reported as dead, so use this kind only if no process listens. |
+    /// | The incoming stream yields an error. | One warning per cause. The stream is polled again after 50 ms. |
+    /// | The incoming stream ends or panics. | A warning. The node keeps its connections and still dials. |
+    /// | A peer sends garbage, stays silent or has another secret. | That connection is closed, counted in `TcpStats::refused` and logged once. |
+    /// | A read or write fails. | One warning per peer and cause. The peer is dialled again, and unacknowledged frames are resent. |
     ///
     /// # Errors
     /// Returns a [`TcpConfigError`] that names the invalid option. The transport cannot tell who can connect, so

@@ -22,7 +22,7 @@
 //!   [`LinkConfig`](super::link::LinkConfig) sets the timeouts. Send queues are bounded, so a sender waits or
 //!   gets `Busy`.
 //! * **Reconnection.** Seeds are redialled indefinitely, so an isolated node finds the cluster again. See the
-//!   [discovery guide](crate::guide::discovery).
+//!   [TCP guide](crate::guide::tcp).
 //! * **Limits on unauthenticated peers.** Handshakes are limited in size, duration and number, and refusals
 //!   are counted by cause. Listening on a non-loopback address requires TLS, a secret or
 //!   [`TcpBuilder::insecure`]. See the [security guide](crate::guide::security).
@@ -50,6 +50,139 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Dialling
+//!
+//! * **An outage of up to `reconnect_grace` (2 s) loses nothing**, such as the restart of a proxy that refuses or
+//!   closes connections meanwhile. A peer whose connection broke is dialled every 50 to 100 ms, and its session is kept
+//!   200 ms past the grace for the last dial and its handshake. A crashed peer is thus down after 2.2 s. Allow a longer
+//!   grace if a handshake (up to six round trips) takes over 100 ms, or if dials hang during the outage.
+//! * **Retries never stop.** Without a session, the back-off doubles from 50 ms to 5 s, less a random jitter of up to
+//!   half. An isolated node therefore rejoins within seconds after the network recovers.
+//! * **A node has at most one dial in progress to each peer**, and never dials its own advertised address or that of a
+//!   linked peer.
+//! * **A node's own advertised address takes precedence.** Addresses reported by others are used only while it is not
+//!   linked. A node can thus restart at a new address, but no peer can redirect an existing link.
+//! * **Stale addresses expire** after 10 minutes without a DNS answer, a peer's report or a link that confirms them.
+//!   Seeds never expire. Addresses of dead nodes are not passed on.
+//! * **Limits** are 4,096 addresses, 64 concurrent dials and 64 KiB per discovery message. The excess is ignored and
+//!   counted in `TcpStats::discovery`.
+//!
+//! `.discovery(DiscoveryOptions)` sets these times, and `.resolver(..)` replaces the system's DNS resolver.
+//!
+//! # A load balancer as the seed
+//!
+//! A balancer may send a node to itself or to a peer that it knows, so nodes that start together can form separate
+//! clusters at first. Each node therefore *probes* its seeds: it dials them and resolves their names again, until the
+//! clusters have met. That usually takes under a second; 16 rounds of probes fit in 30 s. Set `min_nodes` if a node
+//! must not serve in a smaller cluster meanwhile.
+//!
+//! | seed | probes |
+//! |---|---|
+//! | the address that a linked node advertises | None. |
+//! | another address that always leads to one node, as behind NAT; a name whose answer stays the same | 20 rounds in the first two minutes, then none while that node is linked. |
+//! | an address or a name that has led to two live nodes; an address that leads back to a node without links | The same 20, then one every 30 to 60 s. These also heal a split after which the sides have forgotten each other's addresses. |
+//!
+//! A round probes one address and one name, so several seeds take turns and add no traffic. Half of the rounds, chosen
+//! at random, do so twice, which keeps nodes out of step with a round-robin balancer. The wait between rounds begins at
+//! 50 ms and doubles after every second one. It begins again when a node loses its last link. Addresses from `.dns(..)`
+//! are probed like seeds.
+//!
+//! A probe that reaches a linked peer is closed after authentication, and does not touch the session. Probes count as
+//! dials in `TcpStats`. They are logged or counted as refusals only if they reach an incompatible node.
+//!
+//! The balancer must vary its choice for one client, so turn off affinity by client address. A rotating DNS record
+//! changes only as often as your resolver's cache allows.
+//!
+//! # Start-up
+//!
+//! `start` returns when each known address has been tried once, after 5 s at most. Joins and readiness wait until
+//! discovery has *settled*:
+//!
+//! | situation | discovery settles | the node is then |
+//! |---|---|---|
+//! | It has no seed but itself. | At once. If the seed is not its advertised address, after three rounds of probes (300 ms) have led back to it too. | Ready, alone. |
+//! | A seed answers. | When the peers that the seed lists have been tried. Other seeds get 250 ms more to answer. | Ready with the cluster. |
+//! | No seed can be reached or resolved. | With the first answer, or after `singleton_timeout` (5 s). Retries are at most 200 ms apart until then. | After the timeout: ready and alone, with a warning that lists the seeds. |
+//! | Every seed that answers refuses it, for example for its secret, TLS, scope or `vnodes`. | At once. | Not ready and not serving until its first link. `until_ready` and `health()` give the refusals. |
+//!
+//! Only a node's own dials during its start count as refusals, so a misconfigured newcomer never makes a running node
+//! unready. A node without TLS closes a TLS connection silently. To tell that from a proxy without a backend, a
+//! starting TLS node follows up with an anonymous plaintext greeting, which the other node logs as `tls-probe`.
+//!
+//! If two processes use one name, the later one takes it over as soon as it links with a third node. The earlier one
+//! learns that when it redials: it stops serving, and its subscriptions close with `ClosedReason::Superseded`. A
+//! process whose only seed has its own name is refused.
+//!
+//! # Gossip
+//!
+//! With gossip (SWIM, implemented by [foca](https://docs.rs/foca)), each node probes one peer per second. If the direct
+//! probe fails, it asks three other peers to try. This adds three things:
+//!
+//! * **A broken link is distinguished from a dead node** by an actual probe. Without gossip, an unlinked node is
+//!   `Unreachable` while some peer reports a link to it, and otherwise `Down`.
+//! * **All nodes agree on liveness**, even with one-way packet loss. This takes about 5 s (`suspicion`) after the first
+//!   failed probe, plus a few hundred milliseconds to spread. The first probe can take up to one `probe_interval` per
+//!   node.
+//! * **A node that shuts down announces it**, and is `Down` everywhere at once.
+//!
+//! `TcpTransport::members` returns a state for each node:
+//!
+//! | `MemberState` | meaning |
+//! |---|---|
+//! | `Linked` | This node has a link to it. |
+//! | `Unreachable` | There is no link, but other nodes reach it. Check the network between the two. |
+//! | `Suspect` | It has answered no probe, and can still refute the suspicion. |
+//! | `Down` | It has failed or left. |
+//!
+//! Gossip affects only dialling and `members()`. It never takes a link up or down, and routing depends on the links
+//! alone.
+//!
+//! `GossipOptions::lan()` suits one region and sends about three small messages per node and second.
+//! `GossipOptions::wan()` has longer timeouts. Use the same options on all nodes. Gossip members also expire after 10
+//! minutes; a node that has lost all of them recovers through its seeds and DNS names.
+//!
+//! # Security
+//!
+//! | threat | no protection | secret | TLS | both |
+//! |---|---|---|---|---|
+//! | an outsider joins the cluster | possible | prevented | prevented | prevented |
+//! | an eavesdropper reads messages | possible | **possible** | prevented | prevented |
+//! | an on-path attacker alters or injects messages | possible | **possible** | prevented | prevented |
+//! | a node uses another node's name | possible | **possible** | prevented | prevented |
+//! | a relay forwards the handshake between two nodes | possible | **possible** | prevented without their certificates | prevented, even with one |
+//! | a node's files are stolen | | access under any name | access under one name, until the certificate expires | access under one name, only with the secret |
+//! | unauthenticated peers exhaust memory, sockets or tasks | bounded | bounded | bounded | bounded |
+//!
+//! * **A shared secret** authenticates both ends when a connection opens. The secret is never sent, and a proof cannot
+//!   be replayed or reflected. Later traffic is neither encrypted nor signed. Use it on a private network, and against
+//!   mistakes such as a test node that dials production.
+//! * **TLS** authenticates each node by name and protects the traffic. Use it if the network is untrusted, or if one
+//!   compromised node must not be able to impersonate the others.
+//! * **Neither** protects against an authenticated node that misbehaves, or an attacker who can cut or slow the
+//!   network. Connection floods are bounded and counted ([`TcpLimits`]), but they can use up one address's share of
+//!   handshakes and so delay other connections from that address.
+//!
+//! `build()` rejects an address other than loopback unless you configure a secret, TLS or `.insecure()`. Both ends must
+//! use the same mechanisms; otherwise they refuse each other and report both modes.
+//!
+//! An unauthenticated peer may send 1 KiB (after the TLS handshake, which rustls bounds) within a few seconds, and the
+//! number of such connections is limited. Port scanners, HTTP clients, unexpected TLS, random bytes and oversized
+//! lengths are detected from their first bytes and get no response. A peer that speaks the protocol is told why it was
+//! refused, so it can learn the node's name, scope and address. With TLS it learns only the contents of the
+//! certificate.
+//!
+//! ## Certificates
+//!
+//! [`TlsOptions`] says how a certificate names its node. It must also be valid on the clocks of both ends. Certificates
+//! are checked only when a connection opens, so existing connections outlive their expiry. Revocation lists are not
+//! supported, so prefer short-lived certificates.
+//!
+//! The files must be PEM, and the key unencrypted. Byte order marks, UTF-16, any line endings, indentation and `\n`
+//! escapes on a single line are accepted, and the chain may be in any order.
+//!
+//! To switch a running cluster to a [shared identity](TlsBuilder::shared_identity), first issue certificates with both
+//! the node's name and that identity. Then roll out `shared_identity`, and finally drop the node names.
 
 pub(crate) mod auth;
 mod builder;

@@ -1,15 +1,22 @@
-//! The values of the manifest in the operations guide.
+//! The values of the manifests in `examples/kubernetes`.
 
 use std::time::Duration;
 
 use muster_router::Health;
 
-const GUIDE: &str = include_str!("../../../src/guide/operations.md");
+const STATEFUL_SET: Yaml = Yaml(include_str!("../../../examples/kubernetes/statefulset.yaml"));
+const DEPLOYMENT: Yaml = Yaml(include_str!("../../../examples/kubernetes/deployment.yaml"));
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Controller {
+    StatefulSet { parallel: bool },
+    Deployment { max_surge: usize, max_unavailable: usize },
+}
 
 #[derive(Clone)]
 pub(super) struct Manifest {
     pub(super) replicas: usize,
-    pub(super) parallel: bool,
+    pub(super) controller: Controller,
     pub(super) publish_not_ready_addresses: bool,
     pub(super) min_ready: Duration,
     pub(super) grace_period: Duration,
@@ -28,19 +35,38 @@ pub(super) struct Probe {
 }
 
 impl Manifest {
-    /// Reads the manifest. An absent field has the default of Kubernetes.
-    pub(super) fn from_guide() -> Self {
-        let field = |key| value(line(key)?, key);
-        let variable = |name| value(line(name).unwrap(), "value:").unwrap();
+    pub(super) fn stateful_set() -> Self {
+        Self::read(STATEFUL_SET)
+    }
+
+    pub(super) fn deployment() -> Self {
+        Self::read(DEPLOYMENT)
+    }
+
+    /// Reads a manifest. An absent field has the default of Kubernetes, unless that is a percentage.
+    fn read(yaml: Yaml) -> Self {
+        let field = |key| value(yaml.line(key)?, key);
+        let variable = |name| value(yaml.line(name).unwrap(), "value:").unwrap();
+        let controller = if yaml.line("kind: Deployment").is_some() {
+            Controller::Deployment {
+                max_surge: field("maxSurge:").unwrap().parse().unwrap(),
+                max_unavailable: value(yaml.line("rollingUpdate:").unwrap(), "maxUnavailable:")
+                    .unwrap()
+                    .parse()
+                    .unwrap(),
+            }
+        } else {
+            Controller::StatefulSet { parallel: field("podManagementPolicy:") == Some("Parallel") }
+        };
         Self {
             replicas: field("replicas:").unwrap().parse().unwrap(),
-            parallel: field("podManagementPolicy:") == Some("Parallel"),
+            controller,
             publish_not_ready_addresses: field("publishNotReadyAddresses:") == Some("true"),
             min_ready: seconds(field("minReadySeconds:").unwrap_or("0")),
             grace_period: seconds(field("terminationGracePeriodSeconds:").unwrap_or("30")),
-            startup: Probe::read("startupProbe:"),
-            readiness: Probe::read("readinessProbe:"),
-            liveness: Probe::read("livenessProbe:"),
+            startup: Probe::read(yaml, "startupProbe:"),
+            readiness: Probe::read(yaml, "readinessProbe:"),
+            liveness: Probe::read(yaml, "livenessProbe:"),
             min_nodes: variable("name: MIN_NODES").parse().unwrap(),
             stop_delay: seconds(variable("name: STOP_DELAY_SECS")),
         }
@@ -48,8 +74,8 @@ impl Manifest {
 }
 
 impl Probe {
-    fn read(key: &str) -> Self {
-        let field = |name| value(line(key).unwrap(), name);
+    fn read(yaml: Yaml, key: &str) -> Self {
+        let field = |name| value(yaml.line(key).unwrap(), name);
         Self {
             path: field("path:").unwrap(),
             period: seconds(field("periodSeconds:").unwrap_or("10")),
@@ -69,10 +95,14 @@ impl Probe {
     }
 }
 
-/// Returns the first line of the manifest that contains `key` and is no comment.
-fn line(key: &str) -> Option<&'static str> {
-    let yaml = GUIDE.split("```yaml").nth(1).unwrap();
-    yaml.lines().find(|line| !line.trim_start().starts_with('#') && line.contains(key))
+#[derive(Clone, Copy)]
+struct Yaml(&'static str);
+
+impl Yaml {
+    /// Returns the first line that contains `key` and is not a comment.
+    fn line(self, key: &str) -> Option<&'static str> {
+        self.0.lines().find(|line| !line.trim_start().starts_with('#') && line.contains(key))
+    }
 }
 
 fn value(line: &'static str, key: &str) -> Option<&'static str> {
