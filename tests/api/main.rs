@@ -20,6 +20,7 @@ mod large_group;
 mod latency;
 mod lifecycle;
 mod majority;
+mod manual;
 mod metrics;
 mod missing;
 mod options;

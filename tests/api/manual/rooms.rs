@@ -1,0 +1,103 @@
+//! Compiles and runs the server of the rooms guide. The files in `rooms/` are its code blocks.
+
+use futures_util::{SinkExt, StreamExt};
+use muster_router::Muster;
+use muster_router::transport::memory::Network;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::{WebSocketStream, client_async};
+
+use crate::support::WATCHDOG;
+
+/// The program after step 3.
+#[allow(dead_code, reason = "`main` is only compiled")]
+mod one_node {
+    include!("rooms/server.rs");
+    include!("rooms/one_node.rs");
+    include!("rooms/receive.rs");
+    include!("rooms/send.rs");
+
+    pub(super) fn spawn(listener: TcpListener, muster: Muster) {
+        tokio::spawn(serve(listener, muster));
+    }
+}
+
+/// The finished program.
+#[cfg(all(unix, feature = "tcp"))]
+#[allow(dead_code, reason = "it is only compiled")]
+mod three_processes {
+    include!("rooms/server.rs");
+    include!("rooms/receive.rs");
+    include!("rooms/send.rs");
+    include!("rooms/tcp_node.rs");
+    include!("rooms/graceful_stop.rs");
+}
+
+#[test]
+fn the_guide_shows_this_code() {
+    let guide = include_str!("../../../src/guide/rooms.md");
+    let blocks = guide.split("```rust,ignore\n").skip(1);
+    let shown: Vec<&str> = blocks.map(|rest| rest.split_once("```").unwrap().0).collect();
+    let compiled = [
+        include_str!("rooms/server.rs"),
+        include_str!("rooms/one_node.rs"),
+        include_str!("rooms/receive.rs"),
+        include_str!("rooms/send.rs"),
+        include_str!("rooms/tcp_node.rs"),
+        include_str!("rooms/graceful_stop.rs"),
+    ];
+    assert_eq!(shown, compiled);
+}
+
+struct Client(WebSocketStream<TcpStream>);
+
+impl Client {
+    /// Starts the guide's server on `muster`, and joins its lobby.
+    async fn of(muster: &Muster) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        one_node::spawn(listener, muster.clone());
+        let stream = TcpStream::connect(address).await.unwrap();
+        let (socket, _) = client_async(format!("ws://{address}/rooms/lobby"), stream).await.unwrap();
+        let mut client = Self(socket);
+        assert_eq!(client.next().await.unwrap(), "joined");
+        client
+    }
+
+    async fn say(&mut self, text: &str) {
+        self.0.send(Message::text(text)).await.unwrap();
+    }
+
+    /// Returns the next text, or `None` if the connection has ended.
+    async fn next(&mut self) -> Option<String> {
+        let message = timeout(WATCHDOG, self.0.next()).await.unwrap()?.ok()?;
+        Some(message.to_text().unwrap().to_owned())
+    }
+}
+
+#[tokio::test]
+async fn a_text_reaches_the_other_clients_and_a_graceful_stop_causes_no_gap() {
+    let network = Network::new();
+    let mut nodes = Vec::new();
+    for name in ["a", "b", "c"] {
+        let builder = Muster::builder("chat").transport(network.node(name)).min_nodes(3);
+        nodes.push(builder.start().await.unwrap());
+    }
+    for node in &nodes {
+        node.until_ready(WATCHDOG).await.unwrap();
+    }
+    let mut ada = Client::of(&nodes[0]).await;
+    let mut bob = Client::of(&nodes[1]).await;
+    let mut eve = Client::of(&nodes[2]).await;
+
+    ada.say("hello").await;
+    assert_eq!(bob.next().await.unwrap(), "text hello");
+    assert_eq!(eve.next().await.unwrap(), "text hello");
+
+    nodes[2].graceful_shutdown(WATCHDOG).await.unwrap();
+    assert_eq!(eve.next().await, None);
+    bob.say("still here").await;
+    // Ada has received neither her own text nor a gap.
+    assert_eq!(ada.next().await.unwrap(), "text still here");
+}

@@ -1,0 +1,16 @@
+async fn send_to_room(
+    mut stream: SplitStream<WebSocket>,
+    muster: &Muster,
+    room: &str,
+    sender: MemberId,
+) -> Result<(), Error> {
+    while let Some(message) = stream.next().await {
+        let Message::Text(text) = message? else { continue };
+        let options = BroadcastOptions::default().except(sender.clone());
+        let receipt = muster.broadcast_with(room, text, options).await?;
+        if !receipt.skipped.is_empty() {
+            eprintln!("not confirmed by {:?}", receipt.skipped);
+        }
+    }
+    Ok(())
+}
