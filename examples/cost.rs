@@ -2,7 +2,7 @@
 //!
 //! All nodes run on one thread and communicate over loopback TCP. The number of operations is fixed by the
 //! arguments, so the difference between two runs excludes the cost of starting up. See
-//! `muster_router::guide::performance` for results.
+//! `benches/README.md` for results.
 //!
 //! ```text
 //! cargo build --release --features tcp --example cost

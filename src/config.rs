@@ -121,7 +121,7 @@ pub struct Config {
     /// * A node keeps the deduplication window of a disconnected origin this long after its last use. A
     ///   duplicate that arrives later could be delivered again.
     /// * A peer that vanished without an orderly shutdown is presumed dead this long after its link went down.
-    ///   Receipts name it until then, and all members then get a last [gap](crate::guide::gaps) for it.
+    ///   Receipts name it until then, and all members then get a last [gap](crate::Gap) for it.
     ///
     /// **It must exceed the sum of the link's `stall_timeout`, `ping_timeout` and `reconnect_grace`** (see
     /// [`LinkConfig`](crate::transport::link::LinkConfig)), the longest time that a frame can wait on a stalled
@@ -153,7 +153,7 @@ pub struct Config {
     /// These broadcasts are kept for retransmission in case a node on their path fails. When a node's budget is
     /// used up, `broadcast` waits and `try_broadcast` returns `Busy` for the groups that involve that node. All
     /// destinations together may use four budgets, and groups with little in flight half as much again; see
-    /// [`protocol`](crate::guide::protocol#slow-groups-and-nodes). Choose your bandwidth to one node times the
+    /// [backpressure](crate::Muster#backpressure). Choose your bandwidth to one node times the
     /// link's reconnect grace, and use the same value on all nodes.
     #[serde(deserialize_with = "input::bytes")]
     pub max_unacknowledged: usize,

@@ -146,7 +146,7 @@ impl Ring {
     ///
     /// To reproduce the ring of a view, including another scope's, pass
     /// [`View::ring_nodes`](crate::View::ring_nodes) and that scope's `vnodes`. The
-    /// [`regions`](crate::guide::regions) guide has an example.
+    /// README of `examples/regions` shows how.
     ///
     /// ```
     /// use muster_router::{Incarnation, NodeId, Peer, Ring, RingConfig, Standing, View};

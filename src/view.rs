@@ -56,8 +56,8 @@ impl ViewHash {
     /// A result of 0 is replaced by 1, because 0 is [`ViewHash::UNSETTLED`].
     ///
     /// For another scope's view, this is the hash to present to that scope's routers
-    /// ([`Muster::targets`](crate::Muster::targets)). The [`regions`](crate::guide::regions) guide has an
-    /// example.
+    /// ([`Muster::targets`](crate::Muster::targets)). The README of `examples/regions`
+    /// shows how.
     ///
     /// ```
     /// use muster_router::{Incarnation, NodeId, Peer, RingConfig, Standing, View, ViewHash};

@@ -9,7 +9,7 @@
 //!
 //! **It has no Postgres features, and checks no tokens unless `TOKENS_FILE` lists some**: every client may use every
 //! topic, private ones included. So it listens on loopback by default. [`Policy::authorize`] is the place for your checks,
-//! and `muster_router::guide::clients` has the settings and the limits.
+//! and `muster_router::guide::clients` has the settings. The README beside this file has the protocol and the limits.
 
 mod app;
 #[path = "../support/origins.rs"]

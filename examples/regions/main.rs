@@ -6,7 +6,7 @@
 //! ```
 //!
 //! In each round, both clusters change while all nodes broadcast. At the end, every delivery is verified. The
-//! pattern is in [`app::node`], and `muster_router::guide::regions` explains it.
+//! pattern is in [`app::node`], and the README beside this file explains it.
 
 use std::process::ExitCode;
 

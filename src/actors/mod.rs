@@ -2,7 +2,48 @@
 //!
 //! A node [serves](crate::Muster::serve_actors) a kind of actor with an async function. The first message to a key
 //! starts that function on the key's owner, and it runs until it is idle or must move. Any node can
-//! [call](ActorRef::call) it. The [guide](crate::guide::actors) has an example and the guarantees.
+//! [call](ActorRef::call) it. The [guide](crate::guide::actors) has an example.
+//!
+//! Actors take a [`ServiceConfig`](crate::owners::ServiceConfig), and have the [leases](crate::owners#leases), [time
+//! limits](crate::owners#slow-code) and behaviour [in splits](crate::owners#guarantees) of a service.
+//!
+//! # Starting and stopping
+//!
+//! A successor starts only after its predecessor has ended. Messages to that key wait meanwhile, and no other key does.
+//! So an actor may call others while it stops, unless they call it back. That also holds when all nodes shut down at
+//! once; a call to a key whose owner has crashed then fails after 2 s.
+//!
+//! An actor that has not returned 30 s after its key has moved is cancelled, unless a drain has time left.
+//!
+//! # Failing code
+//!
+//! An actor has *started* once it first calls `next`. If it fails after that, only the calls that it has taken fail,
+//! and the waiting ones go to its successor. If it fails before that, or has not started within 30 s, the state that it
+//! was given is kept:
+//!
+//! | the failure | its effect |
+//! |---|---|
+//! | No actor of its kind has started on the node yet, as with a wrong database password. Or the starts of several keys have failed for 5 s, with no success, while they work on another node. | The key's partition and its messages go to another node. The failing node fails its [`started`](crate::Health::started) check, and [tries again](crate::owners#failing-code) later. |
+//! | Two starts with a moved state fail, or one times out. | The same, for a minute. |
+//! | Any other, or no node is left to try. | The waiting messages fail with [`NotStarted`](crate::actors::ActorError::NotStarted). The next one starts the actor again, and so does a timer if it has a state. |
+//! | A state fails on all nodes, and for 10 s on the last. | That node starts the actor with `Lost` as a trial, and cancels it at its first `next`. If the trial starts and the state then fails again, the state is the cause, and is dropped. |
+//!
+//! A state that its next node cannot decode stays on the old one, and the partition goes to another node for a minute.
+//! So a release with an incompatible `State` fails the `started` check, and can be rolled back. If no serving node can
+//! decode all states of a partition, the last one to try drops those that it cannot. Their actors start with `Lost`,
+//! and the old node's drain reports them.
+//!
+//! # Limits
+//!
+//! * Keys are spread over 64 partitions, of which each node has an equal share, give or take one. Beyond 20 nodes, set
+//!   more [`partitions`](crate::owners::ServiceConfig::partitions) from the start.
+//! * An idle actor takes less than 2 KiB beside its own future, and a stopped one nothing. After a loss, a partition
+//!   remembers the hashes of up to 1,024 keys that it has told. Beyond that, keys can get `Lost` more than once.
+//! * Messages and replies are limited by `max_payload_len`, and share the [budgets of calls](crate::owners#limits). A
+//!   node also queues up to 64 MiB of one-way messages for each kind of actor, and up to 24 MiB for one key. Each
+//!   counts with 2 KiB beside its size.
+//! * If the owner of a partition crashes, or a long split heals, while actors are still stopping, the partition's other
+//!   keys wait for those.
 
 // Actors are a tenant of `owners`, whose claims, leases and tokens they use. `tenant` holds the actors of each partition,
 // and `directory` lists them for the next owner. `task` runs the actors of one key, `mailbox` orders their calls, and

@@ -7,7 +7,66 @@ use crate::types::{Group, NodeId};
 ///
 /// A *known* gap counts messages in [`Gap::missed`]. A *possible* gap may have lost none.
 /// A group's gaps with no message between them merge into one while they are unread. See
-/// [`guide::gaps`](crate::guide::gaps) for the causes and for how to resynchronize.
+/// the [rooms guide](crate::guide::rooms#2-receive-messages) for how to resynchronize.
+///
+/// # Known and possible gaps
+///
+/// * A **known** gap ([`is_known`](crate::Gap::is_known)) counts broadcasts to this member's groups. Always
+///   resynchronize. [`Subscription::missed`](crate::Subscription::missed) adds up their counts.
+/// * A **possible** gap goes to the members of all groups on the node, most of which have missed nothing. An inbox gets
+///   it once for all its groups, and again for single ones if messages arrive while the node tells them. If a reload is
+///   expensive, compare a version first or spread the reloads over a few seconds. An application that tolerates losing
+///   the last broadcasts of a crashed node can ignore it.
+///
+/// | [cause](crate::GapCause) | kind | raised when |
+/// |---|---|---|
+/// | `Overflow` | known | the member's mailbox or subscriber dropped messages |
+/// | `Disconnected` | known | a peer reports broadcasts to this group that this node lacks after a lost session, a stall or that peer's shutdown |
+/// | `PeerLost` | possible | a peer has crashed, or has been absent for 5 s |
+/// | `PeerRestarted` | possible | a silent peer came back as a new process, without its record |
+/// | `NoRecord` | possible | a peer's record is full or has expired |
+/// | `FirstMeeting` | possible | a new peer had already broadcast; only for members that predate the meeting |
+/// | `Undecodable` | possible | a broadcast frame could not be decoded |
+///
+/// [`Counters`](crate::Counters) counts the members told, by cause.
+///
+/// Restarts and new nodes raise no gap if each new node waits for [`until_ready`](crate::Muster::until_ready) before it
+/// subscribes or broadcasts, and each node ends with [`shutdown`](crate::Muster::shutdown) instead of just exiting.
+///
+/// # Counts
+///
+/// The count of a `Disconnected` gap is the origin's, less the broadcasts that this node has delivered without the
+/// origin learning of it. A node that wakes from a pause therefore gets no gap for the broadcasts that waited in its
+/// sockets. The count is an upper bound. It can include broadcasts that predate the member or that excluded it, and it
+/// is repeated if the link fails again before the report is confirmed. The report takes a round trip, so the peer's
+/// first new messages can precede its gap.
+///
+/// A gap also counts unconfirmed broadcasts that did arrive if the origin's record has no capacity for their numbers,
+/// or if the two nodes were apart for longer than `tombstone_ttl`.
+///
+/// # Lost peers
+///
+/// A lost peer may be dead or only cut off. A node [outside the majority](crate::guide::failures#the-majority) gives a
+/// member that joins after the first 5 s a `PeerLost` at once. So does a node whose peers still reach the lost one.
+///
+/// | the peer | members are told |
+/// |---|---|
+/// | returns within 5 s of the end of its session | by its record, so only those of the groups that it broadcast to |
+/// | refuses connections, and the majority agrees on a view without it within 5 s | once, with `PeerLost`, at that agreement |
+/// | comes back as a new process, and was not taken for dead after a refusal | with `PeerRestarted` |
+/// | has shut down or restarted out of this node's reach | with `PeerLost`, a last time, as soon as another node reports that |
+/// | stays silent | with `PeerLost` after 5 s, and a last time when it is presumed dead after [`Config::tombstone_ttl`](crate::Config::tombstone_ttl) (25 s), because it may have gone on broadcasting |
+///
+/// A refused connection (TCP and memory) usually means that the process has ended, but a stopped proxy or a firewall
+/// also refuses for a peer that runs. Only the majority acts on it: once its nodes have agreed on a view without the
+/// peer, they presume it dead at once. A node that is cut off, or whose peers still reach the lost one, treats it as
+/// silent. The exception is the last node of a minority: its drain waits for such a peer, but then takes it for
+/// crashed.
+///
+/// Two further cases raise `PeerLost`. Members that joined while a peer was absent get it when that peer returns: a
+/// paused peer can wake and broadcast before it notices that the session has ended, and its record then lacks those
+/// broadcasts. And all members get it if a peer that was presumed dead turns out to have outlived its session, because
+/// the rest of the cluster still had it or this node was the one cut off.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Gap {
     cause: GapCause,
@@ -99,7 +158,7 @@ impl Gap {
     }
 
     /// Returns the number of missing messages, or 0 for a possible gap. For [`GapCause::Disconnected`], it
-    /// is an [upper bound](crate::guide::gaps#handling-a-gap).
+    /// is an [upper bound](crate::Gap#counts).
     pub fn missed(&self) -> u64 {
         self.missed
     }

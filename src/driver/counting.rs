@@ -38,8 +38,8 @@ enum Reply {
 pub struct MemberCount {
     /// The total number of members on this node and on the nodes that responded.
     pub count: u64,
-    /// The nodes that may hold members but are not counted, sorted: they were unreachable, went down, stayed silent
-    /// for `rpc_timeout`, or have [vanished](crate::guide::gaps#missing-nodes). If this is empty, `count` covers every
+    /// The nodes that may hold members but are not counted, sorted: they were unreachable, went down, stayed silent for
+    /// `rpc_timeout`, or have [vanished](crate::guide::failures#missing-nodes). If this is empty, `count` covers every
     /// node that this node knows of.
     pub missing: Vec<NodeId>,
 }

@@ -72,7 +72,7 @@ pub enum Event {
     Lagged(u64),
     /// The scope has stopped. This is the last event.
     Stopped,
-    /// This node may be on the smaller side of a [network split](crate::guide::operations#network-splits).
+    /// This node may be on the smaller side of a [network split](crate::guide::failures#the-majority).
     #[non_exhaustive]
     MajorityLost {
         /// The nodes that have vanished without a goodbye.

@@ -33,7 +33,7 @@ pub struct GroupPage {
     /// The cursor for the next page, or `None` on the last.
     pub next: Option<Group>,
     /// The nodes whose groups may be absent, sorted: they stayed silent for `rpc_timeout`, or have
-    /// [vanished](crate::guide::gaps#missing-nodes).
+    /// [vanished](crate::guide::failures#missing-nodes).
     pub missing: Vec<NodeId>,
 }
 

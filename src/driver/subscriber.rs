@@ -41,7 +41,7 @@ impl From<()> for Delivered {
 /// One caller's acknowledged broadcasts to one group arrive in order, pipelined or not, also while nodes join,
 /// drain or crash and while links break. Those that an outage loses are reported by a gap. There is no order
 /// between groups or between callers, and `deliver` may run on several threads at once. The
-/// [protocol guide](crate::guide::protocol#guarantees) covers at-most-once and single-node messages.
+/// [delivery guarantee](crate::Muster#limits-of-the-guarantee) covers at-most-once and single-node messages.
 ///
 /// # Panics
 /// With `panic = "unwind"`, a panic in `deliver` or `on_gap` is caught and counted, and removes only that

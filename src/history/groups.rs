@@ -28,7 +28,7 @@ type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Bytes>, Walk)>, Cach
 /// # Errors
 /// The stream yields [`HistoryError::Cache`] and ends if some groups are unavailable for
 /// [`HistoryConfig::timeout`](super::HistoryConfig::timeout), if this node is outside the
-/// [majority](crate::guide::operations#network-splits), or if the scope stops.
+/// [majority](crate::guide::failures#the-majority), or if the scope stops.
 #[must_use = "a stream reads nothing until it is polled"]
 pub struct HistoryGroups {
     names: std::vec::IntoIter<Bytes>,

@@ -119,7 +119,7 @@ pub struct Receipt {
     pub nodes: Option<usize>,
     /// The nodes that may hold the group but had not acknowledged, because they were suspect, disconnected or
     /// unreachable. This includes the nodes that have
-    /// [vanished](crate::guide::gaps#missing-nodes). Sorted, and empty with [`Delivery::AtMostOnce`].
+    /// [vanished](crate::guide::failures#missing-nodes). Sorted, and empty with [`Delivery::AtMostOnce`].
     pub skipped: Vec<NodeId>,
 }
 
@@ -179,7 +179,7 @@ impl Muster {
     /// only.
     ///
     /// The call applies backpressure. It waits while a node that the group involves is behind, and while this
-    /// node's own members of the group are (see the [growth guide](crate::guide::growth)). To send many
+    /// node's own members of the group are (see the [limits](Muster#backpressure)). To send many
     /// broadcasts from one task without a round trip for each, use a [`Publisher`](crate::Publisher).
     ///
     /// The library may drop the last reference to `payload`. If it was made with [`Bytes::from_owner`], the
@@ -256,7 +256,7 @@ impl Muster {
     /// Delivery is still acknowledged and retried in the background. When called from a
     /// [`Subscriber`](crate::Subscriber), the broadcast is queued and starts after the current delivery. It
     /// is also queued behind earlier broadcasts to the same group that have not started, while a
-    /// [congestion window](crate::guide::protocol#congestion) is full, and while the router is asked whether a slow
+    /// [congestion window](crate::guide::internals#the-send-path) is full, and while the router is asked whether a slow
     /// node holds the group. [`Muster::drain`] waits for accepted broadcasts; a shutdown without it may discard
     /// queued ones.
     ///

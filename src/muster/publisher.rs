@@ -22,7 +22,7 @@ use crate::types::{Group, NodeId};
 /// arrive in order. When [`flush`](Self::flush) returns `Ok`, the guarantee of [`Muster::broadcast`] holds for
 /// all earlier ones.
 ///
-/// Like every way of sending, it waits for the [congestion windows](crate::guide::protocol#congestion) of the group
+/// Like every way of sending, it waits for the [congestion windows](crate::guide::internals#the-send-path) of the group
 /// and of its links, so that it does not overload the cluster.
 ///
 /// A slow group or node holds up the whole publisher, so use one per independent stream. Like a [`Muster`], a

@@ -45,6 +45,12 @@
 //! `effects`, an occupancy shard, `outboxes`. No thread holds two shards of the same kind. The relay lock is
 //! held during [`relay::Wire::try_send`], which must therefore not call back into the node. No lock is held
 //! while a broadcast is delivered to members.
+//!
+//! # Assumptions about the network
+//!
+//! Frames on one lane of one link arrive in order. There is no order between lanes or links, so a claim, an
+//! announcement or a broadcast can overtake a snapshot on the bulk lane. The model checker and the simulator explore
+//! those reorderings.
 
 mod agreement;
 pub(crate) mod annotations;

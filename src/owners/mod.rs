@@ -2,8 +2,102 @@
 //!
 //! A node [serves](crate::Muster::serve_partitions) a [`Service`], and gets a share of its partitions. A
 //! [call](crate::Muster::call_owner) from any node runs on the owner of its key's partition. The
-//! [guide](crate::guide::owners) has an example and the guarantees. If keys must not wait for each other, use
+//! [guide](crate::guide::owners) has an example. If keys must not wait for each other, use
 //! [actors](crate::actors).
+//!
+//! # Guarantees
+//!
+//! The times are those of the default options and links.
+//!
+//! | event | effect |
+//! |---|---|
+//! | a node starts to serve, drains, or drops its guard | The old owner finishes its running call and releases, and the new one gets [`HandedOver`](crate::owners::Inherited::HandedOver). Calls wait, also while the only serving node restarts. A node owns nothing until it serves. |
+//! | a node crashes | Its partitions are acquired with [`Lost`](crate::owners::Inherited::Lost) after the failure detection and `takeover_delay`, about 6 s. Calls that had been sent to it fail, and may have run. |
+//! | a network split | The side without a [majority](crate::guide::failures#the-majority) of the serving nodes releases when its links go down or its [lease](#leases) ends, and keeps the states. They are handed over if the split ends before the majority takes over, as after a crash. |
+//! | half of the nodes or more crash, or a split lasts | After `minority_grace`, 10 s, a minority takes over all partitions, unless `require_majority` is set. In a split, **both sides then have owners**. At the heal the majority's state continues, as [`Partial`](crate::owners::Inherited::Partial). |
+//! | two nodes lose only their link | Their calls and hand-overs go through a serving node that reaches both. Partitions are placed by the ring meanwhile, not by a cache's primaries. Nothing moves while two serving nodes have no such node between them. |
+//! | the only node between them leaves | The larger part continues, or the one with the lowest name. A drain moves all states there first. The other part does not take over, even if the first has crashed too, until [`accept_loss`](crate::Muster::accept_loss). |
+//! | the last node drains | It releases. [`drain`](crate::Muster::drain) lists `service <name>` among the caches without a taker, unless all states are empty. |
+//!
+//! With any link timeouts, and whichever end of a link notices a break first, a partition has two owners only in these
+//! cases:
+//!
+//! * A minority has taken over, or a process is paused.
+//! * A node starts while it is cut off, and takes itself for the whole cluster until they meet.
+//!   [`min_nodes`](crate::MusterBuilder::min_nodes) prevents that.
+//!
+//! A node that begins to serve while its scope misses nodes, and meets no owner, counts as a minority. A TCP node that
+//! has met no other may be a restarted seed, so it acquires nothing until the others have had the time to dial it:
+//! `redial_cap` and a second, 6 s in all. Calls wait.
+//!
+//! # Slow code
+//!
+//! Code is cancelled only when its time is up, because that loses state:
+//!
+//! | code | limit | during a drain | on a node that is cut off | the next owner then gets |
+//! |---|---|---|---|---|
+//! | `acquire` | 30 s | as a call, once the partition must move | as a call | the same state |
+//! | a call, once its partition must move | 30 s | until four fifths of the drain's timeout have passed, and at least 5 s | half of the time that is left | [`Partial`](crate::owners::Inherited::Partial) |
+//! | `release`, or the start or stop of an actor | 30 s | until the drain's timeout, if that is later | until the others may take over: 1 to 4 s | [`Lost`](crate::owners::Inherited::Lost), except after a start |
+//!
+//! [`hook_timeout`](crate::owners::ServiceConfig::hook_timeout) replaces the first two columns with one fixed limit. A
+//! higher `takeover_delay` gives a node that is cut off more time. A drain that loses a state fails, with
+//! [`lost_states`](crate::DrainTimeout::lost_states).
+//!
+//! A call carries its [deadline](crate::owners::Call::deadline), and does not start after it. While others wait, it is
+//! also skipped if it would probably finish too late, so an overloaded partition still answers as many calls as it can
+//! run. A handler that takes no call for 5 s is logged with its key, and counted in the
+//! [metrics](crate::guide::operations#metrics).
+//!
+//! # Failing code
+//!
+//! | failure | effect |
+//! |---|---|
+//! | `handle` panics | That call fails. The partition continues with its state as the handler left it, and the next owner gets that as `Partial`. |
+//! | `release` panics | The next owner gets `Lost`. |
+//! | `acquire` panics or times out | The state is kept, and the partition goes to another node. The failing node fails its [`started`](crate::Health::started) check. It asks for one partition back after 5 s, and then at doubling intervals of up to a minute, and for all once that succeeds. |
+//! | it fails on every node | One node keeps the state, and tries every second. After 10 s it also tries with `Lost`. If that succeeds and the state then fails again, the state is the cause, and is dropped.  |
+//!
+//! # Leases
+//!
+//! A link that is up does not show that the other end still waits for this node. So a node owns partitions only while a
+//! majority of the serving nodes, itself included, answers its regular status messages. The times follow from
+//! [`takeover_delay`](crate::owners::ServiceConfig::takeover_delay), which must be the same on all nodes:
+//!
+//! | step | time | default |
+//! |---|---|---|
+//! | a node asks each other serving node | every eighth of `takeover_delay`, and at least every second | 0.5 s |
+//! | the others may take over | `takeover_delay` after the node has left their view, and no sooner than 1.5 times that after their last answer (at most 2 s more than `takeover_delay`) | 6 s after the last answer |
+//! | the node cancels its hooks | a fortieth of `takeover_delay` before that wait for the last answer ends | 5.9 s after it asked |
+//! | its lease ends, and it releases | a quarter of `takeover_delay` before that | 4.9 s after it asked |
+//!
+//! By default, an outage of up to about 4.4 s that the links survive therefore interrupts no owner. After a longer one,
+//! the nodes acquire their own released states again. Raise `takeover_delay` together with the links'
+//! [`reconnect_grace`](crate::transport::link::LinkConfig::reconnect_grace) or `ping_timeout` to avoid that. Status
+//! messages share the bulk lane with calls and states, so a backlog there counts as an outage.
+//!
+//! A node that has just begun to serve, or has seen another serving node end, does not know the last answer. It counts
+//! from the moment at which it missed the owner, which delays a takeover by up to 2 s.
+//!
+//! # Fencing tokens
+//!
+//! Each acquire has a token. Pass it with your writes to an external store, and let the store refuse a token below the
+//! highest that it has seen for the partition. That stops an owner that was paused.
+//!
+//! A token is above that of every earlier acquire that a reachable node knows of, and an owner acquires again as soon
+//! as it meets a node that knows a higher one. Tokens also follow a clock that the nodes advance together, so they rise
+//! across a split, except between acquires within a network delay and the clocks' drift of each other. If all nodes
+//! restart, they rise provided that no wall clock is behind by more than the downtime.
+//!
+//! # Limits
+//!
+//! A node has up to 24 MiB of calls open at each owner, and a call counts with at least 8 KiB. One partition or actor
+//! gets at most 9 MiB of that, and less if others are busy; the last 6 MiB are only for those that have no call open.
+//! Further calls wait on their own nodes, in order, and are sent once. Payloads and replies are limited by
+//! `max_payload_len`, and keys to 4 KiB. A state has no limit, and travels in chunks.
+//!
+//! Moving a partition takes at least three round trips to every serving node. A service appears in health checks as an
+//! empty cache named `muster.owners/<name>` or `muster.actors/<name>`, which tracks those nodes.
 
 // An empty cache finds the serving nodes. `roster` derives the members, `placement` and `failures` say where a partition
 // should be, `lease` and `deadlines` say when, and `table` decides who owns, all without I/O. `watcher` feeds them, `host`

@@ -98,7 +98,7 @@ impl Muster {
     /// the cluster.
     ///
     /// The nodes that have a stream share the groups, and each change is reported on one of them, at least once.
-    /// Open one on every node. The [guide](crate::guide::presence#group-events) has the guarantees.
+    /// Open one on every node. The [module documentation](crate::presence#group-events) has the guarantees.
     ///
     /// A group is vacated as soon as it is empty, as during a page refresh. To close rooms, give
     /// [`Muster::watch_groups_with`] a leave delay.

@@ -2,7 +2,7 @@
 //! nothing of how the cluster routes.
 //!
 //! The caller reports every successful join, leave, crash, broadcast and delivery. The oracle returns the
-//! first violation, numbered as in the protocol guide: P1 no missed delivery, P2 at most once, P3 order,
+//! first violation, numbered as in the internals guide: P1 no missed delivery, P2 at most once, P3 order,
 //! P4 precision and P9 delivered or told.
 //!
 //! A member must receive a broadcast if it had joined when the broadcast began, has not left, and its node

@@ -106,6 +106,34 @@ impl Capability {
 ///
 /// During a rolling upgrade, compare the entries of [`Summary::capabilities`](crate::Summary::capabilities) with
 /// [`Capabilities::current`] to find the nodes that still run an older release. Serializes as a list of names.
+///
+/// A peer appears in the summary one round trip after it connects. Release 0.1.1 has the capabilities up to `presence`,
+/// and 0.1.2 those up to `cache-splits`:
+///
+/// | capability | meaning |
+/// |---|---|
+/// | `cache-skips-unknown` | The node skips from an unknown cache message to the next group of messages, instead of discarding the whole frame. |
+/// | `cache-heals` | The node applies the cache's loss policy, lets Raft voters follow drains, replaces a Raft group whose voters have all restarted, and accepts peers with another `max_record_len`. Each takes effect once all nodes with the cache open have the capability. |
+/// | `floods-on-request` | When a router reports a broadcast frame that it cannot decode, the node floods the broadcasts that wait for that router, instead of waiting until the link ends. |
+/// | `annotated-batches` | The node accepts batches whose broadcasts have their own headers and exclusions. |
+/// | `selective-acks` | The node accepts acknowledgements of single broadcasts in any order, and a router's interim results. |
+/// | `gap-reports` | The node reports the broadcasts that a peer missed while they were apart, and sends a last report when it shuts down. |
+/// | `cache-expiry` | The node reads a record's deadline, and tells a peer its clock. |
+/// | `cache-eviction` | As a primary, the node evicts keys at a backup's request. |
+/// | `cache-commands` | The node executes the cache's atomic operations, `get_or_load`, streams and counts, and reads its new data format. |
+/// | `presence` | The node takes part in presence. A build without the feature lacks it. |
+/// | `keeps-order` | As an origin, the node resends a group's broadcasts in order, so its peers may drop one that arrives late. |
+/// | `cache-loads` | As a primary, the node refuses an invalidated load and reports failed ones. It reads the mark of a loaded record, and exchanges reports of the keys in use. |
+/// | `room-queries` | The node lists its groups, answers presence look-ups and counts, takes part in group events, and skips its leave delay after `leave_now`. |
+/// | `history-edits` | The node removes a history's messages and clears its groups. Both calls fail until all nodes with the history open have it. An old node that joins later reads a removed message as trimmed. |
+/// | `group-lists` | The node accepts a broadcast to several groups. While a connected node lacks it, the call fails and names that node. |
+/// | `repeated-digests` | The node accepts a heartbeat that abbreviates an unchanged digest. Other nodes get the whole digest. |
+/// | `cache-splits` | The node sends its peers a list of the absent nodes, and reads the mark of a counter and the expiry of a forwarded write. After a split, a cache keeps the majority's writes, and a history keeps both sides' messages. A `Strong` cache replaces a Raft group that has lost half of its voters. Each of these rules takes effect once all nodes with the cache open have the capability. |
+/// | `numbered-gaps` | The node accepts a gap report with sequence numbers, and discounts the broadcasts that it has delivered. |
+/// | `voter-terms` | The node exchanges ballots, so that the voters follow the majority while a node is absent, and a returning node adopts them. |
+/// | `deadlines` | The node accepts requests and calls with the caller's timeout, and tells a caller whether it admits calls before that sends a payload again. |
+/// | `history-changes` | The node tells which groups of a history have changed. With an older primary, a subscribing node compares all its groups of a partition after any write to it. |
+/// | `cache-shrinks` | As a primary, the node evicts down to the size that a backup names. An older primary adds up the requests of all owners, so it can evict too much while the owners change. |
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Capabilities(u64);
 

@@ -15,6 +15,28 @@
 //! # Untrusted input
 //! Decoding never panics and allocates at most a small multiple of the head's length: each length field is checked
 //! against the remaining bytes first.
+//!
+//! # What release 0.1.0 does with unknown input
+//!
+//! | a newer peer sends | a 0.1.0 node |
+//! |---|---|
+//! | a higher minor version in the envelope | drops every frame and stays `Converging` |
+//! | a new kind or an extra field on the data lane | acknowledges the frame and drops it |
+//! | an unknown cache message | drops the whole frame, with its other messages |
+//! | an extra entry in the compared cache options | reports `ConfigMismatch` |
+//! | an extra field in the link's `Hello` | closes the connection |
+//! | an unknown kind or family on the control or bulk lane | counts and ignores it (safe) |
+//! | a request to an unknown call service | declines it as unknown (safe) |
+//!
+//! Enum variants are encoded by position, including those of `CacheError`. A router that forwards a new message must
+//! check the capability too.
+//!
+//! A cache frame consists of length-prefixed groups of messages, and a reader skips from an unknown message to the end
+//! of its group. A message that the peer may not know must be last in its group, and may go only to a peer with
+//! `cache-skips-unknown`.
+//!
+//! Once a cache uses a new replicated feature, it must keep older nodes out with a clear error, so that they never
+//! misread data. A history instead stores its edits so that an older node reads them as missing messages.
 
 pub(crate) mod calls;
 pub(crate) mod capabilities;

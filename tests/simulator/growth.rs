@@ -1,4 +1,4 @@
-//! Checks the message counts and sizes of the routing core against the formulas in `guide::growth`.
+//! Checks the message counts and sizes of the routing core against the formulas in `benches/README.md`.
 //!
 //! Real nodes run in virtual time over a lossless network with a fixed latency. Each message is encoded and
 //! counted at its size on TCP. The expected values are computed from the ring, independently of the nodes.

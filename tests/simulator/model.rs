@@ -5,7 +5,7 @@
 //! lane of each link is FIFO, and different lanes and links interleave freely, which is all that `Transport`
 //! guarantees. The two ends of a link see it go up or down in separate steps.
 //!
-//! The guarantees are numbered as in the protocol guide. P1 (delivery) is checked at each receipt, and P2 (no
+//! The guarantees are numbered as in the internals guide. P1 (delivery) is checked at each receipt, and P2 (no
 //! duplicates), P3 (order) and P4 (precision) at each data frame. A *quiet* state, with all live nodes
 //! connected and nothing in flight, is checked twice for P5 (convergence) and P6 (liveness):
 //!

@@ -1,4 +1,14 @@
 //! An origin's bounded record of the broadcasts that a peer may lack, and the report that carries it.
+//!
+//! When a session ends, the origin records the broadcasts that the peer had not confirmed, and then counts its further
+//! broadcasts per group. It reports the record when the peer returns, and keeps it until the peer confirms. A record
+//! holds 1 MiB, at 64 bytes per group plus the name. All records of a node share 16 MiB, and each expires after an
+//! hour. While no peer is absent, a broadcast costs one atomic load. The same record lists the broadcasts that left out
+//! a stalled holder.
+//!
+//! The record also has the sequence numbers of the unconfirmed broadcasts, in up to 32,768 runs (512 KiB). The receiver
+//! looks them up in its deduplication window, as that was when the new session began and as it is when the report
+//! arrives. It discounts no broadcast that it has dropped for being late, nor any earlier one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,12 @@
 //! Builds and applies the acknowledgement messages of a link, cumulative and selective.
+//!
+//! A cumulative acknowledgement covers the frames up to the first undelivered one. Beyond that, a node acknowledges
+//! selectively, for each broadcast of a frame. A duplicate is acknowledged only after its first copy has been
+//! delivered. A router acknowledges a lone broadcast of up to 2 KiB in its response, unless the origin's next frame or
+//! a timer tick comes first.
+//!
+//! A router responds when all holders have a batch. It reports earlier if some of the batch's groups are complete, or
+//! if a holder is slow: more than a sixteenth of a budget, or 1 MiB, is unacknowledged there.
 
 use crate::node::Outbound;
 use crate::node::message::{Interim, Message, Progress, Routed, SelectiveProgress};

@@ -17,6 +17,15 @@
 //!   connected when a broadcast began may get it in a flood.
 //! * A router splits a batch whose groups have different holders. Receivers therefore deduplicate individual
 //!   broadcasts, not batches.
+//!
+//! # Thresholds
+//!
+//! Batching starts at eight broadcasts in flight. No timer is involved, except for a 1 ms fallback in case a task
+//! blocks a runtime worker. A broadcast with more than 8 KiB of payload and headers travels alone, behind the held
+//! ones. At-most-once broadcasts without headers have batches of their own, from eight unacknowledged frames on a link.
+//!
+//! If the router cannot reach a holder, the origin sends that holder the whole batch, and limits its batches to one
+//! group each for the next 250 ms. Only the holder's own groups then wait for it.
 
 use crate::node::group_list::is_list;
 use crate::node::message::MOST_IN_RUN;

@@ -17,6 +17,15 @@
 //!   broadcast. Routers and holders queue only broadcasts that are open at their origin, so this bounds them
 //!   too.
 //! * A destination with nothing in flight admits any broadcast.
+//!
+//! # Learning of a slow holder
+//!
+//! A slow holder's budget also counts the broadcasts that the router has not reported on yet, so that they do not all
+//! start at once.
+//!
+//! An origin learns of a slow holder from a group's first broadcast in flight, so many groups together can take that
+//! holder beyond its budget and reserve. While that lasts, the origin asks the router for a group's holders before its
+//! first broadcast: the broadcast waits one round trip, and `try_broadcast` queues it.
 
 use std::ops::{Add, AddAssign, SubAssign};
 

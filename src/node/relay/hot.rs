@@ -16,6 +16,12 @@
 //! forwards. Within the path, every batch that the router has not verified yet has been sent to every cached
 //! holder: when the origin learns of a new holder, it first sends it those batches, oldest first. Any other peer
 //! gets a batch when the router's response arrives, and responses arrive in order.
+//!
+//! # Thresholds
+//!
+//! A group is hot after 16 consecutive broadcasts within 250 ms, and until the origin pauses for that long. At most 64
+//! groups are hot at a time. While the link to a holder is suspect, the group goes through the router again, as
+//! at-most-once broadcasts always do.
 
 use std::collections::BTreeSet;
 

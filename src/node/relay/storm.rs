@@ -1,7 +1,7 @@
 //! Randomised fault injection for relays without the view protocol.
 //!
 //! A model network has full queues, broken and stalled links, and crashes; mock routing tables can force a
-//! flood at any time. The tests check these properties of the protocol guide:
+//! flood at any time. The tests check these properties of the internals guide:
 //!
 //! * P1: every holder that stays connected to the origin receives the broadcast.
 //! * P2: no node receives a broadcast twice.

@@ -14,6 +14,78 @@
 //! assert_eq!(report.tally.missed, 0);
 //! # Ok::<(), String>(())
 //! ```
+//!
+//! # Faults
+//!
+//! Nodes start, crash, restart and drain. Links break, go silent and recover, and one end may notice before the other.
+//! In half of the runs, a broken link may refuse dials to a node that is running, as a stopped proxy does. Frames are
+//! delayed, members join and leave, and every node broadcasts. An independent oracle checks each delivery. Then the
+//! faults end, and the cluster must become `Ready` with exact routing tables. Every surviving member must have received
+//! each broadcast or been told of a [gap](crate::Gap). [`run_fault_free`](crate::testing::sim::run_fault_free) only
+//! starts, drains and shuts down nodes, and fails on any gap.
+//!
+//! One run in ten has 600 groups, and the others have 2 to 150.
+//!
+//! By default the simulator delivers frames directly. With `Options::links`, each node also runs its [link
+//! layer](crate::transport::link) over simulated connections. Those are dialled from both ends at once, break with
+//! packets in flight, go half-open or stall in one direction. The simulator then also checks the transport contract: a
+//! peer is up before its first frame, frames arrive once and in order, no frame follows `peer_down` or crosses into
+//! another session, and both ends close a session before the next begins.
+//!
+//! The simulator does not run the Tokio driver or a real transport. It also omits two faults:
+//!
+//! * **Wall-clock jumps.** The routing core sees only monotonic time. The wall clock only chooses an incarnation, and
+//!   the link layer corrects one that went backwards before the core sees any peer. The `hazard_10_*` tests cover that
+//!   in the link layer and with real processes.
+//! * **Frames delayed beyond `tombstone_ttl`.** A link goes down before that and discards its frames, so virtual time
+//!   does not advance past the age that a link allows. Scripted schedules can still inject such frames.
+//!
+//! # Scripted schedules
+//!
+//! To control the order of events, drive a [`Cluster`] directly. Each step returns the first violated guarantee as an
+//! error, so `?` is the only check needed. This example delays a claim, shows that the join waits for it, and then
+//! kills the router. (`node::Settings` is public but hidden from this reference; build it from a `Config`.)
+//!
+//! ```
+//! use muster_router::Config;
+//! use muster_router::node::Settings;
+//! use muster_router::testing::sim::{CastKind, Cluster};
+//! use muster_router::transport::Lane;
+//!
+//! let mut cluster = Cluster::new(3, 20, Settings::from(&Config::default()));
+//! cluster.start_all(0..3)?;
+//! cluster.run()?; // until no frame is in flight
+//! assert!(cluster.is_ready());
+//!
+//! // Find a group that node 0 routes.
+//! let group = (0..cluster.groups())
+//!     .find(|group| {
+//!         let name = cluster.group_name(*group).clone();
+//!         cluster.node(0).is_some_and(|node| node.with_published(|p| p.router(name.as_bytes()) == node.me()))
+//!     })
+//!     .ok_or("node 0 routes none of the groups")?;
+//!
+//! cluster.hold(1, 0, Lane::Control, true);
+//! cluster.join(1, group)?;
+//! cluster.run()?;
+//! assert_eq!(cluster.waiting_joins(), 1); // the claim has not reached the router
+//! cluster.hold(1, 0, Lane::Control, false);
+//! cluster.run()?;
+//! assert_eq!(cluster.waiting_joins(), 0);
+//!
+//! cluster.cast(2, group, CastKind::All)?;
+//! cluster.run()?;
+//! cluster.judge()?; // checks that all due deliveries were made
+//! assert_eq!(cluster.tally().seen, 1);
+//!
+//! cluster.kill(0)?; // the router crashes and its peers detect it
+//! cluster.run()?;
+//! cluster.cast(2, group, CastKind::All)?;
+//! cluster.run()?;
+//! cluster.judge()?;
+//! assert_eq!(cluster.tally().missed, 0);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod cluster;
 mod converge;

@@ -250,3 +250,21 @@ fn no_guide_has_a_line_that_only_rustdoc_hides() {
     }
     assert_none(&problems);
 }
+
+#[test]
+fn every_link_from_a_doc_comment_to_a_guide_works() {
+    let mut problems = Vec::new();
+    for file in [files(&root().join("src"), "rs"), files(&root().join("examples"), "rs")].concat() {
+        for line in prose(&file) {
+            for rest in line.split("guide::").skip(1) {
+                let target = rest.split(|c: char| !c.is_alphanumeric() && !"_-#".contains(c)).next().unwrap();
+                let (page, anchor) = split_anchor(target);
+                let page = guide_folder().join(format!("{page}.md"));
+                if !page.exists() || anchor.is_some_and(|anchor| !anchors(&page).contains(anchor)) {
+                    problems.push(format!("{}: guide::{target} does not exist", file.display()));
+                }
+            }
+        }
+    }
+    assert_none(&problems);
+}
