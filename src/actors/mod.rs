@@ -23,15 +23,16 @@
 //!
 //! | the failure | its effect |
 //! |---|---|
-//! | No actor of its kind has started on the node yet, as with a wrong database password. Or the starts of several keys have failed for 5 s, with no success, while they work on another node. | The key's partition and its messages go to another node. The failing node fails its [`started`](crate::Health::started) check, and [tries again](crate::owners#failing-code) later. |
+//! | No actor of its kind has started on the node yet, as with a wrong database password. Or the starts of several keys have failed for 5 s, with no success, while they work on another node. | The key's partition and its messages go to another node. The failing node fails its [`started`](crate::Health::started) check, and [tries again](crate::owners#failing-code) later. A partition without running actors shows nothing, so the next try follows at once. |
 //! | Two starts with a moved state fail, or one times out. | The same, for a minute. |
 //! | Any other, or no node is left to try. | The waiting messages fail with [`NotStarted`](crate::actors::ActorError::NotStarted). The next one starts the actor again, and so does a timer if it has a state. |
 //! | A state fails on all nodes, and for 10 s on the last. | That node starts the actor with `Lost` as a trial, and cancels it at its first `next`. If the trial starts and the state then fails again, the state is the cause, and is dropped. |
 //!
 //! A state that its next node cannot decode stays on the old one, and the partition goes to another node for a minute.
 //! So a release with an incompatible `State` fails the `started` check, and can be rolled back. If no serving node can
-//! decode all states of a partition, the last one to try drops those that it cannot. Their actors start with `Lost`,
-//! and the old node's drain reports them.
+//! decode all states of a partition, the last one to try drops those that it cannot. Their actors start with `Lost`.
+//!
+//! The old node's drain waits until each moved actor has started, and reports the states that are dropped.
 //!
 //! # Limits
 //!

@@ -29,7 +29,8 @@ impl Muster {
     ///
     /// The drain also waits for the broadcasts and the publishes to a history that this node has accepted, and
     /// for the [requests](crate::requests) that its handlers are running. A service or a kind of actor counts as a
-    /// cache named `service <name>`. The call returns `Ok` at once if the scope has already stopped.
+    /// cache named `service <name>`, until another node has acquired each state or started its actor.
+    /// The call returns `Ok` at once if the scope has already stopped.
     ///
     /// # Errors
     /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`, or if the scope stops before it

@@ -41,8 +41,11 @@
 //! | `release`, or the start or stop of an actor | 30 s | until the drain's timeout, if that is later | until the others may take over: 1 to 4 s | [`Lost`](crate::owners::Inherited::Lost), except after a start |
 //!
 //! [`hook_timeout`](crate::owners::ServiceConfig::hook_timeout) replaces the first two columns with one fixed limit. A
-//! higher `takeover_delay` gives a node that is cut off more time. A drain that loses a state fails, with
-//! [`lost_states`](crate::DrainTimeout::lost_states).
+//! higher `takeover_delay` gives a node that is cut off more time.
+//!
+//! A drain waits until another node has acquired each state, or has started its actor. It fails with
+//! [`lost_states`](crate::DrainTimeout::lost_states) if a state is lost before that. If its time is up first, its error
+//! names the service, and the other nodes keep the states that they have.
 //!
 //! A call carries its [deadline](crate::owners::Call::deadline), and does not start after it. While others wait, it is
 //! also skipped if it would probably finish too late, so an overloaded partition still answers as many calls as it can
@@ -56,7 +59,7 @@
 //! | `handle` panics | That call fails. The partition continues with its state as the handler left it, and the next owner gets that as `Partial`. |
 //! | `release` panics | The next owner gets `Lost`. |
 //! | `acquire` panics or times out | The state is kept, and the partition goes to another node. The failing node fails its [`started`](crate::Health::started) check. It asks for one partition back after 5 s, and then at doubling intervals of up to a minute, and for all once that succeeds. |
-//! | it fails on every node | One node keeps the state, and tries every second. After 10 s it also tries with `Lost`. If that succeeds and the state then fails again, the state is the cause, and is dropped.  |
+//! | it fails on every node | One node keeps the state, and tries every second. After 10 s it also tries with `Lost`. If that succeeds and the state then fails again, the state is the cause, and is dropped. |
 //!
 //! # Leases
 //!
@@ -77,7 +80,7 @@
 //! messages share the bulk lane with calls and states, so a backlog there counts as an outage.
 //!
 //! A node that has just begun to serve, or has seen another serving node end, does not know the last answer. It counts
-//! from the moment at which it missed the owner, which delays a takeover by up to 2 s.
+//! from the moment at which it missed the owner, so a takeover can wait until 6 s after a new node has begun to serve.
 //!
 //! # Fencing tokens
 //!
