@@ -138,6 +138,9 @@ impl ShardState {
     /// Drains the node's outputs. This runs under the shard's lock, so that messages are queued in the order of
     /// the node's steps.
     fn collect(&mut self, hosted: &HostedCache, driver: &Driver, shard: u8, effects: &mut Effects) {
+        if !self.node.has_outputs() {
+            return;
+        }
         let mut refused = Vec::new();
         self.node.drain_outputs(|output| {
             let effect = match output {
@@ -386,10 +389,19 @@ impl HostedCache {
     ) -> u64 {
         let mut effects = Effects::default();
         let now = driver.now();
+        // One bit per shard. Their timers are updated once per frame.
+        let mut touched = 0_u16;
         let skipped = body.decode(|index, message| {
             let Some(cell) = self.shards.get(usize::from(index)) else { return };
-            self.step(driver, (index, cell), &mut effects, |state| state.receive(from, message, now));
+            let mut state = cell.state.lock();
+            state.receive(from, message, now);
+            state.collect(self, driver, index, &mut effects);
+            touched |= 1 << index;
         });
+        while let Some(cell) = self.shards.get(touched.trailing_zeros() as usize) {
+            self.update_timer(cell, &cell.state.lock());
+            touched &= touched - 1;
+        }
         flushes.add(std::mem::take(&mut effects.destinations));
         effects.carry_out(driver, self);
         skipped

@@ -256,7 +256,7 @@ impl Replica {
         input!(self, context, replica, ctx => replica.handle_peer_down(peer, ctx));
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn handle_message(&mut self, from: &Peer, message: AnyMessage, context: InputContext<'_>) {
         match (self, message) {
             (Replica::Plain(replica), AnyMessage::Plain(message)) => {

@@ -482,6 +482,7 @@ impl CacheNode {
     }
 
     /// The part of [`CacheNode::receive`] for the messages that release 0.1.0 knows.
+    #[inline(always)]
     fn handle_base(&mut self, from: &Peer, message: CacheMessage, now: Duration) {
         if self.closed || *from == self.me {
             return;
@@ -578,7 +579,7 @@ impl CacheNode {
     }
 
     /// Passes an input to a replica, and marks the replica so that [`Self::settle`] polls its effects.
-    #[inline]
+    #[inline(always)]
     fn with_replica<R>(
         &mut self,
         index: usize,
@@ -593,7 +594,7 @@ impl CacheNode {
     }
 
     /// Passes an input that causes no effect and sets no timer to a replica.
-    #[inline]
+    #[inline(always)]
     fn input_replica<R>(
         &mut self,
         index: usize,
@@ -634,6 +635,8 @@ impl CacheNode {
     }
 
     /// Executes all queued effects of one replica and updates its timer.
+    // Not inlined, because its large stack frame would slow down the inputs that touch no replica.
+    #[inline(never)]
     fn process_replica_effects(&mut self, index: usize, now: Duration) {
         while let Some(effect) = self.replicas.get_mut(index).and_then(Replica::poll_effect) {
             match effect {

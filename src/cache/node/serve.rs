@@ -154,6 +154,8 @@ impl CacheNode {
         // Deduplicate before checking the role: a former primary must still report a write that it executed.
         let reply_cache =
             self.reply_caches.get_mut(from).filter(|_| !self.rules.breaks(Mutation::AnswersForgotten));
+        let is_full =
+            reply_cache.as_ref().is_some_and(|replies| replies.executing() >= self.config.max_pending);
         let found = reply_cache.map(|replies| replies.lookup(request, options.again, options.attempt));
         match found.unwrap_or(Lookup::New) {
             Lookup::New => {}
@@ -174,7 +176,7 @@ impl CacheNode {
         if let Err(error) = self.prepare_write(index, &mut op) {
             return Some(Err(error));
         }
-        if self.reply_caches.get(from).is_some_and(|replies| replies.executing() >= self.config.max_pending) {
+        if is_full {
             return Some(Err(CacheError::Busy));
         }
         let timeout = Duration::from_millis(options.patience_ms.into()).min(MAX_TIMEOUT);

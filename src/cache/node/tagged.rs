@@ -223,11 +223,18 @@ impl CacheNode {
         }
     }
 
+    #[inline]
+    pub(crate) fn has_outputs(&self) -> bool {
+        !self.effects.0.is_empty()
+    }
+
     /// Passes each output to `visit` in place, and then drops them all. That is cheaper than moving each one out
     /// with [`CacheNode::poll_output`].
     #[inline]
-    pub(crate) fn drain_outputs(&mut self, visit: impl FnMut(&mut Output)) {
-        self.effects.0.iter_mut().for_each(visit);
+    pub(crate) fn drain_outputs(&mut self, mut visit: impl FnMut(&mut Output)) {
+        for output in &mut self.effects.0 {
+            visit(output);
+        }
         // This also rewinds the ring, so that the next output goes to memory that is still in the CPU cache.
         self.effects.0.clear();
         shrink_queue(&mut self.effects.0);
