@@ -20,16 +20,16 @@
 //!   acknowledged after its first copy.
 //! * A broadcast that exceeds the memory limit is replaced by a gap.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use smallvec::SmallVec;
 
 use super::inline::{Bucket, Claims, Inline};
 use super::job::{Content, Job, OwnDelivery, Pause, Recipients, Remainder, Source, Work};
+use super::lanes::{Hashed, KEPT_LANES, LaneId, Lanes};
 use super::sweep::{SHARDS, Sweep};
 use super::{Gap, GapCause, is_over_limit};
-use crate::node::hashing::SeededState;
 use crate::node::relay::{Places, Received};
 use crate::node::{Mutation, Time};
 use crate::types::Group;
@@ -42,19 +42,21 @@ const MIN_WEIGHT: usize = 256;
 const BYTES_PER_WEIGHT: usize = 16;
 /// The most turns that a lane sits out after a turn that took too long.
 const MAX_SKIPPED_TURNS: usize = 100;
-/// The lanes for which an empty queue keeps its memory.
-const KEPT_LANES: usize = 256;
+/// The largest job queue that is kept for another lane, in jobs.
+const MAX_SPARE_CAPACITY: usize = 4;
 
 /// See the [module documentation](self). `T` identifies one of this node's own broadcasts to its caller.
 #[derive(Clone, Debug)]
 pub(crate) struct FanOut<T> {
-    lanes: HashMap<Group, Lane<T>, SeededState>,
+    lanes: Lanes<Lane<T>>,
+    /// The empty job queues of up to [`KEPT_LANES`] former lanes.
+    spare_queues: Vec<VecDeque<Job<T>>>,
     /// The `Ready` lanes in the order of their turns, and one entry for the sweeps if there are any.
     ring: VecDeque<Slot>,
     parked: BTreeSet<(Time, Group)>,
     sweeps: VecDeque<Sweep>,
     claims: Claims,
-    blocked: Vec<(Bucket, Group)>,
+    blocked: Vec<(Bucket, LaneId)>,
     jobs: usize,
     bytes: usize,
     next_own_id: u64,
@@ -69,7 +71,7 @@ pub(crate) struct FanOut<T> {
 
 #[derive(Clone, Debug)]
 enum Slot {
-    Lane(Group),
+    Lane(LaneId),
     Sweep,
 }
 
@@ -107,6 +109,7 @@ pub(crate) struct Turn<T> {
     pub(crate) work: Work,
     /// The callers of the own broadcasts that the turn has finished.
     pub(crate) finished: Vec<T>,
+    lane: LaneId,
     jobs: VecDeque<Job<T>>,
     pause: Option<Pause>,
     freed_jobs: usize,
@@ -135,7 +138,8 @@ impl<T> Turn<T> {
 impl<T> FanOut<T> {
     pub(crate) fn new(quantum: usize, max_bytes: usize, seed: u64) -> Self {
         Self {
-            lanes: HashMap::with_hasher(SeededState(seed)),
+            lanes: Lanes::new(),
+            spare_queues: Vec::new(),
             ring: VecDeque::new(),
             parked: BTreeSet::new(),
             sweeps: VecDeque::new(),
@@ -167,7 +171,7 @@ impl<T> FanOut<T> {
 
     /// True if an inline delivery to `group` would overtake a broadcast or a gap.
     pub(crate) fn has_backlog(&self, group: &Group) -> bool {
-        self.lanes.contains_key(group) || self.sweeps.iter().any(|sweep| sweep.owes(self.seed, group))
+        self.is_behind(self.key(group))
     }
 
     /// True if this node may start another broadcast to `group`. `recent_work` counts against the lane's
@@ -176,7 +180,8 @@ impl<T> FanOut<T> {
     /// A refusal always has an own broadcast in the lane, so a turn that finishes one is the signal to retry.
     pub(crate) fn accepts_own(&self, group: &Group, recent_work: usize) -> bool {
         self.lanes
-            .get(group)
+            .find(self.key(group))
+            .and_then(|id| self.lanes.get(id))
             .filter(|lane| !lane.own.is_empty())
             .is_none_or(|lane| lane.own_weight + recent_work < MAX_OWN_WEIGHT && self.bytes < self.max_bytes)
     }
@@ -215,10 +220,11 @@ impl<T> FanOut<T> {
         }
         let may_wait =
             !self.is_empty() && !recipients.node().settings().rules.breaks(Mutation::FanOutOvertakes);
-        let (mut queued, mut buckets) = (Places::NONE, SmallVec::new());
+        let (mut queued, mut buckets) = (Places::NONE, SmallVec::with_capacity(frame.cast.turns.len() + 1));
         for (places, group) in frame.cast.segments() {
-            let bucket = Bucket::of(self.seed, group);
-            if self.claims.contains(bucket) || (may_wait && self.has_backlog(group)) {
+            let key = self.key(group);
+            let bucket = Bucket::of(key);
+            if self.claims.contains(bucket) || (may_wait && self.is_behind(key)) {
                 queued = queued | Places::range(places);
             } else {
                 buckets.push(bucket);
@@ -238,23 +244,23 @@ impl<T> FanOut<T> {
             node.complete(&frame.frame, frame.duplicates);
         }
         let shares = if frame.cast.at_most_once { 1 } else { 2 + node.with_published(|p| p.connected.len()) };
-        for (group, job) in Job::split(frame, Remainder { places, next_member: 0 }, recipients) {
-            let limit = self.max_bytes.saturating_mul(shares);
-            let full = is_over_limit(self.bytes, limit, self.has_backlog(&group));
+        let limit = self.max_bytes.saturating_mul(shares);
+        Job::split(frame, Remainder { places, next_member: 0 }, recipients, |group, job| {
+            let full = self.bytes >= limit && is_over_limit(self.bytes, limit, self.has_backlog(group));
             match (&job.content, &job.source) {
                 (Content::Messages(messages), Source::Frame(..)) if full && !messages.is_empty() => {
                     let origin = Some(frame.cast.id.origin.node.clone());
                     let gap = Gap::known(GapCause::Overflow, origin, messages.len() as u64);
-                    self.push_gap(&group, gap, 0..u64::MAX);
+                    self.push_gap(group, gap, 0..u64::MAX);
                     job.complete(node);
                 }
                 (_, Source::Frame(id, places)) if rules.breaks(Mutation::FrameAckedEarly) => {
                     node.complete(id, *places);
-                    self.push(&group, job);
+                    self.push(group, job);
                 }
-                _ => self.push(&group, job),
+                _ => self.push(group, job),
             }
-        }
+        });
     }
 
     /// Ends an inline delivery, and queues its remainder ahead of everything that has arrived meanwhile.
@@ -262,7 +268,9 @@ impl<T> FanOut<T> {
     pub(crate) fn end_inline(&mut self, inline: &mut Inline<T>) {
         self.claims.set(&inline.buckets, false);
         while let Some((group, job)) = inline.rest.pop() {
-            self.lane_for(&group, &job).jobs.push_front(job);
+            if let Some(lane) = self.lane_for(&group, &job) {
+                lane.jobs.push_front(job);
+            }
         }
         if !self.blocked.is_empty() {
             self.unblock();
@@ -270,10 +278,10 @@ impl<T> FanOut<T> {
     }
 
     fn unblock(&mut self) {
-        for (_, group) in self.blocked.extract_if(.., |(bucket, _)| !self.claims.contains(*bucket)) {
-            if let Some(lane) = self.lanes.get_mut(&group) {
+        for (_, id) in self.blocked.extract_if(.., |(bucket, _)| !self.claims.contains(*bucket)) {
+            if let Some((_, lane)) = self.lanes.get_mut(id) {
                 lane.state = State::Ready;
-                self.ring.push_back(Slot::Lane(group));
+                self.ring.push_back(Slot::Lane(id));
             }
         }
     }
@@ -283,8 +291,9 @@ impl<T> FanOut<T> {
         let group = delivery.message.group().clone();
         let weight = members.max(MIN_WEIGHT).max(delivery.message.size() / BYTES_PER_WEIGHT);
         self.push(&group, Job::own(delivery, caller));
-        if let Some(lane) = self.lanes.get_mut(&group) {
-            lane.own.push_back((self.next_own_id, weight));
+        let own_id = self.next_own_id;
+        if let Some(lane) = self.lane_mut(&group) {
+            lane.own.push_back((own_id, weight));
             lane.own_weight += weight;
         }
         self.next_own_id += 1;
@@ -292,7 +301,7 @@ impl<T> FanOut<T> {
 
     /// Queues a gap for the members of `group` whose generation is in `generations`.
     pub(crate) fn push_gap(&mut self, group: &Group, gap: Gap, generations: Range<u64>) {
-        let last = self.lanes.get_mut(group).and_then(|lane| lane.jobs.back_mut());
+        let last = self.lane_mut(group).and_then(|lane| lane.jobs.back_mut());
         if !last.is_some_and(|last| last.absorb(&gap, &generations)) {
             self.push(group, Job::gap(gap, generations));
         }
@@ -325,10 +334,11 @@ impl<T> FanOut<T> {
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         while self.deadline().is_some_and(|deadline| deadline <= now)
             && let Some((_, group)) = self.parked.pop_first()
-            && let Some(lane) = self.lanes.get_mut(&group)
+            && let Some(id) = self.lanes.find(self.key(&group))
+            && let Some((_, lane)) = self.lanes.get_mut(id)
         {
             lane.state = State::Ready;
-            self.ring.push_back(Slot::Lane(group));
+            self.ring.push_back(Slot::Lane(id));
         }
     }
 
@@ -343,18 +353,19 @@ impl<T> FanOut<T> {
 impl<T> FanOut<T> {
     pub(crate) fn next(&mut self) -> Option<Next<T>> {
         while self.is_runnable() {
-            let Slot::Lane(group) = self.ring.pop_front()? else {
+            let Slot::Lane(id) = self.ring.pop_front()? else {
                 return self.sweeps.front().map(|sweep| Next::Shard(sweep.next_shard));
             };
-            let lane = self.lanes.get_mut(&group)?;
+            let (group, lane) = self.lanes.get_mut(id)?;
             if lane.turns_to_skip > 0 && !self.ring.is_empty() {
                 lane.turns_to_skip -= 1;
-                self.ring.push_back(Slot::Lane(group));
+                self.ring.push_back(Slot::Lane(id));
                 continue;
             }
             lane.state = State::Running;
             return Some(Next::Turn(Turn {
-                group,
+                group: group.clone(),
+                lane: id,
                 work: Work::up_to(self.quantum),
                 finished: Vec::new(),
                 jobs: std::mem::take(&mut lane.jobs),
@@ -368,67 +379,111 @@ impl<T> FanOut<T> {
 
     /// Takes back the unfinished jobs of a turn.
     pub(crate) fn end_turn(&mut self, turn: &mut Turn<T>) {
-        let running = |lane: &&mut Lane<T>| lane.state == State::Running;
-        let Some(lane) = self.lanes.get_mut(&turn.group).filter(running) else { return };
+        // The queue may have been cleared meanwhile.
+        let Some((group, lane)) = self.lanes.get_mut(turn.lane) else { return };
+        if *group != turn.group || lane.state != State::Running {
+            return;
+        }
         self.jobs -= turn.freed_jobs;
         self.bytes -= turn.freed_bytes;
-        lane.own_weight -= lane.own.drain(..turn.finished.len()).map(|(_, weight)| weight).sum::<usize>();
-        turn.jobs.append(&mut lane.jobs);
+        if !turn.finished.is_empty() {
+            lane.own_weight -= lane.own.drain(..turn.finished.len()).map(|(_, weight)| weight).sum::<usize>();
+        }
+        if !lane.jobs.is_empty() {
+            turn.jobs.append(&mut lane.jobs);
+        }
         std::mem::swap(&mut turn.jobs, &mut lane.jobs);
         lane.turns_to_skip = (turn.work.excess() / self.quantum).min(MAX_SKIPPED_TURNS);
         match turn.pause {
-            _ if lane.jobs.is_empty() => drop(self.lanes.remove(&turn.group)),
+            _ if lane.jobs.is_empty() => self.remove_lane(turn.lane),
             Some(Pause::Reader(deadline)) => {
                 lane.state = State::Parked;
                 self.parked.insert((deadline, turn.group.clone()));
             }
             _ => {
                 lane.state = State::Ready;
-                self.ring.push_back(Slot::Lane(turn.group.clone()));
+                self.ring.push_back(Slot::Lane(turn.lane));
             }
         }
         if self.ring.is_empty() {
             self.ring.shrink_to(KEPT_LANES);
-            self.lanes.shrink_to(KEPT_LANES.max(2 * self.lanes.len()));
+            self.lanes.shrink();
         }
     }
 }
 
 // Internal helpers.
 impl<T> FanOut<T> {
+    #[inline]
+    fn key<'a>(&self, group: &'a Group) -> Hashed<'a> {
+        Hashed::new(self.seed, group)
+    }
+
+    #[inline]
+    fn is_behind(&self, key: Hashed<'_>) -> bool {
+        self.lanes.find(key).is_some() || self.sweeps.iter().any(|sweep| sweep.owes(self.seed, key.group))
+    }
+
+    fn lane_mut(&mut self, group: &Group) -> Option<&mut Lane<T>> {
+        let id = self.lanes.find(self.key(group))?;
+        self.lanes.get_mut(id).map(|(_, lane)| lane)
+    }
+
     /// Appends a job, behind the gaps that sweeps still owe the group.
+    #[inline]
     fn push(&mut self, group: &Group, job: Job<T>) {
+        if !self.sweeps.is_empty() {
+            self.append_owed_gaps(group);
+        }
+        self.append(group, job);
+    }
+
+    fn append_owed_gaps(&mut self, group: &Group) {
         let mut owed = Vec::new();
         for sweep in self.sweeps.iter_mut().filter(|sweep| sweep.owes(self.seed, group)) {
             sweep.ahead.insert(group.clone());
             owed.push(Job::gap(sweep.gap.clone(), sweep.generations.clone()));
         }
-        owed.into_iter().for_each(|gap| self.append(group, gap));
-        self.append(group, job);
+        for gap in owed {
+            self.append(group, gap);
+        }
     }
 
+    #[inline]
     fn append(&mut self, group: &Group, job: Job<T>) {
-        self.lane_for(group, &job).jobs.push_back(job);
+        if let Some(lane) = self.lane_for(group, &job) {
+            lane.jobs.push_back(job);
+        }
     }
 
     /// Counts a job that is about to be added, and returns its lane.
-    fn lane_for(&mut self, group: &Group, job: &Job<T>) -> &mut Lane<T> {
+    fn lane_for(&mut self, group: &Group, job: &Job<T>) -> Option<&mut Lane<T>> {
         self.jobs += 1;
         self.bytes += job.bytes;
-        self.lanes.entry(group.clone()).or_insert_with(|| {
-            let bucket = Bucket::of(self.seed, group);
-            let state = if self.claims.contains(bucket) { State::Blocked } else { State::Ready };
-            match state {
-                State::Blocked => self.blocked.push((bucket, group.clone())),
-                _ => self.ring.push_back(Slot::Lane(group.clone())),
-            }
-            Lane {
-                jobs: VecDeque::with_capacity(1),
-                state,
-                own: VecDeque::new(),
-                own_weight: 0,
-                turns_to_skip: 0,
-            }
-        })
+        let key = self.key(group);
+        let id = self.lanes.find(key).unwrap_or_else(|| self.add_lane(key));
+        self.lanes.get_mut(id).map(|(_, lane)| lane)
+    }
+
+    fn add_lane(&mut self, key: Hashed<'_>) -> LaneId {
+        let bucket = Bucket::of(key);
+        let state = if self.claims.contains(bucket) { State::Blocked } else { State::Ready };
+        let jobs = self.spare_queues.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
+        let lane = Lane { jobs, state, own: VecDeque::new(), own_weight: 0, turns_to_skip: 0 };
+        let id = self.lanes.insert(key, lane);
+        if state == State::Blocked {
+            self.blocked.push((bucket, id));
+        } else {
+            self.ring.push_back(Slot::Lane(id));
+        }
+        id
+    }
+
+    /// Removes a lane that has no jobs.
+    fn remove_lane(&mut self, id: LaneId) {
+        let Some(Lane { jobs, .. }) = self.lanes.remove(id) else { return };
+        if jobs.capacity() <= MAX_SPARE_CAPACITY && self.spare_queues.len() < KEPT_LANES {
+            self.spare_queues.push(jobs);
+        }
     }
 }

@@ -3,7 +3,7 @@
 use smallvec::SmallVec;
 
 use super::job::{Job, Recipients, Work, deliver_frame};
-use super::shard_of;
+use super::lanes::Hashed;
 use crate::node::relay::{Places, Received};
 use crate::types::Group;
 
@@ -16,8 +16,8 @@ const WORD_BITS: usize = u64::BITS as usize;
 pub(super) struct Bucket(u16);
 
 impl Bucket {
-    pub(super) fn of(seed: u64, group: &Group) -> Self {
-        Self((shard_of(seed, group).0 % BUCKETS as u64) as u16)
+    pub(super) fn of(key: Hashed<'_>) -> Self {
+        Self((key.hash % BUCKETS as u64) as u16)
     }
 
     fn word_and_bit(self) -> (usize, u64) {
@@ -63,7 +63,7 @@ impl<T> Inline<T> {
     #[inline]
     pub(crate) fn deliver(&mut self, frame: &Received, work: &mut Work, recipients: &mut impl Recipients) {
         if let Some(rest) = deliver_frame(frame, self.places, work, recipients) {
-            self.rest = Job::split(frame, rest, recipients);
+            Job::split(frame, rest, recipients, |group, job| self.rest.push((group.clone(), job)));
         }
     }
 }

@@ -97,6 +97,13 @@ fn visit<R: Recipients>(
     if recipients.node().settings().rules.breaks(Mutation::TurnRestartsDelivery) {
         first = 0;
     }
+    // Most groups have one member on a node.
+    if let Some(member) = members.sole().filter(|member| member.number >= first) {
+        let cost = work.check().and_then(|()| each(recipients, member).map_err(Pause::Reader));
+        work.done += cost.inspect_err(|_| *next = member.number)?;
+        work.caused += recipients.end_message();
+        return Ok(());
+    }
     for slice in members.slices().filter(|slice| slice.last().is_some_and(|last| last.number >= first)) {
         let skip = if first == 0 { 0 } else { slice.partition_point(|member| member.number < first) };
         for chunk in slice.get(skip..).unwrap_or_default().chunks(PREFETCH) {
@@ -291,26 +298,30 @@ impl<T> Job<T> {
         Self { content, source: Source::None, cursor: Cursor::default(), joint: None, bytes: OVERHEAD }
     }
 
-    /// Splits the remainder of a frame into one job for each run of broadcasts with the same group and exclusion.
-    /// Completes the runs of groups without local members instead.
+    /// Splits the remainder of a frame into one job for each run of broadcasts with the same group and exclusion, and
+    /// passes them to `queue`. Completes the runs of groups without local members instead.
     pub(super) fn split<R: Recipients>(
         frame: &Received,
         rest: Remainder,
         recipients: &R,
-    ) -> Vec<(Group, Self)> {
+        mut queue: impl FnMut(&Group, Self),
+    ) {
         if frame.cast.has_list() {
-            return Self::split_list(frame, recipients.unpacked(), recipients.node());
+            for (group, job) in Self::split_list(frame, recipients.unpacked(), recipients.node()) {
+                queue(&group, job);
+            }
+            return;
         }
         let mut items = items(frame).filter(|item| rest.places.contains(item.place)).peekable();
         let mut resume_at = rest.next_member;
-        let (mut jobs, mut vacant) = (Vec::new(), Places::NONE);
+        let mut vacant = Places::NONE;
         while let Some(item) = items.peek() {
             let (group, cursor) = (item.group, Cursor::new(recipients.node(), item.except()));
             let next_member = std::mem::take(&mut resume_at);
             let is_alike = |next: &Item<'_>| {
                 next.group == group && Cursor::new(recipients.node(), next.except()) == cursor
             };
-            let held = recipients.node().holds(group.as_bytes());
+            let held = item.is_among(recipients.unpacked()) || recipients.node().holds(group.as_bytes());
             let (mut messages, mut places) = (SmallVec::<[Message; 1]>::new(), Places::NONE);
             while let Some(item) = items.next_if(is_alike) {
                 places.insert(item.place);
@@ -326,15 +337,14 @@ impl<T> Job<T> {
             messages.reverse();
             let bytes = messages.iter().map(|message| OVERHEAD + message.size()).sum::<usize>().max(OVERHEAD);
             let (content, source) = (Content::Messages(messages), Source::Frame(frame.frame.clone(), places));
-            jobs.push((
-                group.clone(),
+            queue(
+                group,
                 Self { content, source, cursor: Cursor { next_member, ..cursor }, joint: None, bytes },
-            ));
+            );
         }
         if !vacant.is_empty() {
             recipients.node().complete(&frame.frame, vacant);
         }
-        jobs
     }
 
     /// Splits a broadcast to several groups into one job for each that `node` holds, or else completes it.

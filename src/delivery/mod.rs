@@ -16,6 +16,7 @@ pub(crate) mod gaps;
 mod inline;
 mod job;
 mod joint;
+mod lanes;
 mod mailbox;
 mod message;
 mod options;

@@ -15,6 +15,7 @@ use crate::types::Group;
 pub(crate) const SHARDS: usize = 128;
 
 /// Returns the hash of `group` and its shard.
+#[inline]
 pub(crate) fn shard_of(seed: u64, group: &Group) -> (u64, usize) {
     let hash = xxh3_64_with_seed(group.as_bytes(), seed);
     (hash, (hash >> 32) as usize % SHARDS)

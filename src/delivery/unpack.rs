@@ -40,8 +40,9 @@ pub(crate) fn unpack<M: Clone>(frame: &Received, node: &Node<M>) -> Vec<Option<M
     let (mut items, mut messages) = (items(frame), Vec::with_capacity(frame.cast.lengths.len().max(1)));
     for (places, group) in frame.cast.segments() {
         let is_held = frame.cast.has_list() || node.holds(group.as_bytes());
-        messages
-            .extend(items.by_ref().take(places.len()).map(|item| is_held.then(|| item.message(&[], None))));
+        for item in items.by_ref().take(places.len()) {
+            messages.push(is_held.then(|| item.build(None)));
+        }
     }
     messages
 }
@@ -49,6 +50,11 @@ pub(crate) fn unpack<M: Clone>(frame: &Received, node: &Node<M>) -> Vec<Option<M
 impl Item<'_> {
     pub(super) fn except(&self) -> Option<&MemberId> {
         self.annotation.as_ref().map_or(&self.frame.cast.except, |own| &own.except).as_ref()
+    }
+
+    /// True if [`unpack`] has found this node to hold the group.
+    pub(super) fn is_among(&self, unpacked: &[Option<Message>]) -> bool {
+        matches!(unpacked.get(self.place), Some(Some(_)))
     }
 
     #[inline]
@@ -59,10 +65,15 @@ impl Item<'_> {
 
     /// Returns the message from `unpacked`, or else builds it. Reuses `previous`, a message of the same frame, if no
     /// member has kept it.
+    #[inline]
     pub(super) fn message(&self, unpacked: &[Option<Message>], previous: Option<Message>) -> Message {
-        if let Some(Some(message)) = unpacked.get(self.place) {
-            return message.clone();
+        match unpacked.get(self.place) {
+            Some(Some(message)) => message.clone(),
+            Some(None) | None => self.build(previous),
         }
+    }
+
+    fn build(&self, previous: Option<Message>) -> Message {
         let (cast, payload) = (&self.frame.cast, self.payload());
         let headers = match (cast.annotation_table(), previous) {
             (Some(_), _) => self.annotation.as_ref().map(Annotation::headers).unwrap_or_default(),

@@ -75,9 +75,17 @@ impl<'a> Members<'a> {
         Ok(())
     }
 
+    #[inline]
     fn flush(&mut self) {
         self.driver.stats.delivered.add(std::mem::take(&mut self.accepted));
         self.driver.stats.dropped.add(std::mem::take(&mut self.dropped));
+        if !self.ended.is_empty() {
+            self.remove_ended();
+        }
+    }
+
+    #[cold]
+    fn remove_ended(&mut self) {
         while let Some(member) = self.ended.pop() {
             self.clock = None;
             self.driver.contain("leave", || self.driver.end_member(&member));

@@ -57,9 +57,14 @@ pub(super) fn defer(driver: &Arc<Driver>, group: Group, id: u64) {
 /// deliveries that they cause on this node. Must be called from [`delivering`], between two messages.
 #[inline]
 pub(super) fn release_deferred() -> usize {
-    if DEPTH.get() != 1 {
+    if DEPTH.get() != 1 || DEFERRED.try_with(|all| all.borrow().is_empty()).unwrap_or(true) {
         return 0;
     }
+    release_all()
+}
+
+#[inline(never)]
+fn release_all() -> usize {
     let (mut released, mut caused) = (0, 0);
     // The borrow ends before the broadcast starts, because its subscribers may defer more.
     while let Some((driver, group, id)) = DEFERRED.try_with(|all| all.borrow_mut().pop_front()).ok().flatten()

@@ -37,7 +37,9 @@ pub(crate) struct HotCount(Stripes<Count>);
 impl HotCount {
     #[inline]
     pub(crate) fn add(&self, by: u64) {
-        self.0.get(stripe()).add(by);
+        if by != 0 {
+            self.0.get(stripe()).add(by);
+        }
     }
 
     pub(crate) fn get(&self) -> u64 {

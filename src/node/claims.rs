@@ -55,7 +55,7 @@ use crate::sync::Counter;
 use crate::types::{Group, Peer};
 
 use super::effect::{JoinRefused, NodeEvent, Ticket};
-use super::hashing::{SeededState, reserve_one, shrink_queue, shrink_table};
+use super::hashing::{GroupKey, SeededState, reserve_one, shrink_queue, shrink_table};
 use super::held::HeldGroups;
 use super::members::{LocalMembers, Members};
 use super::outbox::groups_per_message;
@@ -238,15 +238,15 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    pub(crate) fn local_members(&self, group: &[u8]) -> LocalMembers<M> {
-        match self.entries.get(group) {
+    pub(crate) fn local_members(&self, group: GroupKey<'_>) -> LocalMembers<M> {
+        match group.find(&self.entries) {
             Some(entry) => LocalMembers::new(entry.members.clone()),
             None => LocalMembers::none(),
         }
     }
 
-    pub(crate) fn holds(&self, group: &[u8]) -> bool {
-        self.entries.get(group).is_some_and(|entry| !entry.members.is_empty())
+    pub(crate) fn holds(&self, group: GroupKey<'_>) -> bool {
+        group.find(&self.entries).is_some_and(|entry| !entry.members.is_empty())
     }
 
     pub(crate) fn contains(&self, group: &[u8], number: u64) -> bool {

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hash, Hasher};
 
 use indexmap::IndexMap;
+use indexmap::map::RawEntryApiV1;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::types::Group;
@@ -30,6 +31,7 @@ impl Hasher for SeededHasher {
         self.0
     }
 
+    #[inline]
     fn write(&mut self, bytes: &[u8]) {
         self.0 = xxh3_64_with_seed(bytes, self.0);
     }
@@ -37,6 +39,34 @@ impl Hasher for SeededHasher {
     // Skip the length prefix of a byte slice: the key is hashed in a single call, which already covers its
     // length.
     fn write_usize(&mut self, _length: usize) {}
+}
+
+/// A group's name with its hash, which selects the group's shard and finds it in that shard's tables.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GroupKey<'a> {
+    name: &'a [u8],
+    hash: u64,
+}
+
+impl<'a> GroupKey<'a> {
+    #[inline]
+    pub(crate) fn new(hasher: SeededState, name: &'a [u8]) -> Self {
+        Self { name, hash: hasher.hash_one(name) }
+    }
+
+    /// Returns the index of the group's shard, out of `count`.
+    #[inline]
+    pub(crate) fn shard(self, count: usize) -> usize {
+        (self.hash >> 32) as usize % count.max(1)
+    }
+
+    /// Looks the group up in a table that has the key's hasher.
+    #[inline]
+    pub(crate) fn find<V>(self, table: &IndexMap<Group, V, SeededState>) -> Option<&V> {
+        debug_assert_eq!(table.hasher().hash_one(self.name), self.hash);
+        let entry = table.raw_entry_v1().from_hash(self.hash, |group| group.as_bytes() == self.name);
+        entry.map(|(_, value)| value)
+    }
 }
 
 /// A table by group that can be compared and hashed, as the model checker needs. Both ignore its order.

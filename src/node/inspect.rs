@@ -28,12 +28,9 @@ impl<M: Clone> Node<M> {
     /// For diagnostics only: unlike [`Node::targets`], this does not check that the table is complete.
     pub fn occupancy(&self, group: &[u8]) -> Vec<NodeId> {
         let published = self.published.load();
-        let mut nodes: Vec<NodeId> = self.occupancy_shard(group).with(|shard| {
-            shard
-                .read(group)
-                .filter_map(|slot| published.by_slot(slot))
-                .map(|c| c.peer.node.clone())
-                .collect()
+        let (key, shard) = self.locate(group);
+        let mut nodes: Vec<NodeId> = self.occupancy_at(shard).with(|shard| {
+            shard.read(key).filter_map(|slot| published.by_slot(slot)).map(|c| c.peer.node.clone()).collect()
         });
         if self.holds(group) {
             nodes.push(self.me.node.clone());

@@ -8,12 +8,14 @@ use crate::types::{Group, Peer};
 impl<M: Clone> Node<M> {
     /// Returns a snapshot of the local members of `group`.
     pub fn local_members(&self, group: &[u8]) -> LocalMembers<M> {
-        self.claim_shard(group).with(|shard| shard.local_members(group))
+        let (key, shard) = self.locate(group);
+        self.claims_at(shard).with(|shard| shard.local_members(key))
     }
 
     /// Returns `true` if `group` has at least one local member.
     pub fn holds(&self, group: &[u8]) -> bool {
-        self.claim_shard(group).with(|shard| shard.holds(group))
+        let (key, shard) = self.locate(group);
+        self.claims_at(shard).with(|shard| shard.holds(key))
     }
 
     /// Returns `true` if local member `number` belongs to `group`. A pending join does not count.

@@ -201,6 +201,14 @@ impl<M: Clone> LocalMembers<M> {
         self.slices().flatten()
     }
 
+    /// Returns the member if there is exactly one.
+    pub(crate) fn sole(&self) -> Option<&MemberRef<M>> {
+        match &self.0 {
+            Members::One(one) => Some(one),
+            Members::None | Members::Few(_) | Members::Many(_) => None,
+        }
+    }
+
     /// Iterates over the members as contiguous slices, in the same order. A slice may be empty.
     pub(crate) fn slices(&self) -> impl Iterator<Item = &[MemberRef<M>]> {
         let (few, many): (&[MemberRef<M>], &[Chunk<M>]) = match &self.0 {

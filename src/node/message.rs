@@ -444,23 +444,61 @@ impl Cast {
     /// Builds a batch of the broadcasts whose index satisfies `wanted`, copying their payloads. Returns
     /// `None` if there are none, or if `self` is not a batch.
     pub fn only(&self, body: &Bytes, wanted: impl Fn(usize) -> bool) -> Option<(Self, Bytes)> {
-        let (id, group, except) = (self.id.clone(), self.group.clone(), self.except.clone());
-        let (headers, lengths, turns) = Default::default();
-        let mut part = Self { id, group, except, headers, lengths, turns, ..*self };
-        let (mut rest, mut payloads, mut table) = (&body[..], Vec::new(), Vec::new());
-        let items = self.items().zip(&self.lengths).zip(self.annotations());
-        for (place, (((seq, group), length), annotation)) in items.enumerate() {
-            let payload;
-            (payload, rest) = rest.split_at(rest.len().min(*length as usize));
-            if wanted(place) {
-                annotation.inspect(|annotation| annotation.copy_to(&mut table, part.lengths.len()));
-                part.push(seq, group, *length);
+        self.part(body, (0..self.lengths.len()).filter(|place| wanted(*place)).collect())
+    }
+
+    /// Like [`Cast::only`]. Takes little time for the broadcasts that are left out, unless they have annotations.
+    pub(crate) fn part(&self, body: &Bytes, places: Places) -> Option<(Self, Bytes)> {
+        let places = places & Places::range(0..self.lengths.len());
+        if places.is_empty() {
+            return None;
+        }
+        let mut part = Self {
+            id: self.id.clone(),
+            group: self.group.clone(),
+            except: self.except.clone(),
+            headers: self.headers_of(places),
+            lengths: Vec::with_capacity(places.len()),
+            turns: Vec::with_capacity(self.turns.len().min(places.len() - 1)),
+            ..*self
+        };
+        let bytes = places.iter().map(|place| self.payload_bytes(place..place + 1)).sum::<usize>();
+        let mut payloads = Vec::with_capacity(bytes.min(body.len()));
+        let mut rest = &body[..];
+        let mut next_place = 0;
+        for (segment, first_seq, group) in self.segments_at(places) {
+            for place in segment.clone().filter(|place| places.contains(*place)) {
+                let length = *self.lengths.get(place)?;
+                let payload;
+                rest = rest.get(self.payload_bytes(next_place..place)..).unwrap_or_default();
+                (payload, rest) = rest.split_at(rest.len().min(length as usize));
+                next_place = place + 1;
+                part.push(first_seq.saturating_add((place - segment.start) as u64), group, length);
                 payloads.extend_from_slice(payload);
             }
         }
-        part.headers =
-            self.annotation_table().map_or_else(|| self.headers.clone(), |_| table_as_headers(table));
-        (!part.lengths.is_empty()).then(|| (part, payloads.into()))
+        Some((part, payloads.into()))
+    }
+
+    fn payload_bytes(&self, places: Range<usize>) -> usize {
+        self.lengths.get(places).unwrap_or_default().iter().map(|length| *length as usize).sum()
+    }
+
+    /// Returns the headers for the [part](Cast::part) at `places`.
+    fn headers_of(&self, places: Places) -> Vec<(String, Bytes)> {
+        if self.annotation_table().is_none() {
+            return self.headers.clone();
+        }
+        let annotations = (0..self.lengths.len()).zip(self.annotations());
+        let mut table = Vec::new();
+        for (place_in_part, (_, annotation)) in
+            annotations.filter(|(place, _)| places.contains(*place)).enumerate()
+        {
+            if let Some(annotation) = annotation {
+                annotation.copy_to(&mut table, place_in_part);
+            }
+        }
+        table_as_headers(table)
     }
 }
 

@@ -88,7 +88,6 @@ mod settings;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
 use crate::sync::{Cell, Counter, Lock};
@@ -97,7 +96,7 @@ use crate::types::{NodeId, Peer};
 use claims::ClaimShard;
 use coordinator::{Coordinator, FollowUp, Step};
 use effect::Effects;
-use hashing::SeededState;
+use hashing::{GroupKey, SeededState};
 use maintenance::Maintenance;
 use occupancy::OccupancyShard;
 use outbox::Outbox;
@@ -194,10 +193,15 @@ impl<M: Clone> Node<M> {
 
 // Helpers for the submodules.
 impl<M: Clone> Node<M> {
+    /// Returns the key of `group` and the index of its shards.
+    #[inline]
+    fn locate<'a>(&self, group: &'a [u8]) -> (GroupKey<'a>, usize) {
+        let key = GroupKey::new(self.hasher, group);
+        (key, key.shard(self.claims.len()))
+    }
+
     fn shard_index(&self, group: &[u8]) -> usize {
-        let mut hasher = self.hasher.build_hasher();
-        hasher.write(group);
-        (hasher.finish() >> 32) as usize % self.claims.len().max(1)
+        self.locate(group).1
     }
 
     fn claim_shard(&self, group: &[u8]) -> &Lock<ClaimShard<M>> {

@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 use crate::types::Group;
 
 use super::Time;
-use super::hashing::{SeededState, reserve_one, shrink_table};
+use super::hashing::{GroupKey, SeededState, reserve_one, shrink_table};
 use super::rules::{Mutation, Rules};
 
 /// One register. The slot identifies the source's incarnation, so the version is a bare sequence number.
@@ -93,8 +93,8 @@ impl OccupancyShard {
     }
 
     /// Iterates over the slots that have a live row for `group`.
-    pub(crate) fn read(&self, group: &[u8]) -> impl Iterator<Item = u32> {
-        let rows = self.rows.get(group).map(|rows| rows.as_slice()).unwrap_or_default();
+    pub(crate) fn read(&self, group: GroupKey<'_>) -> impl Iterator<Item = u32> {
+        let rows = group.find(&self.rows).map(|rows| rows.as_slice()).unwrap_or_default();
         rows.iter().filter(|row| row.present()).map(|row| row.slot)
     }
 
@@ -258,6 +258,10 @@ mod tests {
         OccupancyShard::new(SeededState(0), Rules::all())
     }
 
+    fn key(name: &str) -> GroupKey<'_> {
+        GroupKey::new(SeededState(0), name.as_bytes())
+    }
+
     fn state(shard: &OccupancyShard) -> Vec<(Group, u32, u64, bool)> {
         let mut all: Vec<_> =
             shard.list().map(|(g, r)| (g.clone(), r.slot, r.version(), r.present())).collect();
@@ -273,7 +277,7 @@ mod tests {
             for present in order {
                 shard.apply(&group, 1, 7, present, Time::ZERO);
             }
-            assert_eq!(shard.read(b"g").count(), 0, "order {order:?}");
+            assert_eq!(shard.read(key("g")).count(), 0, "order {order:?}");
         }
     }
 
@@ -284,7 +288,7 @@ mod tests {
         shard.apply(&group, 1, 9, false, Time::ZERO);
         assert!(!shard.apply(&group, 1, 8, true, Time::ZERO));
         assert!(shard.apply(&group, 1, 10, true, Time::ZERO));
-        assert_eq!(shard.read(b"g").collect::<Vec<_>>(), [1]);
+        assert_eq!(shard.read(key("g")).collect::<Vec<_>>(), [1]);
     }
 
     #[test]
@@ -294,9 +298,9 @@ mod tests {
             shard.apply(&Group::from(name), slot, version, true, Time::ZERO);
         }
         shard.tombstone_older(1, 5, Time::ZERO, |_| true);
-        assert_eq!(shard.read(b"a").count(), 0);
-        assert_eq!(shard.read(b"b").count(), 1);
-        assert_eq!(shard.read(b"c").count(), 1);
+        assert_eq!(shard.read(key("a")).count(), 0);
+        assert_eq!(shard.read(key("b")).count(), 1);
+        assert_eq!(shard.read(key("c")).count(), 1);
         assert_eq!(shard.counts(), (2, 1));
     }
 

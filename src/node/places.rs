@@ -82,7 +82,7 @@ impl Places {
             .collect()
     }
 
-    fn iter(self) -> impl Iterator<Item = usize> {
+    pub(super) fn iter(self) -> impl Iterator<Item = usize> {
         std::iter::successors(self.first_from(0), move |place| self.first_from(place + 1))
     }
 

@@ -131,11 +131,11 @@ impl<M: Clone> Node<M> {
             if !self.may_decide(before, sender) || *before.router(group) != self.me {
                 return Err(Flood);
             }
-            let shard = self.shard_index(group);
+            let (key, shard) = self.locate(group);
             let mut targets: Vec<T> = self.occupancy_at(shard).with(|shard| {
-                shard.read(group).filter_map(|slot| before.by_slot(slot)).map(|c| name(&c.peer)).collect()
+                shard.read(key).filter_map(|slot| before.by_slot(slot)).map(|c| name(&c.peer)).collect()
             });
-            let holds = self.claims_at(shard).with(|shard| shard.holds(group));
+            let holds = self.claims_at(shard).with(|shard| shard.holds(key));
             if holds && !self.settings.rules.breaks(Mutation::SelfLeftOut) {
                 targets.push(name(&self.me));
             }

@@ -8,7 +8,7 @@ use std::borrow::Borrow;
 use bytes::Bytes;
 
 use super::WireError;
-use crate::node::message::{Cast, DataMessage, PeersMark, Turn};
+use crate::node::message::{Cast, DataMessage, MOST_IN_RUN, PeersMark, Turn};
 use crate::types::intern::{intern_node_id, known_node_id};
 use crate::types::{BroadcastId, Group, Incarnation, MemberId, Peer};
 use crate::view::ViewHash;
@@ -145,9 +145,10 @@ fn read_list<T>(
     rest: &mut &[u8],
     read_item: impl Fn(&mut &[u8]) -> Result<T, WireError>,
 ) -> Result<Vec<T>, WireError> {
-    let mut items = Vec::new();
-    // The count is untrusted, so do not preallocate from it.
-    for _ in 0..read_varint(rest)? {
+    let count = read_varint(rest)?;
+    // The count is untrusted, so preallocate no more than a batch needs.
+    let mut items = Vec::with_capacity(count.min(MOST_IN_RUN.min(rest.len()) as u64) as usize);
+    for _ in 0..count {
         items.push(read_item(rest)?);
     }
     Ok(items)

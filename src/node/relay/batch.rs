@@ -121,7 +121,7 @@ impl Relay {
         };
         let path = last.path;
         let same = world.with_published(|now| now.status == Status::Ready && now.hash == request.hash);
-        same.then(|| self.append(first, cast, path)).flatten()
+        same.then(|| self.append_if(first, cast, path, |_| true)).flatten()
     }
 
     /// Appends to a held batch that follows `plan`, which was just computed for this broadcast. Any other batch
@@ -138,14 +138,10 @@ impl Relay {
                 same.then_some(first)?
             }
         };
-        let batch = self.open.get(first)?;
-        if !fits(batch, cast)
-            || batch.path != plan.path
-            || (self.single_group_batches && *batch.last_group() != cast.group)
-        {
-            return None;
-        }
-        self.append(first, cast, plan.path)
+        let may_mix = !self.single_group_batches;
+        self.append_if(first, cast, plan.path, |batch| {
+            fits(batch, cast) && batch.path == plan.path && (may_mix || *batch.last_group() == cast.group)
+        })
     }
 
     /// Appends to deferred batch `first` if it follows `plan`.
@@ -155,10 +151,12 @@ impl Relay {
         cast: &NewCast,
         plan: &Plan,
     ) -> Option<BroadcastId> {
-        let batch = self.open.get(first)?;
-        let may =
-            self.is_batchable(cast) && fits(batch, cast) && batch.path == plan.path && batch.follows(plan);
-        may.then(|| self.append(first, cast, None)).flatten()
+        if !self.is_batchable(cast) {
+            return None;
+        }
+        self.append_if(first, cast, None, |batch| {
+            fits(batch, cast) && batch.path == plan.path && batch.follows(plan)
+        })
     }
 
     /// Returns the last batch held for `peer` with the same kind of frame, if its parameters equal `kind`.
@@ -169,10 +167,19 @@ impl Relay {
         (*there == kind).then_some(*first)
     }
 
-    fn append(&mut self, first: u64, cast: &NewCast, path: Option<Path>) -> Option<BroadcastId> {
-        let id = self.next_id();
+    /// Appends to batch `first` if it `accepts` the broadcast.
+    fn append_if(
+        &mut self,
+        first: u64,
+        cast: &NewCast,
+        path: Option<Path>,
+        accepts: impl FnOnce(&OpenBatch) -> bool,
+    ) -> Option<BroadcastId> {
         let batch = self.open.get_mut(first).filter(|batch| self.may_annotate || !batch.has_annotations())?;
-        let load = batch.append(id.seq, cast)?;
+        if !accepts(batch) {
+            return None;
+        }
+        let load = batch.append(self.next_seq, cast)?;
         for receiver in batch.receivers.iter().filter(|receiver| receiver.charged) {
             if let Some(link) = self.links.get_mut(&receiver.peer) {
                 link.charged += load;
@@ -183,6 +190,7 @@ impl Relay {
         }
         self.open_load += load;
         self.streams.add(&cast.group, cast.body.len(), path);
+        let id = self.next_id();
         self.next_seq += 1;
         Some(id)
     }

@@ -3,7 +3,7 @@
 //! Both happen before the relay is locked. The table then has every join that had completed when the broadcasts began, and
 //! a holder whose link fails in between is left to the origin like any other.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -24,8 +24,6 @@ pub(super) struct Decision {
     /// The holder counts for the response: of the first group, and of each turn if the holders differ. `None` for a
     /// flood.
     pub(super) holders: Option<(u32, Vec<u32>)>,
-    /// The holders of each segment of the batch. Empty if they are all the same.
-    per_segment: Vec<Vec<Peer>>,
     pub(super) copies: Copies,
 }
 
@@ -44,44 +42,48 @@ impl Decision {
     /// Looks up the holders of every group in a batch. Fails if any lookup does, so the whole batch is flooded.
     pub(super) fn look_up(cast: &Cast, hash: ViewHash, me: &Peer, world: &impl World) -> Result<Self, Flood> {
         let first = world.target_peers(cast.group.as_bytes(), hash)?;
-        let (nodes, mut per_segment) = (count(&first), Vec::new());
+        let nodes = count(&first);
+        let is_remote = |peer: &Peer| *peer != cast.id.origin && peer != me;
+        // Segments usually share their holders.
         let mut last = &cast.group;
-        for (place, turn) in cast.turns.iter().enumerate() {
-            // Segments usually share their holders. Keep separate lists only once they differ.
+        let alike = cast.turns.iter().take_while(|turn| {
             let same_group = std::mem::replace(&mut last, &turn.group) == &turn.group;
-            if per_segment.is_empty()
-                && (same_group || world.has_targets(turn.group.as_bytes(), hash, &first))
-            {
-                continue;
-            }
-            per_segment.resize_with(place + 1, || first.clone());
-            per_segment.push(world.target_peers(turn.group.as_bytes(), hash)?);
-        }
-        let holders = Some((nodes, per_segment.iter().skip(1).map(|targets| count(targets)).collect()));
-        let mut targets = match per_segment.is_empty() {
-            true => first,
-            false => per_segment.iter().flatten().collect::<BTreeSet<&Peer>>().into_iter().cloned().collect(),
+            same_group || world.has_targets(turn.group.as_bytes(), hash, &first)
+        });
+        let alike = alike.count();
+        let Some(differing) = cast.turns.get(alike) else {
+            let mut targets = first;
+            targets.retain(is_remote);
+            targets.sort_unstable();
+            return Ok(Self { holders: Some((nodes, Vec::new())), ..Self::flood(targets) });
         };
-        targets.retain(|peer| *peer != cast.id.origin && peer != me);
-        targets.sort_unstable();
-        Ok(Self { targets, parts: Vec::new(), holders, per_segment, copies: Copies::default() })
+        let common = Places::range(0..differing.place as usize);
+        let mut shares: BTreeMap<Peer, Places> = first.into_iter().map(|peer| (peer, common)).collect();
+        let mut counts = Vec::with_capacity(cast.turns.len());
+        counts.resize(alike, nodes);
+        for (places, group) in cast.segments().skip(alike + 1) {
+            let holders = world.target_peers(group.as_bytes(), hash)?;
+            counts.push(count(&holders));
+            let places = Places::range(places);
+            for holder in holders {
+                let share = shares.entry(holder).or_default();
+                *share = *share | places;
+            }
+        }
+        let remote = shares.into_iter().filter(|(peer, _)| is_remote(peer));
+        let (targets, parts) = remote.map(|(peer, places)| (peer, Part { places, frame: None })).unzip();
+        Ok(Self { targets, parts, holders: Some((nodes, counts)), copies: Copies::default() })
     }
 
     /// Returns the decision to flood a batch to `targets`, which are sorted.
     pub(super) fn flood(targets: Vec<Peer>) -> Self {
-        Self { targets, parts: Vec::new(), holders: None, per_segment: Vec::new(), copies: Copies::default() }
+        Self { targets, parts: Vec::new(), holders: None, copies: Copies::default() }
     }
 
     /// Copies each target's broadcasts into a frame of their own, if the groups have different holders.
     pub(super) fn split(&mut self, cast: &Cast, body: &Bytes) {
-        let part = |target: &Peer| {
-            let held = cast.segments().zip(&self.per_segment).filter(|(_, holders)| holders.contains(target));
-            let places: Places = held.flat_map(|((places, _), _)| places).collect();
-            let is_whole = places.len() >= cast.lengths.len();
-            Part { places, frame: if is_whole { None } else { cast.only(body, |at| places.contains(at)) } }
-        };
-        if !self.per_segment.is_empty() {
-            self.parts = self.targets.iter().map(part).collect();
+        for part in self.parts.iter_mut().filter(|part| part.places.len() < cast.lengths.len()) {
+            part.frame = cast.part(body, part.places);
         }
     }
 }

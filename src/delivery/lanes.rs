@@ -1,0 +1,101 @@
+//! The fan-out's table of lanes. A group is looked up once per job, and its turns find the lane by its [`LaneId`].
+
+use hashbrown::HashTable;
+use slab::Slab;
+
+use super::shard_of;
+use crate::types::Group;
+
+/// The lanes for which an idle table keeps its memory.
+pub(super) const KEPT_LANES: usize = 256;
+
+/// Identifies a lane until it is removed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LaneId(usize);
+
+/// A group with its [seeded hash](shard_of).
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Hashed<'a> {
+    pub(super) group: &'a Group,
+    pub(super) hash: u64,
+}
+
+impl<'a> Hashed<'a> {
+    #[inline]
+    pub(super) fn new(seed: u64, group: &'a Group) -> Self {
+        Self { group, hash: shard_of(seed, group).0 }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Entry<L> {
+    group: Group,
+    hash: u64,
+    lane: L,
+}
+
+/// A map from groups to lanes of type `L`. All its keys must be hashed with one seed.
+#[derive(Clone, Debug)]
+pub(super) struct Lanes<L> {
+    entries: Slab<Entry<L>>,
+    by_group: HashTable<usize>,
+}
+
+impl<L> Lanes<L> {
+    pub(super) fn new() -> Self {
+        Self { entries: Slab::new(), by_group: HashTable::new() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn find(&self, key: Hashed<'_>) -> Option<LaneId> {
+        let matches = |index: &usize| self.entries.get(*index).is_some_and(|entry| entry.group == *key.group);
+        self.by_group.find(key.hash, matches).copied().map(LaneId)
+    }
+
+    pub(super) fn get(&self, id: LaneId) -> Option<&L> {
+        self.entries.get(id.0).map(|entry| &entry.lane)
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, id: LaneId) -> Option<(&Group, &mut L)> {
+        self.entries.get_mut(id.0).map(|entry| (&entry.group, &mut entry.lane))
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = &L> {
+        self.entries.iter().map(|(_, entry)| &entry.lane)
+    }
+
+    /// Adds the lane of a group that has none.
+    #[inline]
+    pub(super) fn insert(&mut self, key: Hashed<'_>, lane: L) -> LaneId {
+        let index = self.entries.insert(Entry { group: key.group.clone(), hash: key.hash, lane });
+        self.by_group.insert_unique(key.hash, index, |index| hash_at(&self.entries, *index));
+        LaneId(index)
+    }
+
+    #[inline]
+    pub(super) fn remove(&mut self, id: LaneId) -> Option<L> {
+        let entry = self.entries.try_remove(id.0)?;
+        if let Ok(found) = self.by_group.find_entry(entry.hash, |index| *index == id.0) {
+            found.remove();
+        }
+        Some(entry.lane)
+    }
+
+    /// Frees the memory of a past burst.
+    pub(super) fn shrink(&mut self) {
+        let kept = KEPT_LANES.max(2 * self.entries.len());
+        if self.entries.is_empty() && self.entries.capacity() > kept {
+            self.entries = Slab::with_capacity(kept);
+        }
+        self.by_group.shrink_to(kept, |index| hash_at(&self.entries, *index));
+    }
+}
+
+fn hash_at<L>(entries: &Slab<Entry<L>>, index: usize) -> u64 {
+    entries.get(index).map_or(0, |entry| entry.hash)
+}
