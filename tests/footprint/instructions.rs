@@ -62,3 +62,26 @@ async fn lone_operations_over_tcp_are_bounded() {
         assert!(counted <= most, "{case} takes {counted:.0} instructions, {most} at most");
     }
 }
+
+/// Like the lone operations, with many callers. Callgrind's slowness has a large part in both counts: it makes every
+/// subscriber slow, so that most deliveries are queued, and lets a backup's timer acknowledge every second put.
+#[cfg(all(feature = "history", feature = "tcp"))]
+#[tokio::test]
+async fn batched_operations_over_tcp_are_bounded() {
+    if let Some((case, calls)) = counted::case() {
+        if case == "broadcasts" || case == "puts" {
+            cost::run(&case, calls as usize, 1000).await;
+        }
+        return;
+    }
+    if cfg!(debug_assertions) || !counted::available() {
+        return println!("instructions are not counted: that needs a release build and valgrind");
+    }
+    for (case, callers, calls_each, most) in
+        [("broadcasts", 1536.0, 8, 24_000.0), ("puts", 64.0, 300, 32_000.0)]
+    {
+        let counted = counted::instructions(case, calls_each) / callers;
+        println!("instructions: batched {case}: {counted:.0}, {most} at most");
+        assert!(counted <= most, "batched {case} take {counted:.0} instructions each, {most} at most");
+    }
+}
