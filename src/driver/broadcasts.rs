@@ -45,7 +45,7 @@ pub(super) enum Caller {
 }
 
 pub(super) struct Started {
-    id: BroadcastId,
+    pub(super) id: BroadcastId,
     /// Signal the end of the delivery to local members, one for each group in which that has not ended already.
     pub(super) delivered: Vec<oneshot::Receiver<()>>,
 }

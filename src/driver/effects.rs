@@ -51,7 +51,7 @@ impl Driver {
             Action::Effect(_) | Action::Acknowledge(_) | Action::Retry(_) => None,
         });
         if receipts.clone().next().is_some() {
-            self.broadcasts.receipts.record(receipts);
+            self.broadcasts.receipts.record(receipts, || self.now());
         }
         actions.iter().for_each(|action| self.carry_out(action));
     }

@@ -1,4 +1,4 @@
-//! One caller's pipeline of broadcasts: starts them in order and counts their receipts.
+//! One caller's pipeline of broadcasts: starts them in order, within its congestion window, and counts their receipts.
 //!
 //! Invariant: at most one broadcast of a pipeline waits in the admission queue.
 
@@ -14,15 +14,16 @@ use super::broadcasts::{Beginning, Queued, Started};
 use crate::error::BroadcastError;
 use crate::node::Ticket;
 use crate::node::message::MOST_IN_RUN;
-use crate::node::relay::NewCast;
+use crate::node::relay::{Credit, NewCast};
 use crate::types::NodeId;
 
 /// See [`Publisher`](crate::Publisher).
 pub(crate) struct Pipeline {
     driver: Arc<Driver>,
     ticket: Ticket,
-    /// The broadcast that waits for capacity, and whether it will get a receipt.
-    queued: Option<(Queued, bool)>,
+    /// The broadcast that waits for capacity, and its cost if it will get a receipt.
+    queued: Option<(Queued, Option<usize>)>,
+    credit: Credit,
     /// The number of started broadcasts that get a receipt.
     started: u64,
     /// The unfinished deliveries to this node's members.
@@ -34,12 +35,31 @@ pub(crate) struct Pipeline {
 impl Pipeline {
     pub(crate) fn new(driver: &Arc<Driver>) -> Self {
         let ticket = driver.broadcasts.receipts.insert();
-        Self { driver: driver.clone(), ticket, queued: None, started: 0, local: VecDeque::new(), streak: 0 }
+        Self {
+            driver: driver.clone(),
+            ticket,
+            queued: None,
+            credit: Credit::initial(),
+            started: 0,
+            local: VecDeque::new(),
+            streak: 0,
+        }
     }
 
     /// Waits until [`Pipeline::push`] may be called.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
         ready!(self.poll_started(cx))?;
+        if self.credit.is_used_up() {
+            let receipts = &self.driver.broadcasts.receipts;
+            let renewed = receipts.poll_credit(self.ticket, &mut self.credit, self.driver.now(), cx);
+            if self.credit.is_window_full() {
+                self.driver.update(|node, _| node.handle_full_window());
+            }
+            if renewed.is_pending() {
+                self.streak = 0;
+                return Poll::Pending;
+            }
+        }
         if self.streak >= MOST_IN_RUN {
             // Lets the transport and this node's readers run beside a loop that never has to wait.
             self.streak = 0;
@@ -56,20 +76,21 @@ impl Pipeline {
         }
         self.streak += 1;
         cast.ticket = (!cast.at_most_once).then_some(self.ticket);
-        let acknowledged = !cast.at_most_once;
+        let cost = (!cast.at_most_once).then(|| Credit::cost_of(&cast));
         match self.driver.begin_broadcast(cast, false)? {
-            Beginning::Started(started) => return self.record(started, acknowledged),
-            Beginning::Queued(queued) => self.queued = Some((queued, acknowledged)),
+            Beginning::Started(started) => return self.record(started, cost),
+            Beginning::Queued(queued) => self.queued = Some((queued, cost)),
         }
         Ok(())
     }
 
     /// Waits until the last broadcast has left the admission queue.
     pub(crate) fn poll_started(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
-        let Some((queued, acknowledged)) = &mut self.queued else { return Poll::Ready(Ok(())) };
-        let (started, acknowledged) = (ready!(Pin::new(queued).poll(cx)), *acknowledged);
+        let Some((queued, cost)) = &mut self.queued else { return Poll::Ready(Ok(())) };
+        let started = ready!(Pin::new(queued).poll(cx));
+        let cost = *cost;
         self.queued = None;
-        Poll::Ready(self.record(started?, acknowledged))
+        Poll::Ready(self.record(started?, cost))
     }
 
     /// Waits for all receipts and local deliveries.
@@ -88,8 +109,11 @@ impl Pipeline {
         self.driver.broadcasts.receipts.take_skipped(self.ticket)
     }
 
-    fn record(&mut self, started: Started, acknowledged: bool) -> Result<(), BroadcastError> {
-        self.started += u64::from(acknowledged);
+    fn record(&mut self, started: Started, cost: Option<usize>) -> Result<(), BroadcastError> {
+        if let Some(bytes) = cost {
+            self.started += 1;
+            self.credit.spend(started.id.seq, bytes);
+        }
         for delivered in started.delivered {
             while self.local.front_mut().is_some_and(|earlier| earlier.try_recv().is_ok()) {
                 self.local.pop_front();

@@ -2,23 +2,29 @@
 //!
 //! A caller has one slot, whose ticket its broadcasts carry: one for a single call, and any number for a pipeline.
 //! Receipts arrive in batches, so one lock serves a whole batch, and a slot needs no allocation of its own.
-//! The slots are striped by the thread that adds them.
+//! The slots are striped by the thread that adds them. A pipeline's slot also has its [`PublisherWindow`].
 //!
 //! No waker is woken or dropped under the lock.
 
+use std::cell::LazyCell;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 
 use slab::Slab;
 use smallvec::SmallVec;
 
 use crate::error::BroadcastError;
-use crate::node::Ticket;
-use crate::node::relay::{Confirmed, Reach};
+use crate::node::relay::{Conditions, Confirmed, Credit, PublisherWindow, Reach};
+use crate::node::{Ticket, Time};
 use crate::sync::{Mutex, STRIPES, Stripes, stripe};
 use crate::types::NodeId;
 
 /// The unused slots that a stripe keeps.
 const SPARE_SLOTS: usize = 4096;
+/// A pipeline is busy for this many timer ticks after it has used up a credit.
+const BUSY_TICKS: u8 = 2;
+/// The number of receipts that a wait for a window is registered with.
+const FOR_WINDOW: u64 = u64::MAX;
 
 /// The summary of a caller's receipts.
 pub(crate) struct Outcome {
@@ -33,8 +39,12 @@ struct Slot {
     ticket: Ticket,
     receipts: u64,
     outcome: Outcome,
-    /// The task to wake when `receipts` reaches the number.
+    /// The task to wake when `receipts` reaches the number, or when its window may have opened.
     waiter: Option<(u64, Waker)>,
+    /// Created when a pipeline has used up its initial credit.
+    window: Option<Box<PublisherWindow>>,
+    /// The timer ticks until the pipeline no longer counts as busy.
+    busy_ticks: u8,
 }
 
 #[derive(Default)]
@@ -77,28 +87,35 @@ impl Table {
 
 /// The slots of one scope. Once it is closed, every wait for a missing receipt fails.
 #[derive(Default)]
-pub(super) struct Receipts(Stripes<Mutex<Table>>);
+pub(super) struct Receipts {
+    tables: Stripes<Mutex<Table>>,
+    /// The number of slots with `busy_ticks`.
+    busy_publishers: AtomicUsize,
+    longest_round_trip_micros: AtomicU64,
+}
 
 impl Receipts {
     fn table(&self, ticket: Ticket) -> &Mutex<Table> {
-        self.0.get(ticket.0 as usize)
+        self.tables.get(ticket.0 as usize)
     }
 
     /// Adds a slot, which the caller must [`remove`](Self::remove).
     pub(super) fn insert(&self) -> Ticket {
         let stripe = stripe();
-        let mut table = self.0.get(stripe).lock();
+        let mut table = self.tables.get(stripe).lock();
         table.serial = table.serial.wrapping_add(1);
         let ticket =
             Ticket(u64::from(table.serial) << 32 | (table.slots.vacant_key() * STRIPES + stripe) as u64);
         let outcome = Outcome { reach: Reach::Targeted, nodes: 0, skipped: Vec::new() };
-        table.slots.insert(Slot { ticket, receipts: 0, outcome, waiter: None });
+        table.slots.insert(Slot { ticket, receipts: 0, outcome, waiter: None, window: None, busy_ticks: 0 });
         ticket
     }
 
     pub(super) fn remove(&self, ticket: Ticket) {
         let slot = self.table(ticket).lock().slots.try_remove(index(ticket));
-        drop(slot);
+        if slot.is_some_and(|slot| slot.busy_ticks > 0) {
+            self.busy_publishers.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 
     /// Adds a slot for a single broadcast.
@@ -117,6 +134,37 @@ impl Receipts {
         self.table(ticket).lock().poll(ticket, due, cx, &mut replaced)
     }
 
+    /// Waits until the slot's window has renewed `credit`, or the scope has stopped.
+    pub(super) fn poll_credit(
+        &self,
+        ticket: Ticket,
+        credit: &mut Credit,
+        now: Time,
+        cx: &Context<'_>,
+    ) -> Poll<()> {
+        let mut table = self.table(ticket).lock();
+        if table.closed {
+            return Poll::Ready(());
+        }
+        let Some(slot) = table.slot(ticket) else { return Poll::Ready(()) };
+        if std::mem::replace(&mut slot.busy_ticks, BUSY_TICKS) == 0 {
+            self.busy_publishers.fetch_add(1, Ordering::Relaxed);
+        }
+        let conditions = Conditions {
+            busy_publishers: self.busy_publishers.load(Ordering::Relaxed),
+            longest_round_trip: Time::from_micros(self.longest_round_trip_micros.load(Ordering::Relaxed)),
+        };
+        let new = || Box::new(PublisherWindow::new(slot.receipts as usize, now));
+        slot.window.get_or_insert_with(new).renew(credit, conditions, now);
+        if !credit.is_used_up() {
+            return Poll::Ready(());
+        }
+        let replaced = slot.waiter.replace((FOR_WINDOW, cx.waker().clone()));
+        drop(table);
+        drop(replaced);
+        Poll::Pending
+    }
+
     pub(super) fn take_skipped(&self, ticket: Ticket) -> Vec<NodeId> {
         self.table(ticket)
             .lock()
@@ -126,14 +174,19 @@ impl Receipts {
     }
 
     /// Records receipts and wakes their callers. A receipt whose caller was cancelled is ignored.
-    pub(super) fn record<'a>(&self, receipts: impl Iterator<Item = &'a Confirmed>) {
+    pub(super) fn record<'a>(
+        &self,
+        receipts: impl Iterator<Item = &'a Confirmed>,
+        now: impl FnOnce() -> Time,
+    ) {
+        let now = LazyCell::new(now);
         let (mut receipts, mut wakers) = (receipts.peekable(), SmallVec::<[Waker; 2]>::new());
         while let Some(stripe) = receipts.peek().map(|next| self.table(next.settled.ticket)) {
             let mut table = stripe.lock();
             while let Some(Confirmed { settled, skipped }) =
                 receipts.next_if(|next| std::ptr::eq(self.table(next.settled.ticket), stripe))
             {
-                let Some(Slot { receipts, outcome, waiter, .. }) = table.slot(settled.ticket) else {
+                let Some(Slot { receipts, outcome, waiter, window, .. }) = table.slot(settled.ticket) else {
                     continue;
                 };
                 *receipts += 1;
@@ -143,7 +196,9 @@ impl Receipts {
                         outcome.skipped.insert(place, peer.node.clone());
                     }
                 }
-                if let Some((_, waker)) = waiter.take_if(|(due, _)| *due <= *receipts) {
+                let has_opened =
+                    window.as_mut().is_some_and(|window| window.handle_receipt(settled.id.seq, || *now));
+                if let Some((_, waker)) = waiter.take_if(|(due, _)| has_opened || *due <= *receipts) {
                     wakers.push(waker);
                 }
             }
@@ -151,9 +206,33 @@ impl Receipts {
         wakers.into_iter().for_each(Waker::wake);
     }
 
+    /// Wakes the pipelines that wait for their windows, which admit more during a pause. Stops counting the idle ones
+    /// as busy.
+    pub(super) fn tick_windows(&self, longest_round_trip: Time) {
+        let micros = u64::try_from(longest_round_trip.as_micros()).unwrap_or(u64::MAX);
+        self.longest_round_trip_micros.store(micros, Ordering::Relaxed);
+        if self.busy_publishers.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        let mut waiters = Vec::new();
+        for table in self.tables.iter() {
+            let mut table = table.lock();
+            for (_, slot) in table.slots.iter_mut().filter(|(_, slot)| slot.busy_ticks > 0) {
+                slot.busy_ticks -= 1;
+                if slot.busy_ticks == 0 {
+                    self.busy_publishers.fetch_sub(1, Ordering::Relaxed);
+                }
+                waiters.extend(slot.waiter.take_if(|(due, _)| *due == FOR_WINDOW));
+            }
+        }
+        for (_, waker) in waiters {
+            waker.wake();
+        }
+    }
+
     /// Frees the memory that a past burst of callers has left behind.
     pub(super) fn trim(&self) {
-        for table in self.0.iter() {
+        for table in self.tables.iter() {
             let slots = &mut table.lock().slots;
             if slots.capacity() > 4 * slots.len() + SPARE_SLOTS {
                 slots.shrink_to_fit();
@@ -163,7 +242,7 @@ impl Receipts {
 
     pub(super) fn close(&self) {
         let mut waiters = Vec::new();
-        for table in self.0.iter() {
+        for table in self.tables.iter() {
             let mut table = table.lock();
             table.closed = true;
             waiters.extend(table.slots.iter_mut().filter_map(|(_, slot)| slot.waiter.take()));
@@ -222,9 +301,9 @@ mod tests {
         let cancelled = receipts.expect_one().ticket;
         let mut next = receipts.expect_one();
         assert_eq!(index(next.ticket), index(cancelled));
-        receipts.record([receipt(cancelled, 1)].iter());
+        receipts.record([receipt(cancelled, 1)].iter(), Time::default);
         assert!(next.poll(&cx).is_pending());
-        receipts.record([receipt(next.ticket, 2)].iter());
+        receipts.record([receipt(next.ticket, 2)].iter(), Time::default);
         assert!(matches!(next.poll(&cx), Poll::Ready(Ok(Outcome { nodes: 2, .. }))));
     }
 
@@ -234,7 +313,7 @@ mod tests {
         let (receipts, cx) = (Receipts::default(), Context::from_waker(Waker::noop()));
         drop((0..50_000).map(|_| receipts.expect_one()).collect::<Vec<_>>());
         receipts.trim();
-        assert!(receipts.0.get(stripe()).lock().slots.capacity() < 100);
+        assert!(receipts.tables.get(stripe()).lock().slots.capacity() < 100);
         receipts.close();
         assert!(matches!(receipts.expect_one().poll(&cx), Poll::Ready(Err(BroadcastError::Interrupted))));
     }

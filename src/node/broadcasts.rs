@@ -24,6 +24,17 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.end_congestion_control());
     }
 
+    /// Returns the round trip of the longest link while it has no queue, as of the last timer tick. Only the links that
+    /// have carried this node's broadcasts count.
+    pub(crate) fn longest_round_trip(&self) -> Time {
+        self.relay.with(|relay| relay.longest_round_trip())
+    }
+
+    /// Records that a publisher's window is full, so that the transport soon suspects a holder that has stopped.
+    pub(crate) fn handle_full_window(&self) {
+        self.relay.with(Relay::probe_peers);
+    }
+
     /// Starts a broadcast, or returns the cause of its refusal.
     pub(crate) fn try_broadcast(&self, cast: &NewCast, wire: &mut impl Wire) -> Attempt {
         self.begin_broadcast(cast, true, wire, |_| {})

@@ -28,6 +28,7 @@ mod order;
 #[cfg(feature = "presence")]
 mod presence;
 mod publisher;
+mod publisher_window;
 mod readers;
 mod requests;
 mod ring;

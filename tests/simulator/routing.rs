@@ -5,6 +5,7 @@
 
 pub(crate) mod inboxes;
 pub(crate) mod order;
+mod publishers;
 
 use muster_router::testing::oracle::{GapTally, Tally};
 use muster_router::testing::sim::{LinkTally, Options, Report, run_counting_gaps, run_fault_free};

@@ -9,6 +9,9 @@
 //! * Each **busy group** has a window for its broadcasts, until their receipts. It limits the queue at a bottleneck
 //!   anywhere on the group's path, and affects no other group.
 //!
+//! Neither limits the queue of many quiet groups behind their routers. The `publisher_window` module does that for
+//! the callers that do not wait for their receipts.
+//!
 //! A *quiet* group may pass a link's full window, by up to another window. Otherwise a group whose members are slow
 //! could keep the window full of unacknowledged frames.
 //!
@@ -37,6 +40,52 @@ const MAX_QUEUEING: Time = Time::from_millis(25);
 /// The shortest period over which a delivery rate is measured.
 const MIN_RATE_PERIOD: Time = Time::from_millis(100);
 
+/// The bytes per second that a path has recently delivered.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct DeliveryRate {
+    /// The last two measurements. The latest may include a part of a pause.
+    rates: [u64; 2],
+    /// The start of the current measurement, and the total of the bytes delivered then.
+    since: Time,
+    delivered_then: u64,
+}
+
+impl DeliveryRate {
+    /// `rate` stands in until the first measurements.
+    pub(super) fn new(rate: u64, now: Time) -> Self {
+        Self { rates: [rate; 2], since: now, delivered_then: 0 }
+    }
+
+    fn get(&self) -> u64 {
+        self.rates[0].max(self.rates[1])
+    }
+
+    /// The bytes that a full window admits in `silence`. It adds an eighth, so that a stream which has waited catches up.
+    pub(super) fn allowance(&self, silence: Time) -> usize {
+        let bytes = u128::from(self.get()) * silence.as_micros() / 1_000_000 * 9 / 8;
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
+    /// Ends the current measurement if it is long enough and not empty. `delivered` is the total so far.
+    pub(super) fn measure(&mut self, delivered: u64, now: Time) {
+        let period = now.saturating_sub(self.since);
+        let bytes = delivered.saturating_sub(self.delivered_then);
+        if bytes > 0 && period >= MIN_RATE_PERIOD {
+            let rate = u128::from(bytes) * 1_000_000 / period.as_micros();
+            self.rates = [u64::try_from(rate).unwrap_or(u64::MAX), self.rates[0]];
+            self.since = now;
+            self.delivered_then = delivered;
+        }
+    }
+
+    /// Starts the current measurement again if it is empty. Call it while nothing is in flight.
+    fn skip_idle_time(&mut self, delivered: u64, now: Time) {
+        if delivered <= self.delivered_then {
+            self.since = now;
+        }
+    }
+}
+
 /// A limit on the bytes in flight. As in TCP Vegas, it grows while round trips are about as fast as they have been,
 /// and shrinks when they queue. One round trip is timed at a time, and only a window that is in use grows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -49,10 +98,7 @@ pub(super) struct SendWindow {
     done: u64,
     /// While the limit is reached, the time since which there has been no progress.
     full_since: Option<Time>,
-    /// The last two delivery rates, in bytes per second. The latest may include a part of a pause.
-    rates: [u64; 2],
-    /// The start of the current measurement, and the value of `done` then.
-    measured_from: (Time, u64),
+    rate: DeliveryRate,
     fastest: Option<Time>,
     timed: Option<Timed>,
     /// True if at least half of the window was in flight since the last timer tick.
@@ -80,8 +126,7 @@ impl SendWindow {
             sent: in_flight as u64,
             done: 0,
             full_since: None,
-            rates: [rate; 2],
-            measured_from: (now, 0),
+            rate: DeliveryRate::new(rate, now),
             fastest: None,
             timed: None,
             used: false,
@@ -92,13 +137,8 @@ impl SendWindow {
     pub(super) fn is_full(&self, in_flight: usize, now: impl FnOnce() -> Time) -> bool {
         in_flight.checked_sub(self.limit).is_some_and(|excess| {
             let silence = self.full_since.map_or(Time::ZERO, |since| now().saturating_sub(since));
-            // An eighth more, so that a stream which has waited catches up.
-            excess as u128 >= u128::from(self.rate()) * silence.as_micros() / 1_000_000 * 9 / 8
+            excess >= self.rate.allowance(silence)
         })
-    }
-
-    fn rate(&self) -> u64 {
-        self.rates[0].max(self.rates[1])
     }
 
     /// The start of the round trip that is being timed.
@@ -162,14 +202,9 @@ impl SendWindow {
     /// Runs the timer, and returns `true` if the window has been in use since the last call. An unused one measures
     /// its path again, which may have become longer.
     pub(super) fn handle_tick(&mut self, now: Time) -> bool {
-        let (period, bytes) =
-            (now.saturating_sub(self.measured_from.0), self.done.saturating_sub(self.measured_from.1));
-        if bytes > 0 && period >= MIN_RATE_PERIOD {
-            let rate = u128::from(bytes) * 1_000_000 / period.as_micros();
-            self.rates = [u64::try_from(rate).unwrap_or(u64::MAX), self.rates[0]];
-            self.measured_from = (now, self.done);
-        } else if bytes == 0 && self.done == self.sent {
-            self.measured_from.0 = now;
+        self.rate.measure(self.done, now);
+        if self.done == self.sent {
+            self.rate.skip_idle_time(self.done, now);
         }
         self.fastest.take_if(|_| !self.used && self.timed.is_none());
         std::mem::take(&mut self.used)
@@ -185,11 +220,19 @@ pub(super) struct LinkWindow {
     in_flight: usize,
     /// The bytes sent since the frame that last filled the window.
     beyond: usize,
+    /// The fastest round trip of the session, as of the last timer tick.
+    fastest: Option<Time>,
 }
 
 impl LinkWindow {
     pub(super) fn new(min: usize, now: Time) -> Self {
-        Self { window: SendWindow::new(min, 0, 0, now), frames: VecDeque::new(), in_flight: 0, beyond: 0 }
+        Self {
+            window: SendWindow::new(min, 0, 0, now),
+            frames: VecDeque::new(),
+            in_flight: 0,
+            beyond: 0,
+            fastest: None,
+        }
     }
 
     fn is_full(&self, quiet: bool, now: impl FnOnce() -> Time) -> bool {
@@ -198,7 +241,7 @@ impl LinkWindow {
 
     /// The bytes per second that the link has recently delivered.
     pub(super) fn rate(&self) -> u64 {
-        self.window.rate()
+        self.window.rate.get()
     }
 
     pub(super) fn handle_sent(&mut self, hop: u64, load: Load, now: impl Fn() -> Time) {
@@ -224,6 +267,7 @@ impl LinkWindow {
 
     /// Runs the timer. Returns `true` if the window may have refused a broadcast that it now admits.
     pub(super) fn handle_tick(&mut self, now: Time) -> bool {
+        self.fastest = self.fastest.into_iter().chain(self.window.fastest).min();
         self.window.handle_tick(now);
         shrink_queue(&mut self.frames);
         self.window.full_since.is_some()
@@ -241,6 +285,11 @@ impl Relay {
         self.links.iter_mut().for_each(|link| link.window = None);
         self.streams.remove_windows();
         self.capacity_freed = true;
+    }
+
+    /// See [`Node::longest_round_trip`](crate::node::Node::longest_round_trip).
+    pub(in crate::node) fn longest_round_trip(&self) -> Time {
+        self.links.iter().filter_map(|link| link.window.as_ref()?.fastest).max().unwrap_or_default()
     }
 
     /// Runs the timers of all windows, and has the broadcasts that they have refused retried.
@@ -286,9 +335,9 @@ impl Relay {
 
     /// Repeats the acknowledgement on every link without a frame in flight, at most once per timer tick.
     ///
-    /// A group may be waiting for a holder behind its router that has stopped. The transport suspects only a peer
+    /// A window may be waiting for a holder behind a router that has stopped. The transport suspects only a peer
     /// with a frame outstanding, and would otherwise start counting when the router has given that holder up.
-    pub(super) fn probe_peers(&mut self) {
+    pub(in crate::node) fn probe_peers(&mut self) {
         if self.streams.min_window.is_none() || std::mem::replace(&mut self.probed, true) {
             return;
         }

@@ -19,8 +19,8 @@
 //!
 //! A slow group or node must not delay another. The broadcasts of a batch are therefore acknowledged and settled
 //! separately (`receiver`, `completion`), and admission has a budget per destination (`budget`). A burst does not
-//! fill a link that other groups share (`congestion`). A group's broadcasts stay in order when their path changes
-//! (`streams`), also if a fault changes it (`order`).
+//! fill a link that other groups share (`congestion`), nor the queues behind the routers (`publisher_window`). A group's
+//! broadcasts stay in order when their path changes (`streams`), also if a fault changes it (`order`).
 //!
 //! # Flooding
 //!
@@ -78,6 +78,7 @@ mod open;
 mod order;
 mod origin;
 mod peers;
+mod publisher_window;
 mod receiver;
 mod router;
 mod seq_map;
@@ -117,6 +118,7 @@ pub(crate) use budget::Blocker;
 pub(crate) use budget::DISTANCE_FACTOR;
 pub(crate) use congestion::MIN_WINDOW;
 pub(super) use origin::Destination;
+pub(crate) use publisher_window::{Conditions, Credit, PublisherWindow};
 pub(crate) use receiver::{Arrival, DeliveredSet};
 pub(crate) use types::{Attempt, Confirmed, Drops, Features, Skipped};
 pub use types::{

@@ -9,6 +9,7 @@ mod frames;
 mod gaps;
 mod members;
 mod order;
+mod publisher;
 mod queues;
 mod steps;
 

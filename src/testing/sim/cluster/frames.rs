@@ -187,6 +187,9 @@ impl Cluster {
             }
         };
         new.seq = id.seq;
+        if let Some(publisher) = &mut self.slots[place].queues.publisher {
+            publisher.handle_started(id.seq, &request);
+        }
         let oracle::NewCast { origin, only, at_most_once, .. } = new;
         let mut oracle = std::mem::take(&mut self.oracle);
         oracle.gaps.now = self.now;
@@ -278,6 +281,9 @@ impl Cluster {
                 format!("n{place}: {settled:?} has no outstanding receipt"),
             ));
         };
+        if let Some(publisher) = &mut self.slots[place].queues.publisher {
+            publisher.handle_receipt(settled.id.seq, self.now);
+        }
         self.oracle.gaps.receipt_issued(self.life(place), settled.id.seq);
         // The caller also waits for the local delivery, which the final judgement checks.
         let undelivered = self.slots[place].queues.undelivered.contains(&cast);

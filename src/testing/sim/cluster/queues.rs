@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use super::publisher::Publisher;
 use super::*;
 use crate::delivery::{self, Admission, FanOut, Gap, Mode, Next, OwnDelivery, Recipients, Refusal, Work};
 use crate::node::relay::Received;
@@ -20,6 +21,8 @@ pub(super) struct Queues {
     started: BTreeMap<usize, u64>,
     /// This node's broadcasts whose local delivery is queued, once per group. Their callers have no receipt yet.
     pub(super) undelivered: Vec<CastId>,
+    /// Created by the first [`Cluster::publish`].
+    pub(super) publisher: Option<Publisher>,
 }
 
 /// A request to broadcast. Calls are numbered in order.
@@ -53,11 +56,15 @@ impl Queues {
     pub(super) fn new(settings: &Settings) -> Self {
         let quantum = 1 + (settings.hash_seed >> 32) as usize % 2;
         let (admission, fanout) = (Admission::new(settings), FanOut::new(quantum, usize::MAX, 0));
-        Self { admission, fanout, started: BTreeMap::new(), undelivered: Vec::new() }
+        Self { admission, fanout, started: BTreeMap::new(), undelivered: Vec::new(), publisher: None }
     }
 
     pub(super) fn len(&self) -> usize {
         self.admission.len() + self.fanout.len()
+    }
+
+    pub(super) fn has_unstarted(&self) -> bool {
+        self.admission.len() > 0
     }
 
     fn has_work(&self) -> bool {

@@ -312,6 +312,9 @@ impl Cluster {
     /// As [`Cluster::apply`].
     pub fn timers(&mut self, place: usize) -> Checked {
         self.retry_broadcasts(place);
+        if let Some(publisher) = self.slots.get_mut(place).and_then(|slot| slot.queues.publisher.as_mut()) {
+            publisher.handle_tick();
+        }
         let now = self.now;
         self.input(place, |node, wire| node.handle_timeout(wire, now))?;
         self.gap_timers(place)

@@ -1,0 +1,251 @@
+//! The end-to-end congestion window of one publisher, over all of its groups.
+//!
+//! A publisher that spreads its broadcasts over many groups fills no group's window, and the links' windows end at the
+//! routers. Its queue would grow at the holders, which costs latency, memory and cache misses. The window belongs to
+//! the publisher because an origin does not know a quiet group's holders: in a window that callers share, the
+//! broadcasts for a slow holder would hold up all others.
+//!
+//! The publisher's broadcasts form consecutive *spans* of half a window. When the open span is full, the publisher
+//! waits until the previous one has *returned*: half of its broadcasts have their receipts. So a slow holder of fewer
+//! than half does not pace the publisher.
+//!
+//! As in TCP Vegas, the time that a span takes beyond the fastest one counts as queueing. After a wait, the window
+//! doubles if there was hardly any. Otherwise it is scaled by the ratio of the allowed delay to the measured one, as in
+//! FAST TCP. It is never smaller than the publisher's share of [`SHARED_BYTES`], because small batches cost more CPU than
+//! a short queue saves.
+//!
+//! A wait without progress admits at the recent delivery rate, like the windows of the `congestion` module.
+//!
+//! Invariant: a publisher waits only for its own receipts, so it never waits longer than a flush would.
+
+use super::NewCast;
+use super::budget::Load;
+use super::congestion::DeliveryRate;
+use super::origin::load_of;
+use crate::node::Time;
+
+/// The sum of the smallest windows of a node's busy publishers. All sizes are [weights](Load::weight).
+const SHARED_BYTES: usize = 256 << 10;
+const MIN_WINDOW_BYTES: usize = 4 << 10;
+const MAX_WINDOW_BYTES: usize = 64 << 20;
+/// The largest [`Credit`], so that a publisher soon notices others that become busy.
+const MAX_CREDIT_BYTES: usize = 16 << 10;
+/// The queueing that is allowed, besides a third of the path's own delay.
+const MAX_QUEUEING: Time = Time::from_millis(5);
+/// After this long without a wait, the window measures its path again, which may have become longer.
+const REMEASURE_AFTER: Time = Time::from_secs(1);
+
+/// What the windows of a node's publishers have in common.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Conditions {
+    /// The number of publishers that have recently used up a [`Credit`].
+    pub(crate) busy_publishers: usize,
+    /// See [`Node::longest_round_trip`](crate::node::Node::longest_round_trip).
+    pub(crate) longest_round_trip: Time,
+}
+
+/// The bytes that a publisher may send before it consults its window, and what it has sent since it last did.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Credit {
+    granted: usize,
+    spent: Load,
+    last_seq: u64,
+    is_window_full: bool,
+}
+
+impl Credit {
+    /// Returns the credit of a new publisher.
+    pub(crate) fn initial() -> Self {
+        Self { granted: MIN_WINDOW_BYTES / 2, spent: Load::default(), last_seq: 0, is_window_full: false }
+    }
+
+    /// Returns the bytes to pass to [`Credit::spend`] for `cast`.
+    pub(crate) fn cost_of(cast: &NewCast) -> usize {
+        load_of(cast).bytes
+    }
+
+    pub(crate) fn is_used_up(&self) -> bool {
+        self.spent.weight() >= self.granted
+    }
+
+    /// True if the window waited for receipts at the last renewal, even if it granted an allowance.
+    pub(crate) fn is_window_full(&self) -> bool {
+        self.is_window_full
+    }
+
+    /// Records that broadcast `seq` has started, and will get a receipt.
+    pub(crate) fn spend(&mut self, seq: u64, bytes: usize) {
+        self.spent += Load::one(bytes);
+        self.last_seq = seq;
+    }
+}
+
+/// Consecutive broadcasts of the publisher.
+#[derive(Clone, Copy, Debug, Default)]
+struct Span {
+    /// The number of the last broadcast before it.
+    after_seq: u64,
+    opened_at: Time,
+    sent: Load,
+    receipts: usize,
+    /// The window of which it has filled half. It stays full if the window grows, because more broadcasts would make
+    /// it seem to take a second round trip.
+    filled: Option<usize>,
+}
+
+impl Span {
+    fn has_returned(&self) -> bool {
+        2 * self.receipts >= self.sent.count
+    }
+
+    /// Estimates the weight of the broadcasts that have their receipts.
+    fn delivered(&self) -> u64 {
+        (self.sent.weight() / self.sent.count.max(1) * self.receipts) as u64
+    }
+}
+
+/// A wait for the previous span.
+#[derive(Clone, Copy, Debug)]
+struct Wait {
+    /// The time since which that span is overdue and has had no receipt, and the weight of the open span then.
+    silent_since: Time,
+    weight_then: usize,
+    /// The delay that the links' lengths explain.
+    path_delay: Time,
+}
+
+/// See the [module documentation](self).
+#[derive(Clone, Debug)]
+pub(crate) struct PublisherWindow {
+    previous: Span,
+    open: Span,
+    /// The size of the window, unless the publisher's share is larger.
+    window: usize,
+    wait: Option<Wait>,
+    last_wait_ended: Time,
+    renewed_at: Time,
+    /// The shortest time from the opening of a span to its return, among the spans that were waited for.
+    fastest: Option<Time>,
+    /// The time in which a span is due: the shortest in which one has returned since the publisher was idle. Unlike
+    /// `fastest`, it is known when the first wait is a pause.
+    due_after: Option<Time>,
+    /// The total weight of the spans that have returned.
+    delivered: u64,
+    rate: DeliveryRate,
+}
+
+impl PublisherWindow {
+    /// Creates the window of a publisher that has had `receipts` for its [initial](Credit::initial) credit.
+    pub(crate) fn new(receipts: usize, now: Time) -> Self {
+        Self {
+            previous: Span::default(),
+            open: Span { opened_at: now, receipts, ..Span::default() },
+            window: MIN_WINDOW_BYTES,
+            wait: None,
+            last_wait_ended: now,
+            renewed_at: now,
+            fastest: None,
+            due_after: None,
+            delivered: 0,
+            rate: DeliveryRate::new(0, now),
+        }
+    }
+
+    /// Renews a credit that is used up. If it still is, call this again when [`PublisherWindow::handle_receipt`]
+    /// returns `true`, and at each timer tick.
+    pub(crate) fn renew(&mut self, credit: &mut Credit, conditions: Conditions, now: Time) {
+        self.open.sent += std::mem::take(&mut credit.spent);
+        let window = self.window.max(SHARED_BYTES / conditions.busy_publishers.max(1));
+        let mut limit = window / 2;
+        if self.open.sent.weight() >= limit {
+            self.open.filled.get_or_insert(window);
+        }
+        if self.open.filled.is_some() {
+            if self.previous.has_returned() {
+                self.open_span(credit.last_seq, now);
+            } else {
+                limit = self.limit_while_waiting(conditions, now);
+            }
+        }
+        credit.granted = limit.saturating_sub(self.open.sent.weight()).min(MAX_CREDIT_BYTES);
+        credit.is_window_full = self.wait.is_some();
+        self.renewed_at = now;
+    }
+
+    /// Records the receipt of broadcast `seq`. Returns `true` if that ends a wait.
+    #[inline]
+    pub(crate) fn handle_receipt(&mut self, seq: u64, now: impl FnOnce() -> Time) -> bool {
+        if seq > self.open.after_seq {
+            self.open.receipts += 1;
+            return false;
+        }
+        if seq <= self.previous.after_seq {
+            return false;
+        }
+        self.previous.receipts += 1;
+        let Some(wait) = &mut self.wait else { return false };
+        if !self.previous.has_returned() {
+            wait.silent_since = wait.silent_since.max(now());
+            wait.weight_then = self.open.sent.weight();
+            return false;
+        }
+        self.end_wait(now());
+        true
+    }
+
+    fn open_span(&mut self, after_seq: u64, now: Time) {
+        self.delivered += self.previous.sent.weight() as u64;
+        self.rate.measure(self.delivered + self.open.delivered(), now);
+        let returned = if self.open.has_returned() { &self.open } else { &self.previous };
+        if now.saturating_sub(self.open.opened_at) >= REMEASURE_AFTER {
+            self.due_after = None;
+        } else if returned.sent.count > 0 {
+            let took = now.saturating_sub(returned.opened_at);
+            self.due_after = Some(self.due_after.map_or(took, |shortest| shortest.min(took)));
+        }
+        self.previous = self.open;
+        self.open = Span { after_seq, opened_at: now, ..Span::default() };
+    }
+
+    /// Begins or continues a wait, and returns the weight that the open span may reach meanwhile.
+    fn limit_while_waiting(&mut self, conditions: Conditions, now: Time) -> usize {
+        if self.wait.is_none() && now.saturating_sub(self.last_wait_ended) >= REMEASURE_AFTER {
+            self.fastest = None;
+        }
+        // The silence of a round trip is no pause.
+        let due = self.previous.opened_at + self.due_after.unwrap_or_default();
+        let wait = self.wait.get_or_insert(Wait {
+            // From before the last credit, so that a steady stream has an allowance at once and need not stop.
+            silent_since: due.max(self.renewed_at),
+            weight_then: self.open.sent.weight(),
+            // A path has two hops.
+            path_delay: conditions.longest_round_trip.saturating_mul(2),
+        });
+        wait.weight_then.saturating_add(self.rate.allowance(now.saturating_sub(wait.silent_since)))
+    }
+
+    fn end_wait(&mut self, now: Time) {
+        let Some(wait) = self.wait.take() else { return };
+        let delay = now.saturating_sub(self.previous.opened_at);
+        self.last_wait_ended = now;
+        let Some(fastest) = self.fastest.map(|fastest| fastest.min(delay)) else {
+            self.fastest = Some(delay);
+            return;
+        };
+        self.fastest = Some(fastest);
+        // The fastest span may have gone to near groups only, and the next ones to distant ones.
+        let unqueued = fastest.max(wait.path_delay);
+        let queued = delay.saturating_sub(unqueued);
+        // With a third, the span and a half that are always in flight fill the path.
+        let allowed = MAX_QUEUEING + unqueued / 3;
+        // The delay is due to the window that sent the span. Scaling a later one would overshoot.
+        let window = self.previous.filled.unwrap_or(self.window);
+        let step = if queued < allowed / 4 {
+            2 * window
+        } else {
+            let scaled = window as u128 * (unqueued + allowed).as_micros() / delay.as_micros().max(1);
+            usize::try_from(scaled).unwrap_or(usize::MAX).clamp(window / 2, 2 * window)
+        };
+        self.window = step.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
+    }
+}
