@@ -41,8 +41,9 @@ struct State {
     callers: Vec<Caller>,
     stop: Option<StopReason>,
     leaving: Option<LeavingActor>,
-    /// True from the arrival of a predecessor's state until an actor starts with it, or it is dropped.
-    has_unused_state: bool,
+    /// From the arrival of a predecessor's state until an actor starts with it or it is dropped: the token of the first
+    /// ownership that got that state.
+    unused_since: Option<u64>,
 }
 
 impl State {
@@ -135,12 +136,12 @@ impl Mailbox {
         self.state.lock().leaving.is_some()
     }
 
-    pub(super) fn has_unused_state(&self) -> bool {
-        self.state.lock().has_unused_state
+    pub(super) fn unused_since(&self) -> Option<u64> {
+        self.state.lock().unused_since
     }
 
-    pub(super) fn set_has_unused_state(&self, has_unused_state: bool) {
-        self.state.lock().has_unused_state = has_unused_state;
+    pub(super) fn set_unused_since(&self, token: Option<u64>) {
+        self.state.lock().unused_since = token;
     }
 
     pub(super) fn take_leaving(&self) -> Option<LeavingActor> {
@@ -219,7 +220,7 @@ impl Run {
         drop(progress);
         if has_started {
             if self.attempt != Attempt::Trial {
-                self.mailbox.set_has_unused_state(false);
+                self.mailbox.set_unused_since(None);
             }
             self.mailbox.host.failures.lock().handle_start(self.attempt == Attempt::Retry);
             self.mailbox.changed.notify_waiters();

@@ -32,7 +32,8 @@
 //! So a release with an incompatible `State` fails the `started` check, and can be rolled back. If no serving node can
 //! decode all states of a partition, the last one to try drops those that it cannot. Their actors start with `Lost`.
 //!
-//! The old node's drain waits until each moved actor has started, and reports the states that are dropped.
+//! A drain waits until the successor of each running actor has started, and reports the states that are dropped. It only
+//! passes on the state of a key that has already failed to start on the draining node.
 //!
 //! # Limits
 //!

@@ -230,7 +230,9 @@ impl Task {
         loop {
             let chunk = &bytes[offset..bytes.len().min(offset + CHUNK_LEN)];
             let from = host.driver.node.me().clone();
-            let resume = Resume { key: key.clone(), from, token: *token, kind, offset: offset as u64 };
+            let unused_since = self.mailbox.unused_since();
+            let resume =
+                Resume { key: key.clone(), from, token: *token, kind, offset: offset as u64, unused_since };
             let (answer, _) = host.ask_with(owner, &Control::Resume(resume.into()), chunk).await;
             if answer != Answer::Done || chunk.len() < CHUNK_LEN {
                 return answer;

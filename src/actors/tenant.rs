@@ -48,6 +48,8 @@ struct Awaited {
     predecessor: Predecessor,
     /// The chunks of the state so far.
     bytes: Vec<u8>,
+    /// See [`Resume::unused_since`].
+    unused_since: Option<u64>,
     /// Counts the successor as running, so that a shutdown waits for it.
     _counted: Option<Held>,
 }
@@ -102,7 +104,7 @@ impl Owned {
     fn await_predecessor(&mut self, host: &Arc<Host>, key: Term, predecessor: Predecessor) {
         self.add_mailbox(host, &key);
         let _counted = host.driver.extension().map(Actors::begin_actor);
-        self.awaited.insert(key, Awaited { predecessor, bytes: Vec::new(), _counted });
+        self.awaited.insert(key, Awaited { predecessor, bytes: Vec::new(), unused_since: None, _counted });
     }
 
     fn add_mailbox(&mut self, host: &Arc<Host>, key: &Term) -> Arc<Mailbox> {
@@ -135,6 +137,7 @@ impl Owned {
             return ControlFlow::Break(Answer::Refused);
         }
         awaited.bytes.extend_from_slice(chunk);
+        awaited.unused_since = resume.unused_since;
         if chunk.len() >= CHUNK_LEN {
             return ControlFlow::Break(Answer::Done);
         }
@@ -151,11 +154,11 @@ impl Owned {
         is_unused
     }
 
-    /// Returns `true` while a moved state has yet to arrive, or its actor has yet to start.
-    fn has_unused_states(&self) -> bool {
-        self.is_recovering
-            || !self.awaited.is_empty()
-            || self.mailboxes.values().any(|mailbox| mailbox.has_unused_state())
+    /// Returns `true` while a moved state has yet to arrive, or an actor has yet to start with a state that has arrived
+    /// since the ownership with token `since` began. A key that failed to start before that would fail every later drain.
+    fn has_unused_states(&self, since: u64) -> bool {
+        let is_unused = |mailbox: &Arc<Mailbox>| mailbox.unused_since() >= Some(since);
+        self.is_recovering || !self.awaited.is_empty() || self.mailboxes.values().any(is_unused)
     }
 
     /// Asks the actors to stop, and returns the state of the partition.
@@ -231,7 +234,7 @@ impl ActorTenant {
                 return false;
             }
             owned.drops.add(owned.token);
-            mailbox.set_has_unused_state(false);
+            mailbox.set_unused_since(None);
             true
         };
         self.with_owned(mailbox.partition, record).unwrap_or(false)
@@ -251,7 +254,9 @@ impl ActorTenant {
             Inherited::HandedOver(bytes) if awaited.predecessor.is_partial => Inherited::Partial(bytes),
             state => state,
         };
-        mailbox.set_has_unused_state(state.bytes().is_some());
+        if state.bytes().is_some() {
+            mailbox.set_unused_since(Some(awaited.unused_since.unwrap_or(owned.token)));
+        }
         if state.bytes().is_some() || !owned.remove_if_unused(&mailbox, &state) {
             Task::spawn(self, &mailbox, state);
         }
@@ -434,7 +439,7 @@ impl Tenant for ActorTenant {
     }
 
     fn dropped_states(&self, partition: u32, since: u64) -> Option<u64> {
-        let count = |owned: &mut Owned| (!owned.has_unused_states()).then(|| owned.drops.since(since));
+        let count = |owned: &mut Owned| (!owned.has_unused_states(since)).then(|| owned.drops.since(since));
         self.with_owned(partition, count).flatten()
     }
 

@@ -57,6 +57,7 @@ fn control_messages() {
             token: 2,
             kind: Kind::Partial,
             offset: 4,
+            unused_since: Some(5),
         })),
         Control::Leaving { partition: 3 },
         Control::Rest,

@@ -113,6 +113,8 @@ pub(crate) struct Resume {
     pub(crate) token: u64,
     pub(crate) kind: Kind,
     pub(crate) offset: u64,
+    /// If no actor has started with the state since an earlier move, the token of the first ownership that got it.
+    pub(crate) unused_since: Option<u64>,
 }
 
 /// An owner's confirmation that the application's code has accepted the partition's states, except those that it has lost.

@@ -76,8 +76,8 @@ fn sweep(subject: Subject, scenario: Scenario) {
 fn search(mutation: Mutation, subject: Subject, scenario: Scenario, by: &str) {
     let recorded = match mutation {
         Mutation::StrandPartitions => 3459,
-        Mutation::NoFarewell => 168,
-        Mutation::OrderIgnored => 174,
+        Mutation::NoFarewell => 170,
+        Mutation::OrderIgnored => 179,
         Mutation::SuccessorStartsEarly => 181,
         _ => test_of(scenario).1,
     };

@@ -172,6 +172,20 @@ async fn a_state_with_which_no_node_can_start_is_dropped() {
     assert_eq!(list(&b, "other").call(Command::Get).await, Ok(vec![1]));
 }
 
+// Catches: one key that starts nowhere, and fails the drain of every node that its state passes through.
+#[tokio::test(start_paused = true)]
+async fn only_the_drain_that_stops_an_actor_waits_for_its_successor() {
+    let mut world = with_states(1, &["a"]).await;
+    world.join("b").await.store(true, Ordering::Relaxed);
+    assert!(world.node("a").graceful_shutdown(2 * SECOND).await.is_err());
+    let is_broken = world.join("c").await;
+    is_broken.store(true, Ordering::Relaxed);
+    sleep(SECOND).await;
+    leave(&world.node("b")).await;
+    is_broken.store(false, Ordering::Relaxed);
+    assert_states_are_kept(&world.node("c")).await;
+}
+
 /// A release of [`List`] that cannot decode the states of the earlier one.
 struct Incompatible;
 
