@@ -70,6 +70,8 @@ use replacement::Replacement;
 use statements::Statements;
 pub(crate) use voters::Voters;
 
+/// The most nodes whose end a returning peer is told of without asking.
+const MAX_ENDED_AFTER_ABSENCE: usize = 64;
 /// The longest interval between two timeouts while a peer is overdue and the nodes disagree about the view.
 const DISPUTE_DELAY: Duration = Duration::from_secs(1);
 /// How long a drain waits for the members to agree on new voters. They cannot while a link between them is broken.
@@ -711,6 +713,19 @@ impl StableView {
         }
         if !departures.absent.is_empty() || !departures.given_up.is_empty() {
             departures.stable = self.voters.installed().into_iter().map(|peer| peer.node.clone()).collect();
+        }
+        departures
+    }
+
+    /// Returns the departures for a peer that is back after an absence. They also name the nodes that have ended last,
+    /// because the peer may have given those up on the word of a new node, and then no longer asks for their fate.
+    pub(crate) fn departures_after_absence(&self, to: &Peer) -> Departures {
+        let mut departures = self.departures(to, |_| false);
+        let ended: Vec<&Peer> = self.with_fate(Fate::Ended).collect();
+        for peer in ended.into_iter().rev().take(MAX_ENDED_AFTER_ABSENCE) {
+            if !departures.ended.contains(peer) {
+                departures.ended.push(peer.clone());
+            }
         }
         departures
     }

@@ -55,6 +55,29 @@ async fn a_node_that_is_cut_off_says_so_however_long_the_split_lasts() {
     assert!(a.health().majority.ok && a.broadcast("room", "x").await.unwrap().skipped.is_empty());
 }
 
+// Catches: a late gap for nodes that have shut down during a split, if the heal begins at a node that never met them
+#[tokio::test(start_paused = true)]
+async fn a_returning_node_learns_which_nodes_have_shut_down() {
+    let network = Network::new();
+    let [a, _b, _c, cut_off] = cluster(&network, ["a", "b", "c", "x"]).await;
+    for other in ["a", "b", "c", "d"] {
+        network.cut("x", other);
+    }
+    sleep(Duration::from_secs(4)).await;
+    a.graceful_shutdown(WATCHDOG).await.unwrap();
+    let _d = start(&network, "d").await;
+    sleep(Duration::from_secs(2)).await;
+    network.heal("x", "d");
+    sleep(Duration::from_secs(2)).await;
+    network.heal_all();
+    sleep(Duration::from_secs(4)).await;
+
+    let mut member = cut_off.subscribe("room").await.unwrap();
+    assert_eq!(cut_off.broadcast("other", "x").await.unwrap().skipped, []);
+    sleep(MINUTE / 3).await;
+    assert_eq!(gaps_so_far(&mut member).await, 0);
+}
+
 // Catches: a minority that grows into a majority; a newcomer that takes its side for the whole cluster
 #[tokio::test(start_paused = true)]
 async fn nodes_that_join_a_minority_are_outside_the_majority_until_the_loss_is_accepted() {
