@@ -12,6 +12,10 @@
 //! Neither limits the queue of many quiet groups behind their routers. The `publisher_window` module does that for
 //! the callers that do not wait for their receipts.
 //!
+//! A window starts at 64 KiB and stays between 16 KiB and 64 MiB. It grows while round trips are about as fast as the
+//! fastest one, and shrinks when they take 25 ms longer than 1.5 times that. A payload is never split, so a quiet group
+//! can still wait for one or two of them: 84 ms each for 1 MiB at 100 Mbit/s. A shutdown ignores the windows.
+//!
 //! A *quiet* group may pass a link's full window, by up to another window. Otherwise a group whose members are slow
 //! could keep the window full of unacknowledged frames.
 //!
