@@ -42,34 +42,17 @@ fn instructions_per_call_are_bounded() {
 #[allow(dead_code, reason = "the example's `main`")]
 mod cost;
 
-/// The counts cover all nodes. They include the links' timers, of which a slower machine runs more.
+/// The counts cover all nodes. They include the links' timers, of which a slower machine runs more, so the cases run
+/// one after another. Callgrind's slowness also queues most batched deliveries, because it makes every subscriber slow,
+/// and lets a backup's timer acknowledge every second put.
 #[cfg(all(feature = "history", feature = "tcp"))]
 #[tokio::test]
-async fn lone_operations_over_tcp_are_bounded() {
+async fn operations_over_tcp_are_bounded() {
     if let Some((case, calls)) = counted::case() {
         if case.starts_with("lone") {
             // The first calls fill the tables.
             cost::run(&case, 1000 + calls as usize, 1).await;
-        }
-        return;
-    }
-    if cfg!(debug_assertions) || !counted::available() {
-        return println!("instructions are not counted: that needs a release build and valgrind");
-    }
-    for (case, most) in [("lone-broadcasts", 75_000.0), ("lone-publishes", 185_000.0)] {
-        let counted = counted::instructions(case, counted::CALLS);
-        println!("instructions: {case}: {counted:.0}, {most} at most");
-        assert!(counted <= most, "{case} takes {counted:.0} instructions, {most} at most");
-    }
-}
-
-/// Like the lone operations, with many callers. Callgrind's slowness has a large part in both counts: it makes every
-/// subscriber slow, so that most deliveries are queued, and lets a backup's timer acknowledge every second put.
-#[cfg(all(feature = "history", feature = "tcp"))]
-#[tokio::test]
-async fn batched_operations_over_tcp_are_bounded() {
-    if let Some((case, calls)) = counted::case() {
-        if case == "broadcasts" || case == "puts" {
+        } else if case == "broadcasts" || case == "puts" {
             cost::run(&case, calls as usize, 1000).await;
         }
         return;
@@ -77,11 +60,14 @@ async fn batched_operations_over_tcp_are_bounded() {
     if cfg!(debug_assertions) || !counted::available() {
         return println!("instructions are not counted: that needs a release build and valgrind");
     }
-    for (case, callers, calls_each, most) in
-        [("broadcasts", 1536.0, 8, 24_000.0), ("puts", 64.0, 300, 32_000.0)]
-    {
+    for (case, callers, calls_each, most) in [
+        ("lone-broadcasts", 1.0, counted::CALLS, 75_000.0),
+        ("lone-publishes", 1.0, counted::CALLS, 185_000.0),
+        ("broadcasts", 1536.0, 8, 24_000.0),
+        ("puts", 64.0, 300, 32_000.0),
+    ] {
         let counted = counted::instructions(case, calls_each) / callers;
-        println!("instructions: batched {case}: {counted:.0}, {most} at most");
-        assert!(counted <= most, "batched {case} take {counted:.0} instructions each, {most} at most");
+        println!("instructions: {case}: {counted:.0}, {most} at most");
+        assert!(counted <= most, "{case} takes {counted:.0} instructions, {most} at most");
     }
 }
