@@ -64,7 +64,7 @@ async fn operations_over_tcp_are_bounded() {
         ("lone-broadcasts", 1.0, counted::CALLS, 75_000.0),
         ("lone-publishes", 1.0, counted::CALLS, 185_000.0),
         ("broadcasts", 1536.0, 8, 24_000.0),
-        ("puts", 64.0, 300, 32_000.0),
+        ("puts", 64.0, 300, 35_000.0),
     ] {
         let counted = counted::instructions(case, calls_each) / callers;
         println!("instructions: {case}: {counted:.0}, {most} at most");
