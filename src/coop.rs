@@ -27,6 +27,16 @@ pub(crate) fn spend() -> impl Future<Output = ()> {
     })
 }
 
+/// Passes on the result of a check, and spends a unit if it is an error. A loop that retries a refused call must let the
+/// tasks run that could end the refusal.
+#[inline]
+pub(crate) async fn spend_on_error<T, E>(result: Result<T, E>) -> Result<T, E> {
+    if result.is_err() {
+        spend().await;
+    }
+    result
+}
+
 /// Polls a stream for its next item if the task has budget left. Only a result spends a unit.
 #[inline]
 pub(crate) fn poll_next<T>(

@@ -51,7 +51,8 @@
 //!
 //! Async calls need a [Tokio runtime](Muster#tokio-runtime).
 //! Calls and streams take part in Tokio's cooperative budget, so a loop of them yields to other tasks even if this node
-//! answers each at once. A single poll with a no-op waker, as by `now_or_never`, does not yield for that reason.
+//! answers each at once. A single poll with a no-op waker, as by `now_or_never`, does not yield for that reason, and
+//! neither does opening a cache or a history.
 //!
 //! # Overview
 //!

@@ -300,7 +300,8 @@ impl History {
         group: impl Into<Group>,
         payload: impl Into<Bytes>,
     ) -> Result<Position, HistoryError> {
-        publisher::publish(&self.0, group.into(), None, payload.into()).await
+        let result = publisher::publish(&self.0, group.into(), None, payload.into()).await;
+        coop::spend_on_error(result).await
     }
 
     /// Publishes like [`History::publish`], unless a message with this idempotency key was appended to
@@ -324,10 +325,12 @@ impl History {
     ) -> Result<Position, HistoryError> {
         let key = key.as_ref();
         if !(1..=MAX_KEY_LEN).contains(&key.len()) {
+            coop::spend().await;
             return Err(HistoryError::KeyLength { given: key.len(), max: MAX_KEY_LEN });
         }
         let key = Bytes::copy_from_slice(key);
-        publisher::publish(&self.0, group.into(), Some(key), payload.into()).await
+        let result = publisher::publish(&self.0, group.into(), Some(key), payload.into()).await;
+        coop::spend_on_error(result).await
     }
 
     /// Subscribes to the messages of `group`, beginning at `start`.
@@ -348,7 +351,7 @@ impl History {
         start: Start,
     ) -> Result<HistorySubscription, HistoryError> {
         let group = group.into();
-        let tag = self.0.check(&group, start)?;
+        let tag = coop::spend_on_error(self.0.check(&group, start)).await?;
         let follower = follower::attach(&self.0, &group);
         let cursor = match start {
             Start::After(position) if follower.is_following() => Cursor::after(position, self.0.config.rules),
@@ -374,7 +377,7 @@ impl History {
         limit: usize,
     ) -> Result<HistoryPage, HistoryError> {
         let group = group.into();
-        let tag = self.0.check(&group, start)?;
+        let tag = coop::spend_on_error(self.0.check(&group, start)).await?;
         let from = if let Start::After(position) = start { position.mark.next() } else { u64::MAX };
         let mut page = self.0.read(&group, from).await?;
         let mut cursor = Cursor::new(start, tag, &page, self.0.config.rules);
@@ -419,7 +422,7 @@ impl History {
         limit: usize,
     ) -> Result<HistoryPage, HistoryError> {
         let group = group.into();
-        self.0.check(&group, Start::After(position))?;
+        coop::spend_on_error(self.0.check(&group, Start::After(position))).await?;
         Ok(pages::read_before(&self.0, &group, position, limit).await?)
     }
 
@@ -466,7 +469,7 @@ impl History {
     /// After its first poll, the removal continues in the background. It is safe to repeat.
     pub async fn remove(&self, group: impl Into<Group>, position: Position) -> Result<bool, HistoryError> {
         let group = group.into();
-        self.0.check(&group, Start::After(position))?;
+        coop::spend_on_error(self.0.check(&group, Start::After(position))).await?;
         edits::apply(&self.0, group, Edit::Remove(position.mark)).await
     }
 
@@ -483,7 +486,7 @@ impl History {
     /// published in between.
     pub async fn clear(&self, group: impl Into<Group>) -> Result<(), HistoryError> {
         let group = group.into();
-        self.0.check(&group, Start::Now)?;
+        coop::spend_on_error(self.0.check(&group, Start::Now)).await?;
         edits::apply(&self.0, group, Edit::Clear(random_seed())).await.map(drop)
     }
 }

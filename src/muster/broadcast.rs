@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::Muster;
 use super::membership::superseded;
+use crate::coop;
 use crate::driver::Driver;
 use crate::driver::receipts::Outcome;
 use crate::error::{BroadcastError, TryBroadcastError};
@@ -246,7 +247,8 @@ impl Muster {
         options: BroadcastOptions,
     ) -> Result<Receipt, BroadcastError> {
         let driver = self.driver();
-        let request = prepare_broadcast(driver, group.into(), payload.into(), options)?;
+        let request = prepare_broadcast(driver, group.into(), payload.into(), options);
+        let request = coop::spend_on_error(request).await?;
         let (id, outcome) = driver.broadcast(request).await?;
         Ok(Receipt::of(id, outcome))
     }
@@ -370,14 +372,15 @@ impl Muster {
         payload: impl Into<Bytes>,
     ) -> Result<(), BroadcastError> {
         let driver = self.driver();
-        let mut request =
-            prepare_broadcast(driver, group.into(), payload.into(), BroadcastOptions::default())?;
+        let request = prepare_broadcast(driver, group.into(), payload.into(), BroadcastOptions::default());
+        let mut request = coop::spend_on_error(request).await?;
         let name = node.as_ref();
         let peer = driver.node.with_published(|published| {
             let peers = published.connected.iter().map(|connected| &connected.peer);
             std::iter::once(&published.me).chain(peers).find(|peer| peer.node.as_str() == name).cloned()
         });
         let Some(peer) = peer else {
+            coop::spend().await;
             return Err(match NodeId::new(name) {
                 Ok(node) => BroadcastError::NoSuchNode { node },
                 Err(error) => BroadcastError::Name(error),

@@ -18,6 +18,7 @@ use self::joining::{Joining, Ticket};
 use super::Muster;
 use super::mailbox::{inspect, ready};
 use super::membership::{self, Membership};
+use crate::coop;
 use crate::delivery::{ClosedReason, Mailbox, MailboxOptions, Received};
 use crate::driver::Driver;
 use crate::driver::member::{Member, Target};
@@ -260,11 +261,21 @@ impl InboxHandle {
         }
     }
 
-    async fn join_groups(&self, groups: Vec<Group>) -> Result<(), JoinError> {
+    fn check_join(&self, groups: &[Group]) -> Result<Arc<Driver>, JoinError> {
         let driver =
             self.0.driver.upgrade().filter(|driver| !driver.is_stopped()).ok_or(JoinError::Stopped)?;
-        groups.iter().try_for_each(|group| group.check(driver.config.max_group_len))?;
+        for group in groups {
+            group.check(driver.config.max_group_len)?;
+        }
         self.check_open(&driver)?;
+        Ok(driver)
+    }
+
+    async fn join_groups(&self, groups: Vec<Group>) -> Result<(), JoinError> {
+        let driver = coop::spend_on_error(self.check_join(&groups)).await?;
+        if groups.is_empty() {
+            coop::spend().await;
+        }
         let call = Call::begin(&self.0.groups, groups);
         for chunk in call.tickets.chunks(CONCURRENT_JOINS) {
             let mut joins: Vec<_> =

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{FOREVER, Muster};
+use crate::coop;
 use crate::driver::extension::{HandOver, Losses};
 use crate::error::DrainTimeout;
 
@@ -58,6 +59,8 @@ impl Muster {
     /// ```
     pub async fn drain(&self, timeout: Duration) -> Result<(), DrainTimeout> {
         let handed_over = self.hand_over(timeout).await;
+        // Before the losses are taken, so that a cancelled call leaves them for the next.
+        coop::spend().await;
         self.add_losses(handed_over)
     }
 

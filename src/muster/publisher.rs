@@ -99,7 +99,7 @@ impl Publisher {
         options: BroadcastOptions,
     ) -> Result<(), BroadcastError> {
         poll_fn(|cx| self.pipeline.poll_ready(cx)).await?;
-        self.push(group.into(), payload.into(), options)?;
+        coop::spend_on_error(self.push(group.into(), payload.into(), options)).await?;
         poll_fn(|cx| self.pipeline.poll_started(cx)).await
     }
 
@@ -138,7 +138,7 @@ impl Sink<(Group, Bytes)> for Publisher {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.pipeline.poll_flush(cx)
+        coop::poll_next(cx, |cx| self.pipeline.poll_flush(cx))
     }
 
     fn poll_close(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::broadcast::prepare_broadcast;
 use super::{BroadcastOptions, Decision, Muster, Receipt};
+use crate::coop;
 use crate::driver::Driver;
 use crate::driver::pipeline::Pipeline;
 use crate::error::BroadcastError;
@@ -68,7 +69,13 @@ impl Muster {
         // Not `async`, so that the future is `Send` whatever the iterator.
         let mut seen = HashSet::new();
         let groups = groups.into_iter().map(Into::into).filter(|group: &Group| seen.insert(group.clone()));
-        self.broadcast_to_list(groups.collect(), payload.into(), options)
+        let groups = groups.collect();
+        let payload = payload.into();
+        async move {
+            let result = self.broadcast_to_list(groups, payload, options).await;
+            coop::spend().await;
+            result
+        }
     }
 
     async fn broadcast_to_list(

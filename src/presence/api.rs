@@ -42,10 +42,16 @@ impl Muster {
         key: impl AsRef<str>,
         meta: impl AsRef<[u8]>,
     ) -> Result<Tracked, PresenceError> {
+        let result = self.add_entry(group.into(), key.as_ref(), meta.as_ref()).await;
+        // If the caller is cancelled here, the guard removes the entry.
+        coop::spend().await;
+        result
+    }
+
+    async fn add_entry(&self, group: Group, key: &str, meta: &[u8]) -> Result<Tracked, PresenceError> {
         let driver = self.driver();
-        let group = group.into();
         group.check(driver.config.max_group_len)?;
-        let record = Record::new(checked_key(key.as_ref())?, checked_meta(meta.as_ref())?);
+        let record = Record::new(checked_key(key)?, checked_meta(meta)?);
         until_settled(driver).await?;
         if driver.node.with_published(|published| published.draining) {
             return Err(PresenceError::Draining);

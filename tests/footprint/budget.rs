@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{FutureExt, SinkExt, StreamExt};
 use muster_router::transport::memory::Network;
-use muster_router::{MailboxOptions, Muster};
+use muster_router::{BroadcastOptions, Group, MailboxOptions, Muster};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The units of Tokio's cooperative budget.
@@ -75,6 +75,29 @@ async fn loops_of_local_calls_yield() {
     );
 }
 
+// Catches: a retry loop that keeps the node from meeting the peer for which it waits.
+#[tokio::test(start_paused = true)]
+async fn loops_of_refused_and_empty_calls_yield() {
+    let muster = lone_node().await;
+    let inbox = muster.inbox();
+    let mut publisher = muster.publisher();
+    let no_groups = Vec::<Group>::new;
+    assert_all_yield!(
+        muster.send_to_node("absent", "g", ""),
+        muster.broadcast("", ""),
+        muster.broadcast_to_groups(no_groups(), "", BroadcastOptions::default()),
+        inbox.join_all(no_groups()),
+        SinkExt::flush(&mut publisher),
+    );
+    muster.shutdown().await;
+    assert_all_yield!(
+        muster.broadcast("g", ""),
+        publisher.publish("g", ""),
+        inbox.join("g"),
+        muster.drain(SECOND),
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_loop_over_a_full_mailbox_yields() {
     const LIMIT: usize = 8 * BUDGET;
@@ -96,6 +119,8 @@ async fn loops_of_local_presence_calls_yield() {
     let muster = lone_node().await;
     let presence = muster.presence("g");
     assert_all_yield!(muster.track("g", "ada", ""), presence.list(), presence.get("ada"));
+    let _first = muster.track("g", "bob", "").await.unwrap();
+    assert_all_yield!(muster.track("g", "ada", ""));
 }
 
 #[cfg(feature = "presence")]
@@ -134,6 +159,11 @@ async fn loops_of_local_cache_and_history_calls_yield() {
         map.get(&1),
         map.get_many([&1]),
         map.remove(&2),
+        map.get_many([]),
+        map.put_many([]),
+        map.remove_many([]),
+        history.read("other", start, 1),
+        history.publish_once("g", "", ""),
         cache.put(record!["k", 1]),
         cache.get_key("k"),
         cache.ttl("k"),

@@ -158,7 +158,10 @@ impl Cache {
 
     /// Runs operations on several partitions concurrently. Returns their responses in the same order.
     pub(super) async fn call_all(&self, operations: Vec<(PartitionId, Command)>) -> Vec<PartitionResponse> {
-        match self.check_open().and_then(|()| self.options()) {
+        if operations.is_empty() {
+            coop::spend().await;
+        }
+        match coop::spend_on_error(self.check_open().and_then(|()| self.options())).await {
             Ok(options) => self.call_all_with(operations, options).await,
             Err(error) => {
                 self.hosted.stats.record_result::<()>(&Err(error.clone()));

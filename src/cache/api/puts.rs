@@ -9,6 +9,7 @@ use super::Cache;
 use crate::cache::driver::BATCH_BYTES;
 use crate::cache::operation::scope;
 use crate::cache::{CacheError, Operation, Options, Outcome, PartitionId, Record, WriteOp};
+use crate::coop;
 
 impl Cache {
     /// Writes one record. In a set it replaces the record with the same key; in a bag it is added to that
@@ -85,7 +86,7 @@ impl Cache {
         if records.len() > max {
             return Err(self.too_many("the number of records in the batch"));
         }
-        let options = self.check_open().and_then(|()| self.options())?;
+        let options = coop::spend_on_error(self.check_open().and_then(|()| self.options())).await?;
         let convert = self.uses_stored_form().await?;
         let deadline = self.write_deadline().await?;
         let mut refused = Vec::new();
@@ -98,6 +99,9 @@ impl Cache {
                 }
                 Err(error) => refused.push((index, error)),
             }
+        }
+        if groups.is_empty() {
+            coop::spend().await;
         }
         let (applied, failed) = self.put_groups(groups, options).await;
         if refused.is_empty() && failed.is_empty() {
