@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use muster_router::cache::{Cache, CacheConfig, CacheError};
 use muster_router::transport::memory::Network;
 use muster_router::{Event, Events, Muster, Reason, Received};
@@ -229,8 +230,11 @@ async fn with_require_majority_a_partition_without_owners_asks_for_the_operator(
     }
     sleep(15 * SECOND).await;
     for (node, cache) in cluster.nodes.iter().zip(&cluster.all) {
-        let error = cache.put(user(0, "new")).await.unwrap_err();
-        assert!(error.to_string().contains("accept_loss"), "{error}");
+        // Each call has its own jitter, so some would retry just before their deadline.
+        for result in join_all((0..50).map(|_| cache.put(user(0, "new")))).await {
+            let error = result.unwrap_err();
+            assert!(error.to_string().contains("accept_loss"), "{error}");
+        }
         let reasons = node.health().safe_to_restart.reasons;
         assert!(matches!(reasons[..], [Reason::CacheLacksOwners { .. }]), "{reasons:?}");
     }

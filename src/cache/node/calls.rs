@@ -260,7 +260,12 @@ impl CacheNode {
         let jitter = xxh3_64_with_seed(&id.to_le_bytes(), self.seed ^ u64::from(pending.attempts)) % 1024;
         let delay = longest / 2 + longest * u32::try_from(jitter).unwrap_or(0) / 2048;
         pending.last_error = Some(why);
-        self.pending.enter(id, State::Waiting, Some(now.saturating_add(delay)));
+        let mut wake = now.saturating_add(delay);
+        // A retry that is still in flight at the deadline would hide `why`, and leave a write's outcome unknown.
+        if pending.send_count > 0 && wake.saturating_add(delay / 4) > pending.options.deadline {
+            wake = wake.max(pending.options.deadline);
+        }
+        self.pending.enter(id, State::Waiting, Some(wake));
     }
 
     /// Executes an operation locally if this node is the primary, and otherwise forwards it.
