@@ -4,7 +4,7 @@
 //! starts that function on the key's owner, and it runs until it is idle or must move. Any node can
 //! [call](ActorRef::call) it. The [guide](crate::guide::actors) has an example.
 //!
-//! Actors take a [`ServiceConfig`](crate::owners::ServiceConfig), and have the [leases](crate::owners#leases), [time
+//! Actors take a [`ServiceConfig`], and have the [leases](crate::owners#leases), [time
 //! limits](crate::owners#slow-code) and behaviour [in splits](crate::owners#guarantees) of a service.
 //!
 //! # Starting and stopping

@@ -21,7 +21,7 @@
 //! In half of the runs, a broken link may refuse dials to a node that is running, as a stopped proxy does. Frames are
 //! delayed, members join and leave, and every node broadcasts. An independent oracle checks each delivery. Then the
 //! faults end, and the cluster must become `Ready` with exact routing tables. Every surviving member must have received
-//! each broadcast or been told of a [gap](crate::Gap). [`run_fault_free`](crate::testing::sim::run_fault_free) only
+//! each broadcast or been told of a [gap](crate::Gap). [`run_fault_free`] only
 //! starts, drains and shuts down nodes, and fails on any gap.
 //!
 //! One run in ten has 600 groups, and the others have 2 to 150.
