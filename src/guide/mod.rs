@@ -1,7 +1,7 @@
 //! The manual, one topic per page.
 //!
 //! * [`rooms`]: a WebSocket server, from one node to three. Start here.
-#![cfg_attr(feature = "presence", doc = "* [`presence`]: who is online.")]
+#![cfg_attr(feature = "presence", doc = "* [`presence`]: the users who are online.")]
 #![cfg_attr(feature = "history", doc = "* [`history`]: ordered messages that clients can resume.")]
 #![cfg_attr(feature = "cache", doc = "* [`actors`]: one task for each room or document.")]
 #![cfg_attr(feature = "cache", doc = "* [`owners`]: your own state for whole partitions of keys.")]

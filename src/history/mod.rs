@@ -68,7 +68,7 @@
 //! ```
 //!
 //! The majority wins. If there are several sides and none is the majority, the one with the most nodes wins. A side
-//! that has published nothing to a group follows the other side's log if that continues its own, and then nobody gets a
+//! that has published nothing to a group follows the other side's log if that continues its own, and then no subscriber gets a
 //! reset. If the winning side has started an empty log, the merge also appends the messages from before the split, so
 //! they follow the messages that the winning side has published since.
 //!

@@ -84,7 +84,7 @@
 //! With the default timeouts, a line must carry one chunk per second, a chunk for each receiving peer within
 //! `stall_timeout`, and a chunk from each sending peer within 2 s. At 1 Mbit/s that allows about 70 receivers, or
 //! 15 senders, at a time. Raise `ping_timeout` and `stall_timeout` for more. A line that slows down abruptly must first
-//! carry what was in flight, which can end sessions.
+//! carry the chunks that were in flight, which can end sessions.
 //!
 //! # Failover
 //!
