@@ -70,8 +70,8 @@ use replacement::Replacement;
 use statements::Statements;
 pub(crate) use voters::Voters;
 
-/// The most nodes whose end a returning peer is told of without asking.
-const MAX_ENDED_AFTER_ABSENCE: usize = 64;
+/// The number of the latest ended nodes that each message names.
+const ALWAYS_NAMED_ENDED: usize = 64;
 /// The longest interval between two timeouts while a peer is overdue and the nodes disagree about the view.
 const DISPUTE_DELAY: Duration = Duration::from_secs(1);
 /// How long a drain waits for the members to agree on new voters. They cannot while a link between them is broken.
@@ -693,16 +693,25 @@ impl StableView {
     }
 
     /// Returns the departures for the peer `to`. Of the gone peers, they name those that it may be waiting for and those
-    /// that `matters` selects.
+    /// that `matters` selects. They always name the nodes that have ended last: a peer that is cut off may still count
+    /// their votes, and may return only after all nodes that saw them end have been replaced.
     pub(crate) fn departures(&self, to: &Peer, matters: impl Fn(&Peer) -> bool) -> Departures {
         let is_named = |peer: &&Peer| {
             let is_awaited = self.announcements.is_recently_gone(peer) || self.statements.misses(to, peer);
             *peer != to && (is_awaited || matters(peer))
         };
+        let mut ended = Vec::new();
+        let older_count = self.with_fate(Fate::Ended).count().saturating_sub(ALWAYS_NAMED_ENDED);
+        for (index, peer) in self.with_fate(Fate::Ended).enumerate() {
+            let is_latest = index >= older_count && peer != to;
+            if is_latest || is_named(&peer) {
+                ended.push(peer.clone());
+            }
+        }
         let mut departures = Departures {
             stable: Vec::new(),
             absent: self.absent().map(|(peer, _)| peer.clone()).collect(),
-            ended: self.with_fate(Fate::Ended).filter(is_named).cloned().collect(),
+            ended,
             given_up: self.with_fate(Fate::GivenUp).filter(is_named).cloned().collect(),
         };
         if self.was_given_up(to) {
@@ -713,19 +722,6 @@ impl StableView {
         }
         if !departures.absent.is_empty() || !departures.given_up.is_empty() {
             departures.stable = self.voters.installed().into_iter().map(|peer| peer.node.clone()).collect();
-        }
-        departures
-    }
-
-    /// Returns the departures for a peer that is back after an absence. They also name the nodes that have ended last,
-    /// because the peer may have given those up on the word of a new node, and then no longer asks for their fate.
-    pub(crate) fn departures_after_absence(&self, to: &Peer) -> Departures {
-        let mut departures = self.departures(to, |_| false);
-        let ended: Vec<&Peer> = self.with_fate(Fate::Ended).collect();
-        for peer in ended.into_iter().rev().take(MAX_ENDED_AFTER_ABSENCE) {
-            if !departures.ended.contains(peer) {
-                departures.ended.push(peer.clone());
-            }
         }
         departures
     }

@@ -266,11 +266,6 @@ impl Gaps {
             && !self.may_run.contains(peer)
     }
 
-    /// Returns true for a connected peer that was absent before its current session.
-    pub(crate) fn was_absent(&self, peer: &Peer) -> bool {
-        self.connected.get(peer).is_some_and(|connected| connected.returned.is_some())
-    }
-
     /// Returns false for a connected peer of an older release.
     pub(crate) fn sends_reports(&self, peer: &Peer) -> bool {
         self.connected.get(peer).is_none_or(|connected| connected.reports != Some(false))

@@ -78,10 +78,6 @@ impl GapTracker {
         self.core.lock().has_vanished(peer)
     }
 
-    pub(super) fn was_absent(&self, peer: &Peer) -> bool {
-        self.core.lock().was_absent(peer)
-    }
-
     pub(super) fn handle_minority(&self, absent: Vec<Peer>) {
         let mut core = self.core.lock();
         core.handle_minority(absent);

@@ -239,11 +239,7 @@ impl Driver {
     fn departures_call(&self, peer: &Peer) -> Option<(Service, Bytes)> {
         let voting = self.voting(peer);
         let stable = self.majority.stable.lock();
-        let departures = if voting == Voting::Ballots && self.gaps.was_absent(peer) {
-            stable.departures_after_absence(peer)
-        } else {
-            stable.departures(peer, |_| false)
-        };
+        let departures = stable.departures(peer, |_| false);
         let (service, request) = match voting {
             Voting::Ballots => {
                 (Service::Ballot, postcard::to_allocvec(&(departures, stable.ballot(self.now()))))

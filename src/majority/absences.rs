@@ -108,7 +108,7 @@ impl Absences {
     /// Stops waiting for `peer`. One that has ended keeps that fate.
     pub(super) fn record(&mut self, peer: &Peer, fate: Fate) {
         self.absent.remove(peer);
-        match self.gone.iter_mut().find(|(gone, _)| gone == peer) {
+        match self.gone.iter_mut().rfind(|(gone, _)| gone == peer) {
             Some((_, Fate::Ended)) => {}
             Some((_, known)) => *known = fate,
             None => self.gone.push_back((peer.clone(), fate)),

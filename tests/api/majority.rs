@@ -78,6 +78,27 @@ async fn a_returning_node_learns_which_nodes_have_shut_down() {
     assert_eq!(gaps_so_far(&mut member).await, 0);
 }
 
+// Catches: a vote that an ended node keeps, because no node that saw its goodbye is left when the split heals
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_is_remembered_after_its_witnesses_have_been_replaced() {
+    let network = Network::new();
+    let [a, cut_off, c] = cluster(&network, ["a", "b", "c"]).await;
+    for other in ["a", "c", "z"] {
+        network.cut("b", other);
+    }
+    sleep(Duration::from_secs(4)).await;
+    a.shutdown().await;
+    let z = start(&network, "z").await;
+    sleep(Duration::from_secs(2)).await;
+    c.shutdown().await;
+    network.heal_all();
+    sleep(Duration::from_secs(4)).await;
+    for node in [cut_off, z] {
+        let majority = node.health().majority;
+        assert!(majority.ok, "{}: {majority:?}", node.node());
+    }
+}
+
 // Catches: a minority that grows into a majority; a newcomer that takes its side for the whole cluster
 #[tokio::test(start_paused = true)]
 async fn nodes_that_join_a_minority_are_outside_the_majority_until_the_loss_is_accepted() {
