@@ -75,9 +75,18 @@ impl Planner<'_> {
             // The first attempt may be in an archived epoch.
             self.load_archive(&mut head);
         }
-        let is_done = |end| head.extent.may_contain(end) || (!has_moved && head.may_have_cleared(end));
+        let is_done = match &last {
+            Some((number, result)) if *number == append.number => {
+                // The first attempt may have left its record without having been committed. If the log no longer knows,
+                // a result could confirm a lost message, and a second append could duplicate one.
+                let has_had =
+                    head.has_had(result.end).ok_or(CacheError::Timeout { applied: Applied::Unknown })?;
+                has_had || (!has_moved && head.may_have_cleared(result.end))
+            }
+            Some(_) | None => false,
+        };
         let result = match last {
-            Some((number, result)) if number == append.number && is_done(result.end) => result,
+            Some((_, result)) if is_done => result,
             last => {
                 let mut done = match moved {
                     Some(moved) if has_moved => moved.marks,
@@ -215,7 +224,7 @@ impl Planner<'_> {
         // The losing side of a split may have used the key too.
         let by_epoch =
             extent.segments.iter().filter_map(|segment| self.get(&Slot::Key(key, Some(segment.epoch))));
-        let kept = std::iter::once(latest).chain(by_epoch).find(|mark| extent.may_contain(*mark));
+        let kept = std::iter::once(latest).chain(by_epoch).find(|mark| head.has_had(*mark) != Some(false));
         if kept.is_none() && head.may_have_cleared(latest) {
             return Some(latest);
         }
@@ -256,7 +265,12 @@ impl Planner<'_> {
         let trimmed_bytes = if first > tail.previous.offset { tail.bytes_before } else { cut.trimmed_bytes };
         head.note_trim(first, trimmed_bytes);
         let covering = head.extent.segments.iter().rposition(|segment| segment.first < first);
-        let trimmed: Vec<Mark> = head.extent.ends().take(covering.unwrap_or(0)).collect();
+        let mut dropped = covering.unwrap_or(0);
+        if !self.command.keeps_both {
+            // A head of release 0.1.1 has no other place for the trimmed epochs, against which a retry is checked.
+            dropped = dropped.min(head.extent.segments.len().saturating_sub(MAX_SEGMENTS));
+        }
+        let trimmed: Vec<Mark> = head.extent.ends().take(dropped).collect();
         head.extent.segments.drain(..trimmed.len());
         // The other side of a split may still have these messages, and a merge must not bring them back.
         if !self.rules.breaks(MergeMutation::ForgetTrimmed) {

@@ -38,7 +38,7 @@ pub(super) struct Segment {
 /// The retained part of a log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extent {
-    /// In ascending order. They cover the offsets from `first - 1` to `last`.
+    /// In ascending order. They cover at least the offsets from `first - 1` to `last`.
     pub(super) segments: Vec<Segment>,
     /// The oldest offset that has not been trimmed. Its message may still have expired or been evicted.
     pub(crate) first: u64,

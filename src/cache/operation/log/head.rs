@@ -113,6 +113,20 @@ impl Head {
         self.extent.contains(mark) || self.reach(mark.epoch) >= Some(mark.offset)
     }
 
+    /// Returns whether the log has, or has trimmed, the message at `mark`. Returns `None` if `mark` is older than all
+    /// epochs that the head remembers.
+    pub(super) fn has_had(&self, mark: Mark) -> Option<bool> {
+        if self.extent.segment_at(mark.offset).is_some() {
+            return Some(self.extent.contains(mark));
+        }
+        if self.covers(mark) {
+            return Some(true);
+        }
+        // The oldest epochs are forgotten first, so the head would know the epoch of `mark` if it knows an earlier one.
+        let knows_earlier = self.absorbed().iter().any(|end| end.offset < mark.offset);
+        if knows_earlier { Some(false) } else { None }
+    }
+
     /// Returns `true` if the log has been cleared, and has had the message at `mark`. A retry must not bring it back.
     pub(super) fn may_have_cleared(&self, mark: Mark) -> bool {
         self.clear().is_some() && self.covers(mark)

@@ -289,3 +289,53 @@ fn golden_bytes_of_the_extensions() {
         Term::Bytes(vec![0, 1, b'g', 4, 5, 8, 9].into())
     );
 }
+
+// Catches: a retry that confirms a lost first attempt, because the log has been trimmed past the mark in its record
+#[test]
+fn a_retry_after_a_trim_is_appended_unless_its_first_attempt_was_committed() {
+    // The first attempt continues an epoch or opens one. The retry repeats the append, or only its key.
+    for (keeps_both, opens_epoch, retry_number) in [
+        (true, false, 1),
+        (true, false, 2),
+        (true, true, 1),
+        (true, true, 2),
+        (false, false, 1),
+        (false, false, 2),
+        (false, true, 1),
+        (false, true, 2),
+    ] {
+        let mut backup = Side { keeps_both, ..Side::new(2) };
+        if opens_epoch {
+            backup.primary.next_epoch();
+        }
+        let messages = vec![(Some("k".into()), "k:first".into())];
+        let append = Append { number: 1, messages, retention: backup.retention() };
+        let writes = backup.plan(1, Action::Append(append)).writes;
+        // The records of the message, its key and its writer precede the head.
+        for (count, is_committed) in [(4, false), (writes.len(), true)] {
+            let mut successor = backup.clone();
+            successor.primary.apply(&writes[..count]);
+            for number in 1..=5 {
+                successor.primary.next_epoch();
+                successor.append(2, number, "later");
+            }
+            successor.append(1, retry_number, "k:first");
+            let is_appended = successor.merged().ends_with("k:first");
+            assert_ne!(is_appended, is_committed, "{keeps_both}, {opens_epoch}, {retry_number}");
+        }
+    }
+}
+
+// Catches: a guess about a first attempt whose epoch the log has forgotten
+#[test]
+fn a_retry_that_cannot_be_checked_has_an_unknown_outcome() {
+    let mut primary = Primary::new(2);
+    primary.append(1);
+    let mut side = Side { primary, keeps_both: false, ..Side::new(2) };
+    for number in 1..=2 * MAX_SEGMENTS as u64 {
+        side.primary.next_epoch();
+        side.append(2, number, "later");
+    }
+    let error = side.primary.plan_append(1).err().unwrap();
+    assert_eq!(error.applied(), crate::cache::error::Applied::Unknown);
+}
