@@ -201,6 +201,23 @@ async fn the_window_recovers_after_a_fault() {
     assert!(after_detour <= 12 * 2 * FAR && after_pause <= after_detour, "{after_detour:?}, {after_pause:?}");
 }
 
+// Catches: a publisher's or a link's window that stays at its minimum until the traffic pauses
+#[tokio::test(start_paused = true)]
+async fn a_busy_publisher_fills_a_path_that_has_become_longer() {
+    for link in [["a", "b"], ["b", "c"]] {
+        let network = Network::new();
+        let [a, _b, c] = cluster(&network, ["a", "b", "c"]).await;
+        let rooms = Rooms::new(&c, "b").await;
+        let mut publisher = a.publisher();
+        set_delay(&network, link, NEAR);
+        rooms.burst(&mut publisher, 36).await;
+        set_delay(&network, link, FAR);
+        // The smallest windows would take more than 12 s.
+        let took = rooms.burst(&mut publisher, 1024).await;
+        assert!(took <= Duration::from_secs(7), "{link:?}: {took:?}");
+    }
+}
+
 /// Publishes 16 MB a second to `rooms` for 1.2 s, and returns the longest time from a broadcast's due time until a
 /// member on `holder` has it. Runs `fault` after 0.5 s.
 async fn slowest_beside(

@@ -13,8 +13,9 @@
 //! the callers that do not wait for their receipts.
 //!
 //! A window starts at 64 KiB and stays between 16 KiB and 64 MiB. It grows while round trips are about as fast as the
-//! fastest one, and shrinks when they take 25 ms longer than 1.5 times that. A payload is never split, so a quiet group
-//! can still wait for one or two of them: 84 ms each for 1 MiB at 100 Mbit/s. A shutdown ignores the windows.
+//! fastest one, and shrinks when they take 25 ms longer than 1.5 times that, unless its [`Tolerance`] finds that the path
+//! has become longer. A payload is never split, so a quiet group can still wait for one or two of them: 84 ms each for
+//! 1 MiB at 100 Mbit/s. A shutdown ignores the windows.
 //!
 //! A *quiet* group may pass a link's full window, by up to another window. Otherwise a group whose members are slow
 //! could keep the window full of unacknowledged frames.
@@ -27,6 +28,7 @@ use std::collections::VecDeque;
 use super::budget::{Blocker, Load};
 use super::link::Link;
 use super::origin::Plan;
+use super::tolerance::{RoundTrip, Tolerance};
 use super::{Relay, Wire};
 use crate::node::Time;
 use crate::node::hashing::shrink_queue;
@@ -52,12 +54,14 @@ pub(super) struct DeliveryRate {
     /// The start of the current measurement, and the total of the bytes delivered then.
     since: Time,
     delivered_then: u64,
+    /// The queueing in the last timed round trips, latest first. Several in a row may include a pause.
+    queueing: [Time; 4],
 }
 
 impl DeliveryRate {
     /// `rate` stands in until the first measurements.
     pub(super) fn new(rate: u64, now: Time) -> Self {
-        Self { rates: [rate; 2], since: now, delivered_then: 0 }
+        Self { rates: [rate; 2], since: now, delivered_then: 0, queueing: [Time::ZERO; 4] }
     }
 
     fn get(&self) -> u64 {
@@ -66,8 +70,18 @@ impl DeliveryRate {
 
     /// The bytes that a full window admits in `silence`. It adds an eighth, so that a stream which has waited catches up.
     pub(super) fn allowance(&self, silence: Time) -> usize {
-        let bytes = u128::from(self.get()) * silence.as_micros() / 1_000_000 * 9 / 8;
+        // In a queue that windows share, each is silent while the others are served. If that counted as a pause, they
+        // would all keep sending an eighth more than the bottleneck delivers.
+        let standing_queue = self.queueing.into_iter().min().unwrap_or_default();
+        let pause = silence.saturating_sub(standing_queue);
+        let bytes = u128::from(self.get()) * pause.as_micros() / 1_000_000 * 9 / 8;
         usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
+    /// Records by how much a round trip has exceeded the fastest one.
+    pub(super) fn record_queueing(&mut self, queued: Time) {
+        self.queueing.rotate_right(1);
+        self.queueing[0] = queued;
     }
 
     /// Ends the current measurement if it is long enough and not empty. `delivered` is the total so far.
@@ -104,6 +118,7 @@ pub(super) struct SendWindow {
     full_since: Option<Time>,
     rate: DeliveryRate,
     fastest: Option<Time>,
+    tolerance: Tolerance,
     timed: Option<Timed>,
     /// True if at least half of the window was in flight since the last timer tick.
     used: bool,
@@ -132,6 +147,7 @@ impl SendWindow {
             full_since: None,
             rate: DeliveryRate::new(rate, now),
             fastest: None,
+            tolerance: Tolerance::default(),
             timed: None,
             used: false,
         }
@@ -168,7 +184,7 @@ impl SendWindow {
                 end: self.sent,
                 at: now(),
                 used,
-                alone: (in_flight < 2 * bytes).then_some(bytes),
+                alone: if in_flight < 2 * bytes { Some(bytes) } else { None },
             });
         }
     }
@@ -182,16 +198,26 @@ impl SendWindow {
         if let Some(timed) = self.timed.take_if(|timed| timed.end <= done) {
             self.resize(timed, now());
         }
-        self.full_since = (in_flight >= self.limit).then(now);
+        self.full_since = if in_flight >= self.limit { Some(now()) } else { None };
     }
 
     fn resize(&mut self, timed: Timed, now: Time) {
         let delay = now.saturating_sub(timed.at);
         let fastest = self.fastest.map_or(delay, |fastest| fastest.min(delay));
         self.fastest = Some(fastest);
-        let (queued, allowed) = (delay - fastest, MAX_QUEUEING + fastest / 2);
+        let queued = delay - fastest;
+        self.rate.record_queueing(queued);
+        if !timed.used {
+            return;
+        }
+        let trip = RoundTrip {
+            delay,
+            limit: fastest + fastest / 2 + MAX_QUEUEING,
+            is_window_minimal: self.limit == self.min || timed.alone.is_some(),
+            has_competitors: false,
+        };
+        let allowed = self.tolerance.handle_round_trip(trip, now) - fastest;
         let limit = match timed.alone {
-            _ if !timed.used => self.limit,
             // A large payload's own transmission is no queue. A second one helps if the path idles between them.
             Some(bytes) if queued < allowed || 8 * fastest > delay => self.limit.max(bytes + bytes / 8),
             Some(_) => self.limit,
@@ -210,8 +236,13 @@ impl SendWindow {
         if self.done == self.sent {
             self.rate.skip_idle_time(self.done, now);
         }
-        self.fastest.take_if(|_| !self.used && self.timed.is_none());
-        std::mem::take(&mut self.used)
+        if !self.used && self.timed.is_none() {
+            self.fastest = None;
+            self.tolerance = Tolerance::default();
+        }
+        // A window that waits for its queue to drain sends nothing, but must not take that queue for its path.
+        let is_half_full = 2 * (self.sent - self.done) >= self.limit as u64;
+        std::mem::replace(&mut self.used, is_half_full)
     }
 }
 
@@ -286,7 +317,9 @@ impl Relay {
 
     /// Switches congestion control off, so that only the budgets limit what is sent.
     pub(in crate::node) fn end_congestion_control(&mut self) {
-        self.links.iter_mut().for_each(|link| link.window = None);
+        for link in self.links.iter_mut() {
+            link.window = None;
+        }
         self.streams.remove_windows();
         self.capacity_freed = true;
     }
@@ -351,74 +384,11 @@ impl Relay {
             link.probe_due = true;
             probed.push(link.peer.clone());
         }
-        probed.iter().rev().for_each(|peer| self.wake(peer));
+        for peer in probed.iter().rev() {
+            self.wake(peer);
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Saturates a path for 30 s. Returns the broadcasts per second, and their longest delay after the first second.
-    fn saturate(bytes: usize, round_trip: Time, per_broadcast: Time) -> (usize, Time) {
-        let (mut window, mut arrivals) =
-            (SendWindow::new(MIN_WINDOW, 0, 0, Time::ZERO), VecDeque::<Time>::new());
-        let (mut now, mut longest, mut count) = (Time::ZERO, Time::ZERO, 0);
-        while now < Time::from_secs(30) {
-            if window.is_full(arrivals.len() * bytes, || now) {
-                now = arrivals.pop_front().unwrap();
-                window.handle_progress(arrivals.len() * bytes, || now);
-                count += 1;
-                continue;
-            }
-            let arrival = (now + round_trip).max(*arrivals.back().unwrap_or(&now)) + per_broadcast;
-            arrivals.push_back(arrival);
-            longest = if now < Time::from_secs(1) { Time::ZERO } else { longest.max(arrival - now) };
-            window.handle_sent(bytes, arrivals.len() * bytes, || now);
-        }
-        (count / 30, longest)
-    }
-
-    // Catches: a fixed window, which queues 23 s of work here
-    #[test]
-    fn a_slow_path_is_kept_busy_with_a_short_queue() {
-        let (rate, longest) = saturate(356, Time::from_millis(1), Time::from_millis(1));
-        assert!(rate >= 990 && longest < Time::from_millis(150), "{rate} a second, up to {longest:?}");
-    }
-
-    // Catches: a long round trip that is mistaken for a queue
-    #[test]
-    fn a_long_path_is_filled() {
-        let (rate, longest) = saturate(356, Time::from_millis(200), Time::from_micros(100));
-        assert!(rate >= 8000 && longest < Time::from_millis(700), "{rate} a second, up to {longest:?}");
-    }
-
-    // Catches: a window below the payload's size that opens by small steps
-    #[test]
-    fn large_payloads_fill_a_long_path_within_a_few_round_trips() {
-        let (mut window, bytes, mut counts) =
-            (SendWindow::new(MIN_WINDOW, 0, 0, Time::ZERO), 200_000, Vec::new());
-        for round in 0..5 {
-            let (now, mut in_flight) = (|| Time::from_millis(80 * round), 0);
-            window.handle_progress(0, now);
-            while !window.is_full(in_flight, now) {
-                in_flight += bytes;
-                window.handle_sent(bytes, in_flight, now);
-            }
-            counts.push(in_flight / bytes);
-        }
-        assert!(counts[4] >= 8, "{counts:?}");
-    }
-
-    // Catches: a window that small broadcasts open, so that the next burst fills the link
-    #[test]
-    fn an_unused_window_does_not_grow() {
-        let mut window = SendWindow::new(MIN_WINDOW, 0, 0, Time::ZERO);
-        for second in 0..40 {
-            window.handle_sent(356, 356, || Time::from_secs(second));
-            window.handle_progress(0, || Time::from_secs(second));
-            window.handle_tick(Time::from_secs(second));
-        }
-        assert_eq!(window.limit, INITIAL_FACTOR * MIN_WINDOW);
-    }
-}
+mod tests;

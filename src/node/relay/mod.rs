@@ -87,6 +87,7 @@ mod storm;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod tolerance;
 mod types;
 mod window;
 

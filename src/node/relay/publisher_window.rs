@@ -12,7 +12,7 @@
 //! As in TCP Vegas, the time that a span takes beyond the fastest one counts as queueing. After a wait, the window
 //! doubles if there was hardly any. Otherwise it is scaled by the ratio of the allowed delay to the measured one, as in
 //! FAST TCP. It is never smaller than the publisher's share of [`SHARED_BYTES`], because small batches cost more CPU than
-//! a short queue saves.
+//! a short queue saves. Its [`Tolerance`] allows more delay if the path has become longer.
 //!
 //! A wait without progress admits at the recent delivery rate, like the windows of the `congestion` module.
 //!
@@ -22,6 +22,7 @@ use super::NewCast;
 use super::budget::Load;
 use super::congestion::DeliveryRate;
 use super::origin::load_of;
+use super::tolerance::{RoundTrip, Tolerance};
 use crate::node::Time;
 
 /// The sum of the smallest windows of a node's busy publishers. All sizes are [weights](Load::weight).
@@ -44,6 +45,13 @@ pub(crate) struct Conditions {
     pub(crate) longest_round_trip: Time,
 }
 
+impl Conditions {
+    fn smallest_window(&self) -> usize {
+        let share = SHARED_BYTES / self.busy_publishers.max(1);
+        share.max(MIN_WINDOW_BYTES)
+    }
+}
+
 /// The bytes that a publisher may send before it consults its window, and what it has sent since it last did.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Credit {
@@ -59,9 +67,9 @@ impl Credit {
         Self { granted: MIN_WINDOW_BYTES / 2, spent: Load::default(), last_seq: 0, is_window_full: false }
     }
 
-    /// Returns the bytes to pass to [`Credit::spend`] for `cast`.
-    pub(crate) fn cost_of(cast: &NewCast) -> usize {
-        load_of(cast).bytes
+    /// Returns the bytes to pass to [`Credit::spend`] for `broadcast`.
+    pub(crate) fn cost_of(broadcast: &NewCast) -> usize {
+        load_of(broadcast).bytes
     }
 
     pub(crate) fn is_used_up(&self) -> bool {
@@ -112,6 +120,8 @@ struct Wait {
     weight_then: usize,
     /// The delay that the links' lengths explain.
     path_delay: Time,
+    /// The publisher's share of [`SHARED_BYTES`], below which its window does not shrink.
+    smallest_window: usize,
 }
 
 /// See the [module documentation](self).
@@ -126,6 +136,7 @@ pub(crate) struct PublisherWindow {
     renewed_at: Time,
     /// The shortest time from the opening of a span to its return, among the spans that were waited for.
     fastest: Option<Time>,
+    tolerance: Tolerance,
     /// The time in which a span is due: the shortest in which one has returned since the publisher was idle. Unlike
     /// `fastest`, it is known when the first wait is a pause.
     due_after: Option<Time>,
@@ -145,6 +156,7 @@ impl PublisherWindow {
             last_wait_ended: now,
             renewed_at: now,
             fastest: None,
+            tolerance: Tolerance::default(),
             due_after: None,
             delivered: 0,
             rate: DeliveryRate::new(0, now),
@@ -155,7 +167,7 @@ impl PublisherWindow {
     /// returns `true`, and at each timer tick.
     pub(crate) fn renew(&mut self, credit: &mut Credit, conditions: Conditions, now: Time) {
         self.open.sent += std::mem::take(&mut credit.spent);
-        let window = self.window.max(SHARED_BYTES / conditions.busy_publishers.max(1));
+        let window = self.window.max(conditions.smallest_window());
         let mut limit = window / 2;
         if self.open.sent.weight() >= limit {
             self.open.filled.get_or_insert(window);
@@ -211,6 +223,8 @@ impl PublisherWindow {
     fn limit_while_waiting(&mut self, conditions: Conditions, now: Time) -> usize {
         if self.wait.is_none() && now.saturating_sub(self.last_wait_ended) >= REMEASURE_AFTER {
             self.fastest = None;
+            self.tolerance = Tolerance::default();
+            self.rate.record_queueing(Time::ZERO);
         }
         // The silence of a round trip is no pause.
         let due = self.previous.opened_at + self.due_after.unwrap_or_default();
@@ -220,6 +234,7 @@ impl PublisherWindow {
             weight_then: self.open.sent.weight(),
             // A path has two hops.
             path_delay: conditions.longest_round_trip.saturating_mul(2),
+            smallest_window: conditions.smallest_window(),
         });
         wait.weight_then.saturating_add(self.rate.allowance(now.saturating_sub(wait.silent_since)))
     }
@@ -235,17 +250,25 @@ impl PublisherWindow {
         self.fastest = Some(fastest);
         // The fastest span may have gone to near groups only, and the next ones to distant ones.
         let unqueued = fastest.max(wait.path_delay);
-        let queued = delay.saturating_sub(unqueued);
-        // With a third, the span and a half that are always in flight fill the path.
-        let allowed = MAX_QUEUEING + unqueued / 3;
         // The delay is due to the window that sent the span. Scaling a later one would overshoot.
         let window = self.previous.filled.unwrap_or(self.window);
-        let step = if queued < allowed / 4 {
+        let trip = RoundTrip {
+            delay,
+            // With a third, the span and a half that are always in flight fill the path.
+            limit: unqueued + unqueued / 3 + MAX_QUEUEING,
+            is_window_minimal: window <= wait.smallest_window,
+            has_competitors: wait.smallest_window < SHARED_BYTES,
+        };
+        let limit = self.tolerance.handle_round_trip(trip, now);
+        let queued = delay.saturating_sub(unqueued);
+        self.rate.record_queueing(queued);
+        let allowed = limit - unqueued;
+        let next = if queued < allowed / 4 {
             2 * window
         } else {
-            let scaled = window as u128 * (unqueued + allowed).as_micros() / delay.as_micros().max(1);
+            let scaled = window as u128 * limit.as_micros() / delay.as_micros().max(1);
             usize::try_from(scaled).unwrap_or(usize::MAX).clamp(window / 2, 2 * window)
         };
-        self.window = step.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
+        self.window = next.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
     }
 }

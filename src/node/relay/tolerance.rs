@@ -1,0 +1,95 @@
+//! Lets a congestion window recover when its path becomes longer while the window is in use.
+//!
+//! A window takes every delay beyond its fastest round trip for queueing. On a path that has become longer, it would
+//! shrink to its minimum and stay there. A window is *starved* while all its round trips are too slow although it is at
+//! its minimum. After a second of that, it takes a *step*: it accepts a third more than the fastest of those round trips.
+//!
+//! A delay below twice the accepted one may also be the queue of a competing window, which a step would starve in turn.
+//! To keep the two from raising the queue quickly, such a *small step* waits for 4 s, or for a minute beside known
+//! competitors, and each further one waits four times as long.
+
+use crate::node::Time;
+
+/// The least duration and number of round trips of a period. A single slow round trip may have met a pause.
+const PERIOD: Time = Time::from_secs(1);
+const PERIOD_ROUND_TRIPS: u32 = 4;
+/// The starved periods before the first small step, without and with known competitors.
+const SMALL_STEP_PERIODS: u32 = 4;
+const CONTESTED_PERIODS: u32 = 60;
+/// The factor by which each small step lengthens the wait for the next.
+const BACKOFF_FACTOR: u32 = 4;
+
+/// One timed round trip of a window.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RoundTrip {
+    pub(super) delay: Time,
+    /// The delay at which the window would shrink by its own measure.
+    pub(super) limit: Time,
+    /// True if the window could not have been smaller.
+    pub(super) is_window_minimal: bool,
+    /// True if other windows of this node are known to share its paths.
+    pub(super) has_competitors: bool,
+}
+
+/// The delay that a window accepts because it has been starved. A window that has been idle starts a new one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Tolerance {
+    /// Zero until the first step.
+    accepted: Time,
+    small_steps: u32,
+    /// The consecutive starved periods that have ended, and the current one.
+    starved_periods: u32,
+    period: Option<Period>,
+}
+
+/// Consecutive round trips of a starved window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Period {
+    since: Time,
+    round_trips: u32,
+    fastest: Time,
+}
+
+impl Tolerance {
+    /// Records a round trip that has ended at `now`, and returns the delay at which the window shrinks.
+    pub(super) fn handle_round_trip(&mut self, trip: RoundTrip, now: Time) -> Time {
+        // A much faster round trip shows that the path is short again, or that the delay was a queue.
+        if trip.delay < self.accepted / 2 {
+            *self = Self::default();
+        }
+        let limit = trip.limit.max(self.accepted);
+        if trip.delay < limit || !trip.is_window_minimal {
+            self.starved_periods = 0;
+            self.period = None;
+        } else if let Some(fastest) = self.extend_period(trip.delay, now) {
+            self.end_period(fastest, limit, trip.has_competitors);
+        }
+        limit.max(self.accepted)
+    }
+
+    /// Adds a round trip to the current period. Returns the fastest one if that completes the period.
+    fn extend_period(&mut self, delay: Time, now: Time) -> Option<Time> {
+        let period = self.period.get_or_insert(Period { since: now, round_trips: 0, fastest: delay });
+        period.round_trips = period.round_trips.saturating_add(1);
+        period.fastest = period.fastest.min(delay);
+        if period.round_trips < PERIOD_ROUND_TRIPS || now.saturating_sub(period.since) < PERIOD {
+            return None;
+        }
+        self.period.take().map(|period| period.fastest)
+    }
+
+    /// Takes a step if one is due after a period whose `fastest` round trip has exceeded `limit`.
+    fn end_period(&mut self, fastest: Time, limit: Time, has_competitors: bool) {
+        self.starved_periods = self.starved_periods.saturating_add(1);
+        if fastest / 2 < limit {
+            let first_wait = if has_competitors { CONTESTED_PERIODS } else { SMALL_STEP_PERIODS };
+            let wait = first_wait.saturating_mul(BACKOFF_FACTOR.saturating_pow(self.small_steps));
+            if self.starved_periods < wait {
+                return;
+            }
+            self.small_steps += 1;
+        }
+        self.accepted = fastest + fastest / 3;
+        self.starved_periods = 0;
+    }
+}
