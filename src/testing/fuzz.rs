@@ -74,7 +74,7 @@ pub fn wire(input: &[u8]) -> bool {
     }
     let again = match &decoded {
         Incoming::Control(message) => frames::encode_control(message),
-        Incoming::Selective(it) => frames::encode_outbound(&Outbound::Selective(it.clone())),
+        Incoming::Selective(acks) => frames::encode_outbound(&Outbound::Selective(acks.clone())),
         Incoming::Data(message) => frames::encode_data(message),
         Incoming::Call(message) => frames::encode_call(message),
         Incoming::Cache(head) => frames::encode_cache(head),
@@ -115,7 +115,8 @@ where
 /// send a frame, or advance time. For each peer, `Up` and `Down` must alternate, and frames must arrive only
 /// while the peer is up.
 pub fn link(input: &[u8]) -> bool {
-    let (Some(a), Some(b)) = (peer("a", 5), peer("b", 6)) else { return false };
+    let Some(a) = peer("a", 5) else { return false };
+    let Some(b) = peer("b", 6) else { return false };
     let mut input = Input(input);
     let mut pair = LinkPair::new([a, b]);
     while let Some(command) = input.byte() {
@@ -235,12 +236,13 @@ impl LinkPair {
                 self.deliver(to, Packet { head: forged, body: Bytes::from_static(b"body") });
             }
             7 => {
-                let (at, by) = (usize::from(input.next()), input.next());
+                let offset = usize::from(input.next());
+                let flipped_bits = input.next();
                 if let Some(Some(packet)) = self.queues.get_mut(from).and_then(VecDeque::front_mut) {
                     let mut head = packet.head.to_vec();
                     let length = head.len().max(1);
-                    if let Some(byte) = head.get_mut(at % length) {
-                        *byte ^= by;
+                    if let Some(byte) = head.get_mut(offset % length) {
+                        *byte ^= flipped_bits;
                     }
                     packet.head = head.into();
                 }
@@ -258,7 +260,9 @@ impl LinkPair {
             10 => self.connect(),
             11 => {
                 self.now += input.time();
-                self.ends.iter_mut().for_each(|end| end.handle_timeout(self.now));
+                for end in &mut self.ends {
+                    end.handle_timeout(self.now);
+                }
                 self.drain_output();
             }
             12 => {
@@ -345,12 +349,14 @@ impl LinkPair {
     }
 }
 
-/// A network that accepts every frame if the flag is set, and otherwise reports `Busy`.
-struct MockWire(bool);
+/// A network that discards every frame while it has capacity, and otherwise reports `Busy`.
+struct MockWire {
+    has_capacity: bool,
+}
 
 impl Wire for MockWire {
     fn try_send(&mut self, _: &Peer, _: DataMessage<&Cast>, _: &Bytes) -> Sent {
-        if self.0 { Sent::Accepted } else { Sent::Busy }
+        if self.has_capacity { Sent::Accepted } else { Sent::Busy }
     }
 }
 
@@ -362,7 +368,7 @@ struct NodeHarness {
     /// The peers that have been reported up to the node.
     up: BTreeSet<Peer>,
     wire: MockWire,
-    last: u64,
+    last_ticket: u64,
     accepted: u64,
 }
 
@@ -382,15 +388,16 @@ impl NodeHarness {
             now: Duration::ZERO,
             peers: vec![peer("b", 6)?, peer("c", 7)?, peer("b", 8)?, peer("d", 1)?],
             up: BTreeSet::new(),
-            wire: MockWire(true),
-            last: 0,
+            wire: MockWire { has_capacity: true },
+            last_ticket: 0,
             accepted: 0,
         })
     }
 
     fn command(&mut self, command: u8, input: &mut Input<'_>) {
         let Some(peer) = self.peers.get(usize::from(command >> 6)).cloned() else { return };
-        let (node, now) = (&self.node, self.now);
+        let node = &self.node;
+        let now = self.now;
         let group = Group::from([b'g', (command >> 4) & 3].as_slice());
         match command & 15 {
             0 => {
@@ -428,7 +435,7 @@ impl NodeHarness {
                             Incoming::Control(message) => {
                                 node.handle_message(&peer, message, &mut self.wire, now)
                             }
-                            Incoming::Selective(it) => node.handle_selective(&peer, it, &mut self.wire),
+                            Incoming::Selective(acks) => node.handle_selective(&peer, acks, &mut self.wire),
                             Incoming::Data(message) => self.data(&peer, message),
                             // The driver handles calls and caches, not the node.
                             Incoming::Call(_) | Incoming::Cache(_) => {}
@@ -439,8 +446,8 @@ impl NodeHarness {
             }
             6 | 7 => self.answer(&peer, command & 1 == 0),
             8 => {
-                self.last += 1;
-                let started = node.join(group, self.last % 4, 0, Ticket(self.last), now);
+                self.last_ticket += 1;
+                let started = node.join(group, self.last_ticket % 4, 0, Ticket(self.last_ticket), now);
                 if let JoinStart::Unsettled(_) = started {
                     node.handle_discovery_settled(now);
                 }
@@ -449,24 +456,22 @@ impl NodeHarness {
                 node.leave(group.as_bytes(), u64::from(input.next() % 4), now);
             }
             10 => {
-                node.cancel_join(
-                    group.as_bytes(),
-                    Ticket(self.last.saturating_sub(u64::from(input.next() % 4))),
-                );
+                let age = u64::from(input.next() % 4);
+                node.cancel_join(group.as_bytes(), Ticket(self.last_ticket.saturating_sub(age)));
             }
             11 => {
-                self.last += 1;
+                self.last_ticket += 1;
                 let audience = if input.next() & 1 == 0 { Audience::Group } else { Audience::Node(peer) };
-                let cast = NewCast {
+                let broadcast = NewCast {
                     group,
                     body: Bytes::from_static(b"payload"),
                     except: None,
                     headers: if command & 32 == 0 { Vec::new() } else { vec![("h".into(), Bytes::new())] },
                     at_most_once: command & 16 != 0,
                     audience,
-                    ticket: Some(Ticket(self.last)),
+                    ticket: Some(Ticket(self.last_ticket)),
                 };
-                node.try_broadcast(&cast, &mut self.wire);
+                node.try_broadcast(&broadcast, &mut self.wire);
             }
             12 => {
                 self.now += input.time();
@@ -477,9 +482,11 @@ impl NodeHarness {
                 node.work(now);
             }
             14 => {
-                self.wire.0 = !self.wire.0;
-                if self.wire.0 {
-                    self.up.iter().for_each(|peer| node.handle_room(peer, &mut self.wire));
+                self.wire.has_capacity = !self.wire.has_capacity;
+                if self.wire.has_capacity {
+                    for peer in &self.up {
+                        node.handle_room(peer, &mut self.wire);
+                    }
                 }
             }
             15 if command == 15 => node.drain(now),
@@ -489,7 +496,8 @@ impl NodeHarness {
     }
 
     fn data(&mut self, from: &Peer, message: DataMessage) {
-        let (node, body) = (&self.node, Bytes::from_static(b"payload"));
+        let node = &self.node;
+        let body = Bytes::from_static(b"payload");
         if let Some(received) = node.receive_frame(from, message, body, &mut self.wire, self.now) {
             assert!(received.cast.payloads(&received.body).count() >= 1);
             // The first broadcast of every other frame stays undelivered, which takes selective acknowledgements.

@@ -46,7 +46,10 @@ pub(super) fn replay<S: Simulation>(
             return Some((index + 1, violation));
         }
     }
-    catch_panic(|| cluster.converge(seed)).err().map(|violation| (schedule.len(), violation))
+    match catch_panic(|| cluster.converge(seed)) {
+        Ok(_) => None,
+        Err(violation) => Some((schedule.len(), violation)),
+    }
 }
 
 /// Runs `act` and reports a panic in it as the violation `"panic"`.
@@ -75,5 +78,8 @@ pub(super) fn write_schedule(
     violation: &Violation,
 ) -> fmt::Result {
     writeln!(f, "shrunk to {} steps, which violate {violation}:", schedule.len())?;
-    schedule.iter().enumerate().try_for_each(|(index, step)| writeln!(f, "  {index:3} {step}"))
+    for (index, step) in schedule.iter().enumerate() {
+        writeln!(f, "  {index:3} {step}")?;
+    }
+    Ok(())
 }

@@ -279,7 +279,9 @@ impl Oracle {
 
     /// Records a crash, which removes the members on that incarnation.
     pub fn died(&mut self, life: Life) {
-        self.members.iter_mut().for_each(|members| members.retain(|member| member.at != life));
+        for members in &mut self.members {
+            members.retain(|member| member.at != life);
+        }
     }
 
     /// Records whether the cluster is calm.
@@ -314,11 +316,15 @@ impl Oracle {
                 if !at_most_once {
                     self.gaps.owe(&NewCast { group, ..new }, member);
                 }
-                let session = session(member.at).filter(|_| required.iter().all(|it| it.member != member));
-                required.extend(session.map(|session| Required { member, group, session, received: false }));
+                // A member of several of the groups must receive the broadcast only once.
+                if let Some(session) = session(member.at)
+                    && required.iter().all(|listed| listed.member != member)
+                {
+                    required.push(Required { member, group, session, received: false });
+                }
             }
         }
-        let calm = self.calm.then_some(self.disturbed);
+        let calm = if self.calm { Some(self.disturbed) } else { None };
         let id = self.broadcasts.len();
         self.tally.broadcasts += 1;
         self.broadcasts.push(Broadcast {
@@ -359,7 +365,8 @@ impl Oracle {
         };
         self.tally.seen += 1;
         self.gaps.delivered(origin, seq, member);
-        let (calm, disturbed) = (self.calm, self.disturbed);
+        let calm = self.calm;
+        let disturbed = self.disturbed;
         let cast = &mut self.broadcasts[id];
         if cast.group != group && !cast.also.contains(&group) {
             return Err(Violation::new(
@@ -395,9 +402,9 @@ impl Oracle {
             true => self.tally.extra += 1,
             false => self.tally.needed += 1,
         }
-        let early = self.hot && cast.others.contains(&member);
+        let precedes_join = self.hot && cast.others.contains(&member);
         // A broadcast to one node bypasses the router, so it is not ordered with the others.
-        if calm && cast.calm == Some(disturbed) && cast.only.is_none() && !early {
+        if calm && cast.calm == Some(disturbed) && cast.only.is_none() && !precedes_join {
             self.tally.ordered += 1;
             let last = self.last.entry((origin, group, member, cast.at_most_once)).or_default();
             if *last > seq {
@@ -426,7 +433,8 @@ impl Oracle {
     /// a group becomes hot.
     pub fn payload_sent(&mut self, origin: Life, seq: u64, from: usize, to: usize) -> Result<(), Violation> {
         let Some(id) = self.ids.get(&(origin, seq)).copied() else { return Ok(()) };
-        let (calm, disturbed) = (self.calm, self.disturbed);
+        let calm = self.calm;
+        let disturbed = self.disturbed;
         let cast = &mut self.broadcasts[id];
         if !calm || cast.calm != Some(disturbed) {
             return Ok(());
@@ -490,13 +498,13 @@ impl Oracle {
     }
 
     fn missing(&self, cast: &Broadcast, kept: impl Fn(Life, Life, u32) -> bool) -> Option<Joined> {
-        let still = |required: &&Required| {
+        let is_missed = |required: &&Required| {
             !required.received
                 && !self.skipped.contains(&(cast.origin, cast.seq, required.member.at))
                 && self.members(required.group).contains(&required.member)
                 && kept(cast.origin, required.member.at, required.session)
         };
-        cast.required.iter().find(still).map(|required| required.member)
+        cast.required.iter().find(is_missed).map(|required| required.member)
     }
 
     fn miss(&self, cast: &Broadcast, missed: Joined, when: &str) -> Violation {

@@ -163,7 +163,8 @@ enum RoomStep {
 /// Returns a start that random steps rarely make: node 0 has an entry and does not hear that a stream has closed, while
 /// a visitor comes and goes on node `last`.
 fn unheard_close(last: usize, group: usize) -> [Step; 11] {
-    let (track, read) = (|node| Step::Track { node, group, key: 0 }, Step::Room(RoomStep::ReadEvent(last)));
+    let track = |node| Step::Track { node, group, key: 0 };
+    let read = Step::Room(RoomStep::ReadEvent(last));
     [
         track(0),
         Step::Room(RoomStep::EndPeriod { keeps_cut: false }),
@@ -180,7 +181,9 @@ fn unheard_close(last: usize, group: usize) -> [Step; 11] {
 }
 
 fn draw_room_step(random: &mut Random, nodes: usize, groups: usize) -> Step {
-    let (node, group, nth) = (random.below(nodes), random.below(groups), random.below(64));
+    let node = random.below(nodes);
+    let group = random.below(groups);
+    let nth = random.below(64);
     Step::Room(match random.below(100) {
         0..12 => RoomStep::Watch { node, group },
         12..37 => RoomStep::Query { node, group, key: Some(nth % 4).filter(|key| *key < 3) },
@@ -192,8 +195,10 @@ fn draw_room_step(random: &mut Random, nodes: usize, groups: usize) -> Step {
 }
 
 fn draw(random: &mut Random, nodes: usize, groups: usize) -> Step {
-    let (a, b, nth, group) =
-        (random.below(nodes), random.below(nodes), random.below(64), random.below(groups));
+    let a = random.below(nodes);
+    let b = random.below(nodes);
+    let nth = random.below(64);
+    let group = random.below(groups);
     match random.below(100) {
         0..12 => Step::Track { node: a, group, key: nth % 3 },
         12..16 => Step::Update(nth),
@@ -225,9 +230,11 @@ fn draw(random: &mut Random, nodes: usize, groups: usize) -> Step {
 pub fn run(options: &Options) -> Result<Report, Failure> {
     let Options { seed, steps, mutation, shrink, room_queries } = *options;
     let mut random = Random::new(seed);
-    let (nodes, groups) = (random.between(2, 4), [1, 3, 8, 16][random.below(4)]);
+    let nodes = random.between(2, 4);
+    let groups = [1, 3, 8, 16][random.below(4)];
     // Batches and logs of a few items, so that small groups span batches and overflow logs.
-    let (batch_bytes, log_bytes) = ([1, 1, 200, 2_000][random.below(4)], [300, 4_000][random.below(2)]);
+    let batch_bytes = [1, 1, 200, 2_000][random.below(4)];
+    let log_bytes = [300, 4_000][random.below(2)];
     let rules = mutation.map_or(Rules::all(), Rules::broken);
     let settings = Settings { batch_bytes, log_bytes, rules, ..Settings::default() };
     let old = if room_queries { usize::from(random.one_in(5)) } else { nodes };

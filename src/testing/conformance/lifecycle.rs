@@ -88,7 +88,8 @@ pub async fn double_start(harness: &dyn Harness) -> Verdict {
 
 /// Sends until the transport returns `NoLink`.
 fn spawn_endless(from: &Node, to: &Peer, lane: Lane) -> JoinHandle<Verdict> {
-    let (from, to) = (from.clone(), to.clone());
+    let from = from.clone();
+    let to = to.clone();
     tokio::spawn(async move {
         for number in 0_u64.. {
             match from.send(&to, numbered(lane, 1, number)).await {
@@ -172,9 +173,11 @@ pub async fn many_peers(harness: &dyn Harness) -> Verdict {
     }
     for node in &mesh {
         node.recorder.until("a frame from every peer", |log| log.frames.len() == count - 1).await?;
-        if let Some(peer) =
-            node.recorder.with(|log| log.frames.iter().find(|(_, n)| **n != 1).map(|(p, _)| p.clone()))
-        {
+        let repeated = node.recorder.with(|log| {
+            let (peer, _) = log.frames.iter().find(|(_, frames)| **frames != 1)?;
+            Some(peer.clone())
+        });
+        if let Some(peer) = repeated {
             return Err(format!("{} got more than one frame of {peer}", node.me));
         }
     }

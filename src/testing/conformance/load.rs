@@ -57,7 +57,8 @@ pub(super) fn in_order(at: &Node, from: &Peer, lane: Lane, tag: u8, count: u64) 
 
 /// Sends `count` numbered frames. Every second one tries `try_send` first.
 fn spawn_numbered(from: &Node, to: &Peer, lane: Lane, tag: u8, count: u64) -> JoinHandle<Verdict> {
-    let (from, to) = (from.clone(), to.clone());
+    let from = from.clone();
+    let to = to.clone();
     tokio::spawn(async move {
         for number in 0..count {
             let mut frame = numbered(lane, tag, number);

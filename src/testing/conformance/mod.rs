@@ -83,12 +83,12 @@ pub struct Unsupported;
 /// Returns link timeouts so long (60 s) that only an injected fault takes a link down, however busy the
 /// machine is. Use them only in a [`Harness`]: in a server they would hide a hung peer.
 pub fn patient_links() -> LinkConfig {
-    let patience = Duration::from_secs(60);
+    let timeout = Duration::from_secs(60);
     LinkConfig {
-        ping_interval: Some(patience / 4),
-        ping_timeout: patience,
-        stall_timeout: patience,
-        handshake_timeout: patience,
+        ping_interval: Some(timeout / 4),
+        ping_timeout: timeout,
+        stall_timeout: timeout,
+        handshake_timeout: timeout,
         ..LinkConfig::default()
     }
 }

@@ -37,16 +37,16 @@ impl Node {
     /// Sends, waiting for capacity. A report from inside the send, or a timeout, is recorded as a violation.
     pub(super) async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let mut sent = pin!(self.transport.send(to, frame));
-        let patience = self.recorder.timeout;
+        let limit = self.recorder.timeout;
         let sent = poll_fn(|context| {
             let _sending = Sending::here();
             sent.as_mut().poll(context)
         });
-        match timeout(patience, sent).await {
+        match timeout(limit, sent).await {
             Ok(result) => result,
             Err(_) => {
                 let mut log = self.recorder.log.lock();
-                log.violation(format!("a send of {} to {to} waited longer than {patience:?}", self.me));
+                log.violation(format!("a send of {} to {to} waited longer than {limit:?}", self.me));
                 Err(SendError::NoLink(Frame::new(Lane::Control, Bytes::new(), Bytes::new())))
             }
         }
@@ -142,9 +142,9 @@ struct End {
 /// down.
 fn check_pairs(nodes: &[Node]) -> Verdict {
     let mut events: Vec<(u64, Peer, Seen)> = Vec::new();
-    let mut owners = BTreeSet::new();
+    let mut started = BTreeSet::new();
     for node in nodes {
-        owners.insert(node.me.clone());
+        started.insert(node.me.clone());
         let seen = node.recorder.with(|log| log.events.clone());
         events.extend(seen.into_iter().map(|(stamp, seen)| (stamp, node.me.clone(), seen)));
     }
@@ -160,13 +160,15 @@ fn check_pairs(nodes: &[Node]) -> Verdict {
                         "{me} reported {peer} down and up again, and {peer} never saw {me} down"
                     ));
                 }
-                (mine.up, mine.last_up) = (true, stamp);
+                mine.up = true;
+                mine.last_up = stamp;
             }
             Seen::Down(peer) => {
                 let mine = ends.entry((me, peer)).or_default();
-                (mine.up, mine.last_down) = (false, stamp);
+                mine.up = false;
+                mine.last_down = stamp;
             }
-            Seen::Frame(peer, _) if owners.contains(&peer) => {
+            Seen::Frame(peer, _) if started.contains(&peer) => {
                 let mine = ends.get(&(me.clone(), peer.clone())).copied().unwrap_or_default();
                 let theirs = ends.get(&(peer.clone(), me.clone())).copied().unwrap_or_default();
                 if theirs.last_up == 0 || theirs.last_up < mine.last_down {

@@ -135,7 +135,8 @@ pub async fn nothing_for_an_earlier_life_reaches_the_next(harness: &dyn Harness)
     let nodes = Nodes::new(harness);
     let (a, b) = nodes.pair().await?;
     let load = {
-        let (a, old) = (a.clone(), b.me.clone());
+        let a = a.clone();
+        let old = b.me.clone();
         tokio::spawn(async move {
             for number in 0_u64.. {
                 match a.send(&old, numbered(Lane::Data, 1, number)).await {
@@ -172,7 +173,8 @@ pub async fn no_link_while_down_is_reported(harness: &dyn Harness) -> Verdict {
     let (a, b) = nodes.pair().await?;
     let transport = Arc::downgrade(&b.transport);
     let probe = move |seen: &Seen| {
-        let (Seen::Down(peer), Some(transport)) = (seen, transport.upgrade()) else { return Ok(()) };
+        let Seen::Down(peer) = seen else { return Ok(()) };
+        let Some(transport) = transport.upgrade() else { return Ok(()) };
         match transport.try_send(peer, numbered(Lane::Data, 7, 0)) {
             Err(SendError::NoLink(_)) => Ok(()),
             other => Err(format!("a send to {peer} from inside its peer_down returned {other:?}")),
@@ -202,22 +204,30 @@ pub async fn no_link_while_down_is_reported(harness: &dyn Harness) -> Verdict {
 const MAX_REPLACEMENTS: u64 = 40;
 const MAX_REPLACING_TIME: Duration = Duration::from_secs(4);
 
+/// The sender's view of its link, which the probe updates from inside `peer_up` and `peer_down`.
+struct SenderSession {
+    /// The number of the session, counted from 1.
+    number: u64,
+    /// The number of the last frame that the transport accepted in this session.
+    last_frame: u64,
+    is_up: bool,
+}
+
 /// Checks that a frame sent between a session's `peer_up` and `peer_down` never arrives in another session,
 /// however quickly sessions replace each other.
 pub async fn sessions_that_replace_one_another_share_no_frame(harness: &dyn Harness) -> Verdict {
     let nodes = Nodes::new(harness);
     // `b`, which has the higher name, learns of each replacement from the next connection.
     let (a, b) = nodes.pair().await?;
-    // The session that `b` sees, its last frame number, and whether it is up. Locking this in the probe
-    // cannot deadlock, because a transport holds no lock during a report.
-    let link = Arc::new(Mutex::new((1_u64, 0_u64, true)));
+    // Locking this in the probe cannot deadlock, because a transport holds no lock during a report.
+    let link = Arc::new(Mutex::new(SenderSession { number: 1, last_frame: 0, is_up: true }));
     let probe = {
         let link = link.clone();
         move |seen: &Seen| {
             let mut link = link.lock();
             match seen {
-                Seen::Up(_) => *link = (link.0 + 1, 0, true),
-                _ => link.2 = false,
+                Seen::Up(_) => *link = SenderSession { number: link.number + 1, last_frame: 0, is_up: true },
+                _ => link.is_up = false,
             }
             Ok(())
         }
@@ -225,15 +235,17 @@ pub async fn sessions_that_replace_one_another_share_no_frame(harness: &dyn Harn
     let _ = b.recorder.probe.set(Box::new(probe));
     let (done, stop) = watch::channel(false);
     let sender = std::thread::spawn({
-        let (b, to, link) = (b.clone(), a.me.clone(), link.clone());
+        let b = b.clone();
+        let to = a.me.clone();
+        let link = link.clone();
         move || {
             while !*stop.borrow() {
                 {
                     let mut link = link.lock();
-                    let mut frame = numbered(Lane::Data, 1, link.1 + 1);
-                    frame.body = link.0.to_le_bytes().to_vec().into();
-                    if link.2 && b.try_send(&to, frame).is_ok() {
-                        link.1 += 1;
+                    let mut frame = numbered(Lane::Data, 1, link.last_frame + 1);
+                    frame.body = link.number.to_le_bytes().to_vec().into();
+                    if link.is_up && b.try_send(&to, frame).is_ok() {
+                        link.last_frame += 1;
                     }
                 }
                 std::thread::yield_now();
@@ -278,18 +290,23 @@ async fn replace_session(harness: &dyn Harness, a: &Node, b: &Node, round: u64) 
 
 /// Checks that in the nth session at `at`, the frames from `from` are 1, 2, … of the sender's nth session.
 fn sessions_apart(at: &Node, from: &Peer) -> Verdict {
-    let mut expected = (0_u64, 1_u64);
+    let mut expected_session = 0_u64;
+    let mut expected_number = 1_u64;
     at.recorder.with(|log| {
         for (_, seen) in &log.events {
             match seen {
-                Seen::Up(peer) if peer == from => expected = (expected.0 + 1, 1),
+                Seen::Up(peer) if peer == from => {
+                    expected_session += 1;
+                    expected_number = 1;
+                }
                 Seen::Frame(peer, frame) if peer == from => {
                     let session = frame.body.get(..8).and_then(|bytes| bytes.try_into().ok());
                     let got = (session.map(u64::from_le_bytes), read_number(frame).map(|(_, number)| number));
-                    if got != (Some(expected.0), Some(expected.1)) {
+                    if got != (Some(expected_session), Some(expected_number)) {
+                        let expected = (expected_session, expected_number);
                         return Err(format!("{}: expected {expected:?}, received {got:?}", at.me));
                     }
-                    expected.1 += 1;
+                    expected_number += 1;
                 }
                 _ => {}
             }

@@ -60,22 +60,30 @@ pub fn cache_store(input: &[u8]) -> bool {
     let config = CacheConfig::new("fuzz").table(table);
     let Some(primary) = peer("a", 1) else { return false };
     let mut store = Store::new(&config);
-    let (mut now, mut accepted) = (Duration::ZERO, false);
+    let mut now = Duration::ZERO;
+    let mut accepted = false;
     while let Some(command) = input.byte() {
         accepted |= match command % 6 {
-            0 => postcard::from_bytes::<Write>(input.bytes()).is_ok_and(|write| {
-                let next = store.next_version();
-                next.is_some_and(|version| store.apply(&write, &version, now).is_ok())
-            }),
-            1 => postcard::from_bytes::<Vec<Entry>>(input.bytes())
-                .is_ok_and(|entries| store.install(&entries, now).is_ok()),
-            2 => postcard::from_bytes::<SnapshotHeader>(input.bytes()).is_ok_and(|header| {
-                let begun = Store::from_header(&config, header);
-                begun.is_ok_and(|begun| {
-                    store = begun;
+            0 => match postcard::from_bytes::<Write>(input.bytes()) {
+                Ok(write) => {
+                    store.next_version().is_some_and(|version| store.apply(&write, &version, now).is_ok())
+                }
+                Err(_) => false,
+            },
+            1 => match postcard::from_bytes::<Vec<Entry>>(input.bytes()) {
+                Ok(entries) => store.install(&entries, now).is_ok(),
+                Err(_) => false,
+            },
+            2 => {
+                if let Ok(header) = postcard::from_bytes::<SnapshotHeader>(input.bytes())
+                    && let Ok(loaded) = Store::from_header(&config, header)
+                {
+                    store = loaded;
                     true
-                })
-            }),
+                } else {
+                    false
+                }
+            }
             3 => {
                 let cursor = postcard::from_bytes::<Cursor>(input.bytes()).ok();
                 let chunk = store.chunk(cursor.as_ref(), usize::from(input.next()) * 16);
@@ -128,15 +136,16 @@ pub fn cache_message(input: &[u8]) -> bool {
 pub fn cache_frame(input: &[u8]) -> bool {
     const SHARDS: u8 = 16;
     let Ok(body) = Body::new(input, SHARDS) else { return false };
-    let (mut writer, mut messages, mut again) =
-        (BodyWriter::with_capacity(input.len()), Vec::new(), Vec::new());
+    let mut writer = BodyWriter::with_capacity(input.len());
+    let mut messages = Vec::new();
+    let mut again = Vec::new();
     body.decode(|shard, message| {
         writer.add(shard, &message);
         messages.push((shard, normal(message)));
     });
     let written = writer.finish();
-    let skipped =
-        Body::new(&written, SHARDS).map(|body| body.decode(|shard, it| again.push((shard, normal(it)))));
+    let read_back = Body::new(&written, SHARDS);
+    let skipped = read_back.map(|body| body.decode(|shard, message| again.push((shard, normal(message)))));
     assert_eq!((skipped, &again), (Ok(0), &messages));
     !messages.is_empty()
 }
@@ -173,8 +182,8 @@ const BOUNDARY_VALUES: [u64; 8] =
     [0, 1, u64::MAX / 2 - 1, u64::MAX / 2, u64::MAX / 2 + 1, 3 << 61, u64::MAX - 1, u64::MAX];
 
 /// Replaces the varint at offset `at` with `number`. Random mutation alone rarely produces a large varint.
-fn with_number(bytes: &[u8], at: u8, number: u64) -> Vec<u8> {
-    let (mut number, at) = (number, usize::from(at) % bytes.len().max(1));
+fn with_number(bytes: &[u8], at: u8, mut number: u64) -> Vec<u8> {
+    let at = usize::from(at) % bytes.len().max(1);
     let mut changed = bytes.get(..at).unwrap_or_default().to_vec();
     while number >= 0x80 {
         changed.push(number as u8 | 0x80);
@@ -265,7 +274,8 @@ impl CacheHarness {
             }
             4..=7 if self.up.contains(&peer) => self.receive(&peer, input.bytes()),
             8 | 9 if self.up.contains(&peer) => {
-                let (at, which) = (input.next(), input.next());
+                let at = input.next();
+                let which = input.next();
                 let number = BOUNDARY_VALUES.iter().cycle().nth(which.into()).copied().unwrap_or_default();
                 self.receive(&peer, &with_number(input.bytes(), at, number));
             }
@@ -295,11 +305,14 @@ impl CacheHarness {
     fn receive(&mut self, peer: &Peer, bytes: &[u8]) {
         for mut message in messages_of(&body_of(bytes)) {
             self.accepted += 1;
-            let right = self.node.session(peer);
+            // The node drops a replication message with another session number, which the fuzzer would rarely guess.
+            let current = self.node.session(peer);
             match &mut message {
-                Message::Base(CacheMessage::Replica { session, .. }) => *session = right.unwrap_or(*session),
+                Message::Base(CacheMessage::Replica { session, .. }) => {
+                    *session = current.unwrap_or(*session)
+                }
                 #[cfg(feature = "consensus")]
-                Message::Base(CacheMessage::Strong { session, .. }) => *session = right.unwrap_or(*session),
+                Message::Base(CacheMessage::Strong { session, .. }) => *session = current.unwrap_or(*session),
                 _ => {}
             }
             self.node.receive(peer, message, self.now);
@@ -313,11 +326,8 @@ impl CacheHarness {
         let partition = config.partition_of(&key);
         let kind = input.next();
         let record = Record::new([key.clone(), Term::from(kind)]);
-        let (Ok(scoped), ttl) =
-            (Key::of(&record, &config), (kind & 16 != 0).then_some(Duration::from_secs(1)))
-        else {
-            return;
-        };
+        let Ok(scoped) = Key::of(&record, &config) else { return };
+        let ttl = if kind & 16 != 0 { Some(Duration::from_secs(1)) } else { None };
         let command: Command = match (is_new, kind % 4) {
             (false, 0) => Operation::Read(ReadOp::Get(key)).into(),
             (false, 1) => Operation::Write(WriteOp::DeleteKeys(vec![key])).into(),

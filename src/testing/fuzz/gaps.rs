@@ -32,14 +32,17 @@ pub fn gap_report(input: &[u8]) -> bool {
     gaps.handle_report(&peer, report, None, now);
     gaps.handle_peer_down(&peer, 0, now);
     gaps.handle_timeout(false, Now { time: GRACE, ..now });
-    let raised: Vec<_> = std::iter::from_fn(|| gaps.poll_notice()).map(|it| (it.cause, it.known)).collect();
+    let raised: Vec<_> =
+        std::iter::from_fn(|| gaps.poll_notice()).map(|notice| (notice.cause, notice.known)).collect();
 
-    let fields = postcard::from_bytes::<(bool, u32, Vec<(Group, u64)>)>(input).ok().filter(|it| it.1 <= 2);
+    let fields = postcard::from_bytes::<(bool, u32, Vec<(Group, u64)>)>(input).ok();
+    let fields = fields.filter(|(_, unlisted, _)| *unlisted <= 2);
     let accepted = fields.is_some();
     let (last, unlisted, groups) = fields.unwrap_or((false, 2, Vec::new()));
     let known = groups.into_iter().map(|known| (GapCause::Disconnected, Some(known)));
     let incomplete = [None, Some(GapCause::FirstMeeting), Some(GapCause::NoRecord)][unlisted as usize];
-    let possible = incomplete.into_iter().chain((!last).then_some(GapCause::PeerLost));
+    let lost = if last { None } else { Some(GapCause::PeerLost) };
+    let possible = incomplete.into_iter().chain(lost);
     assert_eq!(raised, known.chain(possible.map(|cause| (cause, None))).collect::<Vec<_>>());
     accepted
 }

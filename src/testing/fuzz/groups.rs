@@ -11,7 +11,9 @@ pub fn group_page(input: &[u8]) -> bool {
     let mut input = Input(input);
     let pages: Vec<Names> = std::iter::from_fn(|| Names::decode(input.bytes())).collect();
     let mut merged = Names::default();
-    pages.iter().for_each(|page| merged.merge(page.clone()));
+    for page in &pages {
+        merged.merge(page.clone());
+    }
     let ends = || pages.iter().filter(|page| page.more).filter_map(|page| page.groups.last());
     let expected = pages.iter().flat_map(|page| &page.groups).filter(|group| ends().all(|end| *group <= end));
     assert_eq!(merged, Names { groups: expected.cloned().collect(), more: ends().next().is_some() });

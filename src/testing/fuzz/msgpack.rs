@@ -33,7 +33,8 @@ fn round_trip<T: Serialize + DeserializeOwned + Debug>(term: &Term) -> bool {
         assert!(decode_key::<T>(term).is_err(), "a key must be read like a value");
         return false;
     };
-    let (stored, expected) = (encode_value(&value, usize::MAX), Ok(text(value)));
+    let stored = encode_value(&value, usize::MAX);
+    let expected = Ok(text(value));
     assert_eq!(decode_key(term).map(text), expected, "a key must be read like a value");
     if let Ok(stored) = stored {
         assert_eq!(decode_value(&stored).map(text), expected, "a value must survive a round trip");

@@ -19,9 +19,12 @@ const DELAY: Duration = Duration::from_secs(1);
 /// round trip, a watcher's diffs must fit its snapshot and add up to the count, and no state may remain once
 /// the peers, the entries and the watchers are gone.
 pub fn presence_batch(input: &[u8]) -> bool {
-    let (Some(me), Some(b), Some(c)) = (peer("a", 1), peer("b", 1), peer("c", 1)) else { return false };
+    let Some(me) = peer("a", 1) else { return false };
+    let Some(b) = peer("b", 1) else { return false };
+    let Some(c) = peer("c", 1) else { return false };
     let settings = Settings { batch_bytes: 256, log_bytes: 1024, ..Settings::default() };
-    let (own, node) = (link_id(&me), Node::new(me, settings));
+    let own = link_id(&me);
+    let node = Node::new(me, settings);
     let mut harness = Harness {
         node,
         own,
@@ -35,7 +38,9 @@ pub fn presence_batch(input: &[u8]) -> bool {
         harness.command(command, if command & 16 == 0 { &b } else { &c }, &mut input);
         harness.settle();
     }
-    [b, c].iter().for_each(|peer| harness.node.handle_peer_down(link_id(peer)));
+    for peer in [&b, &c] {
+        harness.node.handle_peer_down(link_id(peer));
+    }
     harness.node.untrack_all();
     harness.settle();
     for watcher in &mut harness.watchers {
@@ -63,7 +68,8 @@ struct Harness {
 
 impl Harness {
     fn command(&mut self, command: u8, peer: &Peer, input: &mut Input<'_>) {
-        let (node, link) = (&mut self.node, link_id(peer));
+        let node = &mut self.node;
+        let link = link_id(peer);
         let group = Group::from([b'0' + (command >> 5)].as_slice());
         match command & 15 {
             0 => {
@@ -79,7 +85,9 @@ impl Harness {
                 }
             }
             6 => {
-                node.poll_batch(link).iter().for_each(|batch| check_round_trip(batch));
+                if let Some(batch) = node.poll_batch(link) {
+                    check_round_trip(&batch);
+                }
                 node.handle_ack(link);
             }
             7 => node.handle_suspects(std::slice::from_ref(peer)),
@@ -92,10 +100,9 @@ impl Harness {
             10 => self.entries.push(node.track(group, Record::new("k".into(), [command].into()))),
             11 => {
                 let removal = if command & 16 == 0 { Removal::Delayed } else { Removal::Immediate };
-                self.entries
-                    .pop()
-                    .into_iter()
-                    .for_each(|(group, number)| node.untrack(&group, number, removal));
+                if let Some((group, number)) = self.entries.pop() {
+                    node.untrack(&group, number, removal);
+                }
             }
             12 if self.watchers.len() < 8 => {
                 let number = node.watch(&group, Duration::ZERO);
@@ -103,17 +110,29 @@ impl Harness {
                 node.recall(&group, DELAY);
                 let query = node.query(&group, Question::Key { key: "k".into(), after: 0 });
                 let leave_delay = if command & 16 == 0 { Duration::ZERO } else { DELAY };
-                node.listen(leave_delay).and_then(|(_, query)| node.take_outcome(query));
+                if let Some((_, opening)) = node.listen(leave_delay) {
+                    node.take_outcome(opening);
+                }
                 self.watchers.push(Watcher { group, number, delayed, query, entries: BTreeMap::new() });
             }
             13 => {
-                self.watchers.pop().into_iter().for_each(|watcher| watcher.close(node));
+                if let Some(watcher) = self.watchers.pop() {
+                    watcher.close(node);
+                }
                 if self.watchers.is_empty() {
                     node.unlisten();
                 }
             }
-            14 => self.watchers.iter().for_each(|it| node.finish_round(&it.group, it.number)),
-            _ => self.watchers.iter_mut().for_each(|watcher| watcher.read(node)),
+            14 => {
+                for watcher in &self.watchers {
+                    node.finish_round(&watcher.group, watcher.number);
+                }
+            }
+            _ => {
+                for watcher in &mut self.watchers {
+                    watcher.read(node);
+                }
+            }
         }
     }
 
@@ -164,7 +183,8 @@ impl Watcher {
     fn apply(&mut self, event: PresenceEvent) {
         match event {
             PresenceEvent::Snapshot(snapshot) => {
-                self.entries = snapshot.entries.into_iter().map(|it| (it.id().clone(), it)).collect();
+                self.entries =
+                    snapshot.entries.into_iter().map(|entry| (entry.id().clone(), entry)).collect();
             }
             PresenceEvent::Join { entry, first } => {
                 assert_eq!(first, !self.has_key(entry.key()), "wrong `first` for {entry:?}");

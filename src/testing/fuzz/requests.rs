@@ -4,7 +4,8 @@ use crate::requests::wire::{Address, Status, Timed, decode, encode};
 
 /// Fuzzes the decoders. A decoded body must survive a round trip, and its payload must be the end of the input.
 pub fn request(input: &[u8]) -> bool {
-    let (request, response) = (decode::<Address>(input), decode::<Status>(input));
+    let request = decode::<Address>(input);
+    let response = decode::<Status>(input);
     if let Some((address, payload)) = &request {
         assert!(input.ends_with(payload) && decode(&encode(address, payload)) == request, "{address:?}");
     }

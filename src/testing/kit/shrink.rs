@@ -20,7 +20,7 @@ pub(crate) fn shrink<S: Simulation>(
         attempts = attempts.checked_sub(1)?;
         let (applied, violation) = replay(&mut build()?, &candidate, seed)?;
         candidate.truncate(applied);
-        (violation.promise == promise).then_some(candidate)
+        if violation.promise == promise { Some(candidate) } else { None }
     };
     let merged = schedule.iter().fold(Vec::new(), |head, step| concat::<S>(head, &[*step]));
     let mut best = attempt(merged).unwrap_or(schedule);
@@ -43,10 +43,12 @@ pub(crate) fn shrink<S: Simulation>(
 
 /// Appends `tail` to `head` and merges the two steps at the joint if possible.
 fn concat<S: Simulation>(mut head: Vec<S::Step>, mut tail: &[S::Step]) -> Vec<S::Step> {
-    if let (Some(last), [first, rest @ ..]) = (head.last_mut(), tail)
+    if let Some(last) = head.last_mut()
+        && let [first, rest @ ..] = tail
         && let Some(merged) = S::merge(*last, *first)
     {
-        (*last, tail) = (merged, rest);
+        *last = merged;
+        tail = rest;
     }
     head.extend_from_slice(tail);
     head

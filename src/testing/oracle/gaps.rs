@@ -66,7 +66,8 @@ impl fmt::Display for GapTally {
         let Self {
             expected, delivered, told_known, told_possible, silent, unmet, presumed_dead, gaps, ..
         } = self;
-        let (told, false_percent) = (told_known + told_possible, 100 * self.false_gaps / gaps.max(&1));
+        let told = told_known + told_possible;
+        let false_percent = 100 * self.false_gaps / gaps.max(&1);
         write!(
             f,
             "expected = delivered + told: {expected} = {delivered} + {told} ({told_known} known, \
@@ -83,10 +84,14 @@ struct Sessions {
     up: bool,
     /// A control frame of the peer has arrived in some session.
     met: bool,
-    /// The event number and the time at which the last session ended.
-    ended: (u64, Duration),
-    /// The time at which the last session began, and whether one was too short for a report.
+    /// The event number at which the last session ended, or zero if none has.
+    ended_event: u64,
+    /// The time at which the last session ended.
+    ended_at: Duration,
+    /// The time at which the last session began.
     began: Duration,
+    /// True if the last session followed an earlier one and was too short to carry the peer's gap report. Such a
+    /// session does not restart the grace period.
     flapped: bool,
     /// True if the peer's address refused a dial when the last session ended.
     refused: bool,
@@ -183,7 +188,7 @@ impl GapOracle {
         let event = self.next_event();
         for ((observer, of), sessions) in &mut self.sessions {
             let is_dropped = *observer == at && !sessions.up && !view.contains(of);
-            if is_dropped && sessions.refused && now < sessions.ended.1 + GRACE {
+            if is_dropped && sessions.refused && now < sessions.ended_at + GRACE {
                 sessions.dead.get_or_insert(Death { event, told: 0 });
             }
         }
@@ -214,16 +219,14 @@ impl GapOracle {
         let may_return = running || sessions.refused;
         let expected =
             may_return && sessions.met && !sessions.up && !sessions.flapped && sessions.dead.is_none();
-        let early = cause == GapCause::PeerLost && expected && now < sessions.ended.1 + GRACE;
-        match (early, sessions.dead.is_some_and(|death| death.told > 1)) {
-            (true, _) => {
-                Err(Violation::new("false gap", format!("{at} reports {origin} in its grace period")))
-            }
-            (_, true) => {
-                Err(Violation::new("false gap", format!("{at} reports the death of {origin} twice")))
-            }
-            (false, false) => Ok(()),
+        let early = cause == GapCause::PeerLost && expected && now < sessions.ended_at + GRACE;
+        if early {
+            return Err(Violation::new("false gap", format!("{at} reports {origin} in its grace period")));
         }
+        if sessions.dead.is_some_and(|death| death.told > 1) {
+            return Err(Violation::new("false gap", format!("{at} reports the death of {origin} twice")));
+        }
+        Ok(())
     }
 
     pub(in crate::testing) fn heard(&mut self, at: Life, of: Life) {
@@ -233,9 +236,11 @@ impl GapOracle {
     pub(in crate::testing) fn session_ended(&mut self, at: Life, of: Life, now: Duration) {
         let event = self.next_event();
         let sessions = self.sessions.entry((at, of)).or_default();
-        let returned = sessions.ended.0 > 0;
+        let returned = sessions.ended_event > 0;
         sessions.flapped = returned && now < sessions.began + REPORT_TIME;
-        (sessions.up, sessions.ended) = (false, (event, now));
+        sessions.up = false;
+        sessions.ended_event = event;
+        sessions.ended_at = now;
     }
 
     pub(in crate::testing) fn join_began(&mut self, member: Joined, now: Duration) {
@@ -250,12 +255,12 @@ impl GapOracle {
     /// Records that an acknowledged broadcast is owed to `member`.
     pub(super) fn owe(&mut self, cast: &NewCast, member: Joined) {
         let began = self.next_event();
-        let (at_origin, at_member) =
-            (self.sessions(cast.origin, member.at), self.sessions(member.at, cast.origin));
+        let at_origin = self.sessions(cast.origin, member.at);
+        let at_member = self.sessions(member.at, cast.origin);
         let joined = self.members.get(&member).map_or(0, |member| member.joined);
-        let unnoticed = at_origin.up && !at_member.up && joined > at_member.ended.0;
+        let unnoticed = at_origin.up && !at_member.up && joined > at_member.ended_event;
         let is_absent = at_origin.met && !at_origin.up && at_origin.dead.is_none();
-        let lost_at = (is_absent && cast.only.is_none()).then_some(at_origin.ended.1);
+        let lost_at = if is_absent && cast.only.is_none() { Some(at_origin.ended_at) } else { None };
         let recordable = at_origin.met && !unnoticed;
         let owed = Owed { group: cast.group, began, began_at: self.now, lost_at, recordable };
         self.owed.insert((cast.origin, cast.seq, member), owed);
@@ -278,7 +283,9 @@ impl GapOracle {
         let event = self.next_event();
         let told = self.told.entry((member, origin)).or_default();
         told.any = event;
-        told.known = if known { event } else { told.known };
+        if known {
+            told.known = event;
+        }
         self.tally.gaps += 1;
         self.gaps.entry((member, origin)).or_default().push(event);
         if self.fault_free {
@@ -356,7 +363,7 @@ impl GapOracle {
         owed: Owed,
         healed: &Healed<'_>,
     ) -> (u64, bool) {
-        let Sessions { met, ended: (ended, ended_at), dead, .. } = self.sessions(member.at, origin);
+        let Sessions { met, ended_event, ended_at, dead, .. } = self.sessions(member.at, origin);
         if let Some(death) = dead.filter(|death| met && death.event < owed.began) {
             let joined = self.members.get(&member).map_or(0, |member| member.joined);
             return (death.event, joined < death.event);
@@ -367,7 +374,7 @@ impl GapOracle {
             return (owed.began, met);
         }
         let since = self.members.get(&member).map_or(Duration::ZERO, |member| member.since);
-        (owed.began.min(ended).max(1), since < ended_at + healed.presume_dead_after)
+        (owed.began.min(ended_event).max(1), since < ended_at + healed.presume_dead_after)
     }
 }
 

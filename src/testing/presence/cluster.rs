@@ -83,7 +83,9 @@ impl Cluster {
             misread: false,
             report: Report::default(),
         };
-        (0..nodes).for_each(|node| cluster.connect_to_self(node));
+        for node in 0..nodes {
+            cluster.connect_to_self(node);
+        }
         cluster
     }
 
@@ -109,11 +111,17 @@ impl Cluster {
                             self.rooms.owe(&live.group);
                         }
                     }
-                    let all =
-                        self.observers.iter_mut().chain(self.rooms.queries.iter_mut().map(|(it, _)| it));
-                    all.filter(|it| it.node == at && it.number == number).for_each(|it| it.parked = false);
-                    let stream = self.rooms.streams.get_mut(&at).filter(|it| it.number == number);
-                    stream.into_iter().for_each(|stream| stream.parked = false);
+                    let queries = self.rooms.queries.iter_mut().map(|(observer, _)| observer);
+                    for observer in self.observers.iter_mut().chain(queries) {
+                        if observer.node == at && observer.number == number {
+                            observer.parked = false;
+                        }
+                    }
+                    if let Some(stream) = self.rooms.streams.get_mut(&at)
+                        && stream.number == number
+                    {
+                        stream.parked = false;
+                    }
                 }
             }
         }
@@ -122,7 +130,7 @@ impl Cluster {
 
     fn track(&mut self, node: usize, group: Group, key: String) {
         let record = Record::new(key.as_str().into(), 1u64.to_le_bytes().into());
-        let (group, number) = self.input(node, |it| it.track(group, record));
+        let (group, number) = self.input(node, |owner| owner.track(group, record));
         let id = EntryId { owner: self.hosts[node].peer.clone(), number };
         let confirmed = self.hosts[node].node.is_visible(&group);
         self.tracked.insert(id.clone());
@@ -136,7 +144,8 @@ impl Cluster {
         let nth = nth % self.truth.len().max(1);
         let Some((id, live)) = self.truth.iter_mut().nth(nth) else { return };
         live.version += 1;
-        let (id, live) = (id.clone(), live.clone());
+        let id = id.clone();
+        let live = live.clone();
         if let Some(mut removal) = removal {
             if removal == Removal::Immediate && live.key == "k2" && live.node >= self.rooms.old {
                 self.expect_immediate_leave(&id, &live);
@@ -148,14 +157,15 @@ impl Cluster {
             if live.confirmed {
                 self.rooms.owe(&live.group);
             }
-            self.input(live.node, |it| it.untrack(&live.group, id.number, removal));
+            self.input(live.node, |owner| owner.untrack(&live.group, id.number, removal));
         } else {
-            self.input(live.node, |it| it.update(&live.group, id.number, live.version.to_le_bytes().into()));
+            let meta = live.version.to_le_bytes();
+            self.input(live.node, |owner| owner.update(&live.group, id.number, meta.into()));
         }
     }
 
     fn watch(&mut self, node: usize, group: Group, delay: Duration) {
-        let number = self.input(node, |it| it.watch(&group, delay));
+        let number = self.input(node, |node| node.watch(&group, delay));
         self.observers.push(Observer { delay, ..self.observer(node, group, number) });
     }
 
@@ -179,18 +189,22 @@ impl Cluster {
     fn with_watcher(&mut self, nth: usize, act: impl FnOnce(&mut Node, &Group, u64)) -> Option<usize> {
         let index = nth.checked_rem(self.observers.len())?;
         let Observer { node, group, number, .. } = &self.observers[index];
-        let (node, group, number) = (*node, group.clone(), *number);
-        self.input(node, |it| act(it, &group, number));
+        let node = *node;
+        let group = group.clone();
+        let number = *number;
+        self.input(node, |node| act(node, &group, number));
         Some(index)
     }
 
     fn read(&mut self, index: usize) -> Checked {
         let Some(observer) = self.observers.get(index) else { return Ok(()) };
         if !observer.parked && observer.at_start.is_some() {
-            let (group, number, delay) = (observer.group.clone(), observer.number, observer.delay);
+            let group = observer.group.clone();
+            let number = observer.number;
+            let delay = observer.delay;
             self.observers[index].parked = self.input(observer.node, |node| {
                 node.is_starting(&group, number)
-                    || node.recall(&group, delay).is_some_and(|it| node.is_asking(it))
+                    || node.recall(&group, delay).is_some_and(|query| node.is_asking(query))
             });
         }
         let observer = &mut self.observers[index];
@@ -202,7 +216,9 @@ impl Cluster {
             };
             match &event {
                 PresenceEvent::Snapshot(_) if observer.at_start.is_none() => self.report.resyncs += 1,
-                PresenceEvent::Snapshot(it) => self.report.complete_lists += u64::from(it.missing.is_empty()),
+                PresenceEvent::Snapshot(first) => {
+                    self.report.complete_lists += u64::from(first.missing.is_empty())
+                }
                 _ => self.report.diffs += 1,
             }
             if !observer.delay.is_zero() {
@@ -237,13 +253,16 @@ impl Cluster {
     fn restart(&mut self, at: usize) {
         let old = &self.hosts[at].peer;
         self.hosts[at] = Host::new(Peer::new(old.node.clone(), old.incarnation.next()), self.settings);
-        self.truth
-            .values()
-            .filter(|it| it.node == at && it.confirmed)
-            .for_each(|it| self.rooms.owe(&it.group));
+        for live in self.truth.values() {
+            if live.node == at && live.confirmed {
+                self.rooms.owe(&live.group);
+            }
+        }
         self.rooms.handle_restart(at);
         self.observers.retain(|observer| observer.node != at);
-        (0..self.hosts.len()).for_each(|other| self.disconnect(at, other));
+        for other in 0..self.hosts.len() {
+            self.disconnect(at, other);
+        }
         self.truth.retain(|_, live| live.node != at);
         self.connect_to_self(at);
     }
@@ -292,7 +311,8 @@ impl Cluster {
         if !session.broken && session.sides[side].end == End::Waiting {
             let peer = self.hosts[b].peer.clone();
             session.sides[side] = Side { end: End::Up, peer: Some(peer.clone()), ..Side::default() };
-            let (id, room_queries) = (link_id(&peer), a.min(b) >= self.rooms.old);
+            let id = link_id(&peer);
+            let room_queries = a.min(b) >= self.rooms.old;
             self.input(a, |node| node.handle_peer_up(peer));
             self.input(a, |node| node.handle_peer_supported(id, room_queries));
         }
@@ -308,9 +328,13 @@ impl Cluster {
         for (id, _) in self.truth.iter().filter(|(_, live)| live.node == a || live.node == b) {
             self.rooms.gone_at.entry(id.clone()).or_insert(self.rooms.now);
         }
-        let all = self.observers.iter_mut().chain(self.rooms.queries.iter_mut().map(|(it, _)| it));
-        for observer in all.filter(|it| it.node == a || it.node == b) {
-            observer.disconnected.insert(a + b - observer.node);
+        let queries = self.rooms.queries.iter_mut().map(|(observer, _)| observer);
+        for observer in self.observers.iter_mut().chain(queries) {
+            if observer.node == a {
+                observer.disconnected.insert(b);
+            } else if observer.node == b {
+                observer.disconnected.insert(a);
+            }
         }
         let side = self.side(a, b);
         side.end = End::Gone;
@@ -336,11 +360,17 @@ impl Cluster {
 
     fn suspect(&mut self, a: usize, b: usize, suspects: bool) {
         self.side(a, b).suspects = suspects && a != b;
-        let sides =
-            (0..self.hosts.len()).map(|other| self.mesh.link(a, other)).map(|(it, side)| &it.sides[side]);
-        let suspects: Vec<Peer> =
-            sides.filter(|side| side.suspects).filter_map(|it| it.peer.clone()).collect();
-        self.input(a, |node| node.handle_suspects(&suspects));
+        let mut suspected = Vec::new();
+        for other in 0..self.hosts.len() {
+            let (session, index) = self.mesh.link(a, other);
+            let side = &session.sides[index];
+            if side.suspects
+                && let Some(peer) = &side.peer
+            {
+                suspected.push(peer.clone());
+            }
+        }
+        self.input(a, |node| node.handle_suspects(&suspected));
     }
 
     /// Puts the batch of a link on the wire, encoded. Returns false if there is none.
@@ -352,7 +382,9 @@ impl Cluster {
             return false;
         };
         let open = !self.mesh.link(from, to).0.broken;
-        self.side(from, to).wire.extend(postcard::to_allocvec(&*batch).ok().filter(|_| open));
+        if open && let Ok(bytes) = postcard::to_allocvec(&*batch) {
+            self.side(from, to).wire.push_back(bytes);
+        }
         open
     }
 
@@ -383,7 +415,9 @@ impl Cluster {
         for _ in 0..10_000 {
             let mut progress = false;
             for (from, to) in self.links() {
-                progress |= !self.stalled.contains(&(from, to)) && self.call(from, to)?;
+                if !self.stalled.contains(&(from, to)) {
+                    progress |= self.call(from, to)?;
+                }
             }
             if !progress {
                 return Ok(());
@@ -396,7 +430,9 @@ impl Cluster {
     fn check_converged(&mut self) -> Checked {
         for _ in 0..3 {
             self.run()?;
-            (0..self.hosts.len()).for_each(|at| self.tick(at));
+            for at in 0..self.hosts.len() {
+                self.tick(at);
+            }
         }
         self.run()?;
         self.check_immediate_leaves()?;
@@ -417,7 +453,9 @@ impl Cluster {
 
     fn end_faults(&mut self) {
         self.stalled.clear();
-        self.links().for_each(|(a, b)| self.suspect(a, b, false));
+        for (a, b) in self.links() {
+            self.suspect(a, b, false);
+        }
     }
 
     fn apply(&mut self, step: Step) -> Checked {
@@ -428,7 +466,9 @@ impl Cluster {
             Step::LeaveNow(nth) => self.edit(nth, Some(Removal::Immediate)),
             Step::Watch { node, group: index } => self.watch(node, group(index), Duration::ZERO),
             Step::Unwatch(nth) => {
-                _ = self.with_watcher(nth, Node::unwatch).map(|it| self.observers.remove(it))
+                if let Some(index) = self.with_watcher(nth, Node::unwatch) {
+                    self.observers.remove(index);
+                }
             }
             Step::Read(nth) => self.read(nth % self.observers.len().max(1))?,
             Step::Expire(nth) => _ = self.with_watcher(nth, Node::finish_round),
@@ -483,11 +523,15 @@ impl Simulation for Cluster {
             self.check_nodes()?;
         }
         self.end_period()?;
-        (0..self.truth.len()).for_each(|_| self.edit(0, Some(Removal::Immediate)));
+        for _ in 0..self.truth.len() {
+            self.edit(0, Some(Removal::Immediate));
+        }
         self.check_converged()?;
         self.end_period()?;
         self.close_streams();
-        (0..self.observers.len()).try_for_each(|_| self.apply(Step::Unwatch(0)))?;
+        for _ in 0..self.observers.len() {
+            self.apply(Step::Unwatch(0))?;
+        }
         self.wait(DELAY);
         self.run()?;
         match self.hosts.iter().find(|host| host.node.state_len() > 0 || host.node.needs_tick()) {

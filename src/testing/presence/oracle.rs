@@ -58,9 +58,13 @@ impl Observer {
         };
         match &event {
             PresenceEvent::Snapshot(snapshot) => {
-                self.entries = snapshot.entries.iter().map(|it| (it.id().clone(), it.clone())).collect();
+                self.entries =
+                    snapshot.entries.iter().map(|entry| (entry.id().clone(), entry.clone())).collect();
                 require(self.entries.values().eq(&snapshot.entries), "sorted snapshot", describe)?;
-                self.at_start.take().map_or(Ok(()), |at_start| self.check_list(truth, &at_start, snapshot))
+                match self.at_start.take() {
+                    Some(at_start) => self.check_list(truth, &at_start, snapshot),
+                    None => Ok(()),
+                }
             }
             PresenceEvent::Join { entry, first } => {
                 require(*first == is_only(&self.entries, entry), "first of a key", describe)?;
@@ -110,13 +114,16 @@ impl Observer {
                 let keys = snapshot.keys();
                 self.entries.values().filter(|entry| !keys.contains(&entry.key())).all(|entry| {
                     // The snapshot may replace the diffs in which another entry of the key came and left.
-                    let is_delayed =
-                        !left_now.values().any(|it| it.group == self.group && it.key == entry.key());
-                    gone_for(entry, self.delay * u32::from(is_delayed))
+                    let has_left_now =
+                        left_now.values().any(|left| left.group == self.group && left.key == entry.key());
+                    let delay = if has_left_now { Duration::ZERO } else { self.delay };
+                    gone_for(entry, delay)
                 })
             }
             PresenceEvent::Leave { entry, last } => {
-                gone_for(entry, self.delay * u32::from(*last && !left_now.contains_key(entry.id())))
+                let is_delayed = *last && !left_now.contains_key(entry.id());
+                let delay = if is_delayed { self.delay } else { Duration::ZERO };
+                gone_for(entry, delay)
             }
             PresenceEvent::Join { .. } | PresenceEvent::Update { .. } => true,
         };

@@ -112,9 +112,9 @@ impl Cluster {
         let names: Vec<String> = (0..nodes).map(|place| format!("n{place}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut cluster = Self::named(&names, settings);
-        (0..groups).for_each(|group| {
+        for group in 0..groups {
             cluster.group(&format!("g{group}"));
-        });
+        }
         cluster
     }
 

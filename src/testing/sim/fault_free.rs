@@ -21,7 +21,8 @@ use crate::testing::oracle::{GapTally, Violation};
 pub fn run_fault_free(options: &Options) -> Result<GapTally, Violation> {
     let mut random = Random::new(options.seed);
     let mut setup = Setup::draw(options, &mut random);
-    (setup.links, setup.ready) = (None, setup.ready.max(1));
+    setup.links = None;
+    setup.ready = setup.ready.max(1);
     // A node that gives up on discovery has met a fault.
     setup.settings.singleton_timeout = Time::from_secs(3600);
     catch_panic(|| {
@@ -29,7 +30,9 @@ pub fn run_fault_free(options: &Options) -> Result<GapTally, Violation> {
         cluster.forbid_gaps();
         let in_service = (0..setup.nodes).map(|place| place < setup.ready).collect();
         let mut run = Run { cluster, scheduler: Scheduler::new(random, setup.profile.clone()), in_service };
-        (0..options.steps).try_for_each(|_| run.step())?;
+        for _ in 0..options.steps {
+            run.step()?;
+        }
         run.cluster.converge(options.seed)?;
         Ok(run.cluster.gap_tally())
     })
@@ -45,8 +48,10 @@ struct Run {
 impl Run {
     fn step(&mut self) -> Checked {
         let random = &mut self.scheduler.random;
-        let (place, other) = (random.below(self.cluster.len()), random.below(self.cluster.len()));
-        let (group, roll) = (random.below(self.cluster.groups().min(8)) as u16, random.below(200));
+        let place = random.below(self.cluster.len());
+        let other = random.below(self.cluster.len());
+        let group = random.below(self.cluster.groups().min(8)) as u16;
+        let roll = random.below(200);
         let at = place as Place;
         let ready = self.cluster.node(place).is_some_and(|node| node.published().status == Status::Ready);
         self.in_service[place] |= ready && self.cluster.is_settled(place);
@@ -100,7 +105,8 @@ impl Run {
         }
         let (link, side) = self.cluster.net().link(at, of);
         let gone = link.old[side].is_some() || (link.ends[side], link.ends[1 - side]) == (End::Up, End::Gone);
-        let (at, of) = (at as Place, of as Place);
+        let at = at as Place;
+        let of = of as Place;
         Some(if gone { Step::Down { at, of, lose: false } } else { Step::Up(at, of) })
     }
 }

@@ -15,8 +15,10 @@ impl Scheduler {
         let order = self.random.below(4);
         for offset in 0..nodes * nodes {
             let at = (first + offset) % (nodes * nodes);
-            let (a, b) = (at / nodes, at % nodes);
-            let (pa, pb) = (a as Place, b as Place);
+            let a = at / nodes;
+            let b = at % nodes;
+            let pa = a as Place;
+            let pb = b as Place;
             if a == b {
                 // Usually defer the report, so that other steps can come first.
                 if linked.is_pending(a) && self.random.one_in(4) {
@@ -57,7 +59,8 @@ impl Scheduler {
 
     /// Picks a fault between two places, or the repair of one.
     pub(super) fn connection_fault(&mut self, linked: &LinkLayers, a: usize, b: usize) -> Option<Step> {
-        let (pa, pb) = (a as Place, b as Place);
+        let pa = a as Place;
+        let pb = b as Place;
         let nth = self.random.below(4) as u8;
         let keep = [0, 0, 1, 3, 250][self.random.below(5)];
         if linked.pipes.is_held(a, b) && self.random.one_in(2) {
@@ -65,7 +68,7 @@ impl Scheduler {
         }
         if linked.pipes.is_cut(a, b) {
             let mend = self.random.one_in(2);
-            return mend.then_some(Step::Link(LinkStep::Mend(pa, pb)));
+            return if mend { Some(Step::Link(LinkStep::Mend(pa, pb))) } else { None };
         }
         if !self.random.one_in(self.profile.link_fault) {
             return None;
@@ -101,26 +104,32 @@ impl Scheduler {
     pub(super) fn unreported(&mut self, cluster: &Cluster) -> Option<Place> {
         let linked = cluster.linked.as_ref()?;
         let pending = (0..cluster.len()).find(|place| linked.is_pending(*place))?;
-        self.random.one_in(2).then_some(pending as Place)
+        if self.random.one_in(2) { Some(pending as Place) } else { None }
     }
 
     /// Picks a step that releases a stalled direction or repairs a cut.
     pub(super) fn repair_connection(cluster: &Cluster, linked: &LinkLayers) -> Option<Step> {
         cluster.net().pairs().find_map(|(a, b)| {
-            let (pa, pb) = (a as Place, b as Place);
+            let pa = a as Place;
+            let pb = b as Place;
             if linked.pipes.is_held(a, b) {
                 return Some(Step::Link(LinkStep::Release(pa, pb)));
             }
             if linked.pipes.is_held(b, a) {
                 return Some(Step::Link(LinkStep::Release(pb, pa)));
             }
-            linked.pipes.is_cut(a, b).then_some(Step::Link(LinkStep::Mend(pa, pb)))
+            if linked.pipes.is_cut(a, b) {
+                return Some(Step::Link(LinkStep::Mend(pa, pb)));
+            }
+            None
         })
     }
 
     /// Advances time while the mesh is incomplete, because only a timeout detects a silent connection.
     pub(super) fn wait(&mut self, cluster: &Cluster) -> Option<Step> {
-        let waits = cluster.linked.is_some() && !cluster.is_meshed();
-        waits.then(|| Step::Time(self.random.between(1, 60) as u32))
+        if cluster.linked.is_none() || cluster.is_meshed() {
+            return None;
+        }
+        Some(Step::Time(self.random.between(1, 60) as u32))
     }
 }

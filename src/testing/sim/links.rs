@@ -270,9 +270,11 @@ impl Cluster {
                     let LinkStats { malformed, unexpected, gaps, duplicates, .. } = links.stats();
                     let now = (malformed, unexpected, gaps, duplicates);
                     let before = (before.malformed, before.unexpected, before.gaps, before.duplicates);
-                    miscounted = (now != before).then_some((before, now));
+                    if now != before {
+                        miscounted = Some((before, now));
+                    }
                 })?;
-                if let Some((before, now)) = miscounted.filter(|_| exact) {
+                if exact && let Some((before, now)) = miscounted {
                     let what = "malformed, unexpected, gaps and duplicates on a connection that lost nothing";
                     return Err(contract(format!("n{to} counts {what}: {now:?} after {before:?}")));
                 }
@@ -292,7 +294,7 @@ impl Cluster {
     fn break_link(&mut self, at: usize, of: usize, nth: usize, keep: usize, seen: Seen) -> Checked {
         let now = self.now;
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
-        let keep = (seen == Seen::Both).then_some(keep);
+        let keep = if seen == Seen::Both { Some(keep) } else { None };
         let noticed = seen != Seen::Nobody;
         let Some(raw) = linked.pipes.break_nth(at, of, nth, noticed, keep) else { return Ok(()) };
         if !noticed {
@@ -311,8 +313,10 @@ impl Cluster {
             // An end that notices a break forgets the connection, so the next one moves to index 0.
             self.break_link(a, b, if seen == Seen::Nobody { nth } else { 0 }, 0, seen)?;
         }
-        for _ in 0..if seen == Seen::Both { MAX_CONNECTIONS } else { 0 } {
-            self.break_link(b, a, 0, 0, seen)?;
+        if seen == Seen::Both {
+            for _ in 0..MAX_CONNECTIONS {
+                self.break_link(b, a, 0, 0, seen)?;
+            }
         }
         Ok(())
     }
@@ -322,7 +326,8 @@ impl Cluster {
             return Ok(());
         }
         let (link, side) = self.net().link(at, of);
-        let (up, life) = (link.ends[side] == End::Up, link.incarnations[1 - side]);
+        let up = link.ends[side] == End::Up;
+        let life = link.incarnations[1 - side];
         let peer = self.peer_of(of, life);
         if up {
             self.link_input(at, |links, now| links.disconnect(&peer, now))?
@@ -375,7 +380,8 @@ impl Cluster {
             self.flush(place)?;
             return Ok(false);
         };
-        self.effect(place, effect).map(|()| true)
+        self.effect(place, effect)?;
+        Ok(true)
     }
 
     /// Writes the link layer's packets to its connections, unless it has unreported effects.
@@ -450,7 +456,7 @@ impl Cluster {
             let (link, side) = self.net().link(from, to);
             let sent =
                 link.lanes[side].iter().filter_map(|lane| lane.front()).map(|frame| frame.sent).min()?;
-            counts(from, to).then_some(sent)
+            if counts(from, to) { Some(sent) } else { None }
         });
         fronts.min()
     }
@@ -624,9 +630,8 @@ impl Cluster {
         let life = link.incarnations[1 - side];
         let peer = self.peer_of(to, life);
         let now = self.now;
-        let (Some(linked), Some(node)) = (self.linked.as_mut(), &self.slots[from].node) else {
-            return Ok(());
-        };
+        let Some(linked) = self.linked.as_mut() else { return Ok(()) };
+        let Some(node) = &self.slots[from].node else { return Ok(()) };
         let mut retry = linked.retry.remove(&(from, to)).unwrap_or_default();
         let Some(links) = linked.links[from].as_mut() else { return Ok(()) };
         let (link, side) = self.net.link_mut(from, to);
@@ -684,8 +689,10 @@ impl Cluster {
                     step(self, Step::Send(pa, pb))?;
                 }
                 let Some(linked) = &self.linked else { continue };
-                let alone = a < b || linked.pipes.held_by(b, a) > 0;
-                if alone && linked.may_dial(a, b, self.now) {
+                // The lower place dials. The higher one dials only if the lower one still has an old connection open,
+                // and therefore does not.
+                let is_dialler = a < b || linked.pipes.held_by(b, a) > 0;
+                if is_dialler && linked.may_dial(a, b, self.now) {
                     step(self, Step::Link(LinkStep::Dial(pa, pb)))?;
                 }
                 let ready = self.linked.as_ref().map_or(0, |linked| linked.pipes.ready(a, b));

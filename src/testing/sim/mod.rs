@@ -364,14 +364,16 @@ fn failure(
     mut schedule: Vec<Step>,
     steps: u64,
 ) -> Failure {
-    let (mut shortened, mut stand) = (violation.clone(), String::new());
+    let mut shortened = violation.clone();
+    let mut stand = String::new();
     if options.shorten {
         let build = || catch_panic(|| setup.build()).ok();
         schedule = kit::shrink(build, schedule, options.seed, violation.promise, SHRINK_ATTEMPTS);
         if let Some(mut cluster) = build()
             && let Some((_, violation)) = kit::replay(&mut cluster, &schedule, options.seed)
         {
-            (shortened, stand) = (violation, cluster.describe());
+            shortened = violation;
+            stand = cluster.describe();
         }
     }
     Failure { options: options.clone(), violation, nodes: setup.nodes, steps, schedule, shortened, stand }
@@ -389,7 +391,8 @@ impl Simulation for Cluster {
     }
 
     fn merge(first: Step, second: Step) -> Option<Step> {
-        let (Step::Time(first), Step::Time(second)) = (first, second) else { return None };
+        let Step::Time(first) = first else { return None };
+        let Step::Time(second) = second else { return None };
         first.checked_add(second).map(Step::Time)
     }
 }
@@ -410,8 +413,9 @@ fn attempt(
         *steps = cluster.steps();
         outcome?;
     }
-    let heal_to_ready = cluster.converge(options.seed).inspect_err(|_| *steps = cluster.steps())?;
+    let converged = cluster.converge(options.seed);
     *steps = cluster.steps();
+    let heal_to_ready = converged?;
     let report = Report {
         steps: cluster.steps(),
         tally: cluster.tally(),

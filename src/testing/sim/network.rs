@@ -69,8 +69,15 @@ impl Link {
         self.open && self.ends == [End::Up; 2]
     }
 
+    fn drop_frames_from(&mut self, side: usize) {
+        for lane in &mut self.lanes[side] {
+            lane.clear();
+        }
+    }
+
     fn clear(&mut self) {
-        self.lanes.iter_mut().flatten().for_each(VecDeque::clear);
+        self.drop_frames_from(0);
+        self.drop_frames_from(1);
         self.suspect = [false; 2];
         self.blocked = [false; 2];
         self.held = [[false; 3]; 2];
@@ -95,9 +102,9 @@ impl Link {
         self.wake[side] = false;
         self.capacity_freed[side] = false;
         self.full[side] = false;
-        self.lanes[1 - side].iter_mut().for_each(VecDeque::clear);
+        self.drop_frames_from(1 - side);
         if lose || !self.open {
-            self.lanes[side].iter_mut().for_each(VecDeque::clear);
+            self.drop_frames_from(side);
         }
         if self.ends[1 - side] == End::Waiting {
             self.ends[1 - side] = End::Gone;

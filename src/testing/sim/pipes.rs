@@ -192,7 +192,8 @@ impl Pipes {
     pub(super) fn close(&mut self, raw: RawId, at: usize) {
         let Some(connection) = self.get_mut(raw) else { return };
         let side = connection.side(at);
-        (connection.held[side], connection.gone[side]) = (false, true);
+        connection.held[side] = false;
+        connection.gone[side] = true;
         connection.queues[1 - side].clear();
         if !connection.gone[1 - side] && !connection.dead {
             connection.queues[side].push_back(Item::Closed);
@@ -208,7 +209,7 @@ impl Pipes {
         let connection = self.get_mut(raw)?;
         let side = connection.side(from);
         let item = connection.queues[side].pop_front()?;
-        let there = match item {
+        let is_open = match item {
             Item::Opened => {
                 connection.held[1 - side] = !connection.gone[1 - side];
                 connection.held[1 - side]
@@ -223,7 +224,8 @@ impl Pipes {
             }
         };
         self.forget_if_over(raw);
-        Some((raw, there.then_some(item)))
+        let delivered = if is_open { Some(item) } else { None };
+        Some((raw, delivered))
     }
 
     fn nth(&self, at: usize, of: usize, nth: usize) -> Option<RawId> {
@@ -262,7 +264,8 @@ impl Pipes {
             None => connection.dead = true,
         }
         if seen {
-            (connection.held[side], connection.gone[side]) = (false, true);
+            connection.held[side] = false;
+            connection.gone[side] = true;
         }
         // An acceptor that has not seen the opening never will.
         if connection.dead && !connection.held[1 - side] {
@@ -281,11 +284,12 @@ impl Pipes {
         connection.inexact = true;
         let queue = &mut connection.queues[side];
         let Some(Item::Packet(packet)) = queue.front().cloned() else { return };
-        match lost {
-            true => queue.pop_front().map_or((), drop),
-            false => queue.push_front(Item::Packet(packet)),
+        if lost {
+            queue.pop_front();
+            self.lost += 1;
+        } else {
+            queue.push_front(Item::Packet(packet));
         }
-        self.lost += u64::from(lost);
     }
 
     pub(super) fn hold(&mut self, from: usize, to: usize, held: bool) {
@@ -305,13 +309,14 @@ impl Pipes {
     /// Breaks all connections of a node that has ended. Its packets still arrive, followed by the close. If
     /// it `vanished`, neither does.
     pub(super) fn leave(&mut self, place: usize, vanished: bool) {
-        let here = |(raw, connection): (&((usize, usize), u64), &Connection)| {
-            let side = connection.side(place);
-            let here = connection.ends.contains(&place) && !connection.gone[side];
-            here.then_some(raw_id(raw.1, raw.0))
-        };
-        for raw in self.connections.iter().filter_map(here).collect::<Vec<_>>() {
-            let keep = (!vanished).then_some(usize::MAX);
+        let mut open = Vec::new();
+        for ((pair, number), connection) in &self.connections {
+            if connection.ends.contains(&place) && !connection.gone[connection.side(place)] {
+                open.push(raw_id(*number, *pair));
+            }
+        }
+        let keep = if vanished { None } else { Some(usize::MAX) };
+        for raw in open {
             self.break_one(raw, place, true, keep);
         }
     }

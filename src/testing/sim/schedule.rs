@@ -162,7 +162,8 @@ impl Scheduler {
         let lose = self.random.one_in(2);
         cluster.net().pairs().find_map(|(a, b)| {
             let (link, side) = cluster.net().link(a, b);
-            let (pa, pb) = (a as Place, b as Place);
+            let pa = a as Place;
+            let pb = b as Place;
             if link.old[side].is_some() {
                 return Some(Step::Down { at: pa, of: pb, lose });
             }
@@ -200,10 +201,11 @@ impl Scheduler {
         }
         cluster.net().pairs().find_map(|(a, b)| {
             let (link, side) = cluster.net().link(a, b);
-            let (pa, pb) = (a as Place, b as Place);
+            let pa = a as Place;
+            let pb = b as Place;
             if link.closed() {
                 let both = cluster.node(a).is_some() && cluster.node(b).is_some();
-                return both.then_some(Step::Up(pa, pb));
+                return if both { Some(Step::Up(pa, pb)) } else { None };
             }
             if link.suspect[side] {
                 return Some(Step::Resume { at: pa, of: pb });
@@ -214,7 +216,10 @@ impl Scheduler {
             if link.blocked[side] {
                 return Some(Step::Unblock(pa, pb));
             }
-            link.blocked[1 - side].then_some(Step::Unblock(pb, pa))
+            if link.blocked[1 - side] {
+                return Some(Step::Unblock(pb, pa));
+            }
+            None
         })
     }
 
@@ -298,8 +303,8 @@ impl Scheduler {
         }
         let a = self.random.below(nodes);
         let b = (a + self.random.between(1, nodes - 1)) % nodes;
-        let about = self.profile.bursts && self.random.one_in(2);
-        let (a, b) = match (about, self.random.one_in(2)) {
+        let aims_at_focus = self.profile.bursts && self.random.one_in(2);
+        let (a, b) = match (aims_at_focus, self.random.one_in(2)) {
             (true, true) => self.focus,
             (true, false) => (self.focus.1, self.focus.0),
             (false, _) => (a, b),
@@ -308,7 +313,8 @@ impl Scheduler {
             return self.connection_fault(linked, a, b);
         }
         let (link, side) = cluster.net().link(a, b);
-        let (pa, pb) = (a as Place, b as Place);
+        let pa = a as Place;
+        let pb = b as Place;
         let lose = self.random.one_in(2);
         if link.old[side].is_some() {
             return Some(Step::Down { at: pa, of: pb, lose });
@@ -316,7 +322,7 @@ impl Scheduler {
         let restarted = cluster.node(a).is_some() && link.incarnations[side] != cluster.life(a).life;
         if link.closed() {
             let both = cluster.node(a).is_some() && cluster.node(b).is_some();
-            return both.then_some(Step::Up(pa, pb));
+            return if both { Some(Step::Up(pa, pb)) } else { None };
         }
         match (link.ends[side], link.ends[1 - side]) {
             (End::Up, End::Waiting) if self.random.one_in(4) => Some(Step::Down { at: pa, of: pb, lose }),
@@ -344,9 +350,9 @@ impl Scheduler {
     }
 
     fn node(&mut self, cluster: &Cluster) -> Option<Step> {
-        let about = self.profile.bursts && self.random.one_in(2);
+        let aims_at_focus = self.profile.bursts && self.random.one_in(2);
         let focus = if self.random.one_in(2) { self.focus.0 } else { self.focus.1 };
-        let place = if about { focus as Place } else { self.place(cluster) };
+        let place = if aims_at_focus { focus as Place } else { self.place(cluster) };
         let at = usize::from(place);
         if cluster.node(at).is_none() {
             return Some(Step::Start(place));
@@ -407,7 +413,8 @@ impl Scheduler {
         let send_first = self.random.one_in(2);
         for offset in 0..nodes * nodes {
             let at = (first + offset) % (nodes * nodes);
-            let (a, b) = (at / nodes, at % nodes);
+            let a = at / nodes;
+            let b = at % nodes;
             if a == b || self.lagging.contains(&(a, b)) {
                 continue;
             }

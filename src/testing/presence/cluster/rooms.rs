@@ -74,7 +74,9 @@ impl Rooms {
 
     /// Notes that `group` has had a confirmed entry until now. After a failure, its owner may know of no stream.
     pub(super) fn owe(&mut self, group: &Group) {
-        self.period.owed.extend((self.period.failures == 0).then(|| group.clone()));
+        if self.period.failures == 0 {
+            self.period.owed.insert(group.clone());
+        }
     }
 
     pub(super) fn handle_failure(&mut self) {
@@ -88,9 +90,11 @@ impl Rooms {
     pub(super) fn handle_restart(&mut self, at: usize) {
         let period = &mut self.period;
         if period.failures > 0 || period.streams_changed {
-            period
-                .orphaned
-                .extend(period.reporters.iter().filter(|(_, by)| **by == at).map(|it| it.0.clone()));
+            for (group, reporter) in &period.reporters {
+                if *reporter == at {
+                    period.orphaned.insert(group.clone());
+                }
+            }
         }
         period.restarts += 1;
         self.handle_failure();
@@ -140,7 +144,7 @@ impl Cluster {
         let key = key.map(|key| format!("k{key}"));
         let question =
             key.as_deref().map_or(Question::Count, |key| Question::Key { key: key.into(), after: 0 });
-        let number = self.input(node, |it| it.query(&group, question));
+        let number = self.input(node, |node| node.query(&group, question));
         let mut observer = self.observer(node, group, number);
         if let Some(at_start) = &mut observer.at_start {
             at_start.retain(|_, live| key.as_ref().is_none_or(|key| *key == live.key));
@@ -154,7 +158,7 @@ impl Cluster {
         self.rooms.period.listeners.remove(&node);
         let delay = self.rooms.stream_delay;
         if let Some(stream) = self.rooms.streams.remove(&node) {
-            self.input(node, |it| stream.opening.and_then(|query| it.take_outcome(query)));
+            self.input(node, |listener| stream.opening.and_then(|query| listener.take_outcome(query)));
             self.input(node, Node::unlisten);
         } else if let Some((number, query)) = self.input(node, |listener| listener.listen(delay)) {
             self.rooms.streams.insert(node, Stream { number, opening: Some(query), parked: false });
@@ -162,13 +166,10 @@ impl Cluster {
     }
 
     pub(super) fn close_streams(&mut self) {
-        self.rooms
-            .streams
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|it| self.toggle_stream(it));
+        let listeners: Vec<usize> = self.rooms.streams.keys().copied().collect();
+        for node in listeners {
+            self.toggle_stream(node);
+        }
     }
 
     pub(super) fn wait(&mut self, time: Duration) {
@@ -186,12 +187,21 @@ impl Cluster {
     /// Notes the watchers that must report the leave of an entry without delay: those whose node has it from its owner.
     pub(super) fn expect_immediate_leave(&mut self, id: &EntryId, live: &Live) {
         self.rooms.left_now.insert(id.clone(), live.clone());
-        let has_it = |it: &Observer| it.entries.contains_key(id) && !it.disconnected.contains(&live.node);
-        // A watcher with a delay may have recalled it from a third node.
-        let nodes: BTreeSet<usize> =
-            self.observers.iter().filter(|it| it.delay.is_zero() && has_it(it)).map(|it| it.node).collect();
-        for observer in self.observers.iter_mut().filter(|it| nodes.contains(&it.node) && has_it(it)) {
-            observer.must_leave.insert(id.clone(), live.node);
+        let has_entry = |observer: &Observer| {
+            observer.entries.contains_key(id) && !observer.disconnected.contains(&live.node)
+        };
+        // Only a watcher without a delay shows that its node has the entry from the owner. One with a delay may have
+        // recalled the entry from a third node.
+        let mut nodes = BTreeSet::new();
+        for observer in &self.observers {
+            if observer.delay.is_zero() && has_entry(observer) {
+                nodes.insert(observer.node);
+            }
+        }
+        for observer in &mut self.observers {
+            if nodes.contains(&observer.node) && has_entry(observer) {
+                observer.must_leave.insert(id.clone(), live.node);
+            }
         }
     }
 
@@ -215,7 +225,7 @@ impl Cluster {
     pub(super) fn read_queries(&mut self) -> Checked {
         while let Some(index) = self.rooms.queries.iter().position(|(observer, _)| !observer.parked) {
             let (mut observer, key) = self.rooms.queries.remove(index);
-            let outcome = self.input(observer.node, |it| it.take_outcome(observer.number));
+            let outcome = self.input(observer.node, |node| node.take_outcome(observer.number));
             require(outcome.is_some(), "query ends", || format!("{observer:?} was woken early"))?;
             let outcome = outcome.unwrap_or_default();
             let mut entries: Vec<_> = outcome.entries.into_iter().map(|(entry, _)| entry).collect();
@@ -236,16 +246,18 @@ impl Cluster {
 
     /// Checks the next event of a node's stream. Returns false if there is none.
     fn read_group_event(&mut self, node: usize) -> Result<bool, Violation> {
-        let is_open = |it: &&mut Stream| {
-            !it.parked && !it.opening.is_some_and(|it| self.hosts[node].node.is_asking(it))
-        };
-        let Some(stream) = self.rooms.streams.get_mut(&node).filter(is_open) else { return Ok(false) };
+        let Some(stream) = self.rooms.streams.get_mut(&node) else { return Ok(false) };
+        if stream.parked || stream.opening.is_some_and(|query| self.hosts[node].node.is_asking(query)) {
+            return Ok(false);
+        }
         stream.parked = true;
         if let Some(query) = stream.opening.take() {
-            self.input(node, |it| it.take_outcome(query));
+            self.input(node, |node| node.take_outcome(query));
         }
         let Some(event) = self.input(node, Node::poll_group_event) else { return Ok(false) };
-        self.rooms.streams.entry(node).and_modify(|stream| stream.parked = false);
+        if let Some(stream) = self.rooms.streams.get_mut(&node) {
+            stream.parked = false;
+        }
         self.report.group_events += 1;
         let Rooms { announced, period, .. } = &mut self.rooms;
         let describe = || format!("n{node} reported {event:?}");
@@ -314,7 +326,7 @@ impl Cluster {
             return Ok(occupied);
         }
         let wrong: Vec<_> =
-            occupied.difference(announced).filter(|it| !period.orphaned.contains(*it)).collect();
+            occupied.difference(announced).filter(|group| !period.orphaned.contains(*group)).collect();
         require(wrong.is_empty(), "last event is true", || format!("{wrong:?} have entries"))?;
         // A pending report is lost with both of its nodes, or on a node that knows of no stream.
         let is_kept = (period.failures == 0 || !period.streams_changed)
@@ -353,11 +365,13 @@ impl Cluster {
     /// while a third node is silent.
     fn check_recall(&mut self) -> Checked {
         self.run()?;
-        let Some(index) = self.observers.iter().position(|it| !it.delay.is_zero()) else { return Ok(()) };
+        let Some(index) = self.observers.iter().position(|observer| !observer.delay.is_zero()) else {
+            return Ok(());
+        };
         let group = self.observers[index].group.clone();
         let is_new = |node: &usize| !self.rooms.delayed.contains(&(*node, group.clone()));
         let Some(node) = (self.rooms.old..self.hosts.len()).find(is_new) else { return Ok(()) };
-        let silent = (0..self.hosts.len()).find(|it| ![node, self.observers[index].node].contains(it));
+        let silent = (0..self.hosts.len()).find(|other| ![node, self.observers[index].node].contains(other));
         if let Some(silent) = silent {
             self.stalled.insert((silent, node));
             self.suspect(node, silent, true);
@@ -366,9 +380,11 @@ impl Cluster {
         self.run()?;
         self.end_faults();
         self.read(index)?;
-        let keys = |it: &Observer| it.entries.values().map(|it| it.key().to_owned()).collect::<BTreeSet<_>>();
-        let (earlier, later) =
-            (keys(&self.observers[index]), self.observers.last().map(keys).unwrap_or_default());
+        let keys = |observer: &Observer| -> BTreeSet<String> {
+            observer.entries.values().map(|entry| entry.key().to_owned()).collect()
+        };
+        let earlier = keys(&self.observers[index]);
+        let later = self.observers.last().map(keys).unwrap_or_default();
         require(later.is_superset(&earlier), "delay survives a move", || {
             format!("n{node} has {later:?}, not {earlier:?}")
         })
@@ -376,7 +392,8 @@ impl Cluster {
 
     /// Checks each node's own groups, and that its results name exactly the nodes that only its peers reach.
     pub(super) fn check_nodes(&mut self) -> Checked {
-        let (new, group) = (self.rooms.old..self.hosts.len(), group(0));
+        let new = self.rooms.old..self.hosts.len();
+        let group = group(0);
         for node in new.clone() {
             let own = self.truth.values().filter(|live| live.node == node).map(|live| &live.group);
             let is_exact = self.hosts[node].node.groups_after(&[]).eq(own.collect::<BTreeSet<_>>());
@@ -385,18 +402,18 @@ impl Cluster {
             })?;
 
             let via_peer =
-                |far: &usize| new.clone().any(|it| self.is_intact(node, it) && self.is_intact(it, *far));
+                |far: &usize| new.clone().any(|via| self.is_intact(node, via) && self.is_intact(via, *far));
             let far = (0..self.hosts.len()).filter(|far| !self.is_intact(node, *far)).filter(via_peer);
             let expected: BTreeSet<NodeId> = far.map(|far| self.hosts[far].peer.node.clone()).collect();
-            let watcher = self.input(node, |it| it.watch(&group, Duration::ZERO));
-            let query = self.input(node, |it| it.query(&group, Question::Count));
+            let watcher = self.input(node, |node| node.watch(&group, Duration::ZERO));
+            let query = self.input(node, |node| node.query(&group, Question::Count));
             self.run()?;
             let listed =
-                self.hosts[node].node.count(&group, watcher).map(|it| it.missing).unwrap_or_default();
-            let mut counted = self.input(node, |it| it.take_outcome(query)).unwrap_or_default().missing;
-            self.input(node, |it| it.unwatch(&group, watcher));
+                self.hosts[node].node.count(&group, watcher).map(|count| count.missing).unwrap_or_default();
+            let mut counted = self.input(node, |node| node.take_outcome(query)).unwrap_or_default().missing;
+            self.input(node, |node| node.unwatch(&group, watcher));
             let outdated = self.hosts[node].node.outdated();
-            counted.retain(|it| !outdated.contains(it));
+            counted.retain(|name| !outdated.contains(name));
             require(listed.iter().eq(&expected) && counted == expected, "unreached nodes named", || {
                 format!("n{node} names {listed:?} and {counted:?} instead of {expected:?}")
             })?;

@@ -90,8 +90,8 @@ impl Cluster {
             let present = node.rows().into_iter().filter(|(group, _, _, there)| *there && routed_here(group));
             rows.extend(present.map(|(group, source, ..)| (group, source)));
             claims.extend(node.claims().into_iter().map(|(group, state, _)| {
-                let router = published.router(group.as_bytes()) == &me;
-                (group, me.clone(), matches!(state, "Held" | "Cooldown") && !router)
+                let is_router = published.router(group.as_bytes()) == &me;
+                (group, me.clone(), matches!(state, "Held" | "Cooldown") && !is_router)
             }));
         }
         rows.sort();

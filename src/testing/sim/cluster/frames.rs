@@ -10,8 +10,10 @@ use crate::node::relay::Features;
 
 /// Returns the headers of the run's broadcast number `index`. Every fifth has one.
 pub(super) fn headers_of(index: u64) -> Vec<(String, Bytes)> {
-    let header = || ("index".to_owned(), Bytes::copy_from_slice(&index.to_le_bytes()));
-    (index % 5 == 4).then(header).into_iter().collect()
+    if index % 5 != 4 {
+        return Vec::new();
+    }
+    vec![("index".to_owned(), Bytes::copy_from_slice(&index.to_le_bytes()))]
 }
 
 impl Cluster {
@@ -31,8 +33,8 @@ impl Cluster {
 
     /// Tells a node the capabilities of a new peer.
     pub(super) fn negotiate(&mut self, place: usize, peer: &Peer) -> Checked {
-        let released = self.is_mixed() && (place == 0 || self.names.get(&peer.node) == Some(&0));
-        let features = if released { Features::default() } else { Features::ALL };
+        let involves_old_node = self.is_mixed() && (place == 0 || self.names.get(&peer.node) == Some(&0));
+        let features = if involves_old_node { Features::default() } else { Features::ALL };
         let sent = self.act(place, |node, wire| node.handle_features(peer, features, wire));
         self.count_payload(place, sent)
     }
@@ -44,7 +46,8 @@ impl Cluster {
         if from == to || !self.net.link(from, to).0.connected() {
             return Ok(());
         }
-        let (peer, now) = (self.peer(to), self.now);
+        let peer = self.peer(to);
+        let now = self.now;
         let Some(node) = &self.slots[from].node else { return Ok(()) };
         let (link, side) = self.net.link_mut(from, to);
         link.wake[side] = false;
@@ -131,7 +134,10 @@ impl Cluster {
     ) -> Result<Option<CastId>, Violation> {
         let known =
             groups.iter().all(|group| *group < self.groups.len().min(64)) && self.node(place).is_some();
-        let Some((&group, also)) = groups.split_first().filter(|_| known) else { return Ok(None) };
+        if !known {
+            return Ok(None);
+        }
+        let Some((&group, also)) = groups.split_first() else { return Ok(None) };
         let also = also.iter().fold(0, |bits, group| bits | 1 << group);
         self.next_ticket += 1;
         self.admit(place, Call { number: self.next_ticket, group, also, kind })
@@ -159,12 +165,12 @@ impl Cluster {
             headers: headers_of(self.oracle.tally().broadcasts),
             at_most_once,
             audience: only.map_or(Audience::Group, |only| Audience::Node(self.peer(only.place))),
-            ticket: (!at_most_once).then_some(Ticket(number)),
+            ticket: if at_most_once { None } else { Some(Ticket(number)) },
         };
         if also != 0 {
-            let groups = std::iter::once(group).chain(call.further_groups());
-            new =
-                new.with_list(group_list::encode(&Vec::from_iter(groups.map(|it| self.groups[it].clone()))));
+            let indices = std::iter::once(group).chain(call.further_groups());
+            let groups: Vec<Group> = indices.map(|index| self.groups[index].clone()).collect();
+            new = new.with_list(group_list::encode(&groups));
         }
         (new, oracle::NewCast { origin, seq: 0, group, except, only, at_most_once })
     }
@@ -198,8 +204,8 @@ impl Cluster {
                 return Some(0);
             }
             let (link, side) = self.net.link(place, life.place);
-            (self.connected(place, life.place) && link.incarnations[1 - side] == life.life)
-                .then_some(link.session)
+            let is_connected = self.connected(place, life.place) && link.incarnations[1 - side] == life.life;
+            if is_connected { Some(link.session) } else { None }
         });
         self.oracle = oracle;
         if at_most_once || only.is_some() {
@@ -258,8 +264,9 @@ impl Cluster {
             if self.up(from, to) {
                 let origin = Life { place: from, life: cast.id.origin.incarnation.get() };
                 for (seq, group) in cast.items() {
-                    let group = self.group_index.get(group).copied();
-                    if let (Some(id), Some(group)) = (self.oracle.find(origin, seq), group) {
+                    if let Some(&group) = self.group_index.get(group)
+                        && let Some(id) = self.oracle.find(origin, seq)
+                    {
                         self.check_decision(to, group, *hash, id)?;
                     }
                 }

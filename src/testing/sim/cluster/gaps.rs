@@ -187,7 +187,15 @@ impl Cluster {
         let inbox = &mut self.gaps[to].inbox;
         inbox.retain(|message| message.from.node != peer.node || message.session == session);
         let is_due = |message: &mut InFlight| {
-            message.from == *peer && message.delay.checked_sub(1).map(|rest| message.delay = rest).is_none()
+            if message.from != *peer {
+                return false;
+            }
+            if message.delay == 0 {
+                return true;
+            }
+            // This control frame overtakes the message.
+            message.delay -= 1;
+            false
         };
         for InFlight { number, report, .. } in inbox.extract_if(.., is_due).collect::<Vec<_>>() {
             let Some(report) = report else {
@@ -279,11 +287,12 @@ impl Cluster {
             )?;
         }
         for number in numbers.into_iter().filter(|number| notice.generations.contains(number)) {
-            self.oracle.gaps.told(Joined { at, number }, origin, notice.known.is_some()).map_err(
-                |violation| {
-                    Violation::new(violation.promise, format!("{} ({:?})", violation.what, notice.cause))
-                },
-            )?;
+            if let Err(violation) =
+                self.oracle.gaps.told(Joined { at, number }, origin, notice.known.is_some())
+            {
+                let what = format!("{} ({:?})", violation.what, notice.cause);
+                return Err(Violation::new(violation.promise, what));
+            }
         }
         Ok(())
     }

@@ -10,7 +10,8 @@ impl Cluster {
     /// As [`Cluster::apply`].
     pub fn join(&mut self, place: usize, group: usize) -> Result<Option<u64>, Violation> {
         let Some(number) = self.node(place).map(Node::next_member_number) else { return Ok(None) };
-        self.join_as(place, group, number).map(|_| Some(number))
+        self.join_as(place, group, number)?;
+        Ok(Some(number))
     }
 
     /// Begins a join of the member with this number, which may have joined before. Returns `None` if no node
@@ -27,7 +28,8 @@ impl Cluster {
         let Some(name) = self.groups.get(group).cloned() else { return Ok(None) };
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
-        let (life, now) = (self.life(place), self.now);
+        let life = self.life(place);
+        let now = self.now;
         let Some(node) = &self.slots[place].node else { return Ok(None) };
         self.steps += 1;
         let start = node.join(name, number, number, ticket, now);

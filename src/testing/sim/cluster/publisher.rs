@@ -43,7 +43,10 @@ impl Publisher {
 
     pub(super) fn handle_receipt(&mut self, seq: u64, now: Time) {
         self.outstanding -= 1;
-        self.is_asleep &= !self.window.handle_receipt(seq, || now);
+        let wakes = self.window.handle_receipt(seq, || now);
+        if wakes {
+            self.is_asleep = false;
+        }
     }
 
     pub(super) fn handle_tick(&mut self) {

@@ -55,7 +55,8 @@ pub(super) enum Outcome {
 impl Queues {
     pub(super) fn new(settings: &Settings) -> Self {
         let quantum = 1 + (settings.hash_seed >> 32) as usize % 2;
-        let (admission, fanout) = (Admission::new(settings), FanOut::new(quantum, usize::MAX, 0));
+        let admission = Admission::new(settings);
+        let fanout = FanOut::new(quantum, usize::MAX, 0);
         Self { admission, fanout, started: BTreeMap::new(), undelivered: Vec::new(), publisher: None }
     }
 
@@ -116,7 +117,8 @@ impl Cluster {
 
     /// Gives the nodes that start from now on congestion windows, and queues for the broadcasts that those refuse.
     pub fn control_congestion(&mut self) {
-        (self.windows, self.deferring) = (true, true);
+        self.windows = true;
+        self.deferring = true;
     }
 
     /// True if a broadcast that was called at `place` has not returned yet.
@@ -145,14 +147,17 @@ impl Cluster {
         act(queues, &mut members, allowance);
         *work |= queues.has_work();
         let received = members.received;
-        received.iter().try_for_each(|(number, message)| self.check_delivery(place, *number, message))
+        for (number, message) in &received {
+            self.check_delivery(place, *number, message)?;
+        }
+        Ok(())
     }
 
     fn check_delivery(&mut self, place: usize, number: u64, message: &delivery::Message) -> Checked {
-        let (id, group) = (message.id(), self.group_index.get(message.group()));
-        let (Some(&from), Some(&group)) = (self.names.get(&id.origin.node), group) else {
-            return Err(Violation::new("unknown", format!("{message:?} has an unknown origin or group")));
-        };
+        let id = message.id();
+        let unknown = || Violation::new("unknown", format!("{message:?} has an unknown origin or group"));
+        let from = *self.names.get(&id.origin.node).ok_or_else(unknown)?;
+        let group = *self.group_index.get(message.group()).ok_or_else(unknown)?;
         let origin = Life { place: from, life: id.origin.incarnation.get() };
         let index = self.oracle.find(origin, id.seq).map_or(u64::MAX, |cast| cast.0 as u64);
         if **message.payload() != index.to_le_bytes() || message.headers() != super::frames::headers_of(index)
@@ -220,11 +225,12 @@ impl Cluster {
     /// Checks that a group's broadcasts start in the order of their calls.
     fn attempt_in_order(&mut self, place: usize, call: Call) -> Result<Outcome, Violation> {
         let outcome = self.attempt(place, call)?;
-        if matches!(outcome, Outcome::Started(_))
-            && self.slots[place].queues.started.insert(call.group, call.number) > Some(call.number)
-        {
-            let what = format!("n{place} started a broadcast to group {} after a later one", call.group);
-            return Err(Violation::new("P3", what));
+        if matches!(outcome, Outcome::Started(_)) {
+            let previous = self.slots[place].queues.started.insert(call.group, call.number);
+            if previous > Some(call.number) {
+                let what = format!("n{place} started a broadcast to group {} after a later one", call.group);
+                return Err(Violation::new("P3", what));
+            }
         }
         Ok(outcome)
     }
@@ -265,7 +271,9 @@ impl Cluster {
             turn.run(members);
             queues.fanout.end_turn(&mut turn);
             for cast in &turn.finished {
-                queues.undelivered.iter().position(|it| it == cast).map(|at| queues.undelivered.remove(at));
+                if let Some(index) = queues.undelivered.iter().position(|queued| queued == cast) {
+                    queues.undelivered.remove(index);
+                }
                 queues.admission.retry_group(&turn.group);
             }
         })?;

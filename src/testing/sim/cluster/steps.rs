@@ -381,7 +381,9 @@ impl Cluster {
                 self.oracle.skipped(self.life(place), seq, at);
             }
         }
-        if let (Some(to), Some(linked)) = (unreported, self.linked.as_mut()) {
+        if let Some(to) = unreported
+            && let Some(linked) = self.linked.as_mut()
+        {
             let what = format!("n{place}'s link accepted a frame for n{to} before reporting it up");
             linked.broken.get_or_insert_with(|| Violation::new("contract", what));
         }
@@ -432,11 +434,9 @@ impl Cluster {
                     continue;
                 }
                 Action::Receipt(receipt) => {
-                    receipt
-                        .skipped
-                        .peers()
-                        .iter()
-                        .for_each(|peer| self.named_in_receipt(&receipt.settled.id, peer));
+                    for peer in receipt.skipped.peers() {
+                        self.named_in_receipt(&receipt.settled.id, peer);
+                    }
                     Effect::Settled(receipt.settled)
                 }
                 other => other.into(),
@@ -468,9 +468,9 @@ impl Cluster {
         if changed {
             outcome = outcome.and(self.report_view(place));
             self.retry_broadcasts(place);
-            let now = self.node(place).map(|node| node.with_published(|p| (p.status, p.hash)));
+            let current = self.node(place).map(|node| node.with_published(|p| (p.status, p.hash)));
             let slot = &mut self.slots[place];
-            let (status, hash) = now.unwrap_or((Status::Converging, ViewHash::UNSETTLED));
+            let (status, hash) = current.unwrap_or((Status::Converging, ViewHash::UNSETTLED));
             slot.status = status;
             if std::mem::replace(&mut slot.hash, hash) != hash {
                 self.view_changed = self.steps;
