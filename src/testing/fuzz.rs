@@ -185,7 +185,9 @@ impl<'a> Input<'a> {
 struct LinkPair {
     now: Duration,
     ends: [Links; 2],
+    /// The peers that each end has reported up.
     up: [BTreeSet<Peer>; 2],
+    /// The current connection.
     raw: RawId,
     /// The packets in flight from each end. `None` marks the close of the connection.
     queues: [VecDeque<Option<Packet>>; 2],
@@ -209,6 +211,7 @@ impl LinkPair {
         pair
     }
 
+    /// Replaces the connection with a new one, and drops the packets in flight.
     fn connect(&mut self) {
         let old = self.raw;
         self.raw = RawId(old.0 + 1);
@@ -220,6 +223,7 @@ impl LinkPair {
         self.drain_output();
     }
 
+    /// Runs one command. The low four bits select the action, and the top bit selects the direction.
     fn command(&mut self, command: u8, input: &mut Input<'_>) {
         let to = usize::from(command >> 7);
         let from = 1 - to;
@@ -289,6 +293,7 @@ impl LinkPair {
         }
     }
 
+    /// Gives an input to the link layer at one end, and handles the output of both ends.
     fn at(&mut self, end: usize, input: impl FnOnce(&mut Links, Duration)) {
         if let Some(end) = self.ends.get_mut(end) {
             input(end, self.now);
@@ -368,7 +373,9 @@ struct NodeHarness {
     /// The peers that have been reported up to the node.
     up: BTreeSet<Peer>,
     wire: MockWire,
+    /// The ticket of the latest join or broadcast.
     last_ticket: u64,
+    /// The number of valid messages that the node has received from its peers.
     accepted: u64,
 }
 
@@ -394,6 +401,7 @@ impl NodeHarness {
         })
     }
 
+    /// Runs one command. The low four bits select the action, the next two the group, and the top two the peer.
     fn command(&mut self, command: u8, input: &mut Input<'_>) {
         let Some(peer) = self.peers.get(usize::from(command >> 6)).cloned() else { return };
         let node = &self.node;
@@ -410,7 +418,7 @@ impl NodeHarness {
                     }
                     self.up.insert(peer.clone());
                     node.handle_peer_up(peer.clone(), &mut self.wire, now);
-                    // Peers of this release, of 0.1.0, and with capabilities that are still unknown.
+                    // The peer runs this release, runs release 0.1.0, or has not reported its capabilities yet.
                     let known = [Features::ALL, Features::default()];
                     if let Some(features) = known.get(usize::from(command >> 4 & 3)) {
                         node.handle_features(&peer, *features, &mut self.wire);
@@ -495,12 +503,14 @@ impl NodeHarness {
         self.node.take_actions();
     }
 
+    /// Passes a data frame to the node, and reports the local delivery of its broadcasts.
     fn data(&mut self, from: &Peer, message: DataMessage) {
         let node = &self.node;
         let body = Bytes::from_static(b"payload");
         if let Some(received) = node.receive_frame(from, message, body, &mut self.wire, self.now) {
             assert!(received.cast.payloads(&received.body).count() >= 1);
-            // The first broadcast of every other frame stays undelivered, which takes selective acknowledgements.
+            // Leave the first broadcast of every other frame undelivered, so that the node must acknowledge the later
+            // ones selectively.
             let kept = Places::range(0..(received.cast.id.seq % 2) as usize);
             node.complete(&received.frame, Places::ALL - kept);
         }

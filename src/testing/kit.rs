@@ -31,7 +31,7 @@ pub(super) trait Simulation {
     /// Ends all faults and checks that the cluster converges. Returns the virtual time that it took.
     fn converge(&mut self, seed: u64) -> Result<Duration, Violation>;
 
-    /// Returns one step that replaces two adjacent ones, if there is one: two waits add up.
+    /// Returns one step with the effect of two adjacent ones, if there is one, such as the sum of two waits.
     fn merge(first: Self::Step, second: Self::Step) -> Option<Self::Step>;
 }
 

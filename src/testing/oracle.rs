@@ -83,12 +83,13 @@ struct Required {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CastId(pub usize);
 
+/// The oracle's record of one broadcast.
 #[derive(Clone, Debug)]
 struct Broadcast {
     origin: Life,
     seq: u64,
     group: usize,
-    /// The further groups of a broadcast to several.
+    /// The groups after the first, if the broadcast is to several groups.
     also: Vec<usize>,
     required: SmallVec<[Required; 4]>,
     /// Members that received it without being required to, such as those that joined later.
@@ -97,7 +98,7 @@ struct Broadcast {
     except: Option<Joined>,
     /// If set, only members on this incarnation may receive it.
     only: Option<Life>,
-    /// The sender and receiver of each payload frame, recorded while the calm lasts.
+    /// The sender and receiver of each payload frame that was sent before the cluster stopped being calm.
     sent: SmallVec<[(usize, usize); 4]>,
     /// The calm period in which it began, if it began in one.
     calm: Option<u64>,
@@ -168,11 +169,14 @@ impl Tally {
 /// The checker. Groups and places are indices from 0.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
+    /// The current members, by group.
     members: Vec<Vec<Joined>>,
     broadcasts: Vec<Broadcast>,
+    /// The index into `broadcasts`, by origin and sequence number.
     ids: BTreeMap<(Life, u64), usize>,
+    /// The indices of the broadcasts that [`Oracle::judge`] has yet to check.
     open: Vec<usize>,
-    /// See [`Oracle::skipped`].
+    /// The origin, sequence number and suspect node of each call of [`Oracle::skipped`].
     skipped: BTreeSet<(Life, u64, Life)>,
     /// The last sequence number delivered in this calm period, by origin, group, member and at-most-once
     /// flag.
@@ -180,7 +184,7 @@ pub struct Oracle {
     /// The number of calm periods that have ended, which identifies the current one.
     disturbed: u64,
     calm: bool,
-    /// Groups may become hot.
+    /// True if groups may become hot, which makes an origin send directly to the nodes with members.
     hot: bool,
     tally: Tally,
     pub(super) gaps: GapOracle,
@@ -420,7 +424,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Records that `origin` has given the suspect node `at` up for its broadcast `seq`. P9 still applies.
+    /// Records that `origin` has stopped sending its broadcast `seq` to the suspect node `at`. The members on that node
+    /// need not receive the broadcast (P1), but must then be told of a gap (P9).
     pub(super) fn skipped(&mut self, origin: Life, seq: u64, at: Life) {
         self.skipped.insert((origin, seq, at));
     }
@@ -446,7 +451,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns the receiver of each payload frame that was sent while the calm lasted.
+    /// Returns the receiver of each payload frame that was sent before the cluster stopped being calm.
     pub fn sent_to(&self, cast: CastId) -> Vec<usize> {
         let cast = self.broadcasts.get(cast.0);
         cast.into_iter().flat_map(|cast| cast.sent.iter().map(|(_, to)| *to)).collect()
@@ -497,6 +502,8 @@ impl Oracle {
         self.gaps.judge(&self.members, healed)
     }
 
+    /// Returns a member that lacks the broadcast without an excuse: it is still in the group, the origin has not
+    /// skipped its node, and `kept` is true for its session.
     fn missing(&self, cast: &Broadcast, kept: impl Fn(Life, Life, u32) -> bool) -> Option<Joined> {
         let is_missed = |required: &&Required| {
             !required.received
@@ -507,6 +514,7 @@ impl Oracle {
         cast.required.iter().find(is_missed).map(|required| required.member)
     }
 
+    /// Builds the P1 violation for a member that lacks the broadcast.
     fn miss(&self, cast: &Broadcast, missed: Joined, when: &str) -> Violation {
         let what = format!(
             "member {} of group {} on {} missed {}:{} {when}",

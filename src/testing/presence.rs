@@ -2,8 +2,8 @@
 //!
 //! A run applies a seeded schedule of calls and faults to a few nodes: crashes, sessions whose ends start and
 //! stop at different times, stalled links, false suspicions, retransmissions and slow watchers. The oracle
-//! checks every event. Then the faults end, and every watcher must equal the truth, first with the links that
-//! are still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
+//! checks every event. Then the faults end, and every watcher must have exactly the tracked entries, first with the
+//! links that are still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
 //!
 //! Half of the seeds add leave delays, queries and group events, sometimes beside a node of release 0.1.1. A group's
 //! last event must match its entries, also while one link stays cut.
@@ -107,9 +107,10 @@ enum Step {
     Unwatch(usize),
     /// Reads all events of a watcher.
     Read(usize),
-    /// Ends a watcher's round, as its timeout does.
+    /// Times out a new watcher's wait for the answers of the other nodes.
     Expire(usize),
-    /// Ends the recall of a watcher's view, as its timeout does. Only scripts take this step.
+    /// Times out a watcher's recall, in which it asks other nodes for the entries whose leave they are delaying. Only
+    /// scripts take this step.
     ExpireRecall(usize),
     /// Sends the link's batch, or sends it again.
     Send(usize, usize),
@@ -119,10 +120,11 @@ enum Step {
         to: usize,
         newest: bool,
     },
-    /// Completes one call on the link.
+    /// Sends, delivers and acknowledges one batch on the link.
     Call(usize, usize),
     /// Completes calls on all links that are not stalled, until none is left.
     Run,
+    /// Makes `Run` skip this direction of the link, until `Unstall`.
     Stall(usize, usize),
     Unstall,
     Connect(usize, usize),
@@ -135,7 +137,7 @@ enum Step {
     Room(RoomStep),
 }
 
-/// A step that a node of release 0.1.1 does not take.
+/// A step that exercises leave delays, queries or group events. A node of release 0.1.1 has none of them.
 #[derive(Clone, Copy, Debug)]
 enum RoomStep {
     /// Adds a watcher with a leave delay.
@@ -160,8 +162,9 @@ enum RoomStep {
     },
 }
 
-/// Returns a start that random steps rarely make: node 0 has an entry and does not hear that a stream has closed, while
-/// a visitor comes and goes on node `last`.
+/// Returns the first steps of a schedule that random draws rarely produce. Node 0 has an entry, and a stalled link
+/// keeps it from learning that node 1 has closed its stream of group events. Meanwhile, an entry on node `last` joins
+/// and leaves the same group.
 fn unheard_close(last: usize, group: usize) -> [Step; 11] {
     let track = |node| Step::Track { node, group, key: 0 };
     let read = Step::Room(RoomStep::ReadEvent(last));
@@ -237,6 +240,7 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
     let log_bytes = [300, 4_000][random.below(2)];
     let rules = mutation.map_or(Rules::all(), Rules::broken);
     let settings = Settings { batch_bytes, log_bytes, rules, ..Settings::default() };
+    // The nodes below this index run release 0.1.1.
     let old = if room_queries { usize::from(random.one_in(5)) } else { nodes };
     let mut schedule = vec![Step::Heal];
     schedule.extend((old..nodes).map(|node| Step::Room(RoomStep::Listen(node))));

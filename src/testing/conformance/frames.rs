@@ -139,6 +139,7 @@ pub async fn back_pressure(harness: &dyn Harness) -> Verdict {
     for number in accepted..total {
         a.must_send(&b.me, frame(number)).await?;
     }
+    // Besides the data frames, `b` receives the control frame above and the three frames of the first exchange.
     b.recorder
         .until(&format!("{total} frames"), |log| log.frames_from(&a.me) as u64 == total + 1 + 3)
         .await?;
@@ -175,6 +176,7 @@ pub async fn unknown_peers(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
+/// Checks that a send to `to` has failed with `NoLink`, and has returned `frame` unchanged.
 pub(super) fn no_link(result: Result<(), SendError>, frame: &Frame, to: &Peer) -> Verdict {
     match result {
         Err(SendError::NoLink(back)) if back == *frame => Ok(()),

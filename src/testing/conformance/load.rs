@@ -16,6 +16,7 @@ pub(super) fn numbered(lane: Lane, tag: u8, number: u64) -> Frame {
     Frame::new(lane, head, body)
 }
 
+/// Returns the tag and the sequence number of a frame built by [`numbered`].
 pub(super) fn read_number(frame: &Frame) -> Option<(u8, u64)> {
     let (tag, number) = frame.head.split_first()?;
     let number = number.get(..8)?.try_into().ok()?;
@@ -78,6 +79,7 @@ fn spawn_numbered(from: &Node, to: &Peer, lane: Lane, tag: u8, count: u64) -> Jo
     })
 }
 
+/// Waits for a sender task. A panic in the task counts as a violation.
 pub(super) async fn join(task: JoinHandle<Verdict>) -> Verdict {
     task.await.unwrap_or_else(|error| Err(format!("a sender task failed: {error}")))
 }
@@ -85,10 +87,12 @@ pub(super) async fn join(task: JoinHandle<Verdict>) -> Verdict {
 /// The lane and tag of each sender task in one direction of a load test.
 const LOAD: [(Lane, u8); 4] = [(Lane::Control, 1), (Lane::Data, 2), (Lane::Data, 3), (Lane::Bulk, 4)];
 
+/// Starts the sender tasks of [`LOAD`], each of which sends `count` numbered frames.
 pub(super) fn spawn_load(from: &Node, to: &Peer, count: u64) -> Vec<JoinHandle<Verdict>> {
     LOAD.iter().map(|(lane, tag)| spawn_numbered(from, to, *lane, *tag, count)).collect()
 }
 
+/// Waits for the frames of [`spawn_load`], and checks that each task's frames have arrived in order.
 pub(super) async fn load_arrived(at: &Node, from: &Peer, count: u64) -> Verdict {
     let total = LOAD.len() * usize::try_from(count).unwrap_or(usize::MAX);
     at.recorder.until(&format!("{total} frames of {from}"), |log| log.frames_from(from) >= total).await?;

@@ -29,6 +29,7 @@ pub(super) struct Node {
 }
 
 impl Node {
+    /// Sends without waiting. A report from inside the send is recorded as a violation.
     pub(super) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let _sending = Sending::here();
         self.transport.try_send(to, frame)
@@ -52,6 +53,7 @@ impl Node {
         }
     }
 
+    /// Sends to a peer that is up, so any error is a violation.
     pub(super) async fn must_send(&self, to: &Peer, frame: Frame) -> Verdict {
         self.send(to, frame)
             .await
@@ -67,7 +69,7 @@ impl Node {
     }
 }
 
-/// The nodes of one rule.
+/// The nodes that one rule has started, which [`Nodes::finish`] shuts down and checks.
 pub(super) struct Nodes<'h> {
     harness: &'h dyn Harness,
     pub(super) clock: Arc<AtomicU64>,
@@ -181,6 +183,7 @@ fn check_pairs(nodes: &[Node]) -> Verdict {
     Ok(())
 }
 
+/// Waits until each of the two nodes has reported the other up.
 pub(super) async fn linked(a: &Node, b: &Node) -> Verdict {
     a.recorder.until(&format!("{} up", b.me), |log| log.is_up(&b.me)).await?;
     b.recorder.until(&format!("{} up", a.me), |log| log.is_up(&a.me)).await

@@ -50,10 +50,12 @@ pub struct Log {
     pub violations: Vec<String>,
     /// The peers for which a report is in progress.
     reporting: BTreeSet<Peer>,
+    /// The incarnation of each node that was last reported up.
     latest: BTreeMap<NodeId, Incarnation>,
     pub(super) ended: Option<Ended>,
 }
 
+/// The way in which a recorder's node has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ended {
     /// Any further report is a violation.
@@ -90,6 +92,7 @@ impl Log {
         }
     }
 
+    /// Checks a report against the peers that are up, and appends it.
     fn record(&mut self, stamp: u64, seen: Seen) {
         match &seen {
             Seen::Up(peer) => {
@@ -130,6 +133,7 @@ impl Log {
         self.events.push((stamp, seen));
     }
 
+    /// Describes the frame counts and the last 12 other reports, for the message of a timeout.
     fn summary(&self) -> String {
         let tail: Vec<String> = self
             .events
@@ -148,6 +152,7 @@ thread_local! {
     static SENDING: Cell<bool> = const { Cell::new(false) };
 }
 
+/// A guard that marks this thread as inside a send, so that the recorder detects a report made from there.
 pub(super) struct Sending;
 
 impl Sending {
@@ -176,6 +181,7 @@ pub struct Recorder {
     pub(super) clock: Arc<AtomicU64>,
     pub(super) me: OnceLock<Peer>,
     pub(super) timeout: Duration,
+    /// True while [`Receiver::frame`] blocks; see [`Recorder::shut_gate`].
     closed: Mutex<bool>,
     opened: Condvar,
     pub(super) probe: OnceLock<Probe>,
@@ -252,6 +258,7 @@ impl Recorder {
         self.log.lock().ended = Some(how);
     }
 
+    /// Returns the first recorded violation, if there is one.
     pub(super) fn check(&self) -> Verdict {
         self.with(|log| match log.violations.first() {
             Some(violation) => Err(format!("{}: {violation}", self.name())),
@@ -306,6 +313,7 @@ impl Recorder {
     }
 }
 
+/// Describes a report without the content of its frame.
 fn kind(seen: &Seen) -> String {
     match seen {
         Seen::Frame(peer, frame) => format!("a frame of {peer} of {} bytes", frame.len()),

@@ -200,8 +200,9 @@ pub async fn no_link_while_down_is_reported(harness: &dyn Harness) -> Verdict {
     nodes.finish().await
 }
 
-/// The most session replacements in one run of the rule below, and the time after which it begins no more.
+/// The most times that [`sessions_that_replace_one_another_share_no_frame`] replaces a session.
 const MAX_REPLACEMENTS: u64 = 40;
+/// After this time, that rule begins no further replacement.
 const MAX_REPLACING_TIME: Duration = Duration::from_secs(4);
 
 /// The sender's view of its link, which the probe updates from inside `peer_up` and `peer_down`.

@@ -5,9 +5,11 @@ use std::time::Duration;
 use super::peer;
 use crate::majority::{Ballot, Departures, Observation, StableView, Voting};
 
-/// Fuzzes the decoder of departures with a ballot, and a node that gets them from its only peer.
+/// Fuzzes the decoder of the voting message, which holds departures and a ballot, and a node that receives the message
+/// from its only peer.
 ///
-/// They must survive a round trip. Whatever they say, the node must be the majority once it accepts the loss.
+/// The message must survive a round trip. Whatever it says, the node must be in the majority after `accept_loss`, which
+/// gives up all absent peers.
 pub fn ballot(input: &[u8]) -> bool {
     let Some((me, other)) = peer("a", 1).zip(peer("b", 1)) else { return false };
     let Ok(message) = postcard::from_bytes::<(Departures, Option<Ballot>)>(input) else { return false };

@@ -122,8 +122,9 @@ fn messages_of(body: &[u8]) -> Vec<Message> {
     messages
 }
 
-/// A lookup has two encodings and two representations, which must agree as a message of release 0.1.0.
-fn normal(message: Message) -> Message {
+/// Converts a message to the form of release 0.1.0, if it has one. A lookup can be decoded in either of two forms, so a
+/// round trip must compare converted messages.
+fn normalized(message: Message) -> Message {
     message.clone().into_base().map_or(message, Message::Base)
 }
 
@@ -132,7 +133,7 @@ pub fn cache_message(input: &[u8]) -> bool {
     cache_frame(&body_of(input))
 }
 
-/// Decodes the body of a cache frame. The messages that are kept must survive being written and read again.
+/// Fuzzes the decoder of a cache frame's body. The messages that it accepts must survive a round trip.
 pub fn cache_frame(input: &[u8]) -> bool {
     const SHARDS: u8 = 16;
     let Ok(body) = Body::new(input, SHARDS) else { return false };
@@ -141,16 +142,17 @@ pub fn cache_frame(input: &[u8]) -> bool {
     let mut again = Vec::new();
     body.decode(|shard, message| {
         writer.add(shard, &message);
-        messages.push((shard, normal(message)));
+        messages.push((shard, normalized(message)));
     });
     let written = writer.finish();
     let read_back = Body::new(&written, SHARDS);
-    let skipped = read_back.map(|body| body.decode(|shard, message| again.push((shard, normal(message)))));
+    let skipped =
+        read_back.map(|body| body.decode(|shard, message| again.push((shard, normalized(message)))));
     assert_eq!((skipped, &again), (Ok(0), &messages));
     !messages.is_empty()
 }
 
-/// Decodes a session token, as text and as bytes. It must survive a round trip through its text.
+/// Fuzzes the decoders of a session token, as text and as bytes. A token must survive a round trip through its text.
 pub fn session_token(input: &[u8]) -> bool {
     let from_text = std::str::from_utf8(input).ok().and_then(|text| text.parse().ok());
     let Some(token) = from_text.or_else(|| SessionToken::decode(input).ok()) else { return false };
@@ -213,8 +215,11 @@ struct CacheHarness {
     now: Duration,
     peers: Vec<Peer>,
     up: BTreeSet<Peer>,
+    /// The tickets of the operations that have not completed.
     pending: BTreeSet<u64>,
+    /// The ticket of the latest operation.
     tickets: u64,
+    /// The number of fuzzed messages that were decoded and passed to the node.
     accepted: u64,
 }
 
@@ -234,6 +239,7 @@ impl CacheHarness {
         })
     }
 
+    /// Runs one command. The low four bits select the action, and the high four the peer.
     fn command(&mut self, command: u8, input: &mut Input<'_>) {
         let Some(peer) = self.peers.get(usize::from(command >> 4) % self.peers.len()).cloned() else {
             return;
@@ -302,6 +308,7 @@ impl CacheHarness {
         }
     }
 
+    /// Decodes `bytes` as messages from `peer`, and passes them to the node.
     fn receive(&mut self, peer: &Peer, bytes: &[u8]) {
         for mut message in messages_of(&body_of(bytes)) {
             self.accepted += 1;
@@ -355,6 +362,7 @@ impl CacheHarness {
         self.node.execute_command(self.tickets, partition, command, options, self.now);
     }
 
+    /// Takes and checks the node's outputs, and then checks its invariants.
     fn drain_effects(&mut self) {
         while let Some(output) = self.node.poll_output() {
             match output {
@@ -365,8 +373,8 @@ impl CacheHarness {
                     assert!(self.up.contains(&to), "{message:?} to {to}, which is not up");
                     let mut body = BodyWriter::with_capacity(0);
                     body.add(0, &message);
-                    let decoded: Vec<_> = messages_of(&body.finish()).into_iter().map(normal).collect();
-                    assert_eq!(decoded, [normal(message)], "a sent message must round-trip");
+                    let decoded: Vec<_> = messages_of(&body.finish()).into_iter().map(normalized).collect();
+                    assert_eq!(decoded, [normalized(message)], "a sent message must round-trip");
                 }
                 Output::Effect(_) => {}
             }

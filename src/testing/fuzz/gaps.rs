@@ -14,8 +14,9 @@ const NUMBERED: u8 = 2;
 
 /// Fuzzes the decoder of gap reports, and a node that gets one from a peer and then loses the peer.
 ///
-/// A report must survive a round trip. Each listed group must get its known gap. All members must get a
-/// possible gap if the report is incomplete or malformed, and another unless it was the peer's last.
+/// A report must survive a round trip. Each listed group must get a known gap. All members must get a possible gap if
+/// the report is incomplete or malformed. They must get one for the loss of the peer too, unless the report says that
+/// the peer is shutting down.
 pub fn gap_report(input: &[u8]) -> bool {
     if let [NUMBERED, rest @ ..] = input {
         return numbered_gap_report(rest);
@@ -49,8 +50,9 @@ pub fn gap_report(input: &[u8]) -> bool {
 
 /// Fuzzes the decoder of gap reports with sequence numbers. The input follows the message's tag.
 ///
-/// A report must survive a round trip, and a malformed one must stand for a possible gap. A receiver that has delivered
-/// the even numbers must discount exactly those.
+/// A report must survive a round trip, and a malformed one must decode like an empty input, which raises a possible
+/// gap. If the receiver has delivered the even sequence numbers, exactly those must be subtracted from each group's
+/// count of missed broadcasts.
 pub fn numbered_gap_report(input: &[u8]) -> bool {
     type Fields = (bool, u32, Vec<(Group, u64)>, Vec<Vec<(u64, u8)>>);
 

@@ -27,7 +27,7 @@ pub fn cache_msgpack(input: &[u8]) -> bool {
 }
 
 fn round_trip<T: Serialize + DeserializeOwned + Debug>(term: &Term) -> bool {
-    // Compared as text, because NaN does not equal itself. -0.0 does equal 0.0, which a term stores for it.
+    // Compare as text, because NaN does not equal itself. A term stores -0.0 as 0.0, so the text does the same.
     let text = |value: T| format!("{value:?}").replace("-0.0,", "0.0,").replace("-0.0)", "0.0)");
     let Ok(value) = decode_value::<T>(term) else {
         assert!(decode_key::<T>(term).is_err(), "a key must be read like a value");
@@ -46,7 +46,7 @@ fn round_trip<T: Serialize + DeserializeOwned + Debug>(term: &Term) -> bool {
 #[derive(Deserialize)]
 struct Endless(#[allow(dead_code, reason = "only decoded")] Option<Box<Endless>>);
 
-/// A type that tells the deserializer what to expect.
+/// A type whose `Deserialize` requests each specific type of serde's data model.
 #[derive(Debug, Serialize, Deserialize)]
 enum Typed {
     Unit,
@@ -74,7 +74,7 @@ enum Tagged {
     },
 }
 
-/// A type that takes what the input has, through serde's buffer.
+/// A type that serde decodes with `deserialize_any`, so that the input selects the types.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum Untagged {
@@ -89,11 +89,11 @@ enum Untagged {
 }
 
 thread_local! {
-    /// The length that [`Announced`] was last told, also if decoding then failed.
+    /// The last size hint that [`Announced`] received, even if decoding then failed.
     static ANNOUNCED: Cell<usize> = const { Cell::new(0) };
 }
 
-/// A sequence that notes the length for which a collection would reserve memory.
+/// A sequence that records its size hint, for which a real collection would reserve memory.
 struct Announced;
 
 impl<'de> Deserialize<'de> for Announced {

@@ -14,10 +14,11 @@ const DELAY: Duration = Duration::from_secs(1);
 /// Fuzzes the batch decoder, and a presence node whose peers send arbitrary batches.
 ///
 /// The input is a list of commands: a peer connects, goes down, becomes suspect, sends a batch or acknowledges
-/// one; the application tracks, untracks, watches, unwatches or reads; a tick passes. Each watcher comes with a query and
-/// a watcher that has a leave delay, and the node has a stream of group events while it has watchers. Batches must survive a
-/// round trip, a watcher's diffs must fit its snapshot and add up to the count, and no state may remain once
-/// the peers, the entries and the watchers are gone.
+/// one; the application tracks, untracks, watches, unwatches or reads; a tick passes. A command to watch also starts a
+/// query and a second watcher with a leave delay. The node has a stream of group events while it has watchers.
+///
+/// Batches must survive a round trip, and a watcher's diffs must fit its snapshot and add up to the node's count. No
+/// state may remain once the peers, the entries and the watchers are gone.
 pub fn presence_batch(input: &[u8]) -> bool {
     let Some(me) = peer("a", 1) else { return false };
     let Some(b) = peer("b", 1) else { return false };
@@ -60,13 +61,16 @@ struct Harness {
     node: Node,
     /// The node's link to itself.
     own: LinkId,
+    /// The group and the number of each entry that the application tracks.
     entries: Vec<(Group, u64)>,
     watchers: Vec<Watcher>,
     now: Duration,
+    /// True once a fuzzed batch has been decoded.
     accepted: bool,
 }
 
 impl Harness {
+    /// Runs one command. The low four bits select the action, and the top three the group.
     fn command(&mut self, command: u8, peer: &Peer, input: &mut Input<'_>) {
         let node = &mut self.node;
         let link = link_id(peer);
@@ -155,6 +159,7 @@ fn check_round_trip(batch: &Batch) {
 struct Watcher {
     group: Group,
     number: u64,
+    /// The number of a second watcher of the group, which has a leave delay. Its events are not checked.
     delayed: u64,
     query: u64,
     entries: BTreeMap<EntryId, Entry>,
@@ -167,6 +172,7 @@ impl Watcher {
         node.take_outcome(self.query);
     }
 
+    /// Applies all pending events, and compares the resulting entries with the node's count.
     fn read(&mut self, node: &mut Node) {
         while node.poll_group_event().is_some() || node.poll_event(&self.group, self.delayed).is_some() {}
         if node.is_starting(&self.group, self.number) {

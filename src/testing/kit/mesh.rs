@@ -1,4 +1,4 @@
-//! A full mesh with one link per pair of places.
+//! A full mesh with one link per pair of places. A *place* is the index of a node, which it keeps across restarts.
 //!
 //! The two ends of a link learn of a session's start and end at different times, as on a real network. Side 0
 //! of a link belongs to the lower place and side 1 to the higher.

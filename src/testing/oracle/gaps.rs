@@ -1,8 +1,9 @@
 //! Checks P9, "delivered or told": a member receives every acknowledged broadcast that began after it joined,
 //! or is told of a gap that names the origin. No crash and no lost link excuses a surviving member.
 //!
-//! * The gap must follow the broadcast, so that a resynchronization covers it. Only for a broadcast that began after
-//!   its origin was presumed dead, the gap that reported the loss is enough.
+//! * The gap must follow the broadcast, so that a member that reloads its state at the gap sees the broadcast's effect.
+//!   If the origin was already presumed dead when the broadcast began, the earlier gap that reported its loss is
+//!   enough.
 //! * The receipt of a missed broadcast must name the member's node, unless the origin presumes that node dead.
 //! * The gap must be *known* if the origin had met the member's node and returns with its record intact. The
 //!   exception is a member that joined after its node lost the origin, before the origin noticed that.
@@ -21,7 +22,7 @@ use super::{Joined, Life, NewCast, Violation};
 use crate::delivery::GapCause;
 use crate::delivery::gaps::{GRACE, REPORT_TIME};
 
-/// The fate of the deliveries that acknowledged broadcasts owed to members.
+/// Counts the outcomes of the deliveries that acknowledged broadcasts owed to members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GapTally {
@@ -95,14 +96,16 @@ struct Sessions {
     flapped: bool,
     /// True if the peer's address refused a dial when the last session ended.
     refused: bool,
+    /// Set once the node presumes the peer dead, until the next session.
     dead: Option<Death>,
 }
 
-/// A majority's conclusion from a refused dial.
+/// The presumed death of a peer: its address refused a dial, and a majority then agreed on a view without it.
 #[derive(Clone, Copy, Debug)]
 struct Death {
+    /// The event number at which the majority agreed.
     event: u64,
-    /// The number of times that all members were told since.
+    /// The number of gaps since then that reported the peer's loss to all members. More than one is a violation.
     told: u32,
 }
 
@@ -125,11 +128,13 @@ struct Told {
 #[derive(Clone, Copy, Debug)]
 struct Owed {
     group: usize,
+    /// The event number at which the broadcast began.
     began: u64,
     began_at: Duration,
-    /// The time at which the origin had lost the member's node, if it had met that and does not take it for dead.
+    /// The time at which the origin lost its session with the member's node. Set only if the receipt may have to name
+    /// that node: the origin has met it and does not presume it dead, and the broadcast is not for a single node.
     lost_at: Option<Duration>,
-    /// True if the origin is able to record the broadcast for the member's node.
+    /// True if the origin can record that the member's node misses the broadcast, so that the gap must be a known one.
     recordable: bool,
 }
 
@@ -137,17 +142,18 @@ struct Owed {
 #[derive(Clone, Debug, Default)]
 pub(in crate::testing) struct GapOracle {
     events: u64,
-    /// By observer and peer.
+    /// The session history, by observing node and peer.
     sessions: BTreeMap<(Life, Life), Sessions>,
     members: BTreeMap<Joined, Member>,
-    /// By member and origin.
+    /// The latest gaps, by member and origin.
     told: BTreeMap<(Joined, Life), Told>,
-    /// By origin, sequence number and member.
+    /// The outstanding deliveries, by origin, sequence number and member.
     owed: BTreeMap<(Life, u64, Joined), Owed>,
     /// The event numbers of the gaps, by member and origin.
     gaps: BTreeMap<(Joined, Life), Vec<u64>>,
-    /// The broadcasts that have a receipt, and the nodes that it names, by origin and sequence number.
+    /// The origin and sequence number of each broadcast that has a receipt.
     receipts: BTreeSet<(Life, u64)>,
+    /// The nodes that each receipt names as skipped, after its origin and sequence number.
     named: BTreeSet<(Life, u64, Life)>,
     /// The time of the next broadcast.
     pub(in crate::testing) now: Duration,
@@ -159,7 +165,7 @@ pub(in crate::testing) struct GapOracle {
 /// The facts about a healed cluster that the verdict depends on.
 pub(in crate::testing) struct Healed<'a> {
     pub(in crate::testing) running: &'a [Life],
-    /// False if the records are so small that they may have overflowed.
+    /// False if the origins' records of missed broadcasts are so small that they may have overflowed.
     pub(in crate::testing) records_intact: bool,
     pub(in crate::testing) presume_dead_after: Duration,
 }
@@ -198,6 +204,7 @@ impl GapOracle {
         self.receipts.insert((origin, seq));
     }
 
+    /// Records that the receipt of a broadcast names `node` as skipped.
     pub(in crate::testing) fn named(&mut self, origin: Life, seq: u64, node: Life) {
         self.named.insert((origin, seq, node));
     }
@@ -229,6 +236,7 @@ impl GapOracle {
         Ok(())
     }
 
+    /// Records that `at` has received a control frame from `of`, so that it has met that peer.
     pub(in crate::testing) fn heard(&mut self, at: Life, of: Life) {
         self.sessions.entry((at, of)).or_default().met = true;
     }
@@ -258,6 +266,7 @@ impl GapOracle {
         let at_origin = self.sessions(cast.origin, member.at);
         let at_member = self.sessions(member.at, cast.origin);
         let joined = self.members.get(&member).map_or(0, |member| member.joined);
+        // The member joined after its node had lost the origin, and the origin still sees the session as up.
         let unnoticed = at_origin.up && !at_member.up && joined > at_member.ended_event;
         let is_absent = at_origin.met && !at_origin.up && at_origin.dead.is_none();
         let lost_at = if is_absent && cast.only.is_none() { Some(at_origin.ended_at) } else { None };
@@ -303,6 +312,7 @@ impl GapOracle {
             }
             let running = healed.running.contains(&origin);
             let told = self.told.get(&(member, origin)).copied().unwrap_or_default();
+            // A gap counts from the event number `since` on. `covered` is false if the guarantee does not apply.
             let (since, covered) = match running {
                 true => (owed.began, true),
                 false => self.for_stopped_origin(origin, member, owed, healed),
@@ -345,7 +355,7 @@ impl GapOracle {
         Ok(())
     }
 
-    /// Counts the gaps that are not the first after a missed broadcast.
+    /// Counts the unnecessary gaps. Only a member's first gap after a broadcast that it missed is necessary.
     fn count_false_gaps(&mut self) {
         let gaps = std::mem::take(&mut self.gaps);
         let first_after = |((origin, _, member), owed): (&(Life, u64, Joined), &Owed)| {
@@ -355,7 +365,8 @@ impl GapOracle {
         self.tally.false_gaps += (gaps.values().map(Vec::len).sum::<usize>() - needed.len()) as u64;
     }
 
-    /// Returns the earliest event number at which a gap counts, and whether the guarantee covers the delivery.
+    /// For a missed broadcast whose origin no longer runs, returns the earliest event number at which a gap counts, and
+    /// whether the guarantee covers the delivery.
     fn for_stopped_origin(
         &self,
         origin: Life,

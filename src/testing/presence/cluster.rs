@@ -25,6 +25,7 @@ struct Side {
     /// The incarnation at the other end, while `end` is `Up`.
     peer: Option<Peer>,
     suspects: bool,
+    /// The encoded batches in flight from this end.
     wire: VecDeque<Vec<u8>>,
 }
 
@@ -39,7 +40,9 @@ struct Host {
     node: Node,
     /// The links whose sender task is awake.
     sending: BTreeSet<LinkId>,
+    /// True while the node's periodic timer runs.
     ticking: bool,
+    /// The time at which the node has asked to be woken.
     deadline: Option<Duration>,
 }
 
@@ -48,7 +51,9 @@ pub(super) struct Cluster {
     hosts: Vec<Host>,
     mesh: Mesh<Session>,
     stalled: BTreeSet<(usize, usize)>,
+    /// The entries that are tracked now.
     truth: Truth,
+    /// Every entry that has ever been tracked.
     tracked: BTreeSet<EntryId>,
     observers: Vec<Observer>,
     rooms: Rooms,
@@ -68,6 +73,7 @@ fn is_released(message: &Message) -> bool {
 
 // Nodes and watchers.
 impl Cluster {
+    /// Creates unconnected nodes, of which the first `old` run release 0.1.1.
     pub(super) fn new(nodes: usize, old: usize, settings: Settings) -> Self {
         let name = |index| NodeId::new(format!("n{index}")).unwrap_or_else(|_| NodeId::placeholder());
         let hosts = (0..nodes).map(|index| Host::new(Peer::new(name(index), Incarnation::MIN), settings));
@@ -140,6 +146,7 @@ impl Cluster {
         self.truth.insert(id, Live { node, group, key, version: 1, confirmed });
     }
 
+    /// Removes the `nth` entry if `removal` is set, and otherwise updates its metadata.
     fn edit(&mut self, nth: usize, removal: Option<Removal>) {
         let nth = nth % self.truth.len().max(1);
         let Some((id, live)) = self.truth.iter_mut().nth(nth) else { return };
@@ -169,6 +176,7 @@ impl Cluster {
         self.observers.push(Observer { delay, ..self.observer(node, group, number) });
     }
 
+    /// Creates the oracle's state for a watcher or a query that starts now.
     fn observer(&self, node: usize, group: Group, number: u64) -> Observer {
         let at_start = self.truth.iter().filter(|(_, live)| live.group == group);
         Observer {
@@ -196,6 +204,7 @@ impl Cluster {
         Some(index)
     }
 
+    /// Reads and checks a watcher's pending events, unless it waits to be woken.
     fn read(&mut self, index: usize) -> Checked {
         let Some(observer) = self.observers.get(index) else { return Ok(()) };
         if !observer.parked && observer.at_start.is_some() {
@@ -229,7 +238,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes the first snapshot of each watcher whose round has ended, at once, as `list` does.
+    /// Reads each new watcher's first snapshot as soon as it is ready, as `list` does, and checks the queries that have
+    /// ended. Also fails if an old node has received a message that it does not know.
     fn read_lists(&mut self) -> Checked {
         for index in 0..self.observers.len() {
             if self.observers[index].at_start.is_some() {
@@ -250,6 +260,7 @@ impl Cluster {
         }
     }
 
+    /// Crashes a node, which loses its entries, watchers and sessions, and starts its next incarnation.
     fn restart(&mut self, at: usize) {
         let old = &self.hosts[at].peer;
         self.hosts[at] = Host::new(Peer::new(old.node.clone(), old.incarnation.next()), self.settings);
@@ -292,6 +303,7 @@ impl Cluster {
         &mut session.sides[side]
     }
 
+    /// True if `a` is `b`, or if both see their session as up and it has not broken.
     fn is_intact(&self, a: usize, b: usize) -> bool {
         let (session, _) = self.mesh.link(a, b);
         a == b || (!session.broken && session.sides.iter().all(|side| side.end == End::Up))
@@ -358,6 +370,7 @@ impl Cluster {
         }
     }
 
+    /// Sets whether `a` suspects `b`, and gives `a` its new list of suspects.
     fn suspect(&mut self, a: usize, b: usize, suspects: bool) {
         self.side(a, b).suspects = suspects && a != b;
         let mut suspected = Vec::new();
@@ -388,6 +401,7 @@ impl Cluster {
         open
     }
 
+    /// Delivers the newest or the oldest batch in flight. Returns false if none was delivered.
     fn deliver(&mut self, from: usize, to: usize, newest: bool) -> bool {
         let Some(id) = self.side(to, from).peer.as_ref().map(link_id) else { return false };
         let wire = &mut self.side(from, to).wire;
@@ -411,6 +425,7 @@ impl Cluster {
         Ok(done)
     }
 
+    /// Exchanges batches on all links that are not stalled, until no node has one to send.
     fn run(&mut self) -> Checked {
         for _ in 0..10_000 {
             let mut progress = false;
@@ -426,7 +441,7 @@ impl Cluster {
         Err(Violation::new("quiescence", "the nodes do not stop sending"))
     }
 
-    /// Runs until nothing is left to do, and compares every watcher with the truth.
+    /// Runs until nothing is left to do, and compares every watcher with the tracked entries.
     fn check_converged(&mut self) -> Checked {
         for _ in 0..3 {
             self.run()?;

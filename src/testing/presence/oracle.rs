@@ -1,4 +1,4 @@
-//! The truth about every entry, and the checks of a watcher's events against it.
+//! The entries that really exist, and the checks of a watcher's events against them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,6 +19,7 @@ pub(super) struct Live {
     pub(super) confirmed: bool,
 }
 
+/// Entries as their owners have them, independent of any message between nodes.
 pub(super) type Truth = BTreeMap<EntryId, Live>;
 
 /// The state that an application builds from one watcher's events.
@@ -41,6 +42,7 @@ pub(super) struct Observer {
     pub(super) must_leave: BTreeMap<EntryId, usize>,
 }
 
+/// Returns a violation of `promise`, described by `what`, unless the condition `holds`.
 pub(super) fn require(holds: bool, promise: &'static str, what: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(Violation::new(promise, what())) }
 }
@@ -93,7 +95,8 @@ impl Observer {
                 require(*last == is_only(&self.entries, entry), "last of a key", describe)?;
                 let justified =
                     truth.get(entry.id()).is_none_or(|live| self.disconnected.contains(&live.node));
-                // With a delay, `check_delay` applies instead: the entry may have been recalled.
+                // A watcher with a delay may have fetched the entry from a third node, so `check_delay` checks it
+                // instead.
                 require(justified || !self.delay.is_zero(), "no flicker", describe)
             }
         }

@@ -1,4 +1,7 @@
-//! Scripted races between a new view's recall and the owner's feed, which random schedules rarely produce.
+//! Scripted races between a recall and a feed, which random schedules rarely produce.
+//!
+//! The *feed* is the stream of changes from an entry's owner to a watching node. In a *recall*, a node's first watcher
+//! with a leave delay fetches entries from the other watching nodes.
 //!
 //! Node 0 owns the entry, node 1 has watched it with a leave delay, and node 2 recalls it from node 1.
 
@@ -8,7 +11,8 @@ use crate::presence::node::{Rules, Settings};
 use crate::testing::kit;
 use crate::testing::oracle::Violation;
 
-/// Enough groups that each node is the directory of one.
+/// Each script runs once per group. There are enough groups that each node is the directory of one, which means that it
+/// introduces the group's owners to its watchers.
 const GROUPS: usize = 8;
 
 /// Recalls an entry's second metadata while the first is still in flight from the owner. If the entry `has_departed`,
@@ -42,7 +46,7 @@ pub fn recall_ahead_of_feed(has_departed: bool, mutation: Option<Mutation>) -> R
 }
 
 /// Recalls an entry's first metadata for a watcher that has timed out, while another watcher waits for the owner's
-/// confirmation. That is in flight with the second metadata.
+/// confirmation. The confirmation is in flight together with the second metadata.
 ///
 /// # Errors
 /// Returns the first violation.

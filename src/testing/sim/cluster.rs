@@ -52,12 +52,15 @@ pub(super) struct Slot {
     incarnation: u64,
     pub(super) node: Option<Node<u64>>,
     queues: queues::Queues,
+    /// True if the node or its queues have asked for a work step.
     work: bool,
+    /// True once the node's discovery has settled.
     settled: bool,
     status: Status,
     hash: ViewHash,
     waiting: Vec<PendingJoin>,
     superseded: bool,
+    /// True once the node has begun to drain.
     drained: bool,
 }
 
@@ -75,7 +78,7 @@ pub struct Cluster {
     pub(super) net: Network,
     /// The nodes' link layers, if they have them.
     pub(super) linked: Option<Box<LinkLayers>>,
-    /// The gap state, by place.
+    /// The state machine of each place that decides which members are told of a gap.
     gaps: Vec<gaps::GapLayer>,
     oracle: Oracle,
     order: order::OrderCheck,
@@ -89,7 +92,7 @@ pub struct Cluster {
     calm: bool,
     /// The capacity of a data lane, in frames.
     lane_capacity: usize,
-    /// See [`Cluster::defer_deliveries`].
+    /// True if the nodes queue deliveries and refused broadcasts; see [`Cluster::defer_deliveries`].
     deferring: bool,
     /// True if the nodes that start from now on have congestion control.
     pub(super) windows: bool,

@@ -23,7 +23,7 @@ pub fn run_fault_free(options: &Options) -> Result<GapTally, Violation> {
     let mut setup = Setup::draw(options, &mut random);
     setup.links = None;
     setup.ready = setup.ready.max(1);
-    // A node that gives up on discovery has met a fault.
+    // A discovery that times out would be a fault, so make the timeout unreachable.
     setup.settings.singleton_timeout = Time::from_secs(3600);
     catch_panic(|| {
         let mut cluster = setup.build()?;
@@ -46,6 +46,7 @@ struct Run {
 }
 
 impl Run {
+    /// Draws and applies one step that an operator's rules allow.
     fn step(&mut self) -> Checked {
         let random = &mut self.scheduler.random;
         let place = random.below(self.cluster.len());
@@ -92,6 +93,7 @@ impl Run {
         self.is_replaceable(place) && node.in_flight().0 == 0 && (drained || (undrained && meshed()))
     }
 
+    /// True if the node is connected to every other node in service.
     fn has_discovered(&self, place: usize) -> bool {
         let found =
             |other: usize| other == place || !self.in_service[other] || self.cluster.connected(place, other);

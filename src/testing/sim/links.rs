@@ -27,8 +27,9 @@ const MAX_TIMER_LAG: Time = Time::from_millis(100);
 const FRAME_EXPIRY: Time = Time::from_millis(7000);
 /// The most connections that one end may have with a peer and still dial.
 const MAX_CONNECTIONS: usize = 4;
-/// The base and the maximum of the exponential backoff between dials.
+/// The first delay of the exponential backoff between dials.
 const REDIAL_BASE: Time = Time::from_millis(10);
+/// The longest delay between dials.
 const REDIAL_MAX: Time = Time::from_millis(80);
 
 /// The counters of the link layers and raw connections in a run.
@@ -254,6 +255,8 @@ impl Cluster {
         self.carry_out(a)
     }
 
+    /// Delivers the next item of the `nth` ready connection to the link layer of `to`. With `later`, the resulting
+    /// effects stay unreported until a later step.
     fn carry(&mut self, from: usize, to: usize, nth: usize, later: bool) -> Checked {
         let now = self.now;
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
@@ -291,6 +294,7 @@ impl Cluster {
         if writes { self.flush(from) } else { Ok(()) }
     }
 
+    /// Breaks the `nth` connection that `at` has with `of`; see [`LinkStep::Break`].
     fn break_link(&mut self, at: usize, of: usize, nth: usize, keep: usize, seen: Seen) -> Checked {
         let now = self.now;
         let Some(linked) = self.linked.as_mut() else { return Ok(()) };
@@ -305,6 +309,7 @@ impl Cluster {
         self.carry_out(at)
     }
 
+    /// Breaks the connections between two places, and refuses new ones; see [`LinkStep::Cut`].
     fn cut_link(&mut self, a: usize, b: usize, seen: Seen) -> Checked {
         if let Some(linked) = self.linked.as_mut() {
             linked.pipes.cut(a, b, true);
@@ -515,6 +520,7 @@ impl Cluster {
         }
     }
 
+    /// Checks that a new session may begin at `place`, records it, and reports the peer up to the node.
     fn link_up(&mut self, place: usize, peer: Peer) -> Checked {
         let of = self.place_of(&peer).filter(|of| *of != place);
         let of = of.ok_or_else(|| contract(format!("n{place}: unknown {peer} reported up")))?;

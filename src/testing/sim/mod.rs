@@ -245,7 +245,7 @@ struct Setup {
     profile: Profile,
     /// The capacity of a data lane, in frames.
     lane_capacity: usize,
-    /// See [`Cluster::defer_deliveries`].
+    /// True if the nodes queue deliveries and refused broadcasts; see [`Cluster::defer_deliveries`].
     deferring: bool,
     /// True if the nodes have congestion control.
     windows: bool,
@@ -269,12 +269,13 @@ impl Setup {
             let (config, connection_capacity) = link_config(random, lane_capacity);
             (config, rules, connection_capacity)
         });
-        // Not drawn, for the same reason.
+        // These follow from the seed too, because a further draw would change every known seed.
         let deferring = options.seed.is_multiple_of(10);
         let windows = options.seed.is_multiple_of(20);
         Self { nodes, groups, settings, ready, profile, lane_capacity, deferring, windows, links }
     }
 
+    /// Builds the cluster in the state in which the fault phase begins.
     fn build(&self) -> Result<Cluster, Violation> {
         let mut cluster = Cluster::new(self.nodes, self.groups, self.settings.clone());
         if let Some((config, rules, connection_capacity)) = self.links.clone() {
@@ -397,6 +398,8 @@ impl Simulation for Cluster {
     }
 }
 
+/// Runs both phases. Records the drawn steps in `schedule` and the number of node inputs in `steps`, so that the caller
+/// has both after a violation or a panic.
 fn attempt(
     options: &Options,
     setup: &Setup,

@@ -55,6 +55,7 @@ pub(super) struct Link {
 }
 
 impl Link {
+    /// True if neither end sees the session as up.
     pub(super) fn closed(&self) -> bool {
         !self.ends.contains(&End::Up)
     }
@@ -86,6 +87,7 @@ impl Link {
         self.full = [false; 2];
     }
 
+    /// Begins a new session, which neither end has seen yet.
     pub(super) fn begin(&mut self, incarnations: [u64; 2]) {
         self.clear();
         self.session += 1;
@@ -165,6 +167,7 @@ pub(super) struct NodeWire<'a> {
     pub(super) now: Time,
     /// The origin, sequence number and destination place of each broadcast payload sent.
     pub(super) sent: Vec<(Peer, u64, usize)>,
+    /// True if a send returned `Busy`.
     pub(super) busy: bool,
     /// The node's link layer, if it has one. The lanes of `net` then only record the frames that it accepted.
     pub(super) links: Option<&'a mut Links>,
@@ -172,11 +175,13 @@ pub(super) struct NodeWire<'a> {
     /// transport contract.
     pub(super) unreported: Option<usize>,
     pub(super) gaps: &'a mut Gaps,
-    /// The number of each own broadcast that the node has given a peer up for.
+    /// Each peer to which the node has stopped sending one of its own broadcasts, with that broadcast's sequence
+    /// number.
     pub(super) abandoned: Vec<(Peer, u64)>,
 }
 
 impl NodeWire<'_> {
+    /// Sends a data frame through the link layer, and records it in the reference model if it is accepted.
     fn by_link(&mut self, links_to: &Peer, place: usize, frame: Frame) -> Sent {
         let Some(links) = self.links.as_mut() else { return Sent::NoLink };
         let whole = transport::Frame { lane: Lane::Data, head: frame.head.clone(), body: frame.body.clone() };

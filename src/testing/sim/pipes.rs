@@ -93,6 +93,7 @@ impl Pipes {
         self.connections.get_mut(&key_of(raw))
     }
 
+    /// Removes a connection once both of its ends have closed.
     fn forget_if_over(&mut self, raw: RawId) {
         if self.connections.get(&key_of(raw)).is_some_and(|connection| connection.gone == [true; 2]) {
             self.connections.remove(&key_of(raw));
@@ -107,6 +108,7 @@ impl Pipes {
         self.carryable(from, to).count()
     }
 
+    /// Iterates over the connections that can deliver an item from `from` to `to` now.
     fn carryable(&self, from: usize, to: usize) -> impl Iterator<Item = RawId> {
         let stalled = self.is_held(from, to);
         self.between(from, to)
@@ -228,6 +230,7 @@ impl Pipes {
         Some((raw, delivered))
     }
 
+    /// Returns the `nth` connection with `of` that `at` has open, modulo their number.
     fn nth(&self, at: usize, of: usize, nth: usize) -> Option<RawId> {
         let held = |(_, connection): &(RawId, &Connection)| connection.held[connection.side(at)];
         let count = self.held_by(at, of);

@@ -27,7 +27,8 @@ pub(super) struct Profile {
     /// The steps per 1,000 that advance time, and their largest advance in milliseconds.
     pub(super) time: usize,
     pub(super) time_step: usize,
-    /// In a run without bursts: the chance, in eighths, that a redraw of the lagging direction picks one.
+    /// In a run without bursts, the scheduler sometimes draws a new direction in which no frame is delivered. This is
+    /// the chance, in eighths, that it then stalls that direction instead of none.
     pub(super) lag: usize,
     /// The number of groups in use.
     pub(super) groups: usize,
@@ -129,6 +130,7 @@ impl Scheduler {
         }
     }
 
+    /// Draws a step of a burst: sometimes a fault while the burst has any left, and otherwise ordinary traffic.
     fn burst(&mut self, cluster: &Cluster) -> Step {
         let Phase::Burst { faults, steps } = self.phase else { return self.continuous(cluster) };
         if faults > 0 && self.random.one_in(8) {
@@ -265,6 +267,7 @@ impl Scheduler {
         self.random.below(self.profile.groups) as u16
     }
 
+    /// Picks a member to leave. Returns `None` if eight random groups have no member.
     fn leave(&mut self, cluster: &Cluster) -> Option<Step> {
         for _ in 0..8 {
             let group = self.group();
@@ -277,6 +280,7 @@ impl Scheduler {
         None
     }
 
+    /// Picks a broadcast, preferably to a group that has members.
     fn cast(&mut self, cluster: &Cluster) -> Step {
         let place = self.unreported(cluster).unwrap_or_else(|| self.place(cluster));
         let mut group = self.group();
@@ -296,6 +300,7 @@ impl Scheduler {
         Step::Cast(place, group, kind)
     }
 
+    /// Picks a link, and a fault or the next step of its recovery. Returns `None` to leave the link alone.
     fn link(&mut self, cluster: &Cluster) -> Option<Step> {
         let nodes = cluster.len();
         if nodes < 2 {
@@ -349,6 +354,7 @@ impl Scheduler {
         }
     }
 
+    /// Picks a node, and starts, settles, crashes or drains it. Returns `None` to leave the node alone.
     fn node(&mut self, cluster: &Cluster) -> Option<Step> {
         let aims_at_focus = self.profile.bursts && self.random.one_in(2);
         let focus = if self.random.one_in(2) { self.focus.0 } else { self.focus.1 };
@@ -403,6 +409,7 @@ impl Scheduler {
         }
     }
 
+    /// Picks an enabled transmission, delivery or notice of capacity, searching from a random pair of places.
     fn frame(&mut self, cluster: &Cluster) -> Option<Step> {
         if cluster.linked.is_some() {
             return self.connection_step(cluster);

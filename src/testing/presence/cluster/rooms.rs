@@ -21,11 +21,13 @@ pub(super) const DELAY: Duration = Duration::from_secs(1);
 /// A node's stream of group events.
 pub(super) struct Stream {
     pub(super) number: u64,
-    /// The query for which `watch_groups` waits.
+    /// The query that confirms that the peers know of the stream. No event is read before it has ended.
     opening: Option<u64>,
+    /// True while the stream waits to be woken, and is therefore not polled.
     pub(super) parked: bool,
 }
 
+/// The events since the cluster was last healed and quiescent.
 #[derive(Default)]
 struct Period {
     failures: usize,
@@ -46,6 +48,7 @@ struct Period {
     owed: BTreeSet<Group>,
 }
 
+/// The state of the checks of leave delays, queries and group events.
 #[derive(Default)]
 pub(super) struct Rooms {
     /// The nodes below this index run release 0.1.1.
@@ -72,7 +75,8 @@ impl Rooms {
         Self { old, ..Self::default() }
     }
 
-    /// Notes that `group` has had a confirmed entry until now. After a failure, its owner may know of no stream.
+    /// Requires `group`, which has had a confirmed entry, to be reported as vacated if it ends the period empty. Does
+    /// nothing after a failure, because the entry's owner may then know of no stream to report to.
     pub(super) fn owe(&mut self, group: &Group) {
         if self.period.failures == 0 {
             self.period.owed.insert(group.clone());
@@ -153,6 +157,7 @@ impl Cluster {
         self.rooms.queries.push((observer, key));
     }
 
+    /// Closes the node's stream of group events if it is open, and opens it otherwise.
     fn toggle_stream(&mut self, node: usize) {
         self.rooms.period.streams_changed = true;
         self.rooms.period.listeners.remove(&node);
@@ -172,6 +177,7 @@ impl Cluster {
         }
     }
 
+    /// Advances time, and wakes the nodes whose deadline has passed.
     pub(super) fn wait(&mut self, time: Duration) {
         self.rooms.now += time;
         for at in 0..self.hosts.len() {
@@ -184,7 +190,8 @@ impl Cluster {
 
 // Checks.
 impl Cluster {
-    /// Notes the watchers that must report the leave of an entry without delay: those whose node has it from its owner.
+    /// Marks the watchers that must report the leave of an entry without delay, because their node has received the
+    /// entry from its owner and will also receive the removal.
     pub(super) fn expect_immediate_leave(&mut self, id: &EntryId, live: &Live) {
         self.rooms.left_now.insert(id.clone(), live.clone());
         let has_entry = |observer: &Observer| {
@@ -205,7 +212,8 @@ impl Cluster {
         }
     }
 
-    /// Checks those watchers in a quiescent cluster, before any more time passes.
+    /// Checks that the watchers marked by [`Self::expect_immediate_leave`] have reported the leave. Call it in a
+    /// quiescent cluster before any time passes, so that no leave delay can have expired.
     pub(super) fn check_immediate_leaves(&mut self) -> Checked {
         for index in 0..self.observers.len() {
             for (id, owner) in std::mem::take(&mut self.observers[index].must_leave) {
@@ -297,7 +305,8 @@ impl Cluster {
                 }
                 self.tick(node);
             }
-            // Two ticks change a rank, and the third repeats the counts. A leave delay takes one more round.
+            // A node takes two ticks to hand the reporting of a group to another, and a third to repeat its count of
+            // the entries. A leave delay takes one more round.
             if idle_rounds == 5 + usize::from(!self.rooms.stream_delay.is_zero()) {
                 return Ok(());
             }
@@ -328,7 +337,7 @@ impl Cluster {
         let wrong: Vec<_> =
             occupied.difference(announced).filter(|group| !period.orphaned.contains(*group)).collect();
         require(wrong.is_empty(), "last event is true", || format!("{wrong:?} have entries"))?;
-        // A pending report is lost with both of its nodes, or on a node that knows of no stream.
+        // A pending `Vacated` event may be lost if both nodes that store it fail, or if its node knows of no stream.
         let is_kept = (period.failures == 0 || !period.streams_changed)
             && (period.restarts == 0 || period.failures == 1);
         if is_kept && !period.listeners.is_empty() {
@@ -351,7 +360,7 @@ impl Cluster {
         }
         self.rooms.announced.clone_from(&occupied);
         self.rooms.period = Period {
-            // An old node's entries keep every stream from reporting, so its periods never settle.
+            // A node of release 0.1.1 cannot take part in group events, so each period begins as if after a failure.
             failures: self.rooms.old,
             listeners: self.rooms.streams.keys().copied().collect(),
             initial: self.truth.keys().cloned().collect(),
@@ -390,7 +399,8 @@ impl Cluster {
         })
     }
 
-    /// Checks each node's own groups, and that its results name exactly the nodes that only its peers reach.
+    /// Checks each node's list of its own groups. Also checks that its watchers and queries name as missing exactly the
+    /// nodes that it cannot reach but one of its peers can.
     pub(super) fn check_nodes(&mut self) -> Checked {
         let new = self.rooms.old..self.hosts.len();
         let group = group(0);

@@ -104,7 +104,8 @@ impl Cluster {
             ));
         }
         // A row older than the view may be left over from a group that moved to another router and back. The
-        // sweep and the digests repair that.
+        // sweep and the digests repair that. So a row is stale only if its source has joined or left since the last
+        // view change, and has no claim now.
         let known = |group: &Group, source: &Peer| {
             let place = self.names.get(&source.node).copied().unwrap_or(usize::MAX);
             let index = self.group_index.get(group).copied().unwrap_or(usize::MAX);

@@ -8,7 +8,7 @@ use crate::node::group_list;
 use crate::node::message::SelectiveProgress;
 use crate::node::relay::Features;
 
-/// Returns the headers of the run's broadcast number `index`. Every fifth has one.
+/// Returns the headers of the run's broadcast number `index`. Every fifth broadcast has one header.
 pub(super) fn headers_of(index: u64) -> Vec<(String, Bytes)> {
     if index % 5 != 4 {
         return Vec::new();
@@ -39,6 +39,7 @@ impl Cluster {
         self.count_payload(place, sent)
     }
 
+    /// Puts the node's pending control and bulk messages for `to` on their link.
     pub(super) fn send(&mut self, from: usize, to: usize) -> Checked {
         if from != to && self.linked.is_some() {
             return self.send_linked(from, to);
@@ -175,7 +176,7 @@ impl Cluster {
         (new, oracle::NewCast { origin, seq: 0, group, except, only, at_most_once })
     }
 
-    /// Passes a call to the relay and to the local members, unless one of them refuses it.
+    /// Starts a broadcast and records it in the oracle, unless the relay or the local delivery queue refuses it.
     pub(super) fn attempt(&mut self, place: usize, call: Call) -> Result<Outcome, Violation> {
         let (request, mut new) = self.request(place, call);
         if !self.slots[place].queues.accepts_own(&request.group) {
@@ -250,6 +251,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Passes a data frame to the node, and delivers its broadcasts to the node's members.
     fn deliver_data(
         &mut self,
         from: usize,
@@ -259,8 +261,8 @@ impl Cluster {
         body: Bytes,
     ) -> Checked {
         if let DataMessage::Route { cast, hash, .. } = &message {
-            // An origin that has lost its router floods, so a target missing from that router's decision is
-            // no violation.
+            // Check the router's targets only while the origin sees the router as up. Otherwise the origin floods the
+            // broadcast, so a missing target is no violation.
             if self.up(from, to) {
                 let origin = Life { place: from, life: cast.id.origin.incarnation.get() };
                 for (seq, group) in cast.items() {
@@ -292,7 +294,7 @@ impl Cluster {
             publisher.handle_receipt(settled.id.seq, self.now);
         }
         self.oracle.gaps.receipt_issued(self.life(place), settled.id.seq);
-        // The caller also waits for the local delivery, which the final judgement checks.
+        // The relay's receipt can precede a queued local delivery. `Cluster::judge` checks that delivery later.
         let undelivered = self.slots[place].queues.undelivered.contains(&cast);
         let mut oracle = std::mem::take(&mut self.oracle);
         let outcome = oracle.settled(cast, |origin, at, session| {
@@ -327,6 +329,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// True if the broadcast's origin still has the `session` in which it was connected to the member.
     fn kept(&self, id: CastId, member: Joined, session: u32) -> bool {
         let Some(origin) = self.oracle.origin(id) else { return false };
         self.session_kept(origin, member.at, session)

@@ -1,7 +1,8 @@
 //! Runs the production gap state machine beside each node, and reports its gaps to the oracle.
 //!
-//! Reports and their confirmations take no place in a lane, because that would change the schedule of every
-//! seed. Each one arrives with one of the next few control frames of its session, or is lost with the session.
+//! An origin sends a *report* of the broadcasts that a peer has missed, and the peer confirms it. Neither message is
+//! queued in a lane, because that would change the schedule of every seed. Each one arrives with one of the next few
+//! control frames of its session, or is lost with the session.
 
 use super::*;
 use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report, Support};
@@ -15,7 +16,8 @@ const MAX_DELAY: u64 = 3;
 #[derive(Clone, Debug)]
 pub(super) struct GapLayer {
     pub(super) core: Gaps,
-    /// One more than the highest number of a member that has begun to join. Numbers serve as generations.
+    /// One more than the highest number of a member that has begun to join. The gap state selects members by
+    /// *generation*, their order of joining, and here a member's number is its generation.
     generation: u64,
     /// The peers whose first control frame of the current session has yet to arrive.
     unheard: Vec<Peer>,
@@ -23,6 +25,7 @@ pub(super) struct GapLayer {
     inbox: Vec<InFlight>,
 }
 
+/// A report or a confirmation that has not arrived yet.
 #[derive(Clone, Debug)]
 struct InFlight {
     from: Peer,
@@ -34,7 +37,8 @@ struct InFlight {
     report: Option<Bytes>,
 }
 
-/// True for a quarter of the seeds, whose records overflow after two groups.
+/// True for a quarter of the seeds, in which an origin's record of a peer's missed broadcasts overflows after two
+/// groups.
 fn has_small_records(settings: &Settings) -> bool {
     (settings.hash_seed >> 24) % 4 == 3
 }
@@ -139,7 +143,7 @@ impl Cluster {
         self.gap_input(place, |core, now| core.handle_timeout(ready, now))
     }
 
-    /// Reports that the address of `peer` refuses dials, before the end of its session.
+    /// Reports that the address of `peer` refuses dials. Call it before reporting the end of the session.
     pub(in crate::testing::sim) fn dial_refused(&mut self, place: usize, peer: &Peer) -> Checked {
         self.oracle.gaps.dial_refused(self.life(place), self.life_of(peer));
         self.gap_input(place, |core, _| core.handle_refused(peer))
@@ -169,7 +173,8 @@ impl Cluster {
         self.oracle.gaps.named(self.life_of(&id.origin), id.seq, self.life_of(peer));
     }
 
-    /// Handles the arrival of a control or bulk frame, which the node sees afterwards.
+    /// Tells the gap state that a control or bulk frame has arrived, and delivers the reports and confirmations that
+    /// are due with it. Call it before passing the frame to the node.
     pub(super) fn control_frame(&mut self, from: usize, to: usize, peer: &Peer) -> Checked {
         if let Some(index) = self.gaps[to].unheard.iter().position(|other| other == peer) {
             self.gaps[to].unheard.swap_remove(index);
@@ -211,7 +216,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Does the part of an orderly shutdown that precedes the transport's.
+    /// Tells the peers which broadcasts they have not confirmed, as an orderly shutdown does before it stops the
+    /// transport.
     pub(in crate::testing::sim) fn send_last_reports(&mut self, place: usize) -> Checked {
         let Some(node) = &self.slots[place].node else { return Ok(()) };
         let core = &mut self.gaps[place].core;
@@ -256,6 +262,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Sends a report to `to`, or with `None` a confirmation. Drops it if `to` has restarted.
     fn post(&mut self, from: usize, to: &Peer, number: u64, report: Option<Bytes>) {
         let Some(place) = self.place_of(to).filter(|place| self.peer(*place) == *to) else { return };
         let session = self.net.link(from, place).0.session;

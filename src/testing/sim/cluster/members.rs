@@ -71,6 +71,7 @@ impl Cluster {
         self.input(place, |node, _| gone = node.leave(name.as_bytes(), number, now))
     }
 
+    /// Makes one of the group's members at `place` leave. `which` selects it, modulo their number.
     pub(super) fn leave_nth(&mut self, place: usize, group: usize, which: usize) -> Checked {
         let life = self.life(place);
         let here: Vec<u64> =
@@ -81,6 +82,7 @@ impl Cluster {
         }
     }
 
+    /// Cancels one of the pending joins at `place`. `which` selects it, modulo their number.
     pub(super) fn cancel_nth(&mut self, place: usize, which: usize) -> Checked {
         let waiting = &self.slots[place].waiting;
         let Some(waiting) = waiting.get(which % waiting.len().max(1)).cloned() else { return Ok(()) };

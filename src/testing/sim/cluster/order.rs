@@ -15,6 +15,7 @@ pub(super) struct OrderCheck {
 }
 
 impl Cluster {
+    /// Excludes a broadcast from this check, because its kind has no guaranteed order.
     pub(super) fn order_exempts(&mut self, cast: CastId) {
         self.order.unordered.insert(cast);
     }

@@ -3,7 +3,8 @@
 use super::*;
 use crate::node::relay::{Conditions, Credit, PublisherWindow};
 
-/// So many that a span has its smallest size at first, about seven broadcasts.
+/// The number of busy publishers that the window is told of. It is so high that the publisher's share of credit starts
+/// at its minimum, about seven broadcasts, and a short run reaches the limit.
 const BUSY_PUBLISHERS: usize = 1000;
 
 /// The publisher of one incarnation.
@@ -27,6 +28,7 @@ impl Publisher {
         }
     }
 
+    /// Renews the credit if it is used up. Returns false if the publisher must wait for receipts.
     fn may_send(&mut self, longest_round_trip: Time, now: Time) -> bool {
         if !self.is_asleep && self.credit.is_used_up() {
             let conditions = Conditions { busy_publishers: BUSY_PUBLISHERS, longest_round_trip };

@@ -30,7 +30,7 @@ pub(super) struct Queues {
 pub(super) struct Call {
     pub(super) number: u64,
     pub(super) group: usize,
-    /// The further groups of a broadcast to several, as a bit set.
+    /// The groups after the first, as a bit set, if the broadcast is to several groups.
     pub(super) also: u64,
     pub(super) kind: CastKind,
 }
@@ -48,7 +48,7 @@ impl Call {
 pub(super) enum Outcome {
     Started(CastId),
     Refused(Box<NewCast>, Refusal),
-    /// The node that it is for is not connected.
+    /// The broadcast is for a single node, which is not connected.
     Failed,
 }
 
@@ -128,13 +128,13 @@ impl Cluster {
             || self.receipts.values().any(|cast| self.oracle.origin(*cast) == Some(self.life(place)))
     }
 
-    /// Derives a number below `bound` from the run so far.
+    /// Derives a number below `bound` from the hash of the run so far, because the cluster has no random generator.
     fn pick(&self, salt: u8, bound: u64) -> u64 {
         xxh3_64_with_seed(&[salt], self.trace) % bound
     }
 
-    /// Lets `act` deliver to the members at `place`, with the work that is allowed inline, and checks the
-    /// result.
+    /// Lets `act` deliver to the members at `place`, and checks each delivery. The last argument of `act` is the number
+    /// of deliveries that it may make without queueing.
     fn with_members(
         &mut self,
         place: usize,
@@ -153,6 +153,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Checks the content and the order of a delivered message, and records the delivery in the oracle.
     fn check_delivery(&mut self, place: usize, number: u64, message: &delivery::Message) -> Checked {
         let id = message.id();
         let unknown = || Violation::new("unknown", format!("{message:?} has an unknown origin or group"));
@@ -222,7 +223,7 @@ impl Cluster {
         Ok(None)
     }
 
-    /// Checks that a group's broadcasts start in the order of their calls.
+    /// Tries to start a broadcast, and checks that a group's broadcasts start in the order of their calls.
     fn attempt_in_order(&mut self, place: usize, call: Call) -> Result<Outcome, Violation> {
         let outcome = self.attempt(place, call)?;
         if matches!(outcome, Outcome::Started(_)) {
@@ -248,7 +249,7 @@ impl Cluster {
         }
     }
 
-    /// Attempts one queued broadcast, and runs one turn.
+    /// Tries to start one queued broadcast, and makes the next few queued deliveries.
     pub(super) fn advance_queues(&mut self, place: usize) -> Checked {
         if !self.slots[place].queues.has_work() {
             return Ok(());

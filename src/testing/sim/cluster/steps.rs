@@ -41,6 +41,7 @@ impl Cluster {
         }
     }
 
+    /// Adds a step to the hash that [`Cluster::trace`] returns.
     fn mix(&mut self, step: &Step) {
         // Hashing the fields is cheaper than hashing the step's text.
         let parts = match *step {
@@ -347,13 +348,15 @@ impl Cluster {
         self.collect(place)
     }
 
-    /// Gives an input to the node, and returns the payloads that it sent as in `NodeWire::sent`.
+    /// Gives an input to the node, without carrying out its effects. Returns the origin, sequence number and
+    /// destination place of each broadcast payload that it sent.
     pub(super) fn act(
         &mut self,
         place: usize,
         act: impl FnOnce(&Node<u64>, &mut NodeWire<'_>),
     ) -> Vec<(Peer, u64, usize)> {
-        // Refresh first: a link that has just become suspect excuses the node's retransmissions.
+        // Update the oracle's `calm` flag first. If a link has just become suspect, the oracle must not count the
+        // node's retransmissions as duplicate sends.
         self.refresh_calm();
         let Some(node) = self.slots.get(place).and_then(|slot| slot.node.as_ref()) else {
             return Vec::new();
@@ -394,6 +397,7 @@ impl Cluster {
         sent
     }
 
+    /// Reports the payloads that a node has sent to the oracle, which checks that none was sent twice (P4).
     pub(super) fn count_payload(&mut self, from: usize, sent: Vec<(Peer, u64, usize)>) -> Checked {
         for (origin, seq, to) in sent {
             let Some(place) = self.names.get(&origin.node).copied() else { continue };
@@ -486,6 +490,7 @@ impl Cluster {
         outcome.and_then(|()| self.flush(place))
     }
 
+    /// Recomputes whether all nodes are `Ready` on undisturbed links, if that may have changed, and tells the oracle.
     fn refresh_calm(&mut self) {
         if std::mem::take(&mut self.calm_is_stale) {
             self.calm = !self.net.disturbed() && self.ends_are_reported() && self.is_ready();
@@ -493,6 +498,7 @@ impl Cluster {
         }
     }
 
+    /// Completes a pending join, and records the new member in the oracle if the join succeeded.
     fn answered(&mut self, place: usize, ticket: Ticket, ok: bool) -> Checked {
         let life = self.life(place);
         let now = self.now;
