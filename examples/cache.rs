@@ -184,7 +184,8 @@ async fn check_eviction() -> Result<(), Failure> {
     let config = CacheConfig::new("pages").partitions(32).max_memory(Some(LIMIT));
     let (_network, nodes) = three_nodes(&config).await?;
     let [a, b, _] = &nodes;
-    let (page, mut hot_misses) = ("x".repeat(1000), 0);
+    let page = "x".repeat(1000);
+    let mut hot_misses = 0;
     for first in (0..PAGES).step_by(100) {
         a.cache.put_batch((first..first + 100).map(|i| record![key(i), &page])).await?;
         hot_misses += usize::from(b.cache.get_key(key(0)).await?.is_empty());
@@ -269,7 +270,8 @@ async fn read_all(step: &str, nodes: &[Node], keys: usize) -> Result<usize, Fail
             tokio::spawn(read_part(caches, reader, keys))
         })
         .collect();
-    let (mut readable, mut first_error) = (0, None);
+    let mut readable = 0;
+    let mut first_error = None;
     for reader in readers {
         let (found, error) = reader.await?;
         readable += found;
@@ -285,7 +287,8 @@ async fn read_all(step: &str, nodes: &[Node], keys: usize) -> Result<usize, Fail
 
 /// Reads one reader's share of the keys. Returns the number of correct values, and the first error.
 async fn read_part(caches: Vec<Cache>, reader: usize, keys: usize) -> (usize, Option<CacheError>) {
-    let (mut found, mut error) = (0, None);
+    let mut found = 0;
+    let mut error = None;
     for i in (reader..keys).step_by(READERS) {
         let Some(cache) = caches.get(i / READERS % caches.len()) else { continue };
         match cache.get_key(key(i)).await {

@@ -91,7 +91,8 @@ async fn start(names: &[&str]) -> Vec<Muster> {
         stall_timeout: 2 * TIMEOUT,
         ..LinkConfig::default()
     };
-    let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut seeds = Vec::new();
     for name in names {
         let builder = TcpTransport::builder(*name).listen("127.0.0.1:0").seeds(&seeds);
         let transport = Arc::new(builder.link(link.clone()).insecure().build().unwrap());
@@ -120,7 +121,9 @@ async fn broadcasts(nodes: &[Muster], per_caller: usize, groups: usize) -> usize
     let payload = bytes::Bytes::from(vec![b'.'; PAYLOAD_BYTES]);
     let mut callers = JoinSet::new();
     for (caller, node) in nodes.iter().cycle().take(512 * nodes.len()).enumerate() {
-        let (node, payload, groups) = (node.clone(), payload.clone(), groups.clone());
+        let node = node.clone();
+        let payload = payload.clone();
+        let groups = groups.clone();
         callers.spawn(async move {
             for number in 0..per_caller {
                 let group = groups[(caller / 3 + number) % groups.len()].clone();
@@ -147,7 +150,8 @@ async fn puts(nodes: &[Muster], per_caller: usize) -> usize {
     let keys: Arc<Vec<Term>> = Arc::new(keys.take(2000).collect());
     let mut callers = JoinSet::new();
     for caller in 0..64 {
-        let (cache, keys) = (cache.clone(), keys.clone());
+        let cache = cache.clone();
+        let keys = keys.clone();
         callers.spawn(async move {
             for number in 0..per_caller {
                 let key = keys[(caller * 151 + number) % keys.len()].clone();
@@ -169,7 +173,8 @@ async fn lone_broadcasts(nodes: &[Muster], count: usize) -> usize {
     }
     let payload = bytes::Bytes::from(vec![b'.'; PAYLOAD_BYTES]);
     for number in 0..count {
-        let (origin, group) = (&nodes[number / 7 % nodes.len()], &groups[number % groups.len()]);
+        let origin = &nodes[number / 7 % nodes.len()];
+        let group = &groups[number % groups.len()];
         origin.broadcast(group.clone(), payload.clone()).await.unwrap();
     }
     count
@@ -193,7 +198,8 @@ async fn lone_publishes(nodes: &[Muster], count: usize) -> usize {
     }
     let payload = bytes::Bytes::from(vec![b'.'; PAYLOAD_BYTES]);
     for number in 0..count {
-        let (origin, group) = (&histories[number / 7 % nodes.len()], &groups[number % groups.len()]);
+        let origin = &histories[number / 7 % nodes.len()];
+        let group = &groups[number % groups.len()];
         origin.publish(group.clone(), payload.clone()).await.unwrap();
     }
     count

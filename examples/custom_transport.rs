@@ -48,7 +48,8 @@ fn serve(listener: TcpListener, app: Router) -> impl Stream<Item = io::Result<So
 
 async fn dial(url: String) -> io::Result<Socket> {
     let config = WebSocketConfig::default().max_message_size(Some(MAX)).max_frame_size(Some(MAX));
-    let (config, nodelay) = (Some(config.read_buffer_size(MAX)), true);
+    let config = Some(config.read_buffer_size(MAX));
+    let nodelay = true;
     let (sink, stream) = match tokio_tungstenite::connect_async_with_config(url, config, nodelay).await {
         Ok((socket, _)) => socket.split(),
         // Keep the error's kind: `ConnectionRefused` tells the transport that the peer's process has ended.
@@ -64,7 +65,8 @@ async fn dial(url: String) -> io::Result<Socket> {
 async fn main() -> Result<(), Box<dyn Error>> {
     // A real server uses `Secret::from_file`. The secret authenticates peers, but does not encrypt.
     let secret = Secret::new("a secret for this example only")?;
-    let (mut nodes, mut seed) = (Vec::new(), None);
+    let mut nodes = Vec::new();
+    let mut seed = None;
     for name in ["a", "b", "c"] {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("ws://{}/mesh", listener.local_addr()?);

@@ -125,7 +125,8 @@ async fn connect(
         }
         let restart = CloseFrame { code: close_code::RESTART, reason: "the server is stopping".into() };
         let is_stopping = *stopping.borrow();
-        let _gone = writer.send(Message::Close(is_stopping.then_some(restart))).await;
+        let close = if is_stopping { Some(restart) } else { None };
+        let _gone = writer.send(Message::Close(close)).await;
         // The server waits for this before it stops.
         drop(stopping);
     })

@@ -79,15 +79,21 @@ async fn main() -> Result<(), Error> {
     let check = clap::arg!(--check "Replace 200 nodes instead of 16");
     let rounds =
         if clap::Command::new("three_hops").arg(check).get_matches().get_flag("check") { 200 } else { 16 };
-    let (network, channels) = (Network::new(), Channels::default());
+    let network = Network::new();
+    let channels = Channels::default();
     let received = Arc::<Mutex<Vec<NodeId>>>::default();
-    let (mut nodes, mut sent, mut due, mut delivered, mut duplicated) = (Vec::new(), 0, 0, 0, 0);
+    let mut nodes = Vec::new();
+    let mut sent = 0;
+    let mut due = 0;
+    let mut delivered = 0;
+    let mut duplicated = 0;
     for round in 0..rounds {
         let muster = Muster::builder("rooms").transport(network.node(format!("n{round}"))).start().await?;
         let (sender, inbox) = mpsc::channel(64);
         channels.0.lock().insert(muster.node().clone(), sender);
         let server = tokio::spawn(serve(muster.clone(), channels.clone(), inbox));
-        let (node, log) = (muster.node().clone(), received.clone());
+        let node = muster.node().clone();
+        let log = received.clone();
         let member =
             muster.join_fn(format!("room{}", round % 3), move |_: &Message| log.lock().push(node.clone()));
         nodes.push((member.await?, muster, server));

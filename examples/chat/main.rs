@@ -70,7 +70,8 @@ async fn run(options: Options) -> Result<ExitCode, Failure> {
             return Ok(ExitCode::SUCCESS);
         }
         Task::Check => {
-            let (nodes, placement) = (options.nodes, options.placement.clone());
+            let nodes = options.nodes;
+            let placement = options.placement.clone();
             let mut report =
                 scenario::run(&scenario::Plan { nodes, placement, ..Default::default() }).await?;
             let findings = rooms::run(options.placement, nodes, CUT).await?;

@@ -53,7 +53,9 @@ impl Player {
             let (since, delivery) = oldest.get_or_insert((Instant::now(), delivery));
             let has_ended = timeout(INPUT_INTERVAL, delivery).await.is_ok();
             self.longest_wait = self.longest_wait.max(since.elapsed());
-            oldest.take_if(|_| has_ended);
+            if has_ended {
+                oldest = None;
+            }
             tokio::time::sleep_until(next_input).await;
         }
         self.room.call(Command::Look).await?;

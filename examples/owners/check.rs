@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     fn owned_by(&self, name: &str) -> u64 {
-        self.nodes.get(name).map_or(0, |node| node.2.owned.load(Relaxed))
+        self.nodes.get(name).map_or(0, |(_, _, metrics)| metrics.owned.load(Relaxed))
     }
 
     /// Makes a change while every room is visited. Returns the tally and the number of states announced as lost.
@@ -79,10 +79,13 @@ impl Cluster {
         name: &str,
         change: impl AsyncFnOnce(&mut Self) -> Result<()>,
     ) -> Result<(Tally, u64)> {
-        let (tally, done) = (Arc::new(Mutex::new(Tally::default())), Arc::new(AtomicBool::new(false)));
+        let tally = Arc::new(Mutex::new(Tally::default()));
+        let done = Arc::new(AtomicBool::new(false));
         let mut visitors = JoinSet::new();
         for (number, room) in (0..).zip(self.rooms.clone()) {
-            let (gateway, tally, done) = (self.gateway.clone(), tally.clone(), done.clone());
+            let gateway = self.gateway.clone();
+            let tally = tally.clone();
+            let done = done.clone();
             visitors.spawn(async move {
                 sleep(Duration::from_millis(2 * number)).await;
                 for pause in [100, 200, 400].into_iter().chain(std::iter::repeat(1500)) {
@@ -102,7 +105,7 @@ impl Cluster {
         done.store(true, Relaxed);
         visitors.join_all().await;
         let tally = std::mem::take(&mut *tally.lock());
-        let lost: u64 = self.nodes.values().map(|node| node.2.lost.swap(0, Relaxed)).sum();
+        let lost: u64 = self.nodes.values().map(|(_, _, metrics)| metrics.lost.swap(0, Relaxed)).sum();
         let owned: Vec<u64> = self.nodes.keys().map(|name| self.owned_by(name)).collect();
         let Tally { calls, failed, restarted, wrong } = tally;
         println!(
@@ -142,32 +145,39 @@ pub(crate) async fn run() -> Result<String> {
         )
     };
     let late = Duration::from_millis(300);
+    let replace = async |cluster: &mut Cluster| -> Result<()> {
+        let joined = cluster.join("f", Duration::ZERO).await;
+        let drained = drain(cluster, "b").await;
+        joined.and(drained)
+    };
     let planned = [
-        cluster.step("d joins", async |it| it.join("d", Duration::ZERO).await).await?,
-        cluster.step("a drains", async |it| drain(it, "a").await).await?,
-        cluster.step("e joins, and serves 300 ms later", async |it| it.join("e", late).await).await?,
+        cluster.step("d joins", async |cluster| cluster.join("d", Duration::ZERO).await).await?,
+        cluster.step("a drains", async |cluster| drain(cluster, "a").await).await?,
         cluster
-            .step("f replaces b", async |it| it.join("f", Duration::ZERO).await.and(drain(it, "b").await))
+            .step("e joins, and serves 300 ms later", async |cluster| cluster.join("e", late).await)
             .await?,
+        cluster.step("f replaces b", replace).await?,
     ];
     let failed: u64 = planned.iter().map(|(tally, _)| tally.failed).sum();
     let lost: u64 = planned.iter().map(|(_, lost)| lost).sum();
     require(failed + lost == 0, "a planned change failed a call or lost a state")?;
 
     let owned = cluster.owned_by("c");
-    let crash = async |it: &mut Cluster| -> Result<()> {
-        it.network.crash("c");
-        it.nodes.remove("c");
+    let crash = async |cluster: &mut Cluster| -> Result<()> {
+        cluster.network.crash("c");
+        cluster.nodes.remove("c");
         Ok(())
     };
     let (_, announced) = cluster.step("c crashes", crash).await?;
     require(announced == owned, "the states announced as lost are not those of the crashed node")?;
 
-    let split = async |it: &mut Cluster| -> Result<()> {
-        ["d", "e", "gateway"].iter().for_each(|name| it.network.cut("f", name));
+    let split = async |cluster: &mut Cluster| -> Result<()> {
+        for name in ["d", "e", "gateway"] {
+            cluster.network.cut("f", name);
+        }
         sleep(Duration::from_secs(5)).await;
-        require(it.owned_by("f") == 0, "the minority has not released")?;
-        it.network.heal_all();
+        require(cluster.owned_by("f") == 0, "the minority has not released")?;
+        cluster.network.heal_all();
         Ok(())
     };
     let (_, announced) = cluster.step("f is cut off for 5 s", split).await?;

@@ -32,7 +32,8 @@ fn main() -> ExitCode {
     let options = command().get_matches();
     let mut plan = Plan::default();
     if !options.get_flag("check") {
-        (plan.verbose, plan.rounds) = (true, 6);
+        plan.verbose = true;
+        plan.rounds = 6;
     }
     plan.rounds = options.get_one("rounds").copied().unwrap_or(plan.rounds);
     let runtime = match tokio::runtime::Runtime::new() {

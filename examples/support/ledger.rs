@@ -115,8 +115,14 @@ pub(crate) struct Audit {
 impl<Id: Ord + Debug> Ledger<Id> {
     /// Registers a member before its join, and returns its number.
     pub(crate) fn add_member(&mut self, node: &str, group: &str) -> usize {
-        let (node, group, deliveries) = (node.into(), group.into(), BTreeMap::new());
-        self.members.push(Member { node, group, requested: 0, joined: NEVER, left: NEVER, deliveries });
+        self.members.push(Member {
+            node: node.into(),
+            group: group.into(),
+            requested: 0,
+            joined: NEVER,
+            left: NEVER,
+            deliveries: BTreeMap::new(),
+        });
         self.members.len() - 1
     }
 
@@ -154,7 +160,8 @@ impl<Id: Ord + Debug> Ledger<Id> {
             receipt: NEVER,
             flooded: false,
         });
-        (broadcast.origin, broadcast.sent) = (origin.into(), at);
+        broadcast.origin = origin.into();
+        broadcast.sent = at;
         broadcast.sends += 1;
     }
 
@@ -164,12 +171,14 @@ impl<Id: Ord + Debug> Ledger<Id> {
             return self
                 .record_violation(format!("unexpected receipt for message {id:?}, which was not in flight"));
         };
-        (broadcast.receipt, broadcast.flooded) = (at, flooded);
+        broadcast.receipt = at;
+        broadcast.flooded = flooded;
         self.confirmed += 1;
     }
 
     pub(crate) fn received(&mut self, member: usize, id: Id, at: Time) {
-        self.members[member].deliveries.entry(id).or_insert((0, at)).0 += 1;
+        let (copies, _) = self.members[member].deliveries.entry(id).or_insert((0, at));
+        *copies += 1;
     }
 
     pub(crate) fn record_violation(&mut self, what: String) {
@@ -239,7 +248,8 @@ impl<Id: Ord + Debug> Ledger<Id> {
 
     /// True if the guarantee requires this broadcast to reach this member of its group.
     fn is_required(&self, member: &Member<Id>, broadcast: &Broadcast) -> bool {
-        let (node, origin) = (&member.node, &broadcast.origin);
+        let node = &member.node;
+        let origin = &broadcast.origin;
         let separates = |(one, other, interval): &(String, Option<String>, _)| {
             let ends = match other {
                 None => one == node || one == origin,
@@ -274,11 +284,9 @@ impl<Id: Ord + Debug> Ledger<Id> {
             ));
         };
         tally.delivered += 1;
-        if !self
-            .frozen
-            .iter()
-            .any(|(frozen, during)| [node, origin].contains(&frozen) && broadcast.overlaps(during))
-        {
+        let stalls =
+            |(frozen, during): &(String, _)| [node, origin].contains(&frozen) && broadcast.overlaps(during);
+        if !self.frozen.iter().any(stalls) {
             audit.slowest = audit.slowest.max(arrived.saturating_sub(*sent));
         }
     }

@@ -53,7 +53,8 @@ impl Process {
             spawned.map_err(|error| named(name, error.kind(), format!("cannot start: {error}")))?;
         if let Some(output) = child.stdout.take() {
             std::thread::spawn(move || {
-                let (mut output, mut line) = (BufReader::new(output), Vec::new());
+                let mut output = BufReader::new(output);
+                let mut line = Vec::new();
                 // A child that is killed in the middle of a write leaves an unterminated line. Discard it.
                 while output.read_until(b'\n', &mut line).is_ok() && line.pop() == Some(b'\n') {
                     on_line(String::from_utf8_lossy(&line).into_owned());

@@ -203,7 +203,9 @@ impl Gateway {
             return false;
         };
         for response in &responses {
-            if let ("sent", Some(re)) = (response.is, response.re) {
+            if response.is == "sent"
+                && let Some(re) = response.re
+            {
                 self.unacknowledged.remove(&re);
             }
         }

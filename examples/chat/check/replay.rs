@@ -45,7 +45,8 @@ struct BitSet(Vec<u64>);
 impl BitSet {
     /// Returns `true` if `number` was not in the set.
     fn insert(&mut self, number: usize) -> bool {
-        let (word, bit) = (number / 64, 1u64 << (number % 64));
+        let word = number / 64;
+        let bit = 1u64 << (number % 64);
         if self.0.len() <= word {
             self.0.resize(word + 1, 0);
         }
@@ -95,7 +96,9 @@ fn required(room: &Room) -> Vec<BitSet> {
             Kind::Join => inside.add(step.user),
             Kind::Leave => inside.remove(step.user),
             Kind::Say => {
-                inside.iter().for_each(|user| required[user].add(sequence));
+                for user in inside.iter() {
+                    required[user].add(sequence);
+                }
                 sequence += 1;
             }
         }
@@ -164,7 +167,8 @@ pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Fa
     let rooms = Arc::new(rooms);
     let mut playing = tokio::task::JoinSet::new();
     for number in 0..rooms.len() {
-        let (rooms, states) = (rooms.clone(), states.clone());
+        let rooms = rooms.clone();
+        let states = states.clone();
         let senders = sockets[number % SOCKETS].clone();
         let task = async move {
             let state = &states[number];
@@ -192,10 +196,13 @@ pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Fa
 }
 
 fn progress(states: &[RoomState], began: Instant) {
-    let (sent, deliveries) = states.iter().fold((0, 0), |(sent, deliveries), state| {
+    let mut sent = 0;
+    let mut deliveries = 0;
+    for state in states {
         let observed = state.observed.lock();
-        (sent + observed.receipts, deliveries + observed.deliveries)
-    });
+        sent += observed.receipts;
+        deliveries += observed.deliveries;
+    }
     eprintln!("{:>4} s: {sent} messages, {deliveries} deliveries", began.elapsed().as_secs());
 }
 
@@ -205,7 +212,9 @@ async fn play(room: &Room, state: &RoomState, senders: &Senders) -> Result<(), S
         senders[state.nodes[user]].send(command).map_err(|_| "the websocket closed".to_owned())
     };
     let number = to_u32(state.number);
-    let (mut membership_changes, mut expected, mut inside) = (0, 0u64, BitSet::default());
+    let mut membership_changes = 0;
+    let mut expected = 0u64;
+    let mut inside = BitSet::default();
     for group in room.steps.chunk_by(|a, b| a.kind == b.kind) {
         // Each batch of one kind of event completes before the next begins: see the wait below.
         for step in group {
@@ -329,7 +338,8 @@ fn pattern(state: &RoomState, sequence: usize, index: usize) -> u8 {
 fn unpack(state: &RoomState, payload: &Bytes) -> Option<usize> {
     let sequence = u32::from_le_bytes(payload.get(..4)?.try_into().ok()?) as usize;
     let body = payload.get(HEADER_LEN..)?;
-    body.iter().enumerate().all(|(index, byte)| *byte == pattern(state, sequence, index)).then_some(sequence)
+    let is_intact = body.iter().enumerate().all(|(index, byte)| *byte == pattern(state, sequence, index));
+    if is_intact { Some(sequence) } else { None }
 }
 
 fn to_u32(number: usize) -> u32 {
@@ -379,7 +389,10 @@ fn record_violation(states: &[RoomState], what: &str) {
 
 fn report(rooms: &[Room], states: &[RoomState], nodes: usize, took: Duration) -> Report {
     let mut rows = vec![Tally::default(); nodes];
-    let (mut violations, mut sent, mut flooded, mut total) = (Vec::new(), 0, 0, Tally::default());
+    let mut violations = Vec::new();
+    let mut sent = 0;
+    let mut flooded = 0;
+    let mut total = Tally::default();
     for (room, state) in rooms.iter().zip(states) {
         let observed = state.observed.lock();
         sent += observed.sent;
@@ -388,10 +401,8 @@ fn report(rooms: &[Room], states: &[RoomState], nodes: usize, took: Duration) ->
         violations.extend(observed.violations.iter().cloned());
         for (user, required) in required(room).into_iter().enumerate() {
             let row = &mut rows[state.nodes[user]];
-            let (missed, stray) = (
-                required.count_not_in(&observed.received[user]),
-                observed.received[user].count_not_in(&required),
-            );
+            let missed = required.count_not_in(&observed.received[user]);
+            let stray = observed.received[user].count_not_in(&required);
             row.memberships += 1;
             row.expected += required.len();
             row.delivered += required.len() - missed;

@@ -86,8 +86,11 @@ impl Drop for User {
 impl User {
     /// Follows `room` on each of `nodes` in turn, until that connection ends.
     fn start(name: String, room: &str, nodes: Vec<SocketAddr>) -> Self {
-        let (name, screen) = (Arc::<str>::from(name), Arc::<Mutex<Screen>>::default());
-        let (user, room, shared) = (name.clone(), room.to_owned(), screen.clone());
+        let name = Arc::<str>::from(name);
+        let screen = Arc::<Mutex<Screen>>::default();
+        let user = name.clone();
+        let room = room.to_owned();
+        let shared = screen.clone();
         let task = spawn(async move {
             for node in nodes {
                 if let Err(error) = follow(node, &user, &room, &shared).await {
@@ -116,7 +119,8 @@ async fn follow(
     screen: &Mutex<Screen>,
 ) -> Result<(), Failure> {
     let (mut sink, mut stream) = client::connect(node).await?;
-    let (name, after) = (user.clone(), screen.lock().position);
+    let name = user.clone();
+    let after = screen.lock().position;
     let join = Command::Join { re: 1, user: user.clone(), name, room: room.into(), quiet: false, after };
     client::send(&mut sink, serde_json::to_string(&join)?).await?;
     while let Some(events) = next_events(&mut stream).await? {
@@ -127,7 +131,9 @@ async fn follow(
                     screen.messages.extend(said.into_iter().map(|entry| entry.said.id));
                     screen.position = Some(position);
                 }
-                ServerEvent::Who { people } => screen.online = people.into_iter().map(|it| it.user).collect(),
+                ServerEvent::Who { people } => {
+                    screen.online = people.into_iter().map(|person| person.user).collect()
+                }
                 ServerEvent::Reset { cause } => screen.errors.push(format!("the history was reset: {cause}")),
                 ServerEvent::Failed { why } => screen.errors.push(why),
                 ServerEvent::Sent | ServerEvent::Other => {}
@@ -144,8 +150,14 @@ async fn say(
     room: &str,
     id: &Arc<str>,
 ) -> Result<Result<(), String>, Failure> {
-    let (user, name, room, text) = (user.into(), user.into(), room.into(), id.to_string());
-    let say = Command::Say { re: 1, user, name, room, id: id.clone(), text };
+    let say = Command::Say {
+        re: 1,
+        user: user.into(),
+        name: user.into(),
+        room: room.into(),
+        id: id.clone(),
+        text: id.to_string(),
+    };
     client::send(sink, serde_json::to_string(&say)?).await?;
     loop {
         for event in timeout(TIMEOUT, next_events(stream)).await??.ok_or("a sender was disconnected")? {
@@ -160,7 +172,8 @@ async fn say(
 
 /// Sends one message after another until `stop` is set. Returns their ids, all acknowledged.
 async fn send(node: SocketAddr, user: &str, stop: &AtomicBool) -> Result<Vec<Arc<str>>, Failure> {
-    let (mut connection, mut ids) = (client::connect(node).await?, Vec::new());
+    let mut connection = client::connect(node).await?;
+    let mut ids = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let id: Arc<str> = format!("{user}-{}", ids.len()).into();
         say(&mut connection, user, ROOM, &id).await?.map_err(|why| format!("{id} was rejected: {why}"))?;
@@ -205,7 +218,9 @@ async fn apply_faults(
     let victim = format!("n{nodes}");
     let mut ghosts = 0;
     if let Some(network) = deployment.memory_network() {
-        (1..nodes).for_each(|other| network.cut(&victim, &format!("n{other}")));
+        for other in 1..nodes {
+            network.cut(&victim, &format!("n{other}"));
+        }
         let end = Instant::now() + cut;
         let (majority, minority) = users.split_at(nodes - 1);
         let wait_and_heal = async {
@@ -240,7 +255,8 @@ fn compare(users: &[User], senders: &[Vec<Arc<str>>]) -> (usize, usize) {
         let mut expected = expected.iter().filter(|id| present.contains(id));
         shown.iter().filter(|id| expected.next() != Some(id)).count()
     };
-    let (mut missed, mut out_of_order) = (0, 0);
+    let mut missed = 0;
+    let mut out_of_order = 0;
     for user in users {
         let shown = &user.screen.lock().messages;
         out_of_order += differing(&shown.iter().collect::<Vec<_>>(), &reference);
@@ -269,7 +285,8 @@ pub(crate) async fn run(placement: Placement, nodes: usize, cut: Duration) -> Re
 }
 
 async fn run_on(deployment: &Deployment, cut: Duration) -> Result<Findings, Failure> {
-    let (addresses, mut violations) = (deployment.addresses(), Vec::new());
+    let addresses = deployment.addresses();
+    let mut violations = Vec::new();
     let user = |(number, node): (usize, &SocketAddr)| {
         User::start(format!("user-{number}"), ROOM, vec![*node, addresses[0]])
     };
@@ -277,7 +294,8 @@ async fn run_on(deployment: &Deployment, cut: Duration) -> Result<Findings, Fail
     users.push(User::start("visitor".into(), ROOM, vec![addresses[addresses.len() - 1]]));
     let mut ghosts = count_ghosts(&users, "at the start", &mut violations).await;
 
-    let (stop, sides) = (AtomicBool::new(false), Sides::new(addresses.len()));
+    let stop = AtomicBool::new(false);
+    let sides = Sides::new(addresses.len());
     let faults = async {
         let ghosts = apply_faults(deployment, &mut users, cut, &sides, &mut violations).await;
         stop.store(true, Ordering::Relaxed);

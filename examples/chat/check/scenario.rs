@@ -170,7 +170,9 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
             shared.ledger.lock().confirmed_count()
         )],
     };
-    clients.iter().for_each(|client| client.task.abort());
+    for client in &clients {
+        client.task.abort();
+    }
     deployment.shutdown().await;
     let audit = shared.ledger.lock().audit();
     Ok(report(audit, plan.nodes, violations))
@@ -466,9 +468,9 @@ impl Client {
             Instruction::ExpectCrash(node, done) => {
                 let on_node = self.connections.values().filter(|connection| connection.node == node);
                 let mut ledger = self.shared.ledger.lock();
-                on_node
-                    .flat_map(|connection| connection.memberships.values())
-                    .for_each(|one| ledger.leaves(*one, tick()));
+                for membership in on_node.flat_map(|connection| connection.memberships.values()) {
+                    ledger.leaves(*membership, tick());
+                }
                 drop(ledger);
                 let _receiver_gone = done.send(());
                 Ok(())
@@ -633,12 +635,11 @@ impl Client {
         match self.pending(id, re) {
             Some(Pending::Join { membership, room }) => {
                 self.shared.ledger.lock().joined(membership, tick());
-                let joined = self.connections.get_mut(&id).is_some_and(|connection| {
+                if let Some(connection) = self.connections.get_mut(&id) {
                     connection.joining.remove(&room);
-                    connection.joining.is_empty()
-                });
-                if joined {
-                    self.promote(id).await?;
+                    if connection.joining.is_empty() {
+                        self.promote(id).await?;
+                    }
                 }
             }
             Some(Pending::Leave) => self.close_if_left(id).await?,
@@ -669,7 +670,7 @@ impl Client {
         let number = room.strip_prefix("check-").and_then(|room| room.parse::<usize>().ok());
         let message = said.id.parse::<usize>().ok();
         let membership = number.and_then(|room| connection.memberships.get(&room));
-        let (Some(message), Some(membership)) = (message, membership) else {
+        let Some((message, membership)) = message.zip(membership) else {
             ledger.record_violation(format!(
                 "{}: unexpected message in room {room:?}: {:?}",
                 self.user, said.id
@@ -744,7 +745,9 @@ impl Client {
         connection.reader.abort();
         {
             let mut ledger = self.shared.ledger.lock();
-            connection.memberships.values().for_each(|membership| ledger.leaves(*membership, tick()));
+            for membership in connection.memberships.values() {
+                ledger.leaves(*membership, tick());
+            }
         }
         let next = self.failover_node(connection.node);
         if self.successor.as_ref().is_some_and(|(successor, _)| *successor == id) {

@@ -56,24 +56,33 @@ impl Recipients {
             Key::Text { user, .. } => users.text.remove(user),
             Key::Binary { user, .. } => users.binary.remove(user),
         };
-        users.text.is_empty() && users.binary.is_empty() && self.0.remove(&room).is_some()
+        let was_last = users.text.is_empty() && users.binary.is_empty();
+        if was_last {
+            self.0.remove(&room);
+        }
+        was_last
     }
 
     pub(crate) fn deliver(&self, received: Received, outbox: &mut Outbox) {
         let find = |group: &Group| self.0.get_key_value(group_room(group.as_bytes())?);
         match received {
             Received::Message(message) => {
-                find(message.group())
-                    .into_iter()
-                    .for_each(|(room, users)| users.send(room, &message, outbox));
-            }
-            Received::Gap(gap) => {
-                let tell = |(room, users): (&Arc<str>, &Users)| users.tell(room, &gap, outbox);
-                match gap.group() {
-                    Some(group) => find(group).into_iter().for_each(tell),
-                    None => self.0.iter().for_each(tell),
+                if let Some((room, users)) = find(message.group()) {
+                    users.send(room, &message, outbox);
                 }
             }
+            Received::Gap(gap) => match gap.group() {
+                Some(group) => {
+                    if let Some((room, users)) = find(group) {
+                        users.send_gap(room, &gap, outbox);
+                    }
+                }
+                None => {
+                    for (room, users) in &self.0 {
+                        users.send_gap(room, &gap, outbox);
+                    }
+                }
+            },
         }
     }
 }
@@ -87,12 +96,13 @@ impl Users {
             outbox.event(&Event::Said { room, origin, to: &self.text, said: &said });
         }
         if !self.binary.is_empty() {
-            let (payload, to) = (message.payload().clone(), self.binary.iter().copied().collect());
+            let payload = message.payload().clone();
+            let to = self.binary.iter().copied().collect();
             outbox.binary(&BinaryItem::Deliver { room: self.number, payload, to });
         }
     }
 
-    fn tell(&self, room: &str, gap: &Gap, outbox: &mut Outbox) {
+    fn send_gap(&self, room: &str, gap: &Gap, outbox: &mut Outbox) {
         if !self.text.is_empty() {
             outbox.event(&Event::Gap { room, missed: gap.missed() });
         }

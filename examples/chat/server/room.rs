@@ -28,7 +28,9 @@ pub(crate) struct Feed([JoinHandle<()>; 2]);
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        self.0.iter().for_each(JoinHandle::abort);
+        for task in &self.0 {
+            task.abort();
+        }
     }
 }
 
@@ -55,7 +57,9 @@ impl Feed {
 pub(crate) async fn older(node: &Node, re: u64, room: &str, before: Position) -> Result<String, Failure> {
     let page = node.history.read_before(room, before, BACKLOG).await?;
     let mut records = Records::default();
-    page.messages.iter().for_each(|record| records.push(record));
+    for record in &page.messages {
+        records.push(record);
+    }
     Ok(Event::Older { re, records, more: page.has_more, trimmed: page.reset.is_some() }.encode())
 }
 
@@ -91,13 +95,15 @@ async fn find(node: &Node, room: &str, id: &str) -> Result<Option<(Position, His
 
 async fn send_messages(mut messages: HistorySubscription, room: Arc<str>, events: Sender<String>) {
     // The first event is sent even if the room is empty, so that the client has a position to resume from.
-    let (mut position, mut next) = (messages.position(), messages.recv().now_or_never().flatten());
+    let mut position = messages.position();
+    let mut next = messages.recv().now_or_never().flatten();
     loop {
         let mut records = Records::default();
         for _ in 0..BACKLOG {
             let Some(HistoryEvent::Message(record)) = &next else { break };
             records.push(record);
-            (position, next) = (record.position(), messages.recv().now_or_never().flatten());
+            position = record.position();
+            next = messages.recv().now_or_never().flatten();
         }
         let _closed = events.send(Event::Past { room: &room, records, position }.encode()).await;
         if next.is_none() {
@@ -108,7 +114,8 @@ async fn send_messages(mut messages: HistorySubscription, room: Arc<str>, events
             Some(HistoryEvent::Reset(reset)) => {
                 let event = Event::Reset { room: &room, cause: reset.cause().to_string() };
                 let _closed = events.send(event.encode()).await;
-                (position, next) = (reset.position(), None);
+                position = reset.position();
+                next = None;
             }
             None => return,
         }

@@ -86,7 +86,8 @@ struct Session {
 pub(crate) async fn run(socket: WebSocket, node: Arc<Node>, cluster: Weak<Cluster>) {
     let _guard = node.enter();
     let (sink, mut stream) = socket.split();
-    let ((writer, frames), (feed_events, feeds)) = (mpsc::channel(1), mpsc::channel(1));
+    let (writer, frames) = mpsc::channel(1);
+    let (feed_events, feeds) = mpsc::channel(1);
     let mut writing = super::spawn(outbox::write(sink, frames));
     let limits = MailboxOptions::default().capacity(INBOX_MESSAGES).max_bytes(INBOX_BYTES);
     let mut session = Session {
@@ -240,7 +241,8 @@ impl Session {
                 {
                     return self.failed(Some(re), why);
                 }
-                self.join_text(re, user, room, (!quiet).then_some(name), after);
+                let visible_name = if quiet { None } else { Some(name) };
+                self.join_text(re, user, room, visible_name, after);
             }
             Command::Leave { re, user, room } => {
                 self.leave(&Key::Text { user, room });
@@ -290,14 +292,7 @@ impl Session {
     }
 
     fn say(&mut self, re: u64, room: Arc<str>, said: ChatMessage) {
-        let named = [("room", &room), ("user", &said.user), ("id", &said.id)];
-        let fits = check_names(&named).and_then(|()| check_length("name", &said.name)).and_then(|()| {
-            let given = said.text.len();
-            (1..=MAX_TEXT)
-                .contains(&given)
-                .then_some(())
-                .ok_or(format!("the text has {given} bytes; 1 to {MAX_TEXT} are allowed"))
-        });
+        let fits = check_message(&room, &said);
         let entry = HistoryEntry { origin: self.node.name.clone(), said };
         let payload = match fits.and_then(|()| serde_json::to_vec(&entry).map_err(error_text)) {
             Ok(payload) => Bytes::from(payload),
@@ -325,7 +320,8 @@ impl Session {
         after: Option<Position>,
     ) {
         let visible = name.map(|name| (name, self.feed(&room)));
-        let (node, events) = (self.node.clone(), self.feed_events.clone());
+        let node = self.node.clone();
+        let events = self.feed_events.clone();
         self.join(Key::Text { user: user.clone(), room: room.clone() }, re, async move {
             let Some((name, feed)) = visible else { return Ok(None) };
             let tracked = node.muster.track(room_group(&room), &*user, &*name).await?;
@@ -335,12 +331,13 @@ impl Session {
     }
 
     fn feed(&mut self, room: &Arc<str>) -> SharedFeed {
-        self.feeds.get(room).and_then(Weak::upgrade).unwrap_or_else(|| {
-            self.feeds.retain(|_, feed| feed.strong_count() > 0);
-            let feed = SharedFeed::default();
-            self.feeds.insert(room.clone(), Arc::downgrade(&feed));
-            feed
-        })
+        if let Some(feed) = self.feeds.get(room).and_then(Weak::upgrade) {
+            return feed;
+        }
+        self.feeds.retain(|_, feed| feed.strong_count() > 0);
+        let feed = SharedFeed::default();
+        self.feeds.insert(room.clone(), Arc::downgrade(&feed));
+        feed
     }
 
     /// Starts or stops a node in a separate task, which completes even if it stops this session's own node.
@@ -375,7 +372,8 @@ impl Session {
             None => {
                 self.members.insert(key.clone(), MemberState::Joining { requests: vec![re], left: false });
                 self.recipients.insert(&key);
-                let (inbox, group) = (self.inbox.handle(), room_group(&key.room()));
+                let inbox = self.inbox.handle();
+                let group = room_group(&key.room());
                 let work = async move {
                     inbox.join(group).await?;
                     work.await
@@ -453,10 +451,16 @@ impl Session {
                 if !left {
                     self.members.insert(key.clone(), MemberState::Joined(guards));
                 }
-                requests.iter().for_each(|re| self.joined(&key, *re));
+                for re in requests {
+                    self.joined(&key, re);
+                }
             }
             Err(why) => match key {
-                Key::Text { .. } => requests.iter().for_each(|re| self.failed(Some(*re), why.clone())),
+                Key::Text { .. } => {
+                    for re in requests {
+                        self.failed(Some(re), why.clone());
+                    }
+                }
                 Key::Binary { user, room } => {
                     self.outbox
                         .binary(&BinaryItem::Failed { room, why: format!("join of user {user}: {why}") });
@@ -510,6 +514,17 @@ fn error_text(error: impl std::fmt::Display) -> String {
 fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Checks the names and the text of a message against the limits of the protocol.
+fn check_message(room: &Arc<str>, said: &ChatMessage) -> Result<(), String> {
+    check_names(&[("room", room), ("user", &said.user), ("id", &said.id)])?;
+    check_length("name", &said.name)?;
+    let given = said.text.len();
+    if !(1..=MAX_TEXT).contains(&given) {
+        return Err(format!("the text has {given} bytes; 1 to {MAX_TEXT} are allowed"));
+    }
+    Ok(())
 }
 
 fn check_names(names: &[(&str, &Arc<str>)]) -> Result<(), String> {

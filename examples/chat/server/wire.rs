@@ -306,7 +306,9 @@ impl BinaryItem {
             BinaryItem::Deliver { room, payload, to } => {
                 put(out, 7, &[*room, length(payload.len()), length(to.len())]);
                 out.put_slice(payload);
-                to.iter().for_each(|user| put_number(out, *user));
+                for user in to {
+                    put_number(out, *user);
+                }
             }
             BinaryItem::Failed { room, why } => {
                 put(out, 8, &[*room, length(why.len())]);
@@ -328,7 +330,8 @@ impl BinaryItem {
             5 => BinaryItem::Left { user: first, room: number(frame)? },
             6 => BinaryItem::Sent { room: first, number: number(frame)?, flooded: number(frame)? != 0 },
             7 => {
-                let (bytes, users) = (number(frame)? as usize, number(frame)? as usize);
+                let bytes = number(frame)? as usize;
+                let users = number(frame)? as usize;
                 let payload = take(frame, bytes)?;
                 if users > frame.remaining() {
                     return Err(Malformed);
@@ -351,7 +354,9 @@ fn length(value: usize) -> u32 {
 
 fn put(out: &mut BytesMut, kind: u8, numbers: &[u32]) {
     out.put_u8(kind);
-    numbers.iter().for_each(|number| put_number(out, *number));
+    for number in numbers {
+        put_number(out, *number);
+    }
 }
 
 fn put_number(out: &mut BytesMut, mut value: u32) {

@@ -80,7 +80,7 @@ impl Channel {
         let (broadcast, persist) = Broadcast::from_push(push)?;
         let publication = Publication::new(broadcast, self.private, persist)?;
         self.authorize(client, publication.action()).await?;
-        let except = (!self.echo).then(|| client.inbox.id().clone());
+        let except = if self.echo { None } else { Some(client.inbox.id().clone()) };
         client.node.publish(publication, except, self.ack).await?;
         Ok(self.ack)
     }

@@ -75,7 +75,7 @@ pub(super) fn caller(uri: Uri, headers: HeaderMap, auth_token: Option<String>) -
 fn bearer_token(headers: &HeaderMap) -> Option<String> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, token) = value.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim().to_owned())
+    if scheme.eq_ignore_ascii_case("bearer") { Some(token.trim().to_owned()) } else { None }
 }
 
 /// Returns a decoded parameter of the query.

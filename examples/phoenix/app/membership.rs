@@ -113,8 +113,10 @@ impl Membership {
         let tracks_at_once = !is_supabase(&address.topic) && params.presence_key.is_some();
         let key = params.presence_key.unwrap_or_else(|| inbox.id().to_string());
         let continued = self.entry.take().filter(|entry| entry.continues_in(&group, &key));
-        let entry =
-            continued.unwrap_or_else(|| Entry::new(group.clone(), key, tracks_at_once.then(Fields::new)));
+        let entry = continued.unwrap_or_else(|| {
+            let fields = if tracks_at_once { Some(Fields::new()) } else { None };
+            Entry::new(group.clone(), key, fields)
+        });
         self.entry.insert(entry).resume(&node.muster).await?;
 
         let mut joined = Joined { group, stored: None, presence: None };

@@ -118,7 +118,8 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
         members: plan.members,
         stopping: Arc::default(),
     };
-    let (eu, us) = (names("eu")?, names("us")?);
+    let eu = names("eu")?;
+    let us = names("us")?;
     let mut sites = [
         Site::new(0, "eu", us[..3].to_vec(), context.clone()),
         Site::new(1, "us", eu[..3].to_vec(), context.clone()),
@@ -128,11 +129,14 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
             site.start(name).await?;
         }
     }
-    let (mut changes, mut gateways_killed, mut cuts) = (0, 0, 0);
+    let mut changes = 0;
+    let mut gateways_killed = 0;
+    let mut cuts = 0;
     for round in 0..plan.rounds {
         until_sent(&context, plan.between).await?;
         let [here, there] = &mut sites;
-        let (one, other) = (Change::of(round), Change::of(round + 2 + round / 5));
+        let one = Change::of(round);
+        let other = Change::of(round + 2 + round / 5);
         if plan.verbose {
             println!("round {round}: eu: {one}, us: {other}; {}", totals(&context.ledger.lock().audit()));
         }
@@ -156,11 +160,17 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     for site in &mut sites {
         site.end().await;
     }
-    let count = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
     let Counters { targeted, flooded, retried, duplicates } = &*context.counters;
-    let (targeted, flooded, retried, duplicates) =
-        (count(targeted), count(flooded), count(retried), count(duplicates));
-    Ok(Report { audit, changes, gateways_killed, cuts, targeted, flooded, retried, duplicates })
+    Ok(Report {
+        audit,
+        changes,
+        gateways_killed,
+        cuts,
+        targeted: targeted.load(Ordering::Relaxed),
+        flooded: flooded.load(Ordering::Relaxed),
+        retried: retried.load(Ordering::Relaxed),
+        duplicates: duplicates.load(Ordering::Relaxed),
+    })
 }
 
 fn names(region: &str) -> Result<Vec<NodeId>, Failure> {
@@ -170,7 +180,8 @@ fn names(region: &str) -> Result<Vec<NodeId>, Failure> {
 /// Waits until `more` further broadcasts have completed.
 async fn until_sent(context: &Context, more: u64) -> Result<(), Failure> {
     let sent = || context.ledger.lock().confirmed_count() as u64;
-    let (wanted, deadline) = (sent() + more, Instant::now() + TIMEOUT);
+    let wanted = sent() + more;
+    let deadline = Instant::now() + TIMEOUT;
     while sent() < wanted {
         if Instant::now() > deadline {
             return Err(format!(

@@ -67,8 +67,9 @@ impl Deduplicator {
         self.clock += 1;
         if self.origins.len() >= MAX_ORIGINS && !self.origins.contains_key(&envelope.origin) {
             let idle = self.origins.iter().min_by_key(|(_, origin)| origin.last_active);
-            let idle = idle.map(|(peer, _)| peer.clone());
-            idle.and_then(|idle| self.origins.remove(&idle));
+            if let Some(peer) = idle.map(|(peer, _)| peer.clone()) {
+                self.origins.remove(&peer);
+            }
         }
         let origin = self.origins.entry(envelope.origin.clone()).or_default();
         origin.last_active = self.clock;

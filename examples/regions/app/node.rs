@@ -152,7 +152,9 @@ impl Node {
     async fn join_internal(self: &Arc<Self>, group: &str, act: fn(&Self, Envelope)) -> Result<(), Failure> {
         let node: Weak<Self> = Arc::downgrade(self);
         let on_message = move |message: &Message| {
-            if let (Some(node), Some(envelope)) = (node.upgrade(), Envelope::decode(message.payload())) {
+            if let Some(node) = node.upgrade()
+                && let Some(envelope) = Envelope::decode(message.payload())
+            {
                 act(&node, envelope);
             }
         };
@@ -243,7 +245,9 @@ impl Node {
         // Ignore acknowledgements for an earlier incarnation, which had its own sequence numbers.
         if envelope.origin == *self.muster.peer() {
             let response = self.window.lock().waiting.remove(&envelope.number);
-            response.map(|response| response.send(()));
+            if let Some(response) = response {
+                let _cancelled = response.send(());
+            }
             self.window_advanced.notify_waiters();
         }
     }
@@ -294,8 +298,8 @@ impl Node {
 
     fn update_remote_view(&self, view: View) {
         let mut remote = self.remote.lock();
-        let old = self.bug == Bug::StaleRing && !remote.view.is_empty();
-        if remote.view != view && !old {
+        let keeps_stale_view = self.bug == Bug::StaleRing && !remote.view.is_empty();
+        if remote.view != view && !keeps_stale_view {
             *remote = Arc::new(Remote::of(view));
         }
     }

@@ -110,7 +110,8 @@ impl Site {
         let transport = self.network.node(name.as_str());
         let muster = Muster::builder(self.name).transport(transport).start().await?;
         let context = self.context.clone();
-        let (wan, counters) = (context.wan.clone(), context.counters.clone());
+        let wan = context.wan.clone();
+        let counters = context.counters.clone();
         let node = Node::start(muster, wan, self.seeds.clone(), counters, context.bug).await?;
         self.started += 1;
         let mut random = SplitMix64::seed_from_u64((self.index as u64) << 32 | self.started);
@@ -165,7 +166,8 @@ impl Site {
     /// Cuts the link between two nodes, and heals it within the reconnect grace. Messages queue on the link
     /// meanwhile, and receipts do not wait for them.
     pub(crate) async fn cut(&self, a: &NodeId, b: &NodeId) -> Result<(), Failure> {
-        let (Some(here), Some(there)) = (self.nodes.get(a), self.nodes.get(b)) else { return Ok(()) };
+        let Some(here) = self.nodes.get(a) else { return Ok(()) };
+        let Some(there) = self.nodes.get(b) else { return Ok(()) };
         let leave_lock = self.leave_lock.write().await;
         self.network.cut(a.as_str(), b.as_str());
         sleep(CUT_DURATION).await;

@@ -67,8 +67,12 @@ impl Wan {
         };
         let response = timeout(REQUEST_TIMEOUT, exchange).await.ok()??;
         let lose_one_in = self.0.lose_one_in.load(Ordering::Relaxed);
-        let lost = lose_one_in > 0
-            && self.0.responses.fetch_add(1, Ordering::Relaxed) % lose_one_in == lose_one_in - 1;
-        (!lost).then_some(response)
+        if lose_one_in > 0 {
+            let number = self.0.responses.fetch_add(1, Ordering::Relaxed);
+            if number % lose_one_in == lose_one_in - 1 {
+                return None;
+            }
+        }
+        Some(response)
     }
 }

@@ -39,7 +39,8 @@ impl Sides {
         let end = Instant::now() + cut;
         let sender = async |side: usize, room: usize| {
             let (room, acknowledged) = &self.rooms[room];
-            let (mut connection, user) = (client::connect(nodes[side]).await?, format!("side-{side}"));
+            let mut connection = client::connect(nodes[side]).await?;
+            let user = format!("side-{side}");
             for number in (0..MESSAGES).take_while(|_| Instant::now() < end) {
                 let id: Arc<str> = format!("{user}-{number}").into();
                 if say(&mut connection, &user, room, &id).await?.is_ok() {
@@ -70,8 +71,9 @@ impl Sides {
             }
         }
         let lost = lost();
-        violations
-            .extend((lost > 0).then(|| format!("{lost} messages acknowledged during the cut are gone")));
+        if lost > 0 {
+            violations.push(format!("{lost} messages acknowledged during the cut are gone"));
+        }
         lost
     }
 }

@@ -86,7 +86,7 @@ fn slot(entry: &Entry) -> Slot {
 /// Returns `None` unless the metadata is a JSON object. Other code in the cluster may track anything in the group.
 fn meta(entry: &Entry) -> Option<String> {
     let json = serde_json::from_slice::<&RawValue>(entry.meta()).ok()?.get();
-    json.starts_with('{').then(|| json.to_owned())
+    if json.starts_with('{') { Some(json.to_owned()) } else { None }
 }
 
 /// Returns `{ key: { metas: [...] } }`.

@@ -151,5 +151,5 @@ fn take_address(rest: &mut &[u8], join_ref_len: u8, ref_len: u8, topic_len: u8) 
 
 fn take_ref(rest: &mut &[u8], len: u8) -> Result<Option<Ref>, Failure> {
     let text = take_field(rest, len)?;
-    Ok((!text.is_empty()).then(|| Ref::Text(text.into())))
+    if text.is_empty() { Ok(None) } else { Ok(Some(Ref::Text(text.into()))) }
 }
