@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
-use crate::check::deployment::Placement;
 use crate::server::cluster::Ports;
 #[cfg(feature = "tcp")]
 use crate::server::{single_node::NodeOptions, tcp::Credentials};
@@ -30,6 +29,24 @@ pub(crate) enum Task {
     /// Run one node of a multi-process cluster.
     #[cfg(feature = "tcp")]
     Node(NodeOptions),
+}
+
+/// Where the nodes run, and which transport connects them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum Placement {
+    /// In this process, on a memory network.
+    #[default]
+    Memory,
+    /// In this process, over TCP.
+    #[cfg(feature = "tcp")]
+    Tcp,
+    /// In this process, over the NATS server at `url`. With `None`, the chat starts its own server.
+    #[cfg(feature = "nats")]
+    Nats { url: Option<String> },
+    /// One process per node, over TCP. The crash phase uses SIGKILL if `kill` is set, and otherwise a
+    /// graceful stop.
+    #[cfg(feature = "tcp")]
+    Processes { kill: bool },
 }
 
 #[derive(Debug, Clone, PartialEq)]

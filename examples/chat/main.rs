@@ -10,7 +10,6 @@
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 mod check;
 mod cli;
@@ -20,16 +19,12 @@ mod ledger;
 mod logging;
 mod server;
 
-use check::deployment::Placement;
-use check::{playback, replay, rooms, scenario, trace};
-use cli::{Options, Task};
+use check::playback;
+use cli::{Options, Placement, Task};
 use server::Failure;
 use server::cluster::Cluster;
 #[cfg(feature = "tcp")]
 use server::single_node;
-
-/// How long the check cuts a node off.
-const CUT: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     let options = cli::parse(std::env::args().skip(1)).unwrap_or_else(|error| error.exit());
@@ -52,40 +47,26 @@ fn main() -> ExitCode {
 }
 
 async fn run(options: Options) -> Result<ExitCode, Failure> {
-    let report = match options.task {
-        #[cfg(feature = "tcp")]
-        Task::Node(ref node) => {
-            single_node::run(node, options.ports).await?;
-            return Ok(ExitCode::SUCCESS);
-        }
-        Task::Serve { ref replay } => {
-            let replay = replay.clone();
+    match &options.task {
+        Task::Serve { replay } => {
             let cluster = start(&options).await?;
-            serve(&cluster, replay).await?;
+            serve(&cluster, replay.clone()).await?;
             cluster.shutdown().await;
-            return Ok(ExitCode::SUCCESS);
         }
-        Task::PrintTrace(events) => {
-            trace::write_synthetic(std::io::stdout(), events)?;
-            return Ok(ExitCode::SUCCESS);
-        }
+        #[cfg(feature = "tcp")]
+        Task::Node(node) => single_node::run(node, options.ports).await?,
         Task::Check => {
-            let nodes = options.nodes;
-            let placement = options.placement.clone();
-            let mut report =
-                scenario::run(&scenario::Plan { nodes, placement, ..Default::default() }).await?;
-            let findings = rooms::run(options.placement, nodes, CUT).await?;
-            report.lines.extend(findings.lines);
-            report.violations.extend(findings.violations);
-            report
+            let report = check::run(options.nodes, options.placement.clone()).await?;
+            return Ok(check::conclude(&report));
         }
-        Task::CheckReplay { ref file } => {
+        Task::CheckReplay { file } => {
             let cluster = start(&options).await?;
-            replay::run(file, cluster).await?
+            let report = check::replay::run(file, cluster).await?;
+            return Ok(check::conclude(&report));
         }
-    };
-    println!("{report}");
-    Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Task::PrintTrace(events) => check::trace::write_synthetic(std::io::stdout(), *events)?,
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Starts all nodes in this process.
@@ -101,6 +82,7 @@ async fn start(options: &Options) -> Result<Arc<Cluster>, Failure> {
     }
 }
 
+/// Prints the addresses of the pages, and waits for Ctrl-C. Meanwhile plays the trace `replay` at its speed, if given.
 async fn serve(cluster: &Arc<Cluster>, replay: Option<(std::path::PathBuf, f64)>) -> Result<(), Failure> {
     println!("The chat is running. Open two of these pages and send a message (Ctrl-C to stop):");
     for (name, address) in cluster.addresses() {

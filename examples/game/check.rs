@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::rooms::{self, Command, IDLE_TIMEOUT, Notice, Room};
 use super::store::Store;
 
-pub(crate) type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 const SECOND: Duration = Duration::from_secs(1);
 const INPUT_INTERVAL: Duration = Duration::from_millis(400);

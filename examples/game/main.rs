@@ -11,9 +11,10 @@ use std::time::Duration;
 use muster_router::Muster;
 use muster_router::transport::memory::Network;
 
-use check::Result;
 use rooms::{Command, room};
 use store::Store;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 // The paused clock skips the waits for the store and for failure detection.
 #[tokio::main(flavor = "current_thread", start_paused = true)]

@@ -5,16 +5,17 @@
 //! cargo run --release --example regions -- --check  # 18 rounds, and only the result
 //! ```
 //!
-//! In each round, both clusters change while all nodes broadcast. At the end, every delivery is verified. The
-//! pattern is in [`app::node`], and the README beside this file explains it.
+//! [`app`] is the application: read [`app::node`] first, with the README beside this file. [`check`] runs it while both
+//! clusters change and all nodes broadcast, and then verifies every delivery.
 
 use std::process::ExitCode;
 
 mod app;
+mod check;
 #[path = "../support/ledger.rs"]
 mod ledger;
 
-use app::check::{self, Plan};
+use check::Plan;
 use clap::{Arg, ArgAction, Command, value_parser};
 
 fn command() -> Command {

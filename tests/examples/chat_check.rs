@@ -9,10 +9,9 @@ use futures_util::StreamExt;
 use tokio_tungstenite::tungstenite::Message as Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
-use crate::check::deployment::Placement;
 use crate::check::scenario::{self, Plan, Report};
 use crate::check::{client, replay, rooms, trace};
-use crate::cli::{self, Task};
+use crate::cli::{self, Placement, Task};
 use crate::server::cluster::{Cluster, Ports, Stop};
 use crate::server::outbox::SEND_TIMEOUT;
 use crate::server::wire::BinaryItem;

@@ -5,13 +5,15 @@
 
 #[path = "../../examples/regions/app/mod.rs"]
 mod app;
+#[path = "../../examples/regions/check/mod.rs"]
+mod check;
 
 use app::Bug;
-use app::check::{self, Plan, Report};
 use app::envelope::{DEDUP_WINDOW, Deduplicator, Envelope};
 use app::node::{Counters, Node};
 use app::wan::Wan;
 use bytes::Bytes;
+use check::{Plan, Report};
 use muster_router::testing::conformance::patient_links;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;

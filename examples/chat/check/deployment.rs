@@ -7,26 +7,9 @@ use muster_router::transport::memory::Network;
 
 #[cfg(feature = "tcp")]
 use super::process_cluster::ProcessCluster;
+use crate::cli::Placement;
 use crate::server::Failure;
 use crate::server::cluster::{Cluster, Ports, Stop};
-
-/// Where the nodes run, and which transport connects them.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum Placement {
-    /// In this process, on a memory network.
-    #[default]
-    Memory,
-    /// In this process, over TCP.
-    #[cfg(feature = "tcp")]
-    Tcp,
-    /// In this process, over the NATS server at `url`. With `None`, the chat starts its own server.
-    #[cfg(feature = "nats")]
-    Nats { url: Option<String> },
-    /// One process per node, over TCP. The crash phase uses SIGKILL if `kill` is set, and otherwise a
-    /// graceful stop.
-    #[cfg(feature = "tcp")]
-    Processes { kill: bool },
-}
 
 /// The running cluster.
 pub(crate) enum Deployment {

@@ -19,8 +19,34 @@ pub(crate) mod rooms;
 pub(crate) mod scenario;
 pub(crate) mod trace;
 
+use std::process::ExitCode;
+use std::time::Duration;
+
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
+use self::scenario::{Plan, Report};
+use crate::cli::Placement;
+use crate::server::Failure;
+
+/// How long the check of presence and history cuts a node off.
+const CUT: Duration = Duration::from_secs(10);
+
+/// Runs both parts of `--check`, each on a new cluster.
+pub(crate) async fn run(nodes: usize, placement: Placement) -> Result<Report, Failure> {
+    let plan = Plan { nodes, placement, ..Plan::default() };
+    let mut report = scenario::run(&plan).await?;
+    let findings = rooms::run(plan.placement, nodes, CUT).await?;
+    report.lines.extend(findings.lines);
+    report.violations.extend(findings.violations);
+    Ok(report)
+}
+
+/// Prints a report, and returns the exit code for its verdict.
+pub(crate) fn conclude(report: &Report) -> ExitCode {
+    println!("{report}");
+    if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
 
 /// Returns a generator of pseudo-random numbers below a given limit. The sequence depends only on `seed`.
 fn seeded(seed: u64) -> impl FnMut(usize) -> usize {

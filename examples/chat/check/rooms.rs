@@ -22,7 +22,8 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 
 use self::sides::Sides;
 use super::client::{self, Sink, Stream};
-use super::deployment::{Deployment, Placement};
+use super::deployment::Deployment;
+use crate::cli::Placement;
 use crate::server::cluster::Stop;
 use crate::server::wire::{Command, HistoryEntry, Person};
 use crate::server::{Failure, spawn};

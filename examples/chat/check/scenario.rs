@@ -26,8 +26,9 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
 use super::client::{self, Sink, Stream};
-use super::deployment::{Deployment, Placement};
+use super::deployment::Deployment;
 use super::seeded;
+use crate::cli::Placement;
 use crate::ledger::{Audit, Ledger, Tally, tick};
 use crate::server::cluster::Stop;
 use crate::server::wire::Command;

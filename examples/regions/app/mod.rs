@@ -1,10 +1,8 @@
-//! The gateway pattern ([`node`] and [`envelope`]), a simulated network between the regions ([`wan`]), and
-//! the check that exercises them ([`check`] and [`site`]).
+//! The application: the gateway pattern ([`node`] and [`envelope`]), and a simulated network between the regions
+//! ([`wan`]).
 
-pub(crate) mod check;
 pub(crate) mod envelope;
 pub(crate) mod node;
-pub(crate) mod site;
 pub(crate) mod wan;
 
 /// An error that is only displayed to the user.

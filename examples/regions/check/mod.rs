@@ -1,4 +1,6 @@
-//! The scenario: both clusters change while all nodes broadcast, and the ledger then verifies every delivery.
+//! The check: both clusters change while all nodes broadcast, and the ledger then verifies every delivery.
+
+mod site;
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,10 +10,10 @@ use std::time::Duration;
 use muster_router::NodeId;
 use tokio::time::{Instant, sleep};
 
-use super::node::Counters;
-use super::site::{Context, Site};
-use super::wan::Wan;
-use super::{Bug, Failure};
+use self::site::{Context, Site};
+use super::app::node::Counters;
+use super::app::wan::Wan;
+use super::app::{Bug, Failure};
 use crate::ledger::{Audit, Tally};
 
 /// The parameters of the scenario.
@@ -106,6 +108,7 @@ fn totals(audit: &Audit) -> String {
 /// Timeout for the broadcasts between two rounds.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Starts both regions, changes them in each round while their nodes broadcast, and audits the deliveries.
 pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
     let wan = Wan::default();
     wan.lose_one_response_in(plan.lose_one_in);

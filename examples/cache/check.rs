@@ -1,116 +1,18 @@
-//! A replicated cache on three nodes in one process.
-//!
-//! ```sh
-//! cargo run --release --example cache
-//! cargo run --release --example cache -- --check
-//! ```
-//!
-//! The first command writes a few keys, carries a read-your-writes session from one node to another, crashes
-//! a node and reads the keys again. The second writes 100,000 keys with two replicas, then crashes a node,
-//! adds one and drains one, and reads every key after each step. It goes on to check expiry, eviction, a rate
-//! limiter, and a restart of two nodes at once. See `muster_router::guide::cache`.
+//! The check: reads every key after a crash, a join and a drain, and then tests expiry, eviction, a rate limiter and a
+//! restart of two nodes at once.
 
-use std::error::Error;
-use std::fmt;
-use std::num::NonZeroUsize;
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{Arg, ArgAction, Command, value_parser};
-use muster_router::cache::{Cache, CacheConfig, CacheError, CallOptions, KeyValue, ReadMode, SessionToken};
+use muster_router::cache::{Cache, CacheConfig, CacheError, CallOptions};
 use muster_router::record;
-use muster_router::transport::memory::Network;
-use muster_router::{Muster, Status};
 
-/// Timeout for cluster changes, far above their normal duration.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use super::nodes::{Failure, Node, TIMEOUT, three_nodes, until_settled};
+
 /// Number of concurrent reader tasks.
 const READERS: usize = 32;
 
-type Failure = Box<dyn Error + Send + Sync>;
-
-fn main() -> ExitCode {
-    let options = command().get_matches();
-    let check = options.get_flag("check");
-    let keys = options.get_one::<NonZeroUsize>("keys").map_or(100_000, |keys| keys.get());
-    let runtime = match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("cache: cannot start the runtime: {error}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let result = if check { runtime.block_on(run_check(keys)) } else { runtime.block_on(walkthrough()) };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("cache: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-fn command() -> Command {
-    let check = "Write many keys, then kill, add and drain a node, reading all keys after each step.\n\
-                 Also check expiry, eviction, a rate limiter and a double restart. Exits with 1 if a check fails";
-    let keys = "Number of keys that --check writes [default: 100000]";
-    Command::new("cache")
-        .about("A replicated cache on three nodes. Without --check, prints a short walkthrough.")
-        .args_override_self(true)
-        .arg(Arg::new("check").long("check").action(ArgAction::SetTrue).help(check))
-        .arg(
-            Arg::new("keys")
-                .long("keys")
-                .value_name("N")
-                .value_parser(value_parser!(NonZeroUsize))
-                .help(keys),
-        )
-}
-
-/// A cluster node and its handle to the cache.
-#[derive(Clone)]
-struct Node {
-    muster: Muster,
-    cache: Cache,
-}
-
-impl Node {
-    async fn start(network: &Network, name: &str, config: &CacheConfig) -> Result<Self, Failure> {
-        let muster = Muster::builder("shop").transport(network.node(name)).start().await?;
-        let cache = muster.cache(config.clone()).await?;
-        Ok(Self { muster, cache })
-    }
-}
-
-impl fmt::Display for Node {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.muster.node().as_str())
-    }
-}
-
-/// Starts the nodes a, b and c on a new network, and waits until they are ready.
-async fn three_nodes(config: &CacheConfig) -> Result<(Network, [Node; 3]), Failure> {
-    let network = Network::new();
-    let start = |name| Node::start(&network, name, config);
-    let nodes = [start("a").await?, start("b").await?, start("c").await?];
-    until_settled(&nodes).await?;
-    Ok((network, nodes))
-}
-
-/// Waits until the view consists of these nodes only, and every partition has both replicas.
-async fn until_settled(nodes: &[Node]) -> Result<(), Failure> {
-    for node in nodes {
-        node.muster.until(TIMEOUT, |s| s.status == Status::Ready && s.view.len() == nodes.len()).await?;
-    }
-    for node in nodes {
-        node.cache.until_ready(TIMEOUT).await?;
-    }
-    Ok(())
-}
-
-// ---- the check (`--check`)
-
-async fn run_check(keys: usize) -> Result<(), Failure> {
+/// Runs all parts of the check. The first one writes this many `keys`.
+pub(crate) async fn run(keys: usize) -> Result<(), Failure> {
     check_membership_changes(keys).await?;
     check_expiry().await?;
     check_eviction().await?;
@@ -297,45 +199,4 @@ async fn read_part(caches: Vec<Cache>, reader: usize, keys: usize) -> (usize, Op
         }
     }
     (found, error)
-}
-
-// ---- the walkthrough
-
-async fn walkthrough() -> Result<(), Failure> {
-    let config = CacheConfig::new("baskets");
-    let (network, [a, b, c]) = three_nodes(&config).await?;
-    println!("three nodes, {} partitions, two replicas of each", config.partitions);
-
-    let baskets: KeyValue<String, Vec<String>> = a.cache.keyvalue("basket")?;
-    for user in ["ada", "bob", "eve"] {
-        baskets.put(&user.into(), &vec!["apple".into()]).await?;
-    }
-    let elsewhere: KeyValue<String, Vec<String>> = c.cache.keyvalue("basket")?;
-    println!("put on a, read on c: ada has {:?}", elsewhere.get(&"ada".into()).await?);
-
-    // Ada's first request arrives at a and her next one at c. The session token ensures that she reads her
-    // own write, although c may answer from its local replica.
-    let session = a.cache.session();
-    baskets.within(&session)?.put(&"ada".into(), &vec!["apple".into(), "pear".into()]).await?;
-    let cookie = session.token().to_string();
-    println!("ada's browser keeps a cookie of {} bytes", cookie.len());
-    let session = c.cache.session_from(&cookie.parse::<SessionToken>()?)?;
-    let nearest = CallOptions::new().read_mode(ReadMode::Local);
-    let hers = elsewhere.with(nearest).within(&session)?.get(&"ada".into()).await?;
-    println!("ada's next request, on c, reads her own write: {hers:?}");
-
-    println!("crashing b");
-    network.crash("b");
-    drop(b);
-    for user in ["ada", "bob", "eve"] {
-        let basket = elsewhere.get(&user.into()).await?;
-        println!("  {user} still has {basket:?}");
-        if basket.is_none() {
-            return Err(format!("the basket of {user} is lost").into());
-        }
-    }
-    until_settled(&[a.clone(), c]).await?;
-    let readiness = a.cache.readiness();
-    println!("{} of {} partitions have two replicas again", readiness.complete, readiness.partitions);
-    Ok(())
 }

@@ -16,9 +16,9 @@ use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::node::{Counters, Node};
-use super::wan::Wan;
-use super::{Bug, Failure};
+use super::super::app::node::{Counters, Node};
+use super::super::app::wan::Wan;
+use super::super::app::{Bug, Failure};
 use crate::ledger::{Ledger, tick};
 
 /// State and settings shared by both regions.
