@@ -22,7 +22,8 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::{self, Message, protocol::WebSocketConfig};
 
-/// The transport sends no longer message, so this also limits what an unauthenticated peer can make us buffer.
+/// The size of the transport's largest message. As the WebSocket's limit, it also bounds the memory that an
+/// unauthenticated peer can make this node buffer.
 const MAX: usize = Socket::MAX_MESSAGE;
 
 /// Serves `app` with the additional route `/mesh`, and returns the connections that arrive there.
@@ -46,6 +47,7 @@ fn serve(listener: TcpListener, app: Router) -> impl Stream<Item = io::Result<So
     stream::poll_fn(move |context| incoming.poll_recv(context))
 }
 
+/// Connects to a peer's `/mesh` route.
 async fn dial(url: String) -> io::Result<Socket> {
     let config = WebSocketConfig::default().max_message_size(Some(MAX)).max_frame_size(Some(MAX));
     let config = Some(config.read_buffer_size(MAX));

@@ -144,6 +144,7 @@ fn reject(rules: &[(bool, &'static str)]) -> Result<(), &'static str> {
     rules.iter().find(|(violated, _)| *violated).map_or(Ok(()), |(_, message)| Err(message))
 }
 
+/// Validates the options of a run that starts all nodes itself.
 fn whole_cluster(matches: &ArgMatches) -> Result<Options, &'static str> {
     let has = |name| given(matches, name);
     let check = has("check");

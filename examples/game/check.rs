@@ -1,6 +1,6 @@
-//! The check: a gateway sends numbered inputs to every room, and compares them with what the room has and broadcasts.
+//! The check: a gateway sends numbered inputs to every room, and compares them with the room's state and broadcasts.
 //!
-//! One room in twenty takes 3 s to load and to save. The others must not notice.
+//! One room in twenty takes 3 s to load and to save. That must not delay the other rooms.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -21,7 +21,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 const SECOND: Duration = Duration::from_secs(1);
 const INPUT_INTERVAL: Duration = Duration::from_millis(400);
-/// More than a room takes to save and load through two moves, and less than a huge room takes to do either.
+/// A room that takes this long to accept an input counts as stalled. An ordinary room saves and loads through two moves
+/// in less time, and a huge room needs more for a single save or load.
 const STALL: Duration = Duration::from_secs(2);
 
 struct Player {
@@ -98,6 +99,7 @@ impl Cluster {
         require(report.discarded_caches.is_empty(), "a drained node has discarded states")
     }
 
+    /// Replaces each of the three nodes with a new one.
     async fn roll_out(&mut self) -> Result<()> {
         for (old, new) in [("a", "d"), ("b", "e"), ("c", "f")] {
             self.join(new, self.store.clone()).await?;
@@ -106,6 +108,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Adds a node that cannot use the database, checks that it fails its startup probe, and removes it.
     async fn roll_back(&mut self) -> Result<()> {
         let broken = self.join("g", self.store.with_wrong_password()).await?;
         sleep(7 * SECOND).await;

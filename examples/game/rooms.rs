@@ -61,7 +61,8 @@ pub(crate) fn lobby(muster: &Muster) -> ActorRef<Lobby> {
     muster.actor("lobby", "main")
 }
 
-/// Takes a share of the rooms, and perhaps the lobby, until the node drains or the guards are dropped.
+/// Runs this node's share of the rooms, and the lobby if it is placed here, until the node drains or the guards are
+/// dropped.
 pub(crate) fn serve(muster: &Muster, store: Store) -> Result<[Serving; 2], ServiceError> {
     let node = muster.clone();
     let run = move |context, start| run_room(node.clone(), store.clone(), context, start);
@@ -112,7 +113,7 @@ async fn run_room(
     Ok(world)
 }
 
-/// Broadcasts the new inputs to the room's players. If the node's queue is full, the next tick does.
+/// Broadcasts the new inputs to the room's players. If the node's queue is full, the next tick tries again.
 fn show(muster: &Muster, name: &str, world: &mut World) {
     let news = &world.inputs[world.shown..];
     let frame = serde_json::to_vec(news).unwrap_or_default();

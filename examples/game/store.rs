@@ -9,8 +9,9 @@ use tokio::time::sleep;
 
 use super::rooms::World;
 
-/// The time of each operation, and of one on a room whose name begins with `huge`.
+/// The duration of a load or a save.
 const LATENCY: Duration = Duration::from_millis(100);
+/// The duration for a room whose name begins with `huge`.
 const HUGE_LATENCY: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
@@ -41,6 +42,7 @@ impl Store {
         self.access(room, token, |saved| saved.clone_from(world)).await
     }
 
+    /// Applies `act` to a room's row, unless a higher fencing token has been used for the room.
     async fn access<T>(
         &self,
         room: &str,

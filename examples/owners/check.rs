@@ -22,7 +22,7 @@ const PARTITIONS: u64 = 64;
 struct Tally {
     calls: u64,
     failed: u64,
-    /// The rooms whose count fell.
+    /// The replies whose count did not rise, because the room has lost its state.
     restarted: u64,
     /// The replies with a count that is too high, or with a token that is too low.
     wrong: u64,
@@ -37,6 +37,7 @@ struct Room {
 }
 
 impl Room {
+    /// Compares a reply, which is a count and a fencing token, with the previous one.
     fn record(&mut self, reply: Result<(u64, u64)>, tally: &mut Tally) {
         tally.calls += 1;
         let Ok((count, token)) = reply else {

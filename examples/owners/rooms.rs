@@ -28,7 +28,8 @@ struct Rooms(Arc<Metrics>);
 
 /// The rooms of one partition.
 pub(crate) struct Partition {
-    /// An application with a database would send this with each write.
+    /// The fencing token. An application with a database would send it with each write, so that the database can refuse
+    /// a former owner.
     token: u64,
     visits: HashMap<String, u64>,
 }
@@ -59,7 +60,7 @@ impl Service for Rooms {
     }
 }
 
-/// Takes a share of the rooms, until the node drains or the guard is dropped.
+/// Serves this node's share of the rooms, until the node drains or the guard is dropped.
 pub(crate) fn serve(muster: &Muster, metrics: Arc<Metrics>) -> Result<Serving> {
     Ok(muster.serve_partitions(SERVICE, Rooms(metrics))?)
 }

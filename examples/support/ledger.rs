@@ -32,6 +32,7 @@ pub(crate) struct Ledger<Id> {
     members: Vec<Member<Id>>,
     broadcasts: BTreeMap<Id, Broadcast>,
     confirmed: usize,
+    /// The ids of broadcasts that may arrive without a record of their send, because their origin has crashed.
     unrecorded: Vec<RangeInclusive<Id>>,
     /// Two nodes, or with `None` one node and all others, and when they may have been disconnected.
     disconnected: Vec<(String, Option<String>, RangeInclusive<Time>)>,
@@ -101,10 +102,13 @@ impl AddAssign for Tally {
 pub(crate) struct Audit {
     pub(crate) total: Tally,
     pub(crate) by_node: BTreeMap<String, Tally>,
-    /// The number of broadcasts; then of those that have a receipt, were flooded, and were sent again.
+    /// The number of broadcasts.
     pub(crate) sent: usize,
+    /// The broadcasts that have a receipt.
     pub(crate) confirmed: usize,
+    /// The broadcasts that were flooded.
     pub(crate) flooded: usize,
+    /// The broadcasts that were sent more than once.
     pub(crate) resent: usize,
     /// The longest time from a send to a required delivery, excluding frozen nodes.
     pub(crate) slowest: Time,
@@ -262,6 +266,7 @@ impl<Id: Ord + Debug> Ledger<Id> {
             && !self.disconnected.iter().any(separates)
     }
 
+    /// Counts a required delivery to the member `number`, and records a violation if it has not happened.
     fn check_required(
         &self,
         number: usize,

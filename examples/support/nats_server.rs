@@ -8,9 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long the server may take to start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether there is a `nats-server` to run. If not, says so; with `MUSTER_REQUIRE_ALL=1` that is a failure.
+/// Returns true if `nats-server` can be run. Otherwise prints that `what` is skipped, or with `MUSTER_REQUIRE_ALL=1`
+/// panics.
 pub fn is_installed(what: &str) -> bool {
     let found =
         Command::new("nats-server").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -23,7 +25,7 @@ pub fn is_installed(what: &str) -> bool {
     false
 }
 
-/// Ends with this value, and also when the process that has it ends in any other way.
+/// A running server. It is killed when this value is dropped, and also if the owning process ends without dropping it.
 pub struct NatsServer {
     child: Option<Child>,
     directory: PathBuf,
@@ -37,12 +39,12 @@ impl NatsServer {
         Self::start_with(&[])
     }
 
-    /// With the text of a configuration file.
+    /// Starts a server with a configuration file that has this text.
     pub fn start_configured(config: &str) -> Self {
         Self::make(&[], Some(config))
     }
 
-    /// With more arguments.
+    /// Starts a server with additional command-line arguments.
     pub fn start_with(extra: &[&str]) -> Self {
         Self::make(extra, None)
     }
@@ -53,7 +55,7 @@ impl NatsServer {
         let directory = std::env::temp_dir().join(format!("muster-nats-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&directory).expect("a temporary directory");
         let extra = extra.iter().map(|argument| (*argument).to_owned()).collect();
-        // beside the directory, which is emptied at every start
+        // The file goes beside the directory, because every start empties the directory.
         let config = config.map(|text| {
             let file = directory.with_extension("conf");
             std::fs::write(&file, text).expect("a temporary file");
@@ -103,16 +105,16 @@ impl NatsServer {
         files.map(|file| file.path()).find(|path| path.extension().is_some_and(|e| e == "ports"))
     }
 
-    /// Kills it, as `kill -9` does.
+    /// Kills the server, as `kill -9` does.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // the shell around it reads to the end of its input, then kills it
+            // The shell that started the server kills it when the shell's input closes.
             drop(child.stdin.take());
             let _ = child.wait();
         }
     }
 
-    /// On the same port.
+    /// Starts the server and waits until it accepts connections. After [`Self::kill`], it uses the same port again.
     pub fn run(&mut self) {
         assert!(self.child.is_none(), "it runs already");
         for file in std::fs::read_dir(&self.directory).expect("readable").flatten() {
@@ -133,12 +135,12 @@ impl NatsServer {
         self.child = Some(child);
         let start = Instant::now();
         while !self.is_up() {
-            assert!(start.elapsed() < PATIENCE, "nats-server did not start");
+            assert!(start.elapsed() < START_TIMEOUT, "nats-server did not start");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Whether it has written its port and greets.
+    /// True once the server has written its ports file and answers a connection with `INFO`. Also records the port.
     fn is_up(&mut self) -> bool {
         let Some(file) = self.ports_file() else { return false };
         let text = std::fs::read_to_string(file).unwrap_or_default();

@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Sleep, sleep};
 
-/// A write to one of its connections fails once it has made no progress for the timeout.
+/// A TCP listener for axum. A write to one of its connections fails once it has made no progress for the timeout.
 pub(crate) struct Listener {
     socket: TcpListener,
     timeout: Duration,

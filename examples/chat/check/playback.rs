@@ -86,7 +86,9 @@ fn filler_text(seed: usize, bytes: usize) -> String {
     text
 }
 
+/// A client that carries the actions of many users over one websocket.
 struct Gateway {
+    /// The node to which it connects first.
     home: usize,
     addresses: Vec<SocketAddr>,
     /// The (user, room) pairs to rejoin after a reconnect.
@@ -125,6 +127,7 @@ impl Gateway {
         }
     }
 
+    /// Rejoins the rooms and resends the unacknowledged messages on a new connection, and then performs `actions`.
     /// Returns when the connection has ended or the node is about to stop.
     async fn serve(
         &mut self,

@@ -109,6 +109,7 @@ impl ProcessCluster {
             .ok_or_else(|| format!("unknown node {name}").into())
     }
 
+    /// Spawns the child process of a slot, with all nodes as its seeds.
     fn launch(&self, slot: &Slot) -> Result<(), Failure> {
         let mut process = slot.process.lock();
         if process.is_some() {
@@ -133,6 +134,7 @@ impl ProcessCluster {
     }
 }
 
+/// Waits until the state that a node reports satisfies `holds`.
 async fn until(slot: &Slot, holds: impl Fn(State) -> bool) -> Result<(), Failure> {
     let state = slot.process.lock().as_ref().map(|process| process.state.clone());
     let mut state = state.ok_or_else(|| format!("{} is not running", slot.name))?;

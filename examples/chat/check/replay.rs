@@ -134,6 +134,7 @@ struct RoomState {
 /// The command queue of one websocket per node.
 type Senders = Vec<mpsc::UnboundedSender<BinaryItem>>;
 
+/// Replays the trace in `file`, shuts `cluster` down, and compares the deliveries with the required ones.
 pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Failure> {
     let began = Instant::now();
     let rooms = trace::load(file)?;
@@ -255,6 +256,7 @@ async fn play(room: &Room, state: &RoomState, senders: &Senders) -> Result<(), S
 }
 
 impl RoomState {
+    /// Waits until the room's progress satisfies `holds`. Fails after [`TIMEOUT`] without any progress.
     async fn until(&self, holds: impl Fn(&Observed) -> bool) -> Result<(), String> {
         loop {
             let progress = self.progress.notified();
@@ -297,6 +299,7 @@ impl RoomState {
         self.progress.notify_waiters();
     }
 
+    /// Records that `node` has delivered a message to the users `to`.
     fn deliver(&self, observed: &mut Observed, payload: &Bytes, to: &[u32], node: usize) {
         let Some(sequence) = unpack(self, payload).filter(|sequence| *sequence < observed.sent) else {
             observed
@@ -365,6 +368,7 @@ async fn write(mut sink: Sink, mut commands: mpsc::UnboundedReceiver<BinaryItem>
     let _ended = client::send(&mut sink, Frame::Close(None)).await;
 }
 
+/// Passes each item that a websocket receives to its room.
 async fn read(mut stream: Stream, node: usize, states: Arc<[RoomState]>) {
     while let Some(Ok(frame)) = stream.next().await {
         let Frame::Binary(mut frame) = frame else { continue };
@@ -381,6 +385,7 @@ async fn read(mut stream: Stream, node: usize, states: Arc<[RoomState]>) {
     }
 }
 
+/// Records a violation that belongs to no room. The first room stores it for the report.
 fn record_violation(states: &[RoomState], what: &str) {
     if let Some(state) = states.first() {
         state.observed.lock().violations.push(what.to_owned());

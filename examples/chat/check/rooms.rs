@@ -31,7 +31,7 @@ use crate::server::{Failure, spawn};
 const ROOM: &str = "lobby";
 /// Timeout for any single step.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two messages of a sender, and between two looks at the users.
+/// The pause between two messages of a sender, and between two polls of the users' screens.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// The result, as lines to print and a description of each violation.
@@ -113,6 +113,7 @@ async fn next_events(stream: &mut Stream) -> Result<Option<Vec<ServerEvent>>, Fa
     Ok(None)
 }
 
+/// Joins `room` on one node, resuming from the screen's position, and updates the screen until the connection ends.
 async fn follow(
     node: SocketAddr,
     user: &Arc<str>,
@@ -192,7 +193,8 @@ async fn wait_for(holds: impl Fn() -> bool) {
     }
 }
 
-/// Waits until each of `users` sees exactly those online. Returns the number of others that they still see.
+/// Waits until each of `users` sees exactly `users` online. Returns the number of *ghosts*: the other users that they
+/// still see after the timeout.
 async fn count_ghosts(users: &[User], when: &str, violations: &mut Vec<String>) -> usize {
     let truth: BTreeSet<Arc<str>> = users.iter().map(|user| user.name.clone()).collect();
     wait_for(|| users.iter().all(|user| user.screen.lock().online == truth)).await;
@@ -207,7 +209,8 @@ async fn count_ghosts(users: &[User], when: &str, violations: &mut Vec<String>) 
     ghosts
 }
 
-/// Applies the faults. Returns the number of ghosts, and removes the user who does not come back.
+/// Cuts the last node off for `cut`, heals the network and crashes that node. Removes the last of `users`, who does not
+/// reconnect. Returns the sum of [`count_ghosts`] over these steps.
 async fn apply_faults(
     deployment: &Deployment,
     users: &mut Vec<User>,
@@ -248,7 +251,7 @@ async fn apply_faults(
 }
 
 /// Returns the number of acknowledged messages that `users` lack, and of those that they show out of order: not
-/// in their sender's order, or not where the first user has them. A repeated message counts as out of order.
+/// in their sender's order, or not in the order that the first user sees. A repeated message counts as out of order.
 fn compare(users: &[User], senders: &[Vec<Arc<str>>]) -> (usize, usize) {
     let reference = users[0].screen.lock().messages.clone();
     let differing = |shown: &[&Arc<str>], expected: &[Arc<str>]| {

@@ -116,6 +116,7 @@ struct Shared {
     progress: Notify,
     /// One permit per message that the clients may send now.
     send_permits: Semaphore,
+    /// The number of the next message.
     next: Mutex<usize>,
     /// Permits reserved for a burst.
     reserved: Mutex<usize>,
@@ -249,6 +250,7 @@ async fn during(
     until(shared, || shared.ledger.lock().confirmed_count() >= confirmed, "receipts").await
 }
 
+/// Waits until `holds` returns true. Fails, naming `what`, after [`TIMEOUT`] without any client's progress.
 async fn until(shared: &Shared, holds: impl Fn() -> bool, what: &str) -> Result<(), Failure> {
     loop {
         let progress = shared.progress.notified();
@@ -307,6 +309,7 @@ struct ClientHandle {
 }
 
 impl ClientHandle {
+    /// Sends an instruction to the client, and waits until it has been carried out.
     async fn instruct(
         &self,
         instruction: impl FnOnce(oneshot::Sender<()>) -> Instruction,
@@ -632,6 +635,7 @@ impl Client {
         self.connections.get_mut(&id)?.pending.remove(&re)
     }
 
+    /// Completes the request `re` of connection `id`.
     async fn handle_ok(&mut self, id: u64, re: u64) -> Result<(), Failure> {
         match self.pending(id, re) {
             Some(Pending::Join { membership, room }) => {
@@ -665,6 +669,7 @@ impl Client {
         }
     }
 
+    /// Checks the content and the recipients of a message on connection `id`, and records it in the ledger.
     fn received(&mut self, id: u64, room: &str, to: &[String], said: &ReceivedMessage) {
         let mut ledger = self.shared.ledger.lock();
         let Some(connection) = self.connections.get(&id) else { return };
@@ -731,6 +736,7 @@ impl Client {
         Ok(())
     }
 
+    /// Closes a replaced connection once all of its leaves have been acknowledged.
     async fn close_if_left(&mut self, id: u64) -> Result<(), Failure> {
         if let Some(connection) = self.connections.get_mut(&id)
             && connection.pending.is_empty()
@@ -774,6 +780,7 @@ fn room_name(room: usize) -> Arc<str> {
     format!("check-{room}").into()
 }
 
+/// Forwards the text frames of connection `id` to its client, followed by `None` when it closes.
 async fn read(id: u64, mut stream: Stream, incoming_tx: mpsc::UnboundedSender<Incoming>) {
     while let Some(Ok(frame)) = stream.next().await {
         if let Frame::Text(text) = frame {

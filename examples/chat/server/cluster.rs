@@ -71,11 +71,13 @@ impl Drop for SessionGuard {
 }
 
 impl Node {
+    /// Counts a new session, so that a graceful stop waits for it.
     pub(crate) fn enter(self: &Arc<Self>) -> SessionGuard {
         self.sessions.fetch_add(1, Ordering::SeqCst);
         SessionGuard(self.clone())
     }
 
+    /// Waits until the node has no session.
     async fn until_empty(&self) {
         loop {
             let left = self.session_left.notified();
@@ -270,6 +272,7 @@ impl Cluster {
         }
     }
 
+    /// Starts a new incarnation of the slot's node, with its history and its HTTP server.
     async fn bring_up(self: &Arc<Self>, slot: &Slot) -> Result<Arc<Node>, Failure> {
         let muster = Muster::builder("chat").transport(self.network.transport(&slot.name)?).start().await?;
         muster.until_ready(READY_TIMEOUT).await?;
@@ -410,6 +413,7 @@ fn numbered(count: usize) -> Vec<Arc<str>> {
     (1..=count).map(|number| format!("n{number}").into()).collect()
 }
 
+/// Binds the HTTP port of the node with this index.
 async fn listen(ports: Ports, index: usize) -> Result<TcpListener, Failure> {
     #[cfg(feature = "tcp")]
     if let Ports::Exact(port) = ports {

@@ -31,12 +31,13 @@ impl Outbox {
         self.frames.is_empty() && self.text.is_empty() && self.binary.is_empty()
     }
 
-    /// While this is true, the feeds wait. They lose nothing by that.
+    /// True if a complete frame waits for the writer. The session then takes no history or presence events, which lose
+    /// nothing by waiting.
     pub(crate) fn has_backlog(&self) -> bool {
         !self.frames.is_empty()
     }
 
-    /// While this is true, the session takes no command and no message.
+    /// True if the client is too far behind. The session then takes no command and no message.
     pub(crate) fn is_full(&self) -> bool {
         self.frames.len() >= MAX_FRAMES
     }
@@ -45,6 +46,7 @@ impl Outbox {
         self.encoded(&event.encode());
     }
 
+    /// Adds an event that is already JSON to the current text frame.
     pub(crate) fn encoded(&mut self, event: &str) {
         self.text.push(if self.text.is_empty() { '[' } else { ',' });
         self.text.push_str(event);
@@ -56,11 +58,13 @@ impl Outbox {
         self.close_frames(FRAME_BYTES);
     }
 
+    /// Returns the next frame. If none is complete, closes the current ones early, so that no output is delayed.
     pub(crate) fn pop(&mut self) -> Option<Frame> {
         self.close_frames(if self.frames.is_empty() { 1 } else { FRAME_BYTES });
         self.frames.pop_front()
     }
 
+    /// Queues the current text and binary frames if they have at least `min_bytes`.
     fn close_frames(&mut self, min_bytes: usize) {
         if self.text.len() >= min_bytes {
             self.frames.push_back(Frame::text(std::mem::take(&mut self.text) + "]"));

@@ -63,6 +63,7 @@ impl Recipients {
         was_last
     }
 
+    /// Queues a message or a gap for the users in its room. A gap without a group concerns all rooms.
     pub(crate) fn deliver(&self, received: Received, outbox: &mut Outbox) {
         let find = |group: &Group| self.0.get_key_value(group_room(group.as_bytes())?);
         match received {

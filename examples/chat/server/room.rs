@@ -35,7 +35,8 @@ impl Drop for Feed {
 }
 
 impl Feed {
-    /// Follows the room's messages after `resume`, or else from the recent ones on. Sends encoded `events`.
+    /// Starts sending the room's messages and lists of users to `events`, encoded as JSON. The messages begin after
+    /// `resume`, or else with the last [`BACKLOG`] ones.
     pub(crate) async fn start(
         node: &Node,
         room: Arc<str>,
@@ -93,6 +94,7 @@ async fn find(node: &Node, room: &str, id: &str) -> Result<Option<(Position, His
     Ok(None)
 }
 
+/// Sends the history's records as `Past` events, each with up to [`BACKLOG`] of those that are ready.
 async fn send_messages(mut messages: HistorySubscription, room: Arc<str>, events: Sender<String>) {
     // The first event is sent even if the room is empty, so that the client has a position to resume from.
     let mut position = messages.position();
@@ -122,6 +124,7 @@ async fn send_messages(mut messages: HistorySubscription, room: Arc<str>, events
     }
 }
 
+/// Sends the whole list of users after each change, at most once per [`LIST_INTERVAL`].
 async fn send_users(mut watcher: Watcher, room: Arc<str>, events: Sender<String>) {
     let mut entries = BTreeMap::<EntryId, Entry>::new();
     while let Some(first) = watcher.recv().await {

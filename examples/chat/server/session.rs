@@ -75,6 +75,7 @@ struct Session {
     feeds: HashMap<Arc<str>, Weak<OnceCell<Feed>>>,
     feed_events: mpsc::Sender<String>,
     in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
+    /// The number of `Older` and `Delete` commands in flight.
     reads: usize,
     /// `Some` once the client has sent `Watch`, with the room that it named.
     watching: Option<Option<Arc<str>>>,
@@ -300,8 +301,8 @@ impl Session {
         };
         let node = self.node.clone();
         self.begin(async move {
-            // The broadcast is the faster of the two, and the only one that quiet members get. The message's id
-            // keeps a resent message from being stored twice.
+            // The broadcast arrives sooner than the history's record, and quiet members get only the broadcast. The
+            // message's id keeps a resent message from being stored twice.
             let (receipt, position) = tokio::join!(
                 node.muster.broadcast(room_group(&room), payload.clone()),
                 node.history.publish_once(&*room, &*entry.said.id, payload),
@@ -330,6 +331,7 @@ impl Session {
         });
     }
 
+    /// Returns the feed that this socket's users of `room` share. It is not started yet if the room has no such user.
     fn feed(&mut self, room: &Arc<str>) -> SharedFeed {
         if let Some(feed) = self.feeds.get(room).and_then(Weak::upgrade) {
             return feed;
@@ -383,6 +385,7 @@ impl Session {
         }
     }
 
+    /// Acknowledges the join request `re`.
     fn joined(&mut self, key: &Key, re: u64) {
         match key {
             Key::Text { .. } => self.outbox.event(&Event::Ok { re }),
@@ -400,7 +403,8 @@ impl Session {
         }
     }
 
-    /// Must not be called during the user's join, which could then add the group to the inbox afterwards.
+    /// Removes a user from a room, and the inbox from the room's group if that was its last user there. Must not be
+    /// called during the user's join, which could add the group to the inbox afterwards.
     fn remove(&mut self, key: &Key) {
         self.members.remove(key);
         if self.recipients.remove(key) {
@@ -408,6 +412,7 @@ impl Session {
         }
     }
 
+    /// Sends the response to a command that has completed.
     fn finish(&mut self, done: Completion) {
         // A crashed node sends no responses. The client retries on another node.
         if *self.node.phase.borrow() == Phase::Crashed {
@@ -496,6 +501,7 @@ impl Session {
         Ok(())
     }
 
+    /// Sends the state of the cluster if the client watches it and it has changed.
     fn update_panel(&mut self) {
         let Some(room) = &self.watching else { return };
         let Some(cluster) = self.cluster.upgrade() else { return };

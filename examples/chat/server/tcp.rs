@@ -19,7 +19,7 @@ pub(crate) struct Credentials {
 /// The listen addresses of the nodes, and the seeds through which they discover each other.
 #[derive(Debug, Clone)]
 pub(crate) struct Mesh {
-    /// Name and address.
+    /// The name and the listen address of each node.
     nodes: Vec<(Arc<str>, String)>,
     /// The address at which peers reach a single node, if that is not its listen address.
     advertise: Option<String>,

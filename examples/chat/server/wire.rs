@@ -352,6 +352,7 @@ fn length(value: usize) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
 }
 
+/// Writes an item's tag and its integers.
 fn put(out: &mut BytesMut, kind: u8, numbers: &[u32]) {
     out.put_u8(kind);
     for number in numbers {
@@ -367,6 +368,7 @@ fn put_number(out: &mut BytesMut, mut value: u32) {
     out.put_u8(value as u8);
 }
 
+/// Removes one LEB128 integer from `frame`.
 fn number(frame: &mut Bytes) -> Result<u32, Malformed> {
     let mut value = 0u64;
     for shift in (0..35).step_by(7) {
@@ -382,6 +384,7 @@ fn number(frame: &mut Bytes) -> Result<u32, Malformed> {
     Err(Malformed)
 }
 
+/// Removes a length and that many bytes from `frame`.
 fn block(frame: &mut Bytes) -> Result<Bytes, Malformed> {
     let bytes = number(frame)? as usize;
     take(frame, bytes)

@@ -15,7 +15,7 @@ const POLICY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP request that opened a socket or posted a broadcast.
 #[expect(dead_code, reason = "for your policy")]
 pub(crate) struct Caller {
-    /// Its query has a socket's `params`.
+    /// The request's URI. For a socket, its query holds the client's `params`.
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
     /// The first that exists of: a socket's `authToken`, the header `Authorization: Bearer`, and the query's `token` and
@@ -29,9 +29,10 @@ pub(crate) struct Request<'a> {
     pub(crate) caller: &'a Caller,
     /// The channel's newest `access_token`, if it has one.
     pub(crate) access_token: Option<&'a str>,
-    /// With the prefix `realtime:` for a Supabase channel.
+    /// The topic, which has the prefix `realtime:` for a Supabase channel.
     pub(crate) topic: &'a str,
-    /// The client chooses this. A private channel shares nothing with the public one of the same topic.
+    /// Whether the client asks for the private channel. A private channel shares nothing with the public one of the
+    /// same topic.
     pub(crate) private: bool,
     /// The presence key that the client chose for the channel. Without one, the server generates a key.
     pub(crate) presence_key: Option<&'a str>,
@@ -77,10 +78,10 @@ struct Account {
     expires: Option<Instant>,
 }
 
-/// The default allows everything.
+/// Decides each request. The default policy allows everything.
 #[derive(Default)]
 pub(crate) struct Policy {
-    /// By token.
+    /// The rights of each token, or `None` to allow everything.
     accounts: Option<HashMap<String, Account>>,
 }
 

@@ -24,7 +24,9 @@ pub(super) struct Channel {
     join: Address,
     group: String,
     private: bool,
+    /// True if the client receives its own broadcasts.
     echo: bool,
+    /// True if the client's broadcasts are acknowledged.
     ack: bool,
     presence_key: Option<String>,
     access_token: Option<String>,

@@ -84,6 +84,7 @@ pub(super) fn query(uri: &Uri, name: &str) -> Option<String> {
     pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
+/// Turns a failed health check into the response 503.
 pub(super) fn require(check: Check) -> Result<(), Refusal> {
     if check.ok { Ok(()) } else { Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, check)) }
 }

@@ -41,7 +41,8 @@ pub(super) struct Joined {
 #[derive(Default)]
 pub(super) struct Membership {
     channel: Option<Channel>,
-    /// Exists while `channel` does. It is suspended after a channel that has ended during a rejoin.
+    /// The client's presence entry. It exists while `channel` does. If the channel ends during a rejoin, the entry is
+    /// suspended, so that the next join can continue it.
     entry: Option<Entry>,
 }
 
@@ -50,7 +51,7 @@ impl Membership {
         self.channel.as_ref()
     }
 
-    /// True if a later join has nothing to continue.
+    /// True if there is neither a channel nor a suspended presence entry.
     pub(super) fn is_empty(&self) -> bool {
         self.channel.is_none() && self.entry.is_none()
     }

@@ -91,8 +91,8 @@ impl Node {
         })
     }
 
-    /// Sends a broadcast to the members of its topic: through the history if it is to be stored. Any other waits for
-    /// the nodes' acknowledgements only with `ack`.
+    /// Sends a broadcast to the members of its topic: through the history if it is to be stored. A broadcast that is
+    /// not stored waits for the nodes' acknowledgements only with `ack`.
     pub(super) async fn publish(
         &self,
         publication: Publication,

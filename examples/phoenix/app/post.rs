@@ -60,7 +60,7 @@ pub(super) fn routes(audience: Audience) -> Router<Arc<Node>> {
         .layer(Extension(audience))
 }
 
-/// The call of `channel.send` without a socket.
+/// Handles a batch of broadcasts, which Supabase's `channel.send` posts when it has no socket.
 async fn post_batch(
     node: App,
     Extension(audience): Extension<Audience>,
@@ -89,7 +89,7 @@ async fn post_batch(
     publish(&node, &caller(uri, headers, None), audience, &items).await
 }
 
-/// The call of `channel.httpSend`.
+/// Handles a single broadcast, which Supabase's `channel.httpSend` posts.
 async fn post_one(
     node: App,
     Extension(audience): Extension<Audience>,

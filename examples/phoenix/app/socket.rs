@@ -113,10 +113,11 @@ async fn write(ws: &mut WebSocket, frames: &mut Vec<Outgoing>) -> Result<(), Err
             kind = Data::Continue;
         }
     }
-    // Also without a frame: the flush keeps pongs from piling up for a client that does not read.
+    // Flush even without a frame, so that pongs do not pile up for a client that does not read.
     ws.flush().await
 }
 
+/// Sends the close frame, if there is one, and gives the client time to read it.
 async fn hang_up(mut ws: WebSocket, close: Option<CloseFrame>) {
     // A connection that is dropped with unread input is reset, which can overtake the close frame.
     if close.is_some() && matches!(timeout(LINGER, ws.send(Message::Close(close))).await, Ok(Ok(()))) {

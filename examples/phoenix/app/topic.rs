@@ -26,7 +26,7 @@ pub(super) type Feeds = SelectAll<BoxStream<'static, (Arc<str>, Result<Outgoing,
 
 pub(super) struct Topic {
     rejoin_timeout: Duration,
-    /// `None` while a task has it.
+    /// `None` while a task has taken the membership to run a job.
     membership: Option<Membership>,
     queue: VecDeque<Queued>,
     delivery: Option<Delivery>,
@@ -40,7 +40,8 @@ struct Queued {
     during_rejoin: bool,
 }
 
-/// Exists from a join's reply until the channel ends. Only then do the topic's frames reach the client.
+/// The state of a joined channel, from the join's reply until the channel ends. Only in that time do the topic's frames
+/// reach the client.
 struct Delivery {
     join: Address,
     group: String,

@@ -190,6 +190,7 @@ impl Node {
         here.map(drop).map_err(Failure::from)
     }
 
+    /// Sends a broadcast to the other region, and retransmits it until that region acknowledges it.
     async fn send_remote(&self, group: &str, payload: Bytes) {
         let (number, low_watermark, mut response_rx) = self.next_sequence().await;
         let _guard = WindowGuard(self, number);
@@ -255,6 +256,7 @@ impl Node {
 
 // The gateway.
 impl Node {
+    /// Forwards the envelopes that origins send to this node, up to [`MAX_IN_FLIGHT`] at a time.
     async fn run_gateway(self: Arc<Self>, mut envelopes: mpsc::Receiver<Envelope>) {
         let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         while let Some(envelope) = envelopes.recv().await {
@@ -312,6 +314,7 @@ impl Node {
 
 // The remote router.
 impl Node {
+    /// Distributes the envelopes that arrive from the other region, and acknowledges each with this region's view.
     async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<Request>) {
         let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         while let Some(Request { envelope, tag, response }) = requests.recv().await {

@@ -24,7 +24,7 @@ use crate::ledger::{Ledger, tick};
 /// State and settings shared by both regions.
 #[derive(Clone)]
 pub(crate) struct Context {
-    /// Its nodes are the regions, so that it counts the deliveries between them.
+    /// The delivery oracle. It treats each region as one node, so that it counts the deliveries between regions.
     pub(crate) ledger: Arc<Mutex<Ledger<u64>>>,
     pub(crate) wan: Wan,
     pub(crate) counters: Arc<Counters>,
@@ -226,6 +226,7 @@ impl Site {
     }
 }
 
+/// Adds a member to `group`, and records its join and its deliveries in the ledger.
 async fn join(context: &Context, region: &str, node: &Node, group: &str) -> Result<JoinedMember, Failure> {
     let member = context.ledger.lock().add_member(region, group);
     let ledger = context.ledger.clone();

@@ -17,14 +17,17 @@ use crate::server::Failure;
 /// The most messages of one side in one room. Those of both must fit in the backlog that a new user gets.
 const MESSAGES: u32 = 20;
 
+/// The messages that were acknowledged on the two sides of a network cut.
 pub(super) struct Sides {
     /// Each room with its acknowledged messages.
     rooms: Vec<(String, Mutex<Vec<Arc<str>>>)>,
+    /// For each side, true once one of its messages has been acknowledged.
     has_written: [AtomicBool; 2],
 }
 
 impl Sides {
-    /// The cut-off node accepts messages only for the rooms of which it has a replica, so there are several.
+    /// Names three rooms per node. The cut-off node accepts messages only for the rooms of which it has a replica, so a
+    /// single room might get none from it.
     pub(super) fn new(nodes: usize) -> Self {
         let rooms = (0..3 * nodes).map(|number| (format!("split-{number}"), Mutex::default())).collect();
         Self { rooms, has_written: Default::default() }

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 
 use super::super::wire::{Failure, Fields};
 
-/// It outlives a join, because clients track once and do not repeat that when the server makes them rejoin.
+/// A client's presence entry. It outlives a join, because clients track once and do not repeat that when the server
+/// makes them rejoin.
 ///
 /// Dropping it removes the client from presence, with the leave delay.
 pub(crate) struct Entry {

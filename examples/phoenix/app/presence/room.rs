@@ -23,12 +23,12 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// With fewer clients, a new one ends the pause, so that its state is up to date. With more, it gets the state of the
 /// last diff, which the clients of a burst share, and the rest with the next diff.
 const SMALL_ROOM: usize = 64;
-/// The events in one batch. A watcher's queue holds fewer.
+/// The most events in one diff. A watcher's queue holds fewer, so one diff can empty it.
 const MAX_BATCH: usize = 1 << 15;
 
 /// Adds clients to a room. The room ends when its last handle is dropped.
 type RoomHandle = mpsc::Sender<queue::Sender>;
-/// By group.
+/// The running rooms, by group.
 type Directory = Mutex<HashMap<String, mpsc::WeakSender<queue::Sender>>>;
 
 /// The rooms of a node.
@@ -45,8 +45,8 @@ impl Rooms {
 
     /// Returns the state of `group` and then its diffs, for the channel at `address`.
     pub(crate) async fn watch(&self, group: &str, address: Address) -> Result<Feed, Failure> {
-        // Also if the room exists. A node's watchers share a replica, so afterwards the room's watcher too has every
-        // change that finished before this join.
+        // Start a watcher even if the room exists. A node's watchers share a replica, so afterwards the room's watcher
+        // too has every change that finished before this join.
         let watcher = self.muster.presence(group).watch_with(self.options).await?;
         let room = self.find_or_open(group, watcher);
         let (sender, mut receiver) = queue::channel();
@@ -116,6 +116,7 @@ impl Room {
         self.watcher.recv().await
     }
 
+    /// Sends the state to a new client, and adds it to the recipients of diffs.
     fn admit(&mut self, client: queue::Sender) {
         self.clients.retain(|client| !client.is_closed());
         if self.clients.len() < SMALL_ROOM {

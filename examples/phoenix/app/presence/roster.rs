@@ -7,10 +7,10 @@ use muster_router::presence::{Entry, EntryId, PresenceEvent};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-/// The place of an entry. The order keeps the entries of a key together.
+/// The sort key of an entry. The order keeps the entries of a key together.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Slot {
-    /// As a JSON string.
+    /// The presence key, encoded as a JSON string.
     key: String,
     id: EntryId,
 }
@@ -59,7 +59,7 @@ impl Roster {
         let mut outcome = BTreeMap::new();
         for event in events {
             match event {
-                // The clients get a diff for this too: those for Swift and Kotlin see no leaves in a new state.
+                // A snapshot becomes a diff too, because the Swift and Kotlin clients report no leaves for a new state.
                 PresenceEvent::Snapshot(snapshot) => {
                     outcome = self.metas.keys().map(|slot| (slot.clone(), None)).collect();
                     for entry in &snapshot.entries {

@@ -18,7 +18,7 @@ const RESERVED: [&str; 4] = ["phx_", "chan_reply_", "presence_state", "presence_
 /// The start of a broadcast's text frame, which has no refs.
 const TEXT_START: &str = "[null,null,";
 
-/// The history stores this type, so its fields must stay as they are.
+/// A broadcast before it is encoded as a frame. The history stores this type, so its fields must stay as they are.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Broadcast {
     pub(crate) topic: String,

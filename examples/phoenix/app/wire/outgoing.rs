@@ -10,7 +10,7 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-    /// The parts together must be UTF-8.
+    /// Builds a text message. The parts together must be UTF-8.
     pub(super) fn text(head: Bytes, payload: Bytes, tail: &'static str) -> Self {
         Self { is_text: true, unsent: head.chain(payload).chain(Bytes::from(tail)) }
     }

@@ -44,7 +44,7 @@ pub(crate) struct JoinParams {
     pub(crate) echo: Option<bool>,
     pub(crate) ack: Option<bool>,
     pub(crate) replay: Option<Replay>,
-    /// Never empty.
+    /// The client's presence key. An empty key counts as absent.
     pub(crate) presence_key: Option<String>,
     pub(crate) watches_presence: bool,
 }
