@@ -32,6 +32,7 @@ pub(crate) struct Ledger<Id> {
     members: Vec<Member<Id>>,
     broadcasts: BTreeMap<Id, Broadcast>,
     confirmed: usize,
+    /// The ids of broadcasts that may arrive without a record of their send, because their origin has crashed.
     unrecorded: Vec<RangeInclusive<Id>>,
     /// Two nodes, or with `None` one node and all others, and when they may have been disconnected.
     disconnected: Vec<(String, Option<String>, RangeInclusive<Time>)>,
@@ -101,10 +102,13 @@ impl AddAssign for Tally {
 pub(crate) struct Audit {
     pub(crate) total: Tally,
     pub(crate) by_node: BTreeMap<String, Tally>,
-    /// The number of broadcasts; then of those that have a receipt, were flooded, and were sent again.
+    /// The number of broadcasts.
     pub(crate) sent: usize,
+    /// The broadcasts that have a receipt.
     pub(crate) confirmed: usize,
+    /// The broadcasts that were flooded.
     pub(crate) flooded: usize,
+    /// The broadcasts that were sent more than once.
     pub(crate) resent: usize,
     /// The longest time from a send to a required delivery, excluding frozen nodes.
     pub(crate) slowest: Time,
@@ -115,8 +119,14 @@ pub(crate) struct Audit {
 impl<Id: Ord + Debug> Ledger<Id> {
     /// Registers a member before its join, and returns its number.
     pub(crate) fn add_member(&mut self, node: &str, group: &str) -> usize {
-        let (node, group, deliveries) = (node.into(), group.into(), BTreeMap::new());
-        self.members.push(Member { node, group, requested: 0, joined: NEVER, left: NEVER, deliveries });
+        self.members.push(Member {
+            node: node.into(),
+            group: group.into(),
+            requested: 0,
+            joined: NEVER,
+            left: NEVER,
+            deliveries: BTreeMap::new(),
+        });
         self.members.len() - 1
     }
 
@@ -154,7 +164,8 @@ impl<Id: Ord + Debug> Ledger<Id> {
             receipt: NEVER,
             flooded: false,
         });
-        (broadcast.origin, broadcast.sent) = (origin.into(), at);
+        broadcast.origin = origin.into();
+        broadcast.sent = at;
         broadcast.sends += 1;
     }
 
@@ -164,12 +175,14 @@ impl<Id: Ord + Debug> Ledger<Id> {
             return self
                 .record_violation(format!("unexpected receipt for message {id:?}, which was not in flight"));
         };
-        (broadcast.receipt, broadcast.flooded) = (at, flooded);
+        broadcast.receipt = at;
+        broadcast.flooded = flooded;
         self.confirmed += 1;
     }
 
     pub(crate) fn received(&mut self, member: usize, id: Id, at: Time) {
-        self.members[member].deliveries.entry(id).or_insert((0, at)).0 += 1;
+        let (copies, _) = self.members[member].deliveries.entry(id).or_insert((0, at));
+        *copies += 1;
     }
 
     pub(crate) fn record_violation(&mut self, what: String) {
@@ -239,7 +252,8 @@ impl<Id: Ord + Debug> Ledger<Id> {
 
     /// True if the guarantee requires this broadcast to reach this member of its group.
     fn is_required(&self, member: &Member<Id>, broadcast: &Broadcast) -> bool {
-        let (node, origin) = (&member.node, &broadcast.origin);
+        let node = &member.node;
+        let origin = &broadcast.origin;
         let separates = |(one, other, interval): &(String, Option<String>, _)| {
             let ends = match other {
                 None => one == node || one == origin,
@@ -252,6 +266,7 @@ impl<Id: Ord + Debug> Ledger<Id> {
             && !self.disconnected.iter().any(separates)
     }
 
+    /// Counts a required delivery to the member `number`, and records a violation if it has not happened.
     fn check_required(
         &self,
         number: usize,
@@ -274,11 +289,9 @@ impl<Id: Ord + Debug> Ledger<Id> {
             ));
         };
         tally.delivered += 1;
-        if !self
-            .frozen
-            .iter()
-            .any(|(frozen, during)| [node, origin].contains(&frozen) && broadcast.overlaps(during))
-        {
+        let stalls =
+            |(frozen, during): &(String, _)| [node, origin].contains(&frozen) && broadcast.overlaps(during);
+        if !self.frozen.iter().any(stalls) {
             audit.slowest = audit.slowest.max(arrived.saturating_sub(*sent));
         }
     }

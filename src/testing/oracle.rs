@@ -83,12 +83,13 @@ struct Required {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CastId(pub usize);
 
+/// The oracle's record of one broadcast.
 #[derive(Clone, Debug)]
 struct Broadcast {
     origin: Life,
     seq: u64,
     group: usize,
-    /// The further groups of a broadcast to several.
+    /// The groups after the first, if the broadcast is to several groups.
     also: Vec<usize>,
     required: SmallVec<[Required; 4]>,
     /// Members that received it without being required to, such as those that joined later.
@@ -97,7 +98,7 @@ struct Broadcast {
     except: Option<Joined>,
     /// If set, only members on this incarnation may receive it.
     only: Option<Life>,
-    /// The sender and receiver of each payload frame, recorded while the calm lasts.
+    /// The sender and receiver of each payload frame that was sent before the cluster stopped being calm.
     sent: SmallVec<[(usize, usize); 4]>,
     /// The calm period in which it began, if it began in one.
     calm: Option<u64>,
@@ -168,11 +169,14 @@ impl Tally {
 /// The checker. Groups and places are indices from 0.
 #[derive(Clone, Debug, Default)]
 pub struct Oracle {
+    /// The current members, by group.
     members: Vec<Vec<Joined>>,
     broadcasts: Vec<Broadcast>,
+    /// The index into `broadcasts`, by origin and sequence number.
     ids: BTreeMap<(Life, u64), usize>,
+    /// The indices of the broadcasts that [`Oracle::judge`] has yet to check.
     open: Vec<usize>,
-    /// See [`Oracle::skipped`].
+    /// The origin, sequence number and suspect node of each call of [`Oracle::skipped`].
     skipped: BTreeSet<(Life, u64, Life)>,
     /// The last sequence number delivered in this calm period, by origin, group, member and at-most-once
     /// flag.
@@ -180,7 +184,7 @@ pub struct Oracle {
     /// The number of calm periods that have ended, which identifies the current one.
     disturbed: u64,
     calm: bool,
-    /// Groups may become hot.
+    /// True if groups may become hot, which makes an origin send directly to the nodes with members.
     hot: bool,
     tally: Tally,
     pub(super) gaps: GapOracle,
@@ -279,7 +283,9 @@ impl Oracle {
 
     /// Records a crash, which removes the members on that incarnation.
     pub fn died(&mut self, life: Life) {
-        self.members.iter_mut().for_each(|members| members.retain(|member| member.at != life));
+        for members in &mut self.members {
+            members.retain(|member| member.at != life);
+        }
     }
 
     /// Records whether the cluster is calm.
@@ -314,11 +320,15 @@ impl Oracle {
                 if !at_most_once {
                     self.gaps.owe(&NewCast { group, ..new }, member);
                 }
-                let session = session(member.at).filter(|_| required.iter().all(|it| it.member != member));
-                required.extend(session.map(|session| Required { member, group, session, received: false }));
+                // A member of several of the groups must receive the broadcast only once.
+                if let Some(session) = session(member.at)
+                    && required.iter().all(|listed| listed.member != member)
+                {
+                    required.push(Required { member, group, session, received: false });
+                }
             }
         }
-        let calm = self.calm.then_some(self.disturbed);
+        let calm = if self.calm { Some(self.disturbed) } else { None };
         let id = self.broadcasts.len();
         self.tally.broadcasts += 1;
         self.broadcasts.push(Broadcast {
@@ -359,7 +369,8 @@ impl Oracle {
         };
         self.tally.seen += 1;
         self.gaps.delivered(origin, seq, member);
-        let (calm, disturbed) = (self.calm, self.disturbed);
+        let calm = self.calm;
+        let disturbed = self.disturbed;
         let cast = &mut self.broadcasts[id];
         if cast.group != group && !cast.also.contains(&group) {
             return Err(Violation::new(
@@ -395,9 +406,9 @@ impl Oracle {
             true => self.tally.extra += 1,
             false => self.tally.needed += 1,
         }
-        let early = self.hot && cast.others.contains(&member);
+        let precedes_join = self.hot && cast.others.contains(&member);
         // A broadcast to one node bypasses the router, so it is not ordered with the others.
-        if calm && cast.calm == Some(disturbed) && cast.only.is_none() && !early {
+        if calm && cast.calm == Some(disturbed) && cast.only.is_none() && !precedes_join {
             self.tally.ordered += 1;
             let last = self.last.entry((origin, group, member, cast.at_most_once)).or_default();
             if *last > seq {
@@ -413,7 +424,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Records that `origin` has given the suspect node `at` up for its broadcast `seq`. P9 still applies.
+    /// Records that `origin` has stopped sending its broadcast `seq` to the suspect node `at`. The members on that node
+    /// need not receive the broadcast (P1), but must then be told of a gap (P9).
     pub(super) fn skipped(&mut self, origin: Life, seq: u64, at: Life) {
         self.skipped.insert((origin, seq, at));
     }
@@ -426,7 +438,8 @@ impl Oracle {
     /// a group becomes hot.
     pub fn payload_sent(&mut self, origin: Life, seq: u64, from: usize, to: usize) -> Result<(), Violation> {
         let Some(id) = self.ids.get(&(origin, seq)).copied() else { return Ok(()) };
-        let (calm, disturbed) = (self.calm, self.disturbed);
+        let calm = self.calm;
+        let disturbed = self.disturbed;
         let cast = &mut self.broadcasts[id];
         if !calm || cast.calm != Some(disturbed) {
             return Ok(());
@@ -438,7 +451,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns the receiver of each payload frame that was sent while the calm lasted.
+    /// Returns the receiver of each payload frame that was sent before the cluster stopped being calm.
     pub fn sent_to(&self, cast: CastId) -> Vec<usize> {
         let cast = self.broadcasts.get(cast.0);
         cast.into_iter().flat_map(|cast| cast.sent.iter().map(|(_, to)| *to)).collect()
@@ -489,16 +502,19 @@ impl Oracle {
         self.gaps.judge(&self.members, healed)
     }
 
+    /// Returns a member that lacks the broadcast without an excuse: it is still in the group, the origin has not
+    /// skipped its node, and `kept` is true for its session.
     fn missing(&self, cast: &Broadcast, kept: impl Fn(Life, Life, u32) -> bool) -> Option<Joined> {
-        let still = |required: &&Required| {
+        let is_missed = |required: &&Required| {
             !required.received
                 && !self.skipped.contains(&(cast.origin, cast.seq, required.member.at))
                 && self.members(required.group).contains(&required.member)
                 && kept(cast.origin, required.member.at, required.session)
         };
-        cast.required.iter().find(still).map(|required| required.member)
+        cast.required.iter().find(is_missed).map(|required| required.member)
     }
 
+    /// Builds the P1 violation for a member that lacks the broadcast.
     fn miss(&self, cast: &Broadcast, missed: Joined, when: &str) -> Violation {
         let what = format!(
             "member {} of group {} on {} missed {}:{} {when}",

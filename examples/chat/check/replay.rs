@@ -45,7 +45,8 @@ struct BitSet(Vec<u64>);
 impl BitSet {
     /// Returns `true` if `number` was not in the set.
     fn insert(&mut self, number: usize) -> bool {
-        let (word, bit) = (number / 64, 1u64 << (number % 64));
+        let word = number / 64;
+        let bit = 1u64 << (number % 64);
         if self.0.len() <= word {
             self.0.resize(word + 1, 0);
         }
@@ -95,7 +96,9 @@ fn required(room: &Room) -> Vec<BitSet> {
             Kind::Join => inside.add(step.user),
             Kind::Leave => inside.remove(step.user),
             Kind::Say => {
-                inside.iter().for_each(|user| required[user].add(sequence));
+                for user in inside.iter() {
+                    required[user].add(sequence);
+                }
                 sequence += 1;
             }
         }
@@ -131,6 +134,7 @@ struct RoomState {
 /// The command queue of one websocket per node.
 type Senders = Vec<mpsc::UnboundedSender<BinaryItem>>;
 
+/// Replays the trace in `file`, shuts `cluster` down, and compares the deliveries with the required ones.
 pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Failure> {
     let began = Instant::now();
     let rooms = trace::load(file)?;
@@ -164,7 +168,8 @@ pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Fa
     let rooms = Arc::new(rooms);
     let mut playing = tokio::task::JoinSet::new();
     for number in 0..rooms.len() {
-        let (rooms, states) = (rooms.clone(), states.clone());
+        let rooms = rooms.clone();
+        let states = states.clone();
         let senders = sockets[number % SOCKETS].clone();
         let task = async move {
             let state = &states[number];
@@ -192,10 +197,13 @@ pub(crate) async fn run(file: &Path, cluster: Arc<Cluster>) -> Result<Report, Fa
 }
 
 fn progress(states: &[RoomState], began: Instant) {
-    let (sent, deliveries) = states.iter().fold((0, 0), |(sent, deliveries), state| {
+    let mut sent = 0;
+    let mut deliveries = 0;
+    for state in states {
         let observed = state.observed.lock();
-        (sent + observed.receipts, deliveries + observed.deliveries)
-    });
+        sent += observed.receipts;
+        deliveries += observed.deliveries;
+    }
     eprintln!("{:>4} s: {sent} messages, {deliveries} deliveries", began.elapsed().as_secs());
 }
 
@@ -205,7 +213,9 @@ async fn play(room: &Room, state: &RoomState, senders: &Senders) -> Result<(), S
         senders[state.nodes[user]].send(command).map_err(|_| "the websocket closed".to_owned())
     };
     let number = to_u32(state.number);
-    let (mut membership_changes, mut expected, mut inside) = (0, 0u64, BitSet::default());
+    let mut membership_changes = 0;
+    let mut expected = 0u64;
+    let mut inside = BitSet::default();
     for group in room.steps.chunk_by(|a, b| a.kind == b.kind) {
         // Each batch of one kind of event completes before the next begins: see the wait below.
         for step in group {
@@ -246,6 +256,7 @@ async fn play(room: &Room, state: &RoomState, senders: &Senders) -> Result<(), S
 }
 
 impl RoomState {
+    /// Waits until the room's progress satisfies `holds`. Fails after [`TIMEOUT`] without any progress.
     async fn until(&self, holds: impl Fn(&Observed) -> bool) -> Result<(), String> {
         loop {
             let progress = self.progress.notified();
@@ -288,6 +299,7 @@ impl RoomState {
         self.progress.notify_waiters();
     }
 
+    /// Records that `node` has delivered a message to the users `to`.
     fn deliver(&self, observed: &mut Observed, payload: &Bytes, to: &[u32], node: usize) {
         let Some(sequence) = unpack(self, payload).filter(|sequence| *sequence < observed.sent) else {
             observed
@@ -329,7 +341,8 @@ fn pattern(state: &RoomState, sequence: usize, index: usize) -> u8 {
 fn unpack(state: &RoomState, payload: &Bytes) -> Option<usize> {
     let sequence = u32::from_le_bytes(payload.get(..4)?.try_into().ok()?) as usize;
     let body = payload.get(HEADER_LEN..)?;
-    body.iter().enumerate().all(|(index, byte)| *byte == pattern(state, sequence, index)).then_some(sequence)
+    let is_intact = body.iter().enumerate().all(|(index, byte)| *byte == pattern(state, sequence, index));
+    if is_intact { Some(sequence) } else { None }
 }
 
 fn to_u32(number: usize) -> u32 {
@@ -355,6 +368,7 @@ async fn write(mut sink: Sink, mut commands: mpsc::UnboundedReceiver<BinaryItem>
     let _ended = client::send(&mut sink, Frame::Close(None)).await;
 }
 
+/// Passes each item that a websocket receives to its room.
 async fn read(mut stream: Stream, node: usize, states: Arc<[RoomState]>) {
     while let Some(Ok(frame)) = stream.next().await {
         let Frame::Binary(mut frame) = frame else { continue };
@@ -371,6 +385,7 @@ async fn read(mut stream: Stream, node: usize, states: Arc<[RoomState]>) {
     }
 }
 
+/// Records a violation that belongs to no room. The first room stores it for the report.
 fn record_violation(states: &[RoomState], what: &str) {
     if let Some(state) = states.first() {
         state.observed.lock().violations.push(what.to_owned());
@@ -379,7 +394,10 @@ fn record_violation(states: &[RoomState], what: &str) {
 
 fn report(rooms: &[Room], states: &[RoomState], nodes: usize, took: Duration) -> Report {
     let mut rows = vec![Tally::default(); nodes];
-    let (mut violations, mut sent, mut flooded, mut total) = (Vec::new(), 0, 0, Tally::default());
+    let mut violations = Vec::new();
+    let mut sent = 0;
+    let mut flooded = 0;
+    let mut total = Tally::default();
     for (room, state) in rooms.iter().zip(states) {
         let observed = state.observed.lock();
         sent += observed.sent;
@@ -388,10 +406,8 @@ fn report(rooms: &[Room], states: &[RoomState], nodes: usize, took: Duration) ->
         violations.extend(observed.violations.iter().cloned());
         for (user, required) in required(room).into_iter().enumerate() {
             let row = &mut rows[state.nodes[user]];
-            let (missed, stray) = (
-                required.count_not_in(&observed.received[user]),
-                observed.received[user].count_not_in(&required),
-            );
+            let missed = required.count_not_in(&observed.received[user]);
+            let stray = observed.received[user].count_not_in(&required);
             row.memberships += 1;
             row.expected += required.len();
             row.delivered += required.len() - missed;

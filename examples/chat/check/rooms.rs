@@ -22,7 +22,8 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 
 use self::sides::Sides;
 use super::client::{self, Sink, Stream};
-use super::deployment::{Deployment, Placement};
+use super::deployment::Deployment;
+use crate::cli::Placement;
 use crate::server::cluster::Stop;
 use crate::server::wire::{Command, HistoryEntry, Person};
 use crate::server::{Failure, spawn};
@@ -30,7 +31,7 @@ use crate::server::{Failure, spawn};
 const ROOM: &str = "lobby";
 /// Timeout for any single step.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two messages of a sender, and between two looks at the users.
+/// The pause between two messages of a sender, and between two polls of the users' screens.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// The result, as lines to print and a description of each violation.
@@ -86,8 +87,11 @@ impl Drop for User {
 impl User {
     /// Follows `room` on each of `nodes` in turn, until that connection ends.
     fn start(name: String, room: &str, nodes: Vec<SocketAddr>) -> Self {
-        let (name, screen) = (Arc::<str>::from(name), Arc::<Mutex<Screen>>::default());
-        let (user, room, shared) = (name.clone(), room.to_owned(), screen.clone());
+        let name = Arc::<str>::from(name);
+        let screen = Arc::<Mutex<Screen>>::default();
+        let user = name.clone();
+        let room = room.to_owned();
+        let shared = screen.clone();
         let task = spawn(async move {
             for node in nodes {
                 if let Err(error) = follow(node, &user, &room, &shared).await {
@@ -109,6 +113,7 @@ async fn next_events(stream: &mut Stream) -> Result<Option<Vec<ServerEvent>>, Fa
     Ok(None)
 }
 
+/// Joins `room` on one node, resuming from the screen's position, and updates the screen until the connection ends.
 async fn follow(
     node: SocketAddr,
     user: &Arc<str>,
@@ -116,7 +121,8 @@ async fn follow(
     screen: &Mutex<Screen>,
 ) -> Result<(), Failure> {
     let (mut sink, mut stream) = client::connect(node).await?;
-    let (name, after) = (user.clone(), screen.lock().position);
+    let name = user.clone();
+    let after = screen.lock().position;
     let join = Command::Join { re: 1, user: user.clone(), name, room: room.into(), quiet: false, after };
     client::send(&mut sink, serde_json::to_string(&join)?).await?;
     while let Some(events) = next_events(&mut stream).await? {
@@ -127,7 +133,9 @@ async fn follow(
                     screen.messages.extend(said.into_iter().map(|entry| entry.said.id));
                     screen.position = Some(position);
                 }
-                ServerEvent::Who { people } => screen.online = people.into_iter().map(|it| it.user).collect(),
+                ServerEvent::Who { people } => {
+                    screen.online = people.into_iter().map(|person| person.user).collect()
+                }
                 ServerEvent::Reset { cause } => screen.errors.push(format!("the history was reset: {cause}")),
                 ServerEvent::Failed { why } => screen.errors.push(why),
                 ServerEvent::Sent | ServerEvent::Other => {}
@@ -144,8 +152,14 @@ async fn say(
     room: &str,
     id: &Arc<str>,
 ) -> Result<Result<(), String>, Failure> {
-    let (user, name, room, text) = (user.into(), user.into(), room.into(), id.to_string());
-    let say = Command::Say { re: 1, user, name, room, id: id.clone(), text };
+    let say = Command::Say {
+        re: 1,
+        user: user.into(),
+        name: user.into(),
+        room: room.into(),
+        id: id.clone(),
+        text: id.to_string(),
+    };
     client::send(sink, serde_json::to_string(&say)?).await?;
     loop {
         for event in timeout(TIMEOUT, next_events(stream)).await??.ok_or("a sender was disconnected")? {
@@ -160,7 +174,8 @@ async fn say(
 
 /// Sends one message after another until `stop` is set. Returns their ids, all acknowledged.
 async fn send(node: SocketAddr, user: &str, stop: &AtomicBool) -> Result<Vec<Arc<str>>, Failure> {
-    let (mut connection, mut ids) = (client::connect(node).await?, Vec::new());
+    let mut connection = client::connect(node).await?;
+    let mut ids = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let id: Arc<str> = format!("{user}-{}", ids.len()).into();
         say(&mut connection, user, ROOM, &id).await?.map_err(|why| format!("{id} was rejected: {why}"))?;
@@ -178,7 +193,8 @@ async fn wait_for(holds: impl Fn() -> bool) {
     }
 }
 
-/// Waits until each of `users` sees exactly those online. Returns the number of others that they still see.
+/// Waits until each of `users` sees exactly `users` online. Returns the number of *ghosts*: the other users that they
+/// still see after the timeout.
 async fn count_ghosts(users: &[User], when: &str, violations: &mut Vec<String>) -> usize {
     let truth: BTreeSet<Arc<str>> = users.iter().map(|user| user.name.clone()).collect();
     wait_for(|| users.iter().all(|user| user.screen.lock().online == truth)).await;
@@ -193,7 +209,8 @@ async fn count_ghosts(users: &[User], when: &str, violations: &mut Vec<String>) 
     ghosts
 }
 
-/// Applies the faults. Returns the number of ghosts, and removes the user who does not come back.
+/// Cuts the last node off for `cut`, heals the network and crashes that node. Removes the last of `users`, who does not
+/// reconnect. Returns the sum of [`count_ghosts`] over these steps.
 async fn apply_faults(
     deployment: &Deployment,
     users: &mut Vec<User>,
@@ -205,7 +222,9 @@ async fn apply_faults(
     let victim = format!("n{nodes}");
     let mut ghosts = 0;
     if let Some(network) = deployment.memory_network() {
-        (1..nodes).for_each(|other| network.cut(&victim, &format!("n{other}")));
+        for other in 1..nodes {
+            network.cut(&victim, &format!("n{other}"));
+        }
         let end = Instant::now() + cut;
         let (majority, minority) = users.split_at(nodes - 1);
         let wait_and_heal = async {
@@ -232,7 +251,7 @@ async fn apply_faults(
 }
 
 /// Returns the number of acknowledged messages that `users` lack, and of those that they show out of order: not
-/// in their sender's order, or not where the first user has them. A repeated message counts as out of order.
+/// in their sender's order, or not in the order that the first user sees. A repeated message counts as out of order.
 fn compare(users: &[User], senders: &[Vec<Arc<str>>]) -> (usize, usize) {
     let reference = users[0].screen.lock().messages.clone();
     let differing = |shown: &[&Arc<str>], expected: &[Arc<str>]| {
@@ -240,7 +259,8 @@ fn compare(users: &[User], senders: &[Vec<Arc<str>>]) -> (usize, usize) {
         let mut expected = expected.iter().filter(|id| present.contains(id));
         shown.iter().filter(|id| expected.next() != Some(id)).count()
     };
-    let (mut missed, mut out_of_order) = (0, 0);
+    let mut missed = 0;
+    let mut out_of_order = 0;
     for user in users {
         let shown = &user.screen.lock().messages;
         out_of_order += differing(&shown.iter().collect::<Vec<_>>(), &reference);
@@ -269,7 +289,8 @@ pub(crate) async fn run(placement: Placement, nodes: usize, cut: Duration) -> Re
 }
 
 async fn run_on(deployment: &Deployment, cut: Duration) -> Result<Findings, Failure> {
-    let (addresses, mut violations) = (deployment.addresses(), Vec::new());
+    let addresses = deployment.addresses();
+    let mut violations = Vec::new();
     let user = |(number, node): (usize, &SocketAddr)| {
         User::start(format!("user-{number}"), ROOM, vec![*node, addresses[0]])
     };
@@ -277,7 +298,8 @@ async fn run_on(deployment: &Deployment, cut: Duration) -> Result<Findings, Fail
     users.push(User::start("visitor".into(), ROOM, vec![addresses[addresses.len() - 1]]));
     let mut ghosts = count_ghosts(&users, "at the start", &mut violations).await;
 
-    let (stop, sides) = (AtomicBool::new(false), Sides::new(addresses.len()));
+    let stop = AtomicBool::new(false);
+    let sides = Sides::new(addresses.len());
     let faults = async {
         let ghosts = apply_faults(deployment, &mut users, cut, &sides, &mut violations).await;
         stop.store(true, Ordering::Relaxed);

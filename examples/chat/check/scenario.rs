@@ -26,8 +26,9 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio_tungstenite::tungstenite::Message as Frame;
 
 use super::client::{self, Sink, Stream};
-use super::deployment::{Deployment, Placement};
+use super::deployment::Deployment;
 use super::seeded;
+use crate::cli::Placement;
 use crate::ledger::{Audit, Ledger, Tally, tick};
 use crate::server::cluster::Stop;
 use crate::server::wire::Command;
@@ -115,6 +116,7 @@ struct Shared {
     progress: Notify,
     /// One permit per message that the clients may send now.
     send_permits: Semaphore,
+    /// The number of the next message.
     next: Mutex<usize>,
     /// Permits reserved for a burst.
     reserved: Mutex<usize>,
@@ -170,7 +172,9 @@ pub(crate) async fn run(plan: &Plan) -> Result<Report, Failure> {
             shared.ledger.lock().confirmed_count()
         )],
     };
-    clients.iter().for_each(|client| client.task.abort());
+    for client in &clients {
+        client.task.abort();
+    }
     deployment.shutdown().await;
     let audit = shared.ledger.lock().audit();
     Ok(report(audit, plan.nodes, violations))
@@ -246,6 +250,7 @@ async fn during(
     until(shared, || shared.ledger.lock().confirmed_count() >= confirmed, "receipts").await
 }
 
+/// Waits until `holds` returns true. Fails, naming `what`, after [`TIMEOUT`] without any client's progress.
 async fn until(shared: &Shared, holds: impl Fn() -> bool, what: &str) -> Result<(), Failure> {
     loop {
         let progress = shared.progress.notified();
@@ -304,6 +309,7 @@ struct ClientHandle {
 }
 
 impl ClientHandle {
+    /// Sends an instruction to the client, and waits until it has been carried out.
     async fn instruct(
         &self,
         instruction: impl FnOnce(oneshot::Sender<()>) -> Instruction,
@@ -466,9 +472,9 @@ impl Client {
             Instruction::ExpectCrash(node, done) => {
                 let on_node = self.connections.values().filter(|connection| connection.node == node);
                 let mut ledger = self.shared.ledger.lock();
-                on_node
-                    .flat_map(|connection| connection.memberships.values())
-                    .for_each(|one| ledger.leaves(*one, tick()));
+                for membership in on_node.flat_map(|connection| connection.memberships.values()) {
+                    ledger.leaves(*membership, tick());
+                }
                 drop(ledger);
                 let _receiver_gone = done.send(());
                 Ok(())
@@ -629,16 +635,16 @@ impl Client {
         self.connections.get_mut(&id)?.pending.remove(&re)
     }
 
+    /// Completes the request `re` of connection `id`.
     async fn handle_ok(&mut self, id: u64, re: u64) -> Result<(), Failure> {
         match self.pending(id, re) {
             Some(Pending::Join { membership, room }) => {
                 self.shared.ledger.lock().joined(membership, tick());
-                let joined = self.connections.get_mut(&id).is_some_and(|connection| {
+                if let Some(connection) = self.connections.get_mut(&id) {
                     connection.joining.remove(&room);
-                    connection.joining.is_empty()
-                });
-                if joined {
-                    self.promote(id).await?;
+                    if connection.joining.is_empty() {
+                        self.promote(id).await?;
+                    }
                 }
             }
             Some(Pending::Leave) => self.close_if_left(id).await?,
@@ -663,13 +669,14 @@ impl Client {
         }
     }
 
+    /// Checks the content and the recipients of a message on connection `id`, and records it in the ledger.
     fn received(&mut self, id: u64, room: &str, to: &[String], said: &ReceivedMessage) {
         let mut ledger = self.shared.ledger.lock();
         let Some(connection) = self.connections.get(&id) else { return };
         let number = room.strip_prefix("check-").and_then(|room| room.parse::<usize>().ok());
         let message = said.id.parse::<usize>().ok();
         let membership = number.and_then(|room| connection.memberships.get(&room));
-        let (Some(message), Some(membership)) = (message, membership) else {
+        let Some((message, membership)) = message.zip(membership) else {
             ledger.record_violation(format!(
                 "{}: unexpected message in room {room:?}: {:?}",
                 self.user, said.id
@@ -729,6 +736,7 @@ impl Client {
         Ok(())
     }
 
+    /// Closes a replaced connection once all of its leaves have been acknowledged.
     async fn close_if_left(&mut self, id: u64) -> Result<(), Failure> {
         if let Some(connection) = self.connections.get_mut(&id)
             && connection.pending.is_empty()
@@ -744,7 +752,9 @@ impl Client {
         connection.reader.abort();
         {
             let mut ledger = self.shared.ledger.lock();
-            connection.memberships.values().for_each(|membership| ledger.leaves(*membership, tick()));
+            for membership in connection.memberships.values() {
+                ledger.leaves(*membership, tick());
+            }
         }
         let next = self.failover_node(connection.node);
         if self.successor.as_ref().is_some_and(|(successor, _)| *successor == id) {
@@ -770,6 +780,7 @@ fn room_name(room: usize) -> Arc<str> {
     format!("check-{room}").into()
 }
 
+/// Forwards the text frames of connection `id` to its client, followed by `None` when it closes.
 async fn read(id: u64, mut stream: Stream, incoming_tx: mpsc::UnboundedSender<Incoming>) {
     while let Some(Ok(frame)) = stream.next().await {
         if let Frame::Text(text) = frame {

@@ -75,6 +75,7 @@ struct Session {
     feeds: HashMap<Arc<str>, Weak<OnceCell<Feed>>>,
     feed_events: mpsc::Sender<String>,
     in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
+    /// The number of `Older` and `Delete` commands in flight.
     reads: usize,
     /// `Some` once the client has sent `Watch`, with the room that it named.
     watching: Option<Option<Arc<str>>>,
@@ -86,7 +87,8 @@ struct Session {
 pub(crate) async fn run(socket: WebSocket, node: Arc<Node>, cluster: Weak<Cluster>) {
     let _guard = node.enter();
     let (sink, mut stream) = socket.split();
-    let ((writer, frames), (feed_events, feeds)) = (mpsc::channel(1), mpsc::channel(1));
+    let (writer, frames) = mpsc::channel(1);
+    let (feed_events, feeds) = mpsc::channel(1);
     let mut writing = super::spawn(outbox::write(sink, frames));
     let limits = MailboxOptions::default().capacity(INBOX_MESSAGES).max_bytes(INBOX_BYTES);
     let mut session = Session {
@@ -240,7 +242,8 @@ impl Session {
                 {
                     return self.failed(Some(re), why);
                 }
-                self.join_text(re, user, room, (!quiet).then_some(name), after);
+                let visible_name = if quiet { None } else { Some(name) };
+                self.join_text(re, user, room, visible_name, after);
             }
             Command::Leave { re, user, room } => {
                 self.leave(&Key::Text { user, room });
@@ -290,14 +293,7 @@ impl Session {
     }
 
     fn say(&mut self, re: u64, room: Arc<str>, said: ChatMessage) {
-        let named = [("room", &room), ("user", &said.user), ("id", &said.id)];
-        let fits = check_names(&named).and_then(|()| check_length("name", &said.name)).and_then(|()| {
-            let given = said.text.len();
-            (1..=MAX_TEXT)
-                .contains(&given)
-                .then_some(())
-                .ok_or(format!("the text has {given} bytes; 1 to {MAX_TEXT} are allowed"))
-        });
+        let fits = check_message(&room, &said);
         let entry = HistoryEntry { origin: self.node.name.clone(), said };
         let payload = match fits.and_then(|()| serde_json::to_vec(&entry).map_err(error_text)) {
             Ok(payload) => Bytes::from(payload),
@@ -305,8 +301,8 @@ impl Session {
         };
         let node = self.node.clone();
         self.begin(async move {
-            // The broadcast is the faster of the two, and the only one that quiet members get. The message's id
-            // keeps a resent message from being stored twice.
+            // The broadcast arrives sooner than the history's record, and quiet members get only the broadcast. The
+            // message's id keeps a resent message from being stored twice.
             let (receipt, position) = tokio::join!(
                 node.muster.broadcast(room_group(&room), payload.clone()),
                 node.history.publish_once(&*room, &*entry.said.id, payload),
@@ -325,7 +321,8 @@ impl Session {
         after: Option<Position>,
     ) {
         let visible = name.map(|name| (name, self.feed(&room)));
-        let (node, events) = (self.node.clone(), self.feed_events.clone());
+        let node = self.node.clone();
+        let events = self.feed_events.clone();
         self.join(Key::Text { user: user.clone(), room: room.clone() }, re, async move {
             let Some((name, feed)) = visible else { return Ok(None) };
             let tracked = node.muster.track(room_group(&room), &*user, &*name).await?;
@@ -334,13 +331,15 @@ impl Session {
         });
     }
 
+    /// Returns the feed that this socket's users of `room` share. It is not started yet if the room has no such user.
     fn feed(&mut self, room: &Arc<str>) -> SharedFeed {
-        self.feeds.get(room).and_then(Weak::upgrade).unwrap_or_else(|| {
-            self.feeds.retain(|_, feed| feed.strong_count() > 0);
-            let feed = SharedFeed::default();
-            self.feeds.insert(room.clone(), Arc::downgrade(&feed));
-            feed
-        })
+        if let Some(feed) = self.feeds.get(room).and_then(Weak::upgrade) {
+            return feed;
+        }
+        self.feeds.retain(|_, feed| feed.strong_count() > 0);
+        let feed = SharedFeed::default();
+        self.feeds.insert(room.clone(), Arc::downgrade(&feed));
+        feed
     }
 
     /// Starts or stops a node in a separate task, which completes even if it stops this session's own node.
@@ -375,7 +374,8 @@ impl Session {
             None => {
                 self.members.insert(key.clone(), MemberState::Joining { requests: vec![re], left: false });
                 self.recipients.insert(&key);
-                let (inbox, group) = (self.inbox.handle(), room_group(&key.room()));
+                let inbox = self.inbox.handle();
+                let group = room_group(&key.room());
                 let work = async move {
                     inbox.join(group).await?;
                     work.await
@@ -385,6 +385,7 @@ impl Session {
         }
     }
 
+    /// Acknowledges the join request `re`.
     fn joined(&mut self, key: &Key, re: u64) {
         match key {
             Key::Text { .. } => self.outbox.event(&Event::Ok { re }),
@@ -402,7 +403,8 @@ impl Session {
         }
     }
 
-    /// Must not be called during the user's join, which could then add the group to the inbox afterwards.
+    /// Removes a user from a room, and the inbox from the room's group if that was its last user there. Must not be
+    /// called during the user's join, which could add the group to the inbox afterwards.
     fn remove(&mut self, key: &Key) {
         self.members.remove(key);
         if self.recipients.remove(key) {
@@ -410,6 +412,7 @@ impl Session {
         }
     }
 
+    /// Sends the response to a command that has completed.
     fn finish(&mut self, done: Completion) {
         // A crashed node sends no responses. The client retries on another node.
         if *self.node.phase.borrow() == Phase::Crashed {
@@ -453,10 +456,16 @@ impl Session {
                 if !left {
                     self.members.insert(key.clone(), MemberState::Joined(guards));
                 }
-                requests.iter().for_each(|re| self.joined(&key, *re));
+                for re in requests {
+                    self.joined(&key, re);
+                }
             }
             Err(why) => match key {
-                Key::Text { .. } => requests.iter().for_each(|re| self.failed(Some(*re), why.clone())),
+                Key::Text { .. } => {
+                    for re in requests {
+                        self.failed(Some(re), why.clone());
+                    }
+                }
                 Key::Binary { user, room } => {
                     self.outbox
                         .binary(&BinaryItem::Failed { room, why: format!("join of user {user}: {why}") });
@@ -492,6 +501,7 @@ impl Session {
         Ok(())
     }
 
+    /// Sends the state of the cluster if the client watches it and it has changed.
     fn update_panel(&mut self) {
         let Some(room) = &self.watching else { return };
         let Some(cluster) = self.cluster.upgrade() else { return };
@@ -510,6 +520,17 @@ fn error_text(error: impl std::fmt::Display) -> String {
 fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Checks the names and the text of a message against the limits of the protocol.
+fn check_message(room: &Arc<str>, said: &ChatMessage) -> Result<(), String> {
+    check_names(&[("room", room), ("user", &said.user), ("id", &said.id)])?;
+    check_length("name", &said.name)?;
+    let given = said.text.len();
+    if !(1..=MAX_TEXT).contains(&given) {
+        return Err(format!("the text has {given} bytes; 1 to {MAX_TEXT} are allowed"));
+    }
+    Ok(())
 }
 
 fn check_names(names: &[(&str, &Arc<str>)]) -> Result<(), String> {

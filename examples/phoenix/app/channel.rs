@@ -24,7 +24,9 @@ pub(super) struct Channel {
     join: Address,
     group: String,
     private: bool,
+    /// True if the client receives its own broadcasts.
     echo: bool,
+    /// True if the client's broadcasts are acknowledged.
     ack: bool,
     presence_key: Option<String>,
     access_token: Option<String>,
@@ -80,7 +82,7 @@ impl Channel {
         let (broadcast, persist) = Broadcast::from_push(push)?;
         let publication = Publication::new(broadcast, self.private, persist)?;
         self.authorize(client, publication.action()).await?;
-        let except = (!self.echo).then(|| client.inbox.id().clone());
+        let except = if self.echo { None } else { Some(client.inbox.id().clone()) };
         client.node.publish(publication, except, self.ack).await?;
         Ok(self.ack)
     }

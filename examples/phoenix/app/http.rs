@@ -75,7 +75,7 @@ pub(super) fn caller(uri: Uri, headers: HeaderMap, auth_token: Option<String>) -
 fn bearer_token(headers: &HeaderMap) -> Option<String> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, token) = value.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim().to_owned())
+    if scheme.eq_ignore_ascii_case("bearer") { Some(token.trim().to_owned()) } else { None }
 }
 
 /// Returns a decoded parameter of the query.
@@ -84,6 +84,7 @@ pub(super) fn query(uri: &Uri, name: &str) -> Option<String> {
     pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
+/// Turns a failed health check into the response 503.
 pub(super) fn require(check: Check) -> Result<(), Refusal> {
     if check.ok { Ok(()) } else { Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, check)) }
 }

@@ -152,7 +152,9 @@ impl Node {
     async fn join_internal(self: &Arc<Self>, group: &str, act: fn(&Self, Envelope)) -> Result<(), Failure> {
         let node: Weak<Self> = Arc::downgrade(self);
         let on_message = move |message: &Message| {
-            if let (Some(node), Some(envelope)) = (node.upgrade(), Envelope::decode(message.payload())) {
+            if let Some(node) = node.upgrade()
+                && let Some(envelope) = Envelope::decode(message.payload())
+            {
                 act(&node, envelope);
             }
         };
@@ -188,6 +190,7 @@ impl Node {
         here.map(drop).map_err(Failure::from)
     }
 
+    /// Sends a broadcast to the other region, and retransmits it until that region acknowledges it.
     async fn send_remote(&self, group: &str, payload: Bytes) {
         let (number, low_watermark, mut response_rx) = self.next_sequence().await;
         let _guard = WindowGuard(self, number);
@@ -243,7 +246,9 @@ impl Node {
         // Ignore acknowledgements for an earlier incarnation, which had its own sequence numbers.
         if envelope.origin == *self.muster.peer() {
             let response = self.window.lock().waiting.remove(&envelope.number);
-            response.map(|response| response.send(()));
+            if let Some(response) = response {
+                let _cancelled = response.send(());
+            }
             self.window_advanced.notify_waiters();
         }
     }
@@ -251,6 +256,7 @@ impl Node {
 
 // The gateway.
 impl Node {
+    /// Forwards the envelopes that origins send to this node, up to [`MAX_IN_FLIGHT`] at a time.
     async fn run_gateway(self: Arc<Self>, mut envelopes: mpsc::Receiver<Envelope>) {
         let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         while let Some(envelope) = envelopes.recv().await {
@@ -294,8 +300,8 @@ impl Node {
 
     fn update_remote_view(&self, view: View) {
         let mut remote = self.remote.lock();
-        let old = self.bug == Bug::StaleRing && !remote.view.is_empty();
-        if remote.view != view && !old {
+        let keeps_stale_view = self.bug == Bug::StaleRing && !remote.view.is_empty();
+        if remote.view != view && !keeps_stale_view {
             *remote = Arc::new(Remote::of(view));
         }
     }
@@ -308,6 +314,7 @@ impl Node {
 
 // The remote router.
 impl Node {
+    /// Distributes the envelopes that arrive from the other region, and acknowledges each with this region's view.
     async fn serve(self: Arc<Self>, mut requests: mpsc::Receiver<Request>) {
         let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         while let Some(Request { envelope, tag, response }) = requests.recv().await {

@@ -60,22 +60,30 @@ pub fn cache_store(input: &[u8]) -> bool {
     let config = CacheConfig::new("fuzz").table(table);
     let Some(primary) = peer("a", 1) else { return false };
     let mut store = Store::new(&config);
-    let (mut now, mut accepted) = (Duration::ZERO, false);
+    let mut now = Duration::ZERO;
+    let mut accepted = false;
     while let Some(command) = input.byte() {
         accepted |= match command % 6 {
-            0 => postcard::from_bytes::<Write>(input.bytes()).is_ok_and(|write| {
-                let next = store.next_version();
-                next.is_some_and(|version| store.apply(&write, &version, now).is_ok())
-            }),
-            1 => postcard::from_bytes::<Vec<Entry>>(input.bytes())
-                .is_ok_and(|entries| store.install(&entries, now).is_ok()),
-            2 => postcard::from_bytes::<SnapshotHeader>(input.bytes()).is_ok_and(|header| {
-                let begun = Store::from_header(&config, header);
-                begun.is_ok_and(|begun| {
-                    store = begun;
+            0 => match postcard::from_bytes::<Write>(input.bytes()) {
+                Ok(write) => {
+                    store.next_version().is_some_and(|version| store.apply(&write, &version, now).is_ok())
+                }
+                Err(_) => false,
+            },
+            1 => match postcard::from_bytes::<Vec<Entry>>(input.bytes()) {
+                Ok(entries) => store.install(&entries, now).is_ok(),
+                Err(_) => false,
+            },
+            2 => {
+                if let Ok(header) = postcard::from_bytes::<SnapshotHeader>(input.bytes())
+                    && let Ok(loaded) = Store::from_header(&config, header)
+                {
+                    store = loaded;
                     true
-                })
-            }),
+                } else {
+                    false
+                }
+            }
             3 => {
                 let cursor = postcard::from_bytes::<Cursor>(input.bytes()).ok();
                 let chunk = store.chunk(cursor.as_ref(), usize::from(input.next()) * 16);
@@ -114,8 +122,9 @@ fn messages_of(body: &[u8]) -> Vec<Message> {
     messages
 }
 
-/// A lookup has two encodings and two representations, which must agree as a message of release 0.1.0.
-fn normal(message: Message) -> Message {
+/// Converts a message to the form of release 0.1.0, if it has one. A lookup can be decoded in either of two forms, so a
+/// round trip must compare converted messages.
+fn normalized(message: Message) -> Message {
     message.clone().into_base().map_or(message, Message::Base)
 }
 
@@ -124,24 +133,26 @@ pub fn cache_message(input: &[u8]) -> bool {
     cache_frame(&body_of(input))
 }
 
-/// Decodes the body of a cache frame. The messages that are kept must survive being written and read again.
+/// Fuzzes the decoder of a cache frame's body. The messages that it accepts must survive a round trip.
 pub fn cache_frame(input: &[u8]) -> bool {
     const SHARDS: u8 = 16;
     let Ok(body) = Body::new(input, SHARDS) else { return false };
-    let (mut writer, mut messages, mut again) =
-        (BodyWriter::with_capacity(input.len()), Vec::new(), Vec::new());
+    let mut writer = BodyWriter::with_capacity(input.len());
+    let mut messages = Vec::new();
+    let mut again = Vec::new();
     body.decode(|shard, message| {
         writer.add(shard, &message);
-        messages.push((shard, normal(message)));
+        messages.push((shard, normalized(message)));
     });
     let written = writer.finish();
+    let read_back = Body::new(&written, SHARDS);
     let skipped =
-        Body::new(&written, SHARDS).map(|body| body.decode(|shard, it| again.push((shard, normal(it)))));
+        read_back.map(|body| body.decode(|shard, message| again.push((shard, normalized(message)))));
     assert_eq!((skipped, &again), (Ok(0), &messages));
     !messages.is_empty()
 }
 
-/// Decodes a session token, as text and as bytes. It must survive a round trip through its text.
+/// Fuzzes the decoders of a session token, as text and as bytes. A token must survive a round trip through its text.
 pub fn session_token(input: &[u8]) -> bool {
     let from_text = std::str::from_utf8(input).ok().and_then(|text| text.parse().ok());
     let Some(token) = from_text.or_else(|| SessionToken::decode(input).ok()) else { return false };
@@ -173,8 +184,8 @@ const BOUNDARY_VALUES: [u64; 8] =
     [0, 1, u64::MAX / 2 - 1, u64::MAX / 2, u64::MAX / 2 + 1, 3 << 61, u64::MAX - 1, u64::MAX];
 
 /// Replaces the varint at offset `at` with `number`. Random mutation alone rarely produces a large varint.
-fn with_number(bytes: &[u8], at: u8, number: u64) -> Vec<u8> {
-    let (mut number, at) = (number, usize::from(at) % bytes.len().max(1));
+fn with_number(bytes: &[u8], at: u8, mut number: u64) -> Vec<u8> {
+    let at = usize::from(at) % bytes.len().max(1);
     let mut changed = bytes.get(..at).unwrap_or_default().to_vec();
     while number >= 0x80 {
         changed.push(number as u8 | 0x80);
@@ -204,8 +215,11 @@ struct CacheHarness {
     now: Duration,
     peers: Vec<Peer>,
     up: BTreeSet<Peer>,
+    /// The tickets of the operations that have not completed.
     pending: BTreeSet<u64>,
+    /// The ticket of the latest operation.
     tickets: u64,
+    /// The number of fuzzed messages that were decoded and passed to the node.
     accepted: u64,
 }
 
@@ -225,6 +239,7 @@ impl CacheHarness {
         })
     }
 
+    /// Runs one command. The low four bits select the action, and the high four the peer.
     fn command(&mut self, command: u8, input: &mut Input<'_>) {
         let Some(peer) = self.peers.get(usize::from(command >> 4) % self.peers.len()).cloned() else {
             return;
@@ -265,7 +280,8 @@ impl CacheHarness {
             }
             4..=7 if self.up.contains(&peer) => self.receive(&peer, input.bytes()),
             8 | 9 if self.up.contains(&peer) => {
-                let (at, which) = (input.next(), input.next());
+                let at = input.next();
+                let which = input.next();
                 let number = BOUNDARY_VALUES.iter().cycle().nth(which.into()).copied().unwrap_or_default();
                 self.receive(&peer, &with_number(input.bytes(), at, number));
             }
@@ -292,14 +308,18 @@ impl CacheHarness {
         }
     }
 
+    /// Decodes `bytes` as messages from `peer`, and passes them to the node.
     fn receive(&mut self, peer: &Peer, bytes: &[u8]) {
         for mut message in messages_of(&body_of(bytes)) {
             self.accepted += 1;
-            let right = self.node.session(peer);
+            // The node drops a replication message with another session number, which the fuzzer would rarely guess.
+            let current = self.node.session(peer);
             match &mut message {
-                Message::Base(CacheMessage::Replica { session, .. }) => *session = right.unwrap_or(*session),
+                Message::Base(CacheMessage::Replica { session, .. }) => {
+                    *session = current.unwrap_or(*session)
+                }
                 #[cfg(feature = "consensus")]
-                Message::Base(CacheMessage::Strong { session, .. }) => *session = right.unwrap_or(*session),
+                Message::Base(CacheMessage::Strong { session, .. }) => *session = current.unwrap_or(*session),
                 _ => {}
             }
             self.node.receive(peer, message, self.now);
@@ -313,11 +333,8 @@ impl CacheHarness {
         let partition = config.partition_of(&key);
         let kind = input.next();
         let record = Record::new([key.clone(), Term::from(kind)]);
-        let (Ok(scoped), ttl) =
-            (Key::of(&record, &config), (kind & 16 != 0).then_some(Duration::from_secs(1)))
-        else {
-            return;
-        };
+        let Ok(scoped) = Key::of(&record, &config) else { return };
+        let ttl = if kind & 16 != 0 { Some(Duration::from_secs(1)) } else { None };
         let command: Command = match (is_new, kind % 4) {
             (false, 0) => Operation::Read(ReadOp::Get(key)).into(),
             (false, 1) => Operation::Write(WriteOp::DeleteKeys(vec![key])).into(),
@@ -345,6 +362,7 @@ impl CacheHarness {
         self.node.execute_command(self.tickets, partition, command, options, self.now);
     }
 
+    /// Takes and checks the node's outputs, and then checks its invariants.
     fn drain_effects(&mut self) {
         while let Some(output) = self.node.poll_output() {
             match output {
@@ -355,8 +373,8 @@ impl CacheHarness {
                     assert!(self.up.contains(&to), "{message:?} to {to}, which is not up");
                     let mut body = BodyWriter::with_capacity(0);
                     body.add(0, &message);
-                    let decoded: Vec<_> = messages_of(&body.finish()).into_iter().map(normal).collect();
-                    assert_eq!(decoded, [normal(message)], "a sent message must round-trip");
+                    let decoded: Vec<_> = messages_of(&body.finish()).into_iter().map(normalized).collect();
+                    assert_eq!(decoded, [normalized(message)], "a sent message must round-trip");
                 }
                 Output::Effect(_) => {}
             }

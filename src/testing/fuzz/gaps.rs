@@ -14,8 +14,9 @@ const NUMBERED: u8 = 2;
 
 /// Fuzzes the decoder of gap reports, and a node that gets one from a peer and then loses the peer.
 ///
-/// A report must survive a round trip. Each listed group must get its known gap. All members must get a
-/// possible gap if the report is incomplete or malformed, and another unless it was the peer's last.
+/// A report must survive a round trip. Each listed group must get a known gap. All members must get a possible gap if
+/// the report is incomplete or malformed. They must get one for the loss of the peer too, unless the report says that
+/// the peer is shutting down.
 pub fn gap_report(input: &[u8]) -> bool {
     if let [NUMBERED, rest @ ..] = input {
         return numbered_gap_report(rest);
@@ -32,22 +33,26 @@ pub fn gap_report(input: &[u8]) -> bool {
     gaps.handle_report(&peer, report, None, now);
     gaps.handle_peer_down(&peer, 0, now);
     gaps.handle_timeout(false, Now { time: GRACE, ..now });
-    let raised: Vec<_> = std::iter::from_fn(|| gaps.poll_notice()).map(|it| (it.cause, it.known)).collect();
+    let raised: Vec<_> =
+        std::iter::from_fn(|| gaps.poll_notice()).map(|notice| (notice.cause, notice.known)).collect();
 
-    let fields = postcard::from_bytes::<(bool, u32, Vec<(Group, u64)>)>(input).ok().filter(|it| it.1 <= 2);
+    let fields = postcard::from_bytes::<(bool, u32, Vec<(Group, u64)>)>(input).ok();
+    let fields = fields.filter(|(_, unlisted, _)| *unlisted <= 2);
     let accepted = fields.is_some();
     let (last, unlisted, groups) = fields.unwrap_or((false, 2, Vec::new()));
     let known = groups.into_iter().map(|known| (GapCause::Disconnected, Some(known)));
     let incomplete = [None, Some(GapCause::FirstMeeting), Some(GapCause::NoRecord)][unlisted as usize];
-    let possible = incomplete.into_iter().chain((!last).then_some(GapCause::PeerLost));
+    let lost = if last { None } else { Some(GapCause::PeerLost) };
+    let possible = incomplete.into_iter().chain(lost);
     assert_eq!(raised, known.chain(possible.map(|cause| (cause, None))).collect::<Vec<_>>());
     accepted
 }
 
 /// Fuzzes the decoder of gap reports with sequence numbers. The input follows the message's tag.
 ///
-/// A report must survive a round trip, and a malformed one must stand for a possible gap. A receiver that has delivered
-/// the even numbers must discount exactly those.
+/// A report must survive a round trip, and a malformed one must decode like an empty input, which raises a possible
+/// gap. If the receiver has delivered the even sequence numbers, exactly those must be subtracted from each group's
+/// count of missed broadcasts.
 pub fn numbered_gap_report(input: &[u8]) -> bool {
     type Fields = (bool, u32, Vec<(Group, u64)>, Vec<Vec<(u64, u8)>>);
 

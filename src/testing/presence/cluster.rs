@@ -25,6 +25,7 @@ struct Side {
     /// The incarnation at the other end, while `end` is `Up`.
     peer: Option<Peer>,
     suspects: bool,
+    /// The encoded batches in flight from this end.
     wire: VecDeque<Vec<u8>>,
 }
 
@@ -39,7 +40,9 @@ struct Host {
     node: Node,
     /// The links whose sender task is awake.
     sending: BTreeSet<LinkId>,
+    /// True while the node's periodic timer runs.
     ticking: bool,
+    /// The time at which the node has asked to be woken.
     deadline: Option<Duration>,
 }
 
@@ -48,7 +51,9 @@ pub(super) struct Cluster {
     hosts: Vec<Host>,
     mesh: Mesh<Session>,
     stalled: BTreeSet<(usize, usize)>,
+    /// The entries that are tracked now.
     truth: Truth,
+    /// Every entry that has ever been tracked.
     tracked: BTreeSet<EntryId>,
     observers: Vec<Observer>,
     rooms: Rooms,
@@ -68,6 +73,7 @@ fn is_released(message: &Message) -> bool {
 
 // Nodes and watchers.
 impl Cluster {
+    /// Creates unconnected nodes, of which the first `old` run release 0.1.1.
     pub(super) fn new(nodes: usize, old: usize, settings: Settings) -> Self {
         let name = |index| NodeId::new(format!("n{index}")).unwrap_or_else(|_| NodeId::placeholder());
         let hosts = (0..nodes).map(|index| Host::new(Peer::new(name(index), Incarnation::MIN), settings));
@@ -83,7 +89,9 @@ impl Cluster {
             misread: false,
             report: Report::default(),
         };
-        (0..nodes).for_each(|node| cluster.connect_to_self(node));
+        for node in 0..nodes {
+            cluster.connect_to_self(node);
+        }
         cluster
     }
 
@@ -109,11 +117,17 @@ impl Cluster {
                             self.rooms.owe(&live.group);
                         }
                     }
-                    let all =
-                        self.observers.iter_mut().chain(self.rooms.queries.iter_mut().map(|(it, _)| it));
-                    all.filter(|it| it.node == at && it.number == number).for_each(|it| it.parked = false);
-                    let stream = self.rooms.streams.get_mut(&at).filter(|it| it.number == number);
-                    stream.into_iter().for_each(|stream| stream.parked = false);
+                    let queries = self.rooms.queries.iter_mut().map(|(observer, _)| observer);
+                    for observer in self.observers.iter_mut().chain(queries) {
+                        if observer.node == at && observer.number == number {
+                            observer.parked = false;
+                        }
+                    }
+                    if let Some(stream) = self.rooms.streams.get_mut(&at)
+                        && stream.number == number
+                    {
+                        stream.parked = false;
+                    }
                 }
             }
         }
@@ -122,7 +136,7 @@ impl Cluster {
 
     fn track(&mut self, node: usize, group: Group, key: String) {
         let record = Record::new(key.as_str().into(), 1u64.to_le_bytes().into());
-        let (group, number) = self.input(node, |it| it.track(group, record));
+        let (group, number) = self.input(node, |owner| owner.track(group, record));
         let id = EntryId { owner: self.hosts[node].peer.clone(), number };
         let confirmed = self.hosts[node].node.is_visible(&group);
         self.tracked.insert(id.clone());
@@ -132,11 +146,13 @@ impl Cluster {
         self.truth.insert(id, Live { node, group, key, version: 1, confirmed });
     }
 
+    /// Removes the `nth` entry if `removal` is set, and otherwise updates its metadata.
     fn edit(&mut self, nth: usize, removal: Option<Removal>) {
         let nth = nth % self.truth.len().max(1);
         let Some((id, live)) = self.truth.iter_mut().nth(nth) else { return };
         live.version += 1;
-        let (id, live) = (id.clone(), live.clone());
+        let id = id.clone();
+        let live = live.clone();
         if let Some(mut removal) = removal {
             if removal == Removal::Immediate && live.key == "k2" && live.node >= self.rooms.old {
                 self.expect_immediate_leave(&id, &live);
@@ -148,17 +164,19 @@ impl Cluster {
             if live.confirmed {
                 self.rooms.owe(&live.group);
             }
-            self.input(live.node, |it| it.untrack(&live.group, id.number, removal));
+            self.input(live.node, |owner| owner.untrack(&live.group, id.number, removal));
         } else {
-            self.input(live.node, |it| it.update(&live.group, id.number, live.version.to_le_bytes().into()));
+            let meta = live.version.to_le_bytes();
+            self.input(live.node, |owner| owner.update(&live.group, id.number, meta.into()));
         }
     }
 
     fn watch(&mut self, node: usize, group: Group, delay: Duration) {
-        let number = self.input(node, |it| it.watch(&group, delay));
+        let number = self.input(node, |node| node.watch(&group, delay));
         self.observers.push(Observer { delay, ..self.observer(node, group, number) });
     }
 
+    /// Creates the oracle's state for a watcher or a query that starts now.
     fn observer(&self, node: usize, group: Group, number: u64) -> Observer {
         let at_start = self.truth.iter().filter(|(_, live)| live.group == group);
         Observer {
@@ -179,18 +197,23 @@ impl Cluster {
     fn with_watcher(&mut self, nth: usize, act: impl FnOnce(&mut Node, &Group, u64)) -> Option<usize> {
         let index = nth.checked_rem(self.observers.len())?;
         let Observer { node, group, number, .. } = &self.observers[index];
-        let (node, group, number) = (*node, group.clone(), *number);
-        self.input(node, |it| act(it, &group, number));
+        let node = *node;
+        let group = group.clone();
+        let number = *number;
+        self.input(node, |node| act(node, &group, number));
         Some(index)
     }
 
+    /// Reads and checks a watcher's pending events, unless it waits to be woken.
     fn read(&mut self, index: usize) -> Checked {
         let Some(observer) = self.observers.get(index) else { return Ok(()) };
         if !observer.parked && observer.at_start.is_some() {
-            let (group, number, delay) = (observer.group.clone(), observer.number, observer.delay);
+            let group = observer.group.clone();
+            let number = observer.number;
+            let delay = observer.delay;
             self.observers[index].parked = self.input(observer.node, |node| {
                 node.is_starting(&group, number)
-                    || node.recall(&group, delay).is_some_and(|it| node.is_asking(it))
+                    || node.recall(&group, delay).is_some_and(|query| node.is_asking(query))
             });
         }
         let observer = &mut self.observers[index];
@@ -202,7 +225,9 @@ impl Cluster {
             };
             match &event {
                 PresenceEvent::Snapshot(_) if observer.at_start.is_none() => self.report.resyncs += 1,
-                PresenceEvent::Snapshot(it) => self.report.complete_lists += u64::from(it.missing.is_empty()),
+                PresenceEvent::Snapshot(first) => {
+                    self.report.complete_lists += u64::from(first.missing.is_empty())
+                }
                 _ => self.report.diffs += 1,
             }
             if !observer.delay.is_zero() {
@@ -213,7 +238,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes the first snapshot of each watcher whose round has ended, at once, as `list` does.
+    /// Reads each new watcher's first snapshot as soon as it is ready, as `list` does, and checks the queries that have
+    /// ended. Also fails if an old node has received a message that it does not know.
     fn read_lists(&mut self) -> Checked {
         for index in 0..self.observers.len() {
             if self.observers[index].at_start.is_some() {
@@ -234,16 +260,20 @@ impl Cluster {
         }
     }
 
+    /// Crashes a node, which loses its entries, watchers and sessions, and starts its next incarnation.
     fn restart(&mut self, at: usize) {
         let old = &self.hosts[at].peer;
         self.hosts[at] = Host::new(Peer::new(old.node.clone(), old.incarnation.next()), self.settings);
-        self.truth
-            .values()
-            .filter(|it| it.node == at && it.confirmed)
-            .for_each(|it| self.rooms.owe(&it.group));
+        for live in self.truth.values() {
+            if live.node == at && live.confirmed {
+                self.rooms.owe(&live.group);
+            }
+        }
         self.rooms.handle_restart(at);
         self.observers.retain(|observer| observer.node != at);
-        (0..self.hosts.len()).for_each(|other| self.disconnect(at, other));
+        for other in 0..self.hosts.len() {
+            self.disconnect(at, other);
+        }
         self.truth.retain(|_, live| live.node != at);
         self.connect_to_self(at);
     }
@@ -273,6 +303,7 @@ impl Cluster {
         &mut session.sides[side]
     }
 
+    /// True if `a` is `b`, or if both see their session as up and it has not broken.
     fn is_intact(&self, a: usize, b: usize) -> bool {
         let (session, _) = self.mesh.link(a, b);
         a == b || (!session.broken && session.sides.iter().all(|side| side.end == End::Up))
@@ -292,7 +323,8 @@ impl Cluster {
         if !session.broken && session.sides[side].end == End::Waiting {
             let peer = self.hosts[b].peer.clone();
             session.sides[side] = Side { end: End::Up, peer: Some(peer.clone()), ..Side::default() };
-            let (id, room_queries) = (link_id(&peer), a.min(b) >= self.rooms.old);
+            let id = link_id(&peer);
+            let room_queries = a.min(b) >= self.rooms.old;
             self.input(a, |node| node.handle_peer_up(peer));
             self.input(a, |node| node.handle_peer_supported(id, room_queries));
         }
@@ -308,9 +340,13 @@ impl Cluster {
         for (id, _) in self.truth.iter().filter(|(_, live)| live.node == a || live.node == b) {
             self.rooms.gone_at.entry(id.clone()).or_insert(self.rooms.now);
         }
-        let all = self.observers.iter_mut().chain(self.rooms.queries.iter_mut().map(|(it, _)| it));
-        for observer in all.filter(|it| it.node == a || it.node == b) {
-            observer.disconnected.insert(a + b - observer.node);
+        let queries = self.rooms.queries.iter_mut().map(|(observer, _)| observer);
+        for observer in self.observers.iter_mut().chain(queries) {
+            if observer.node == a {
+                observer.disconnected.insert(b);
+            } else if observer.node == b {
+                observer.disconnected.insert(a);
+            }
         }
         let side = self.side(a, b);
         side.end = End::Gone;
@@ -334,13 +370,20 @@ impl Cluster {
         }
     }
 
+    /// Sets whether `a` suspects `b`, and gives `a` its new list of suspects.
     fn suspect(&mut self, a: usize, b: usize, suspects: bool) {
         self.side(a, b).suspects = suspects && a != b;
-        let sides =
-            (0..self.hosts.len()).map(|other| self.mesh.link(a, other)).map(|(it, side)| &it.sides[side]);
-        let suspects: Vec<Peer> =
-            sides.filter(|side| side.suspects).filter_map(|it| it.peer.clone()).collect();
-        self.input(a, |node| node.handle_suspects(&suspects));
+        let mut suspected = Vec::new();
+        for other in 0..self.hosts.len() {
+            let (session, index) = self.mesh.link(a, other);
+            let side = &session.sides[index];
+            if side.suspects
+                && let Some(peer) = &side.peer
+            {
+                suspected.push(peer.clone());
+            }
+        }
+        self.input(a, |node| node.handle_suspects(&suspected));
     }
 
     /// Puts the batch of a link on the wire, encoded. Returns false if there is none.
@@ -352,10 +395,13 @@ impl Cluster {
             return false;
         };
         let open = !self.mesh.link(from, to).0.broken;
-        self.side(from, to).wire.extend(postcard::to_allocvec(&*batch).ok().filter(|_| open));
+        if open && let Ok(bytes) = postcard::to_allocvec(&*batch) {
+            self.side(from, to).wire.push_back(bytes);
+        }
         open
     }
 
+    /// Delivers the newest or the oldest batch in flight. Returns false if none was delivered.
     fn deliver(&mut self, from: usize, to: usize, newest: bool) -> bool {
         let Some(id) = self.side(to, from).peer.as_ref().map(link_id) else { return false };
         let wire = &mut self.side(from, to).wire;
@@ -379,11 +425,14 @@ impl Cluster {
         Ok(done)
     }
 
+    /// Exchanges batches on all links that are not stalled, until no node has one to send.
     fn run(&mut self) -> Checked {
         for _ in 0..10_000 {
             let mut progress = false;
             for (from, to) in self.links() {
-                progress |= !self.stalled.contains(&(from, to)) && self.call(from, to)?;
+                if !self.stalled.contains(&(from, to)) {
+                    progress |= self.call(from, to)?;
+                }
             }
             if !progress {
                 return Ok(());
@@ -392,11 +441,13 @@ impl Cluster {
         Err(Violation::new("quiescence", "the nodes do not stop sending"))
     }
 
-    /// Runs until nothing is left to do, and compares every watcher with the truth.
+    /// Runs until nothing is left to do, and compares every watcher with the tracked entries.
     fn check_converged(&mut self) -> Checked {
         for _ in 0..3 {
             self.run()?;
-            (0..self.hosts.len()).for_each(|at| self.tick(at));
+            for at in 0..self.hosts.len() {
+                self.tick(at);
+            }
         }
         self.run()?;
         self.check_immediate_leaves()?;
@@ -417,7 +468,9 @@ impl Cluster {
 
     fn end_faults(&mut self) {
         self.stalled.clear();
-        self.links().for_each(|(a, b)| self.suspect(a, b, false));
+        for (a, b) in self.links() {
+            self.suspect(a, b, false);
+        }
     }
 
     fn apply(&mut self, step: Step) -> Checked {
@@ -428,7 +481,9 @@ impl Cluster {
             Step::LeaveNow(nth) => self.edit(nth, Some(Removal::Immediate)),
             Step::Watch { node, group: index } => self.watch(node, group(index), Duration::ZERO),
             Step::Unwatch(nth) => {
-                _ = self.with_watcher(nth, Node::unwatch).map(|it| self.observers.remove(it))
+                if let Some(index) = self.with_watcher(nth, Node::unwatch) {
+                    self.observers.remove(index);
+                }
             }
             Step::Read(nth) => self.read(nth % self.observers.len().max(1))?,
             Step::Expire(nth) => _ = self.with_watcher(nth, Node::finish_round),
@@ -483,11 +538,15 @@ impl Simulation for Cluster {
             self.check_nodes()?;
         }
         self.end_period()?;
-        (0..self.truth.len()).for_each(|_| self.edit(0, Some(Removal::Immediate)));
+        for _ in 0..self.truth.len() {
+            self.edit(0, Some(Removal::Immediate));
+        }
         self.check_converged()?;
         self.end_period()?;
         self.close_streams();
-        (0..self.observers.len()).try_for_each(|_| self.apply(Step::Unwatch(0)))?;
+        for _ in 0..self.observers.len() {
+            self.apply(Step::Unwatch(0))?;
+        }
         self.wait(DELAY);
         self.run()?;
         match self.hosts.iter().find(|host| host.node.state_len() > 0 || host.node.needs_tick()) {

@@ -1,4 +1,4 @@
-//! The truth about every entry, and the checks of a watcher's events against it.
+//! The entries that really exist, and the checks of a watcher's events against them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,6 +19,7 @@ pub(super) struct Live {
     pub(super) confirmed: bool,
 }
 
+/// Entries as their owners have them, independent of any message between nodes.
 pub(super) type Truth = BTreeMap<EntryId, Live>;
 
 /// The state that an application builds from one watcher's events.
@@ -41,6 +42,7 @@ pub(super) struct Observer {
     pub(super) must_leave: BTreeMap<EntryId, usize>,
 }
 
+/// Returns a violation of `promise`, described by `what`, unless the condition `holds`.
 pub(super) fn require(holds: bool, promise: &'static str, what: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(Violation::new(promise, what())) }
 }
@@ -58,9 +60,13 @@ impl Observer {
         };
         match &event {
             PresenceEvent::Snapshot(snapshot) => {
-                self.entries = snapshot.entries.iter().map(|it| (it.id().clone(), it.clone())).collect();
+                self.entries =
+                    snapshot.entries.iter().map(|entry| (entry.id().clone(), entry.clone())).collect();
                 require(self.entries.values().eq(&snapshot.entries), "sorted snapshot", describe)?;
-                self.at_start.take().map_or(Ok(()), |at_start| self.check_list(truth, &at_start, snapshot))
+                match self.at_start.take() {
+                    Some(at_start) => self.check_list(truth, &at_start, snapshot),
+                    None => Ok(()),
+                }
             }
             PresenceEvent::Join { entry, first } => {
                 require(*first == is_only(&self.entries, entry), "first of a key", describe)?;
@@ -89,7 +95,8 @@ impl Observer {
                 require(*last == is_only(&self.entries, entry), "last of a key", describe)?;
                 let justified =
                     truth.get(entry.id()).is_none_or(|live| self.disconnected.contains(&live.node));
-                // With a delay, `check_delay` applies instead: the entry may have been recalled.
+                // A watcher with a delay may have fetched the entry from a third node, so `check_delay` checks it
+                // instead.
                 require(justified || !self.delay.is_zero(), "no flicker", describe)
             }
         }
@@ -110,13 +117,16 @@ impl Observer {
                 let keys = snapshot.keys();
                 self.entries.values().filter(|entry| !keys.contains(&entry.key())).all(|entry| {
                     // The snapshot may replace the diffs in which another entry of the key came and left.
-                    let is_delayed =
-                        !left_now.values().any(|it| it.group == self.group && it.key == entry.key());
-                    gone_for(entry, self.delay * u32::from(is_delayed))
+                    let has_left_now =
+                        left_now.values().any(|left| left.group == self.group && left.key == entry.key());
+                    let delay = if has_left_now { Duration::ZERO } else { self.delay };
+                    gone_for(entry, delay)
                 })
             }
             PresenceEvent::Leave { entry, last } => {
-                gone_for(entry, self.delay * u32::from(*last && !left_now.contains_key(entry.id())))
+                let is_delayed = *last && !left_now.contains_key(entry.id());
+                let delay = if is_delayed { self.delay } else { Duration::ZERO };
+                gone_for(entry, delay)
             }
             PresenceEvent::Join { .. } | PresenceEvent::Update { .. } => true,
         };

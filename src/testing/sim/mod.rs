@@ -245,7 +245,7 @@ struct Setup {
     profile: Profile,
     /// The capacity of a data lane, in frames.
     lane_capacity: usize,
-    /// See [`Cluster::defer_deliveries`].
+    /// True if the nodes queue deliveries and refused broadcasts; see [`Cluster::defer_deliveries`].
     deferring: bool,
     /// True if the nodes have congestion control.
     windows: bool,
@@ -269,12 +269,13 @@ impl Setup {
             let (config, connection_capacity) = link_config(random, lane_capacity);
             (config, rules, connection_capacity)
         });
-        // Not drawn, for the same reason.
+        // These follow from the seed too, because a further draw would change every known seed.
         let deferring = options.seed.is_multiple_of(10);
         let windows = options.seed.is_multiple_of(20);
         Self { nodes, groups, settings, ready, profile, lane_capacity, deferring, windows, links }
     }
 
+    /// Builds the cluster in the state in which the fault phase begins.
     fn build(&self) -> Result<Cluster, Violation> {
         let mut cluster = Cluster::new(self.nodes, self.groups, self.settings.clone());
         if let Some((config, rules, connection_capacity)) = self.links.clone() {
@@ -364,14 +365,16 @@ fn failure(
     mut schedule: Vec<Step>,
     steps: u64,
 ) -> Failure {
-    let (mut shortened, mut stand) = (violation.clone(), String::new());
+    let mut shortened = violation.clone();
+    let mut stand = String::new();
     if options.shorten {
         let build = || catch_panic(|| setup.build()).ok();
         schedule = kit::shrink(build, schedule, options.seed, violation.promise, SHRINK_ATTEMPTS);
         if let Some(mut cluster) = build()
             && let Some((_, violation)) = kit::replay(&mut cluster, &schedule, options.seed)
         {
-            (shortened, stand) = (violation, cluster.describe());
+            shortened = violation;
+            stand = cluster.describe();
         }
     }
     Failure { options: options.clone(), violation, nodes: setup.nodes, steps, schedule, shortened, stand }
@@ -389,11 +392,14 @@ impl Simulation for Cluster {
     }
 
     fn merge(first: Step, second: Step) -> Option<Step> {
-        let (Step::Time(first), Step::Time(second)) = (first, second) else { return None };
+        let Step::Time(first) = first else { return None };
+        let Step::Time(second) = second else { return None };
         first.checked_add(second).map(Step::Time)
     }
 }
 
+/// Runs both phases. Records the drawn steps in `schedule` and the number of node inputs in `steps`, so that the caller
+/// has both after a violation or a panic.
 fn attempt(
     options: &Options,
     setup: &Setup,
@@ -410,8 +416,9 @@ fn attempt(
         *steps = cluster.steps();
         outcome?;
     }
-    let heal_to_ready = cluster.converge(options.seed).inspect_err(|_| *steps = cluster.steps())?;
+    let converged = cluster.converge(options.seed);
     *steps = cluster.steps();
+    let heal_to_ready = converged?;
     let report = Report {
         steps: cluster.steps(),
         tally: cluster.tally(),

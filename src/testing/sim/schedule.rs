@@ -27,7 +27,8 @@ pub(super) struct Profile {
     /// The steps per 1,000 that advance time, and their largest advance in milliseconds.
     pub(super) time: usize,
     pub(super) time_step: usize,
-    /// In a run without bursts: the chance, in eighths, that a redraw of the lagging direction picks one.
+    /// In a run without bursts, the scheduler sometimes draws a new direction in which no frame is delivered. This is
+    /// the chance, in eighths, that it then stalls that direction instead of none.
     pub(super) lag: usize,
     /// The number of groups in use.
     pub(super) groups: usize,
@@ -129,6 +130,7 @@ impl Scheduler {
         }
     }
 
+    /// Draws a step of a burst: sometimes a fault while the burst has any left, and otherwise ordinary traffic.
     fn burst(&mut self, cluster: &Cluster) -> Step {
         let Phase::Burst { faults, steps } = self.phase else { return self.continuous(cluster) };
         if faults > 0 && self.random.one_in(8) {
@@ -162,7 +164,8 @@ impl Scheduler {
         let lose = self.random.one_in(2);
         cluster.net().pairs().find_map(|(a, b)| {
             let (link, side) = cluster.net().link(a, b);
-            let (pa, pb) = (a as Place, b as Place);
+            let pa = a as Place;
+            let pb = b as Place;
             if link.old[side].is_some() {
                 return Some(Step::Down { at: pa, of: pb, lose });
             }
@@ -200,10 +203,11 @@ impl Scheduler {
         }
         cluster.net().pairs().find_map(|(a, b)| {
             let (link, side) = cluster.net().link(a, b);
-            let (pa, pb) = (a as Place, b as Place);
+            let pa = a as Place;
+            let pb = b as Place;
             if link.closed() {
                 let both = cluster.node(a).is_some() && cluster.node(b).is_some();
-                return both.then_some(Step::Up(pa, pb));
+                return if both { Some(Step::Up(pa, pb)) } else { None };
             }
             if link.suspect[side] {
                 return Some(Step::Resume { at: pa, of: pb });
@@ -214,7 +218,10 @@ impl Scheduler {
             if link.blocked[side] {
                 return Some(Step::Unblock(pa, pb));
             }
-            link.blocked[1 - side].then_some(Step::Unblock(pb, pa))
+            if link.blocked[1 - side] {
+                return Some(Step::Unblock(pb, pa));
+            }
+            None
         })
     }
 
@@ -260,6 +267,7 @@ impl Scheduler {
         self.random.below(self.profile.groups) as u16
     }
 
+    /// Picks a member to leave. Returns `None` if eight random groups have no member.
     fn leave(&mut self, cluster: &Cluster) -> Option<Step> {
         for _ in 0..8 {
             let group = self.group();
@@ -272,6 +280,7 @@ impl Scheduler {
         None
     }
 
+    /// Picks a broadcast, preferably to a group that has members.
     fn cast(&mut self, cluster: &Cluster) -> Step {
         let place = self.unreported(cluster).unwrap_or_else(|| self.place(cluster));
         let mut group = self.group();
@@ -291,6 +300,7 @@ impl Scheduler {
         Step::Cast(place, group, kind)
     }
 
+    /// Picks a link, and a fault or the next step of its recovery. Returns `None` to leave the link alone.
     fn link(&mut self, cluster: &Cluster) -> Option<Step> {
         let nodes = cluster.len();
         if nodes < 2 {
@@ -298,8 +308,8 @@ impl Scheduler {
         }
         let a = self.random.below(nodes);
         let b = (a + self.random.between(1, nodes - 1)) % nodes;
-        let about = self.profile.bursts && self.random.one_in(2);
-        let (a, b) = match (about, self.random.one_in(2)) {
+        let aims_at_focus = self.profile.bursts && self.random.one_in(2);
+        let (a, b) = match (aims_at_focus, self.random.one_in(2)) {
             (true, true) => self.focus,
             (true, false) => (self.focus.1, self.focus.0),
             (false, _) => (a, b),
@@ -308,7 +318,8 @@ impl Scheduler {
             return self.connection_fault(linked, a, b);
         }
         let (link, side) = cluster.net().link(a, b);
-        let (pa, pb) = (a as Place, b as Place);
+        let pa = a as Place;
+        let pb = b as Place;
         let lose = self.random.one_in(2);
         if link.old[side].is_some() {
             return Some(Step::Down { at: pa, of: pb, lose });
@@ -316,7 +327,7 @@ impl Scheduler {
         let restarted = cluster.node(a).is_some() && link.incarnations[side] != cluster.life(a).life;
         if link.closed() {
             let both = cluster.node(a).is_some() && cluster.node(b).is_some();
-            return both.then_some(Step::Up(pa, pb));
+            return if both { Some(Step::Up(pa, pb)) } else { None };
         }
         match (link.ends[side], link.ends[1 - side]) {
             (End::Up, End::Waiting) if self.random.one_in(4) => Some(Step::Down { at: pa, of: pb, lose }),
@@ -343,10 +354,11 @@ impl Scheduler {
         }
     }
 
+    /// Picks a node, and starts, settles, crashes or drains it. Returns `None` to leave the node alone.
     fn node(&mut self, cluster: &Cluster) -> Option<Step> {
-        let about = self.profile.bursts && self.random.one_in(2);
+        let aims_at_focus = self.profile.bursts && self.random.one_in(2);
         let focus = if self.random.one_in(2) { self.focus.0 } else { self.focus.1 };
-        let place = if about { focus as Place } else { self.place(cluster) };
+        let place = if aims_at_focus { focus as Place } else { self.place(cluster) };
         let at = usize::from(place);
         if cluster.node(at).is_none() {
             return Some(Step::Start(place));
@@ -397,6 +409,7 @@ impl Scheduler {
         }
     }
 
+    /// Picks an enabled transmission, delivery or notice of capacity, searching from a random pair of places.
     fn frame(&mut self, cluster: &Cluster) -> Option<Step> {
         if cluster.linked.is_some() {
             return self.connection_step(cluster);
@@ -407,7 +420,8 @@ impl Scheduler {
         let send_first = self.random.one_in(2);
         for offset in 0..nodes * nodes {
             let at = (first + offset) % (nodes * nodes);
-            let (a, b) = (at / nodes, at % nodes);
+            let a = at / nodes;
+            let b = at % nodes;
             if a == b || self.lagging.contains(&(a, b)) {
                 continue;
             }

@@ -8,10 +8,12 @@ use crate::node::group_list;
 use crate::node::message::SelectiveProgress;
 use crate::node::relay::Features;
 
-/// Returns the headers of the run's broadcast number `index`. Every fifth has one.
+/// Returns the headers of the run's broadcast number `index`. Every fifth broadcast has one header.
 pub(super) fn headers_of(index: u64) -> Vec<(String, Bytes)> {
-    let header = || ("index".to_owned(), Bytes::copy_from_slice(&index.to_le_bytes()));
-    (index % 5 == 4).then(header).into_iter().collect()
+    if index % 5 != 4 {
+        return Vec::new();
+    }
+    vec![("index".to_owned(), Bytes::copy_from_slice(&index.to_le_bytes()))]
 }
 
 impl Cluster {
@@ -31,12 +33,13 @@ impl Cluster {
 
     /// Tells a node the capabilities of a new peer.
     pub(super) fn negotiate(&mut self, place: usize, peer: &Peer) -> Checked {
-        let released = self.is_mixed() && (place == 0 || self.names.get(&peer.node) == Some(&0));
-        let features = if released { Features::default() } else { Features::ALL };
+        let involves_old_node = self.is_mixed() && (place == 0 || self.names.get(&peer.node) == Some(&0));
+        let features = if involves_old_node { Features::default() } else { Features::ALL };
         let sent = self.act(place, |node, wire| node.handle_features(peer, features, wire));
         self.count_payload(place, sent)
     }
 
+    /// Puts the node's pending control and bulk messages for `to` on their link.
     pub(super) fn send(&mut self, from: usize, to: usize) -> Checked {
         if from != to && self.linked.is_some() {
             return self.send_linked(from, to);
@@ -44,7 +47,8 @@ impl Cluster {
         if from == to || !self.net.link(from, to).0.connected() {
             return Ok(());
         }
-        let (peer, now) = (self.peer(to), self.now);
+        let peer = self.peer(to);
+        let now = self.now;
         let Some(node) = &self.slots[from].node else { return Ok(()) };
         let (link, side) = self.net.link_mut(from, to);
         link.wake[side] = false;
@@ -131,7 +135,10 @@ impl Cluster {
     ) -> Result<Option<CastId>, Violation> {
         let known =
             groups.iter().all(|group| *group < self.groups.len().min(64)) && self.node(place).is_some();
-        let Some((&group, also)) = groups.split_first().filter(|_| known) else { return Ok(None) };
+        if !known {
+            return Ok(None);
+        }
+        let Some((&group, also)) = groups.split_first() else { return Ok(None) };
         let also = also.iter().fold(0, |bits, group| bits | 1 << group);
         self.next_ticket += 1;
         self.admit(place, Call { number: self.next_ticket, group, also, kind })
@@ -159,17 +166,17 @@ impl Cluster {
             headers: headers_of(self.oracle.tally().broadcasts),
             at_most_once,
             audience: only.map_or(Audience::Group, |only| Audience::Node(self.peer(only.place))),
-            ticket: (!at_most_once).then_some(Ticket(number)),
+            ticket: if at_most_once { None } else { Some(Ticket(number)) },
         };
         if also != 0 {
-            let groups = std::iter::once(group).chain(call.further_groups());
-            new =
-                new.with_list(group_list::encode(&Vec::from_iter(groups.map(|it| self.groups[it].clone()))));
+            let indices = std::iter::once(group).chain(call.further_groups());
+            let groups: Vec<Group> = indices.map(|index| self.groups[index].clone()).collect();
+            new = new.with_list(group_list::encode(&groups));
         }
         (new, oracle::NewCast { origin, seq: 0, group, except, only, at_most_once })
     }
 
-    /// Passes a call to the relay and to the local members, unless one of them refuses it.
+    /// Starts a broadcast and records it in the oracle, unless the relay or the local delivery queue refuses it.
     pub(super) fn attempt(&mut self, place: usize, call: Call) -> Result<Outcome, Violation> {
         let (request, mut new) = self.request(place, call);
         if !self.slots[place].queues.accepts_own(&request.group) {
@@ -198,8 +205,8 @@ impl Cluster {
                 return Some(0);
             }
             let (link, side) = self.net.link(place, life.place);
-            (self.connected(place, life.place) && link.incarnations[1 - side] == life.life)
-                .then_some(link.session)
+            let is_connected = self.connected(place, life.place) && link.incarnations[1 - side] == life.life;
+            if is_connected { Some(link.session) } else { None }
         });
         self.oracle = oracle;
         if at_most_once || only.is_some() {
@@ -244,6 +251,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Passes a data frame to the node, and delivers its broadcasts to the node's members.
     fn deliver_data(
         &mut self,
         from: usize,
@@ -253,13 +261,14 @@ impl Cluster {
         body: Bytes,
     ) -> Checked {
         if let DataMessage::Route { cast, hash, .. } = &message {
-            // An origin that has lost its router floods, so a target missing from that router's decision is
-            // no violation.
+            // Check the router's targets only while the origin sees the router as up. Otherwise the origin floods the
+            // broadcast, so a missing target is no violation.
             if self.up(from, to) {
                 let origin = Life { place: from, life: cast.id.origin.incarnation.get() };
                 for (seq, group) in cast.items() {
-                    let group = self.group_index.get(group).copied();
-                    if let (Some(id), Some(group)) = (self.oracle.find(origin, seq), group) {
+                    if let Some(&group) = self.group_index.get(group)
+                        && let Some(id) = self.oracle.find(origin, seq)
+                    {
                         self.check_decision(to, group, *hash, id)?;
                     }
                 }
@@ -285,7 +294,7 @@ impl Cluster {
             publisher.handle_receipt(settled.id.seq, self.now);
         }
         self.oracle.gaps.receipt_issued(self.life(place), settled.id.seq);
-        // The caller also waits for the local delivery, which the final judgement checks.
+        // The relay's receipt can precede a queued local delivery. `Cluster::judge` checks that delivery later.
         let undelivered = self.slots[place].queues.undelivered.contains(&cast);
         let mut oracle = std::mem::take(&mut self.oracle);
         let outcome = oracle.settled(cast, |origin, at, session| {
@@ -320,6 +329,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// True if the broadcast's origin still has the `session` in which it was connected to the member.
     fn kept(&self, id: CastId, member: Joined, session: u32) -> bool {
         let Some(origin) = self.oracle.origin(id) else { return false };
         self.session_kept(origin, member.at, session)

@@ -30,7 +30,7 @@ pub(super) struct Queues {
 pub(super) struct Call {
     pub(super) number: u64,
     pub(super) group: usize,
-    /// The further groups of a broadcast to several, as a bit set.
+    /// The groups after the first, as a bit set, if the broadcast is to several groups.
     pub(super) also: u64,
     pub(super) kind: CastKind,
 }
@@ -48,14 +48,15 @@ impl Call {
 pub(super) enum Outcome {
     Started(CastId),
     Refused(Box<NewCast>, Refusal),
-    /// The node that it is for is not connected.
+    /// The broadcast is for a single node, which is not connected.
     Failed,
 }
 
 impl Queues {
     pub(super) fn new(settings: &Settings) -> Self {
         let quantum = 1 + (settings.hash_seed >> 32) as usize % 2;
-        let (admission, fanout) = (Admission::new(settings), FanOut::new(quantum, usize::MAX, 0));
+        let admission = Admission::new(settings);
+        let fanout = FanOut::new(quantum, usize::MAX, 0);
         Self { admission, fanout, started: BTreeMap::new(), undelivered: Vec::new(), publisher: None }
     }
 
@@ -116,7 +117,8 @@ impl Cluster {
 
     /// Gives the nodes that start from now on congestion windows, and queues for the broadcasts that those refuse.
     pub fn control_congestion(&mut self) {
-        (self.windows, self.deferring) = (true, true);
+        self.windows = true;
+        self.deferring = true;
     }
 
     /// True if a broadcast that was called at `place` has not returned yet.
@@ -126,13 +128,13 @@ impl Cluster {
             || self.receipts.values().any(|cast| self.oracle.origin(*cast) == Some(self.life(place)))
     }
 
-    /// Derives a number below `bound` from the run so far.
+    /// Derives a number below `bound` from the hash of the run so far, because the cluster has no random generator.
     fn pick(&self, salt: u8, bound: u64) -> u64 {
         xxh3_64_with_seed(&[salt], self.trace) % bound
     }
 
-    /// Lets `act` deliver to the members at `place`, with the work that is allowed inline, and checks the
-    /// result.
+    /// Lets `act` deliver to the members at `place`, and checks each delivery. The last argument of `act` is the number
+    /// of deliveries that it may make without queueing.
     fn with_members(
         &mut self,
         place: usize,
@@ -145,14 +147,18 @@ impl Cluster {
         act(queues, &mut members, allowance);
         *work |= queues.has_work();
         let received = members.received;
-        received.iter().try_for_each(|(number, message)| self.check_delivery(place, *number, message))
+        for (number, message) in &received {
+            self.check_delivery(place, *number, message)?;
+        }
+        Ok(())
     }
 
+    /// Checks the content and the order of a delivered message, and records the delivery in the oracle.
     fn check_delivery(&mut self, place: usize, number: u64, message: &delivery::Message) -> Checked {
-        let (id, group) = (message.id(), self.group_index.get(message.group()));
-        let (Some(&from), Some(&group)) = (self.names.get(&id.origin.node), group) else {
-            return Err(Violation::new("unknown", format!("{message:?} has an unknown origin or group")));
-        };
+        let id = message.id();
+        let unknown = || Violation::new("unknown", format!("{message:?} has an unknown origin or group"));
+        let from = *self.names.get(&id.origin.node).ok_or_else(unknown)?;
+        let group = *self.group_index.get(message.group()).ok_or_else(unknown)?;
         let origin = Life { place: from, life: id.origin.incarnation.get() };
         let index = self.oracle.find(origin, id.seq).map_or(u64::MAX, |cast| cast.0 as u64);
         if **message.payload() != index.to_le_bytes() || message.headers() != super::frames::headers_of(index)
@@ -217,14 +223,15 @@ impl Cluster {
         Ok(None)
     }
 
-    /// Checks that a group's broadcasts start in the order of their calls.
+    /// Tries to start a broadcast, and checks that a group's broadcasts start in the order of their calls.
     fn attempt_in_order(&mut self, place: usize, call: Call) -> Result<Outcome, Violation> {
         let outcome = self.attempt(place, call)?;
-        if matches!(outcome, Outcome::Started(_))
-            && self.slots[place].queues.started.insert(call.group, call.number) > Some(call.number)
-        {
-            let what = format!("n{place} started a broadcast to group {} after a later one", call.group);
-            return Err(Violation::new("P3", what));
+        if matches!(outcome, Outcome::Started(_)) {
+            let previous = self.slots[place].queues.started.insert(call.group, call.number);
+            if previous > Some(call.number) {
+                let what = format!("n{place} started a broadcast to group {} after a later one", call.group);
+                return Err(Violation::new("P3", what));
+            }
         }
         Ok(outcome)
     }
@@ -242,7 +249,7 @@ impl Cluster {
         }
     }
 
-    /// Attempts one queued broadcast, and runs one turn.
+    /// Tries to start one queued broadcast, and makes the next few queued deliveries.
     pub(super) fn advance_queues(&mut self, place: usize) -> Checked {
         if !self.slots[place].queues.has_work() {
             return Ok(());
@@ -265,7 +272,9 @@ impl Cluster {
             turn.run(members);
             queues.fanout.end_turn(&mut turn);
             for cast in &turn.finished {
-                queues.undelivered.iter().position(|it| it == cast).map(|at| queues.undelivered.remove(at));
+                if let Some(index) = queues.undelivered.iter().position(|queued| queued == cast) {
+                    queues.undelivered.remove(index);
+                }
                 queues.admission.retry_group(&turn.group);
             }
         })?;
