@@ -55,14 +55,10 @@
 //! * A relayed broadcast waits for at least one peer, and only for connected peers that are not suspect.
 //! * The low watermark never exceeds the number of an open broadcast.
 
-#[cfg(test)]
-mod accounting_tests;
 mod acks;
 mod at_most_once;
 mod backlog;
 mod batch;
-#[cfg(test)]
-mod batch_tests;
 mod body;
 mod budget;
 mod compat;
@@ -82,8 +78,6 @@ mod publisher_window;
 mod receiver;
 mod router;
 mod seq_map;
-#[cfg(test)]
-mod storm;
 mod streams;
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,9 @@
 //! Tests of the relay's receiving side with inputs that correct nodes do not produce, and of deferred
-//! deduplication. `node/tests.rs`, `storm.rs` and the simulator cover normal operation.
+//! deduplication. `node/tests.rs`, the submodules and the simulator cover normal operation.
+
+mod accounting;
+mod batching;
+mod storm;
 
 use std::sync::Arc;
 

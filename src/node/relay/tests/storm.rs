@@ -20,11 +20,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::*;
 use crate::config::Config;
 use crate::node::message::{Cast, DataMessage, Message};
 use crate::node::published::Status;
 use crate::node::published::{Flood, Published};
+use crate::node::relay::*;
 use crate::node::{Outbound, Ticket};
 use crate::ring::{Ring, RingConfig};
 use crate::test_size::scaled;

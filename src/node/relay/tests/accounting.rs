@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::*;
 use crate::config::Config;
 use crate::node::Ticket;
 use crate::node::message::{Cast, DataMessage, Progress};
 use crate::node::message::{Routed, RoutedOutcome};
 use crate::node::published::Status;
 use crate::node::published::{Flood, Published};
+use crate::node::relay::*;
 use crate::ring::{Ring, RingConfig};
 use crate::types::{Incarnation, NodeId};
 use crate::view::View;

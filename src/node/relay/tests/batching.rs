@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::*;
 use crate::config::Config;
 use crate::node::message::{Cast, DataMessage, Progress, Routed, RoutedOutcome};
 use crate::node::published::{Flood, Published, Status};
+use crate::node::relay::*;
 use crate::node::{Settings, Ticket, Time};
 use crate::ring::{Ring, RingConfig};
 use crate::types::{BroadcastId, Group, Incarnation, NodeId};
