@@ -15,21 +15,25 @@ impl Relay {
     /// Sends or holds an at-most-once broadcast. Only congestion or a full link to the router refuses it.
     pub(super) fn send_at_most_once(
         &mut self,
-        cast: &NewCast,
+        broadcast: &NewCast,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
-        let mut plan = self.plan(cast, None, world);
-        self.link_congestion(&cast.group, load_of(cast), &plan, wire)?;
+        let mut plan = self.plan(broadcast, None, world);
+        self.link_congestion(&broadcast.group, load_of(broadcast), &plan, wire)?;
         if let Some((router, request)) = plan.router() {
-            match self.offer(cast, &plan, router, FrameKind::Route(request), wire) {
+            match self.offer(broadcast, &plan, router, FrameKind::Route(request), wire) {
                 Sent::Accepted => plan.frames.clear(),
                 Sent::Busy => return Err(Blocker::AtMostOnce(router.clone())),
                 Sent::NoLink => plan = self.plan_flood(),
             }
         }
-        let unsent = |(peer, kind): &&(Peer, _)| self.offer(cast, &plan, peer, *kind, wire) != Sent::Accepted;
-        let dropped = plan.frames.iter().filter(unsent).count() + plan.unreachable.len();
+        let mut dropped = plan.unreachable.len();
+        for (peer, kind) in &plan.frames {
+            if self.offer(broadcast, &plan, peer, *kind, wire) != Sent::Accepted {
+                dropped += 1;
+            }
+        }
         self.drops.at_most_once += dropped as u64;
         let id = self.next_id();
         self.next_seq += 1;
@@ -39,7 +43,7 @@ impl Relay {
     /// Sends the next broadcast to one peer, or adds it to a batch of that link.
     fn offer(
         &mut self,
-        cast: &NewCast,
+        broadcast: &NewCast,
         plan: &Plan,
         peer: &Peer,
         kind: FrameKind,
@@ -50,23 +54,24 @@ impl Relay {
             self.handle_room(peer, wire);
         }
         let Some(link) = self.links.get_mut(peer) else { return Sent::NoLink };
-        if !link.unsent.is_empty() || !link.takes_at_most_once(self.budget.at_most_once_bytes()) {
+        if !link.unsent.is_empty() || !link.sent.takes_at_most_once(self.budget.at_most_once_bytes()) {
             return Sent::Busy;
         }
-        let batchable = is_small(cast) && !is_annotated(cast);
+        let batchable = is_small(broadcast) && !is_annotated(broadcast);
         let mut held = link.at_most_once_batches.iter_mut();
         let must_flush = match held.find(|(other, _)| other.is_route() == kind.is_route()) {
-            Some((other, batch)) if batchable && *other == kind && fits(batch, cast) => {
-                batch.append(self.next_seq, cast);
+            Some((other, batch)) if batchable && *other == kind && fits(batch, broadcast) => {
+                batch.append(self.next_seq, broadcast);
                 return Sent::Accepted;
             }
             earlier => earlier.is_some(),
         };
-        let hold = batchable && link.unconfirmed() >= self.run_from as u64;
+        let hold = batchable && link.unconfirmed() >= self.batching.threshold() as u64;
         if (must_flush || !hold) && !self.flush_at_most_once(peer, wire) {
             return Sent::Busy;
         }
-        let (mut batch, floor) = (OpenBatch::new(cast, self.next_id(), plan), self.low_watermark());
+        let mut batch = OpenBatch::new(broadcast, self.next_id(), plan);
+        let floor = self.low_watermark();
         let Some(link) = self.links.get_mut(peer) else { return Sent::NoLink };
         if !hold {
             return batch.send(link, floor, kind, wire);
@@ -74,7 +79,7 @@ impl Relay {
         batch.start_batch();
         link.at_most_once_batches.push((kind, batch));
         link.held = true;
-        self.request_release();
+        self.batching.hold(&mut self.outputs);
         Sent::Accepted
     }
 

@@ -32,8 +32,11 @@ use crate::node::message::MOST_IN_RUN;
 use crate::node::published::Status;
 use crate::types::{BroadcastId, Peer};
 
+use super::link::Link;
+use super::links::Links;
 use super::open::{OpenBatch, content_bytes};
 use super::origin::{FrameKind, Plan, RouteRequest};
+use super::outputs::Outputs;
 use super::streams::Path;
 use super::{Audience, NewCast, Reach, Relay, Wire, World};
 
@@ -50,68 +53,117 @@ const MAX_BATCHED_HEADERS: usize = 64;
 const MAX_HELD_BATCHES: usize = 32;
 
 /// True if the batch is unsealed and has capacity for this broadcast.
-pub(super) fn fits(batch: &OpenBatch, cast: &NewCast) -> bool {
-    let more = cast.group.as_bytes().len() + content_bytes(&cast.headers, &cast.body);
-    !batch.is_sealed() && batch.count() < MOST_IN_RUN && batch.load().bytes + more <= MAX_BATCH_BYTES
+pub(super) fn fits(batch: &OpenBatch, broadcast: &NewCast) -> bool {
+    let added_bytes = broadcast.group.as_bytes().len() + content_bytes(&broadcast.headers, &broadcast.body);
+    !batch.is_sealed() && batch.count() < MOST_IN_RUN && batch.load().bytes + added_bytes <= MAX_BATCH_BYTES
 }
 
 /// True for a broadcast to the whole group that is small enough for a batch.
-pub(super) fn is_small(cast: &NewCast) -> bool {
-    cast.audience == Audience::Group
-        && !is_list(&cast.group)
-        && cast.headers.len() <= MAX_BATCHED_HEADERS
-        && content_bytes(&cast.headers, &cast.body) <= MAX_BATCHED_CONTENT
+pub(super) fn is_small(broadcast: &NewCast) -> bool {
+    broadcast.audience == Audience::Group
+        && !is_list(&broadcast.group)
+        && broadcast.headers.len() <= MAX_BATCHED_HEADERS
+        && content_bytes(&broadcast.headers, &broadcast.body) <= MAX_BATCHED_CONTENT
 }
 
 /// True if the broadcast needs an annotation in a batch.
-pub(super) fn is_annotated(cast: &NewCast) -> bool {
-    cast.except.is_some() || !cast.headers.is_empty()
+pub(super) fn is_annotated(broadcast: &NewCast) -> bool {
+    broadcast.except.is_some() || !broadcast.headers.is_empty()
 }
 
-impl Relay {
-    /// Sends or fails the annotated batches that have waited to learn whether `peer` `reads` them.
-    pub(super) fn handle_annotation_support(&mut self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
-        let Some(link) = self.link(peer) else { return };
-        if link.forwards.iter().any(|frame| frame.cast.annotation_table().is_some()) {
-            if reads { self.handle_room(peer, wire) } else { self.fail_relay_target(peer) }
-        }
-        self.check_annotation_support();
+/// The conditions under which the origin batches its broadcasts.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Batching {
+    threshold: usize,
+    /// True if every peer understands annotated batches.
+    may_annotate: bool,
+    /// True if a batch has been held since the last [`Relay::release`].
+    held: bool,
+    /// Restricts batches to a single group until the next timer tick. Set when a router fails to reach a
+    /// holder of a mixed batch: the origin then has to send it the whole batch, including groups that it does
+    /// not hold.
+    single_group_batches: bool,
+}
+
+impl Batching {
+    pub(super) fn new(threshold: usize) -> Self {
+        Self { threshold, may_annotate: true, held: false, single_group_batches: false }
     }
 
-    /// Must be called after each change to the links.
-    pub(super) fn check_annotation_support(&mut self) {
-        self.may_annotate =
-            self.links.iter().all(|link| link.features.is_some_and(|it| it.annotated_batches));
+    /// The number of unacknowledged broadcasts, or of at-most-once frames on a link, at which batching starts.
+    pub(super) fn threshold(&self) -> usize {
+        self.threshold
+    }
+
+    /// True if a call of [`Relay::release`] is pending for held batches.
+    pub(super) fn is_holding(&self) -> bool {
+        self.held
     }
 
     /// True if an acknowledged broadcast is eligible for batching.
-    pub(super) fn is_batchable(&self, cast: &NewCast) -> bool {
-        is_small(cast) && (self.may_annotate || !is_annotated(cast))
+    pub(super) fn accepts(&self, broadcast: &NewCast) -> bool {
+        is_small(broadcast) && (self.may_annotate || !is_annotated(broadcast))
     }
 
-    /// True if a batch may have to skip `peer`, which a held one cannot do.
-    fn is_stalled(&self, peer: &Peer) -> bool {
-        self.link(peer).is_some_and(|link| link.stalled)
+    /// Records that a batch is held. The first one since the last release requests the next release.
+    pub(super) fn hold(&mut self, outputs: &mut Outputs) {
+        if !self.held {
+            outputs.request_release();
+        }
+        self.held = true;
+    }
+
+    /// Records whether every peer understands annotated batches. Call it after each change to the links.
+    pub(super) fn check_annotation_support(&mut self, links: &Links) {
+        let reads = |link: &Link| link.features.is_some_and(|features| features.annotated_batches);
+        self.may_annotate = links.iter().all(reads);
+    }
+
+    /// Limits batches to one group each until the next timer tick.
+    pub(super) fn stop_mixing_groups(&mut self) {
+        self.single_group_batches = true;
+    }
+
+    pub(super) fn handle_tick(&mut self) {
+        self.single_group_batches = false;
+    }
+}
+
+impl Relay {
+    /// Handles the news of whether `peer` `reads` annotated batches. Such batches that this node has queued for it as
+    /// router are sent if it does, and are otherwise left to their origins.
+    pub(super) fn handle_annotation_support(&mut self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
+        let Some(link) = self.link(peer) else { return };
+        if link.has_annotated_forward() {
+            if reads { self.handle_room(peer, wire) } else { self.fail_relay_target(peer) }
+        }
+        self.batching.check_annotation_support(&self.links);
     }
 
     /// True if this broadcast may be held or appended to a held batch.
-    pub(super) fn may_batch(&self, cast: &NewCast, plan: &Plan) -> bool {
+    pub(super) fn may_batch(&self, broadcast: &NewCast, plan: &Plan) -> bool {
         let first_link = || plan.frames.first().and_then(|(peer, _)| self.link(peer));
+        // A batch may have to skip a stalled peer. A held batch cannot, because it is queued on its links at once.
+        let is_stalled = |peer: &Peer| self.link(peer).is_some_and(Link::is_stalled);
         plan.reach == Reach::Targeted
-            && self.open_load.count >= self.run_from
-            && self.is_batchable(cast)
-            && plan.frames.iter().all(|(peer, _)| !self.is_stalled(peer))
+            && self.open.load().count >= self.batching.threshold
+            && self.batching.accepts(broadcast)
+            && plan.frames.iter().all(|(peer, _)| !is_stalled(peer))
             && first_link().is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES)
     }
 
     /// Fast path: appends to the newest batch if that is held for a router and ends with the same group.
     /// Skips the ring lookup. The group has no deferred batch then, because that would be newer.
-    pub(super) fn append_to_newest(&mut self, cast: &NewCast, world: &impl World) -> Option<BroadcastId> {
-        if !self.held || !self.is_batchable(cast) || self.is_lagging(&cast.group) {
+    pub(super) fn append_to_newest(
+        &mut self,
+        broadcast: &NewCast,
+        world: &impl World,
+    ) -> Option<BroadcastId> {
+        if !self.batching.held || !self.batching.accepts(broadcast) || self.is_lagging(&broadcast.group) {
             return None;
         }
         let (first, last) = self.open.last()?;
-        if !fits(last, cast) || *last.last_group() != cast.group {
+        if !fits(last, broadcast) || *last.last_group() != broadcast.group {
             return None;
         }
         // An unchanged view implies the same router, which looks up the holders only when the batch arrives.
@@ -120,27 +172,36 @@ impl Relay {
             return None;
         };
         let path = last.path;
-        let same = world.with_published(|now| now.status == Status::Ready && now.hash == request.hash);
-        same.then(|| self.append_if(first, cast, path, |_| true)).flatten()
+        let is_same_view =
+            world.with_published(|now| now.status == Status::Ready && now.hash == request.hash);
+        if !is_same_view {
+            return None;
+        }
+        self.append_if(first, broadcast, path, |_| true)
     }
 
     /// Appends to a held batch that follows `plan`, which was just computed for this broadcast. Any other batch
     /// could miss a member that has joined since it was started.
-    pub(super) fn append_to_held(&mut self, cast: &NewCast, plan: &Plan) -> Option<BroadcastId> {
+    pub(super) fn append_to_held(&mut self, broadcast: &NewCast, plan: &Plan) -> Option<BroadcastId> {
         let first = match plan.router() {
             // A hot group has its own batch, because other batches go to other holders.
-            Some((_, RouteRequest { sent_to: Some(_), .. })) => self.hot.get(&cast.group)?.batch?,
+            Some((_, RouteRequest { sent_to: Some(_), .. })) => self.hot.held_batch(&broadcast.group)?,
             Some((router, request)) => self.last_held(router, FrameKind::Route(request))?,
             None => {
                 let mut held = plan.frames.iter().map(|(peer, kind)| self.last_held(peer, *kind));
                 let first = held.next()??;
-                let same = held.all(|other| other == Some(first)) && self.open.get(first)?.follows(plan);
-                same.then_some(first)?
+                let is_last_on_all_links = held.all(|other| other == Some(first));
+                if !is_last_on_all_links || !self.open.get(first)?.follows(plan) {
+                    return None;
+                }
+                first
             }
         };
-        let may_mix = !self.single_group_batches;
-        self.append_if(first, cast, plan.path, |batch| {
-            fits(batch, cast) && batch.path == plan.path && (may_mix || *batch.last_group() == cast.group)
+        let may_mix = !self.batching.single_group_batches;
+        self.append_if(first, broadcast, plan.path, |batch| {
+            fits(batch, broadcast)
+                && batch.path == plan.path
+                && (may_mix || *batch.last_group() == broadcast.group)
         })
     }
 
@@ -148,57 +209,53 @@ impl Relay {
     pub(super) fn append_to_deferred(
         &mut self,
         first: u64,
-        cast: &NewCast,
+        broadcast: &NewCast,
         plan: &Plan,
     ) -> Option<BroadcastId> {
-        if !self.is_batchable(cast) {
+        if !self.batching.accepts(broadcast) {
             return None;
         }
-        self.append_if(first, cast, None, |batch| {
-            fits(batch, cast) && batch.path == plan.path && batch.follows(plan)
+        self.append_if(first, broadcast, None, |batch| {
+            fits(batch, broadcast) && batch.path == plan.path && batch.follows(plan)
         })
     }
 
     /// Returns the last batch held for `peer` with the same kind of frame, if its parameters equal `kind`.
     /// Earlier batches are not candidates: appending to one could overtake a broadcast to the same group.
     fn last_held(&self, peer: &Peer, kind: FrameKind) -> Option<u64> {
-        let mut late = self.link(peer).filter(|link| link.held)?.unsent.iter().rev();
-        let (first, there) = late.find(|(_, there)| there.is_route() == kind.is_route())?;
-        (*there == kind).then_some(*first)
+        let link = self.link(peer).filter(|link| link.held)?;
+        let (first, held_kind) =
+            link.unsent.iter().rfind(|(_, other)| other.is_route() == kind.is_route())?;
+        if *held_kind == kind { Some(*first) } else { None }
     }
 
-    /// Appends to batch `first` if it `accepts` the broadcast.
+    /// Appends the broadcast to batch `first` if `accepts` returns `true` for that batch, and returns its id. `path`
+    /// is `None` for a deferred batch.
     fn append_if(
         &mut self,
         first: u64,
-        cast: &NewCast,
+        broadcast: &NewCast,
         path: Option<Path>,
         accepts: impl FnOnce(&OpenBatch) -> bool,
     ) -> Option<BroadcastId> {
-        let batch = self.open.get_mut(first).filter(|batch| self.may_annotate || !batch.has_annotations())?;
-        if !accepts(batch) {
-            return None;
-        }
-        let load = batch.append(self.next_seq, cast)?;
+        let may_annotate = self.batching.may_annotate;
+        let may_grow = |batch: &OpenBatch| (may_annotate || !batch.has_annotations()) && accepts(batch);
+        let (batch, load) = self.open.append_if(first, self.next_seq, broadcast, may_grow)?;
         for receiver in batch.receivers.iter().filter(|receiver| receiver.charged) {
             if let Some(link) = self.links.get_mut(&receiver.peer) {
                 link.charged += load;
             }
         }
-        if batch.deferred {
-            self.deferred_load += load;
-        }
-        self.open_load += load;
-        self.streams.add(&cast.group, cast.body.len(), path);
+        self.streams.add(&broadcast.group, broadcast.body.len(), path);
         let id = self.next_id();
         self.next_seq += 1;
         Some(id)
     }
 
     /// Opens a batch with one broadcast and queues its frames, unsent.
-    pub(super) fn hold(&mut self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> BroadcastId {
+    pub(super) fn hold(&mut self, broadcast: &NewCast, plan: &Plan, wire: &impl Wire) -> BroadcastId {
         let id = self.next_id();
-        let mut open = self.new_batch(cast, plan, wire);
+        let mut open = self.new_batch(broadcast, plan, wire);
         open.start_batch();
         for (peer, kind) in &plan.frames {
             let Some(link) = self.links.get_mut(peer) else { continue };
@@ -206,17 +263,12 @@ impl Relay {
             // frames.
             link.held |= link.unsent.is_empty();
             link.unsent.push_back((id.seq, *kind));
-            self.request_release();
+            self.batching.hold(&mut self.outputs);
         }
         self.insert_open(open);
         self.note_hot_batch(id.seq);
         self.check_completion(id.seq);
         id
-    }
-
-    pub(super) fn request_release(&mut self) {
-        self.release_due |= !self.held;
-        self.held = true;
     }
 
     /// Sends the batches that are held for more broadcasts, and gives up the next part of a lost peer's backlog.
@@ -225,12 +277,13 @@ impl Relay {
         self.give_up_backlog(wire);
     }
 
+    /// Sends the held batches on all links.
     pub(super) fn send_held(&mut self, wire: &mut impl Wire) {
-        if !std::mem::take(&mut self.held) {
+        if !std::mem::take(&mut self.batching.held) {
             return;
         }
-        let holding: Vec<Peer> =
-            self.links.iter().filter(|link| link.held).map(|link| link.peer.clone()).collect();
-        holding.iter().for_each(|peer| self.handle_room(peer, wire));
+        for peer in &self.links.peers_where(|link| link.held) {
+            self.handle_room(peer, wire);
+        }
     }
 }

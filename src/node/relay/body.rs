@@ -1,4 +1,4 @@
-//! The body of a data frame. The relay decides what it consists of, and the copying happens after it is unlocked.
+//! The body of a data frame. The relay only refers to long payloads, which are copied after it has been unlocked.
 
 use std::hash::{Hash, Hasher};
 use std::panic::UnwindSafe;
@@ -91,7 +91,8 @@ impl Payloads {
             return Body::ready(short.into());
         }
         Body::lazy(len, move || {
-            let (mut all, mut start) = (Vec::with_capacity(len), 0);
+            let mut all = Vec::with_capacity(len);
+            let mut start = 0;
             for (end, payload) in long {
                 all.extend_from_slice(short.get(start..end).unwrap_or_default());
                 all.extend_from_slice(&payload);
@@ -118,7 +119,10 @@ impl Copies {
 
 impl Drop for Copies {
     fn drop(&mut self) {
-        self.0.iter().for_each(|body| _ = body.bytes());
+        for body in &self.0 {
+            // The first read makes the copy.
+            body.bytes();
+        }
     }
 }
 

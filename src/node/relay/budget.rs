@@ -52,8 +52,6 @@ pub(crate) const DISTANCE_FACTOR: u64 = 32;
 
 /// See [`Load::weight`].
 const BROADCAST_OVERHEAD: usize = 256;
-/// How long a suspect peer with a full budget may hold its groups up. The timer adds up to one tick.
-const MAX_STALL: Time = Time::from_millis(250);
 
 /// An amount of broadcasts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -67,7 +65,7 @@ impl Load {
         Self { bytes, count: 1 }
     }
 
-    /// The bytes with those that each broadcast costs its receiver besides its content.
+    /// The bytes of the broadcasts, plus a fixed overhead for the work and memory that each costs its receiver.
     pub(super) fn weight(self) -> usize {
         self.bytes + self.count * BROADCAST_OVERHEAD
     }
@@ -80,6 +78,7 @@ impl Load {
         self.bytes <= limit.bytes && self.count <= limit.count
     }
 
+    /// True if `extra` fits on top of this load. An empty load admits anything, so that an oversized broadcast passes.
     fn admits(self, extra: Self, limit: Self) -> bool {
         self.count == 0 || (self + extra).within(limit)
     }
@@ -123,14 +122,17 @@ impl Budget {
         }
     }
 
+    /// The budget of one destination, with the reserve if the group is `light`.
     fn per_peer(self, light: bool) -> Load {
         self.per_peer.map(|limit| if light { limit.saturating_add(limit / 2) } else { limit })
     }
 
+    /// True if a group with this much `in_flight` may use the reserve.
     fn is_light(self, in_flight: Load) -> bool {
         in_flight.within(self.per_peer.map(|limit| limit / LIGHT_DIVISOR))
     }
 
+    /// The limit for all destinations together.
     pub(super) fn total(self, light: bool) -> Load {
         self.per_peer(light).map(|limit| limit.saturating_mul(TOTAL_BUDGETS))
     }
@@ -140,7 +142,7 @@ impl Budget {
         !charged.within(self.per_peer(light))
     }
 
-    /// The batches of a lost peer's backlog that are given up in one step.
+    /// The number of open batches for which one step gives up on a disconnected peer.
     pub(super) fn backlog_step(self) -> usize {
         (self.per_peer.count / 16).clamp(1, 1024)
     }
@@ -183,58 +185,62 @@ pub(crate) enum Blocker {
 impl Relay {
     /// True if `extra` fits whatever its destinations are. This is the usual case, and needs no lookup.
     pub(super) fn has_spare_capacity(&self, extra: Load) -> bool {
-        self.open_load.admits(extra, self.budget.per_peer) && !self.window_is_full()
+        self.open.load().admits(extra, self.budget.per_peer) && !self.window_is_full()
     }
 
+    /// True if the next sequence number would be too far above the low watermark for the receivers' windows.
     fn window_is_full(&self) -> bool {
         self.next_seq - self.low_watermark() >= self.budget.max_distance
     }
 
     /// Returns the limit that a broadcast of size `extra` would exceed, if any.
     pub(super) fn blocker(&self, group: &Group, extra: Load, plan: &Plan, deferred: bool) -> Option<Blocker> {
-        let (in_flight, slow) = self.streams.pressure(group);
-        let light = self.budget.is_light(in_flight + extra);
+        let pressure = self.streams.pressure(group);
+        let light = self.budget.is_light(pressure.unfinished + extra);
         let limit = self.budget.per_peer(light);
-        let looked_up = self.lookups.get(group).into_iter().flatten().flatten();
+        let slow_holders = pressure.slow_holders.iter().chain(self.lookups.slow_holders(group));
         // Until the router names their holders, broadcasts are charged to it alone. They count against a slow holder
         // too, or its first free byte would release all waiting broadcasts as one burst on the router's link.
         let router = plan.router().and_then(|(router, _)| self.link(router));
         let unattributed = router.map_or(Load::default(), |link| link.charged);
-        let behind_router =
-            slow.iter().chain(looked_up).filter(|peer| plan.frames.iter().all(|(to, _)| to != *peer));
+        let behind_router = slow_holders.filter(|peer| plan.frames.iter().all(|(to, _)| to != *peer));
         let first_hops = plan.frames.iter().map(|(peer, _)| (peer, extra));
         let mut peers = behind_router.map(|peer| (peer, extra + unattributed)).chain(first_hops);
         let full = |(peer, extra): &(&Peer, Load)| {
-            let waited_for = |link: &&Link| !link.stalled || plan.path.is_none();
+            // A stalled peer does not block: `skip_if_full` skips it. That does not apply to a broadcast to one node.
+            let waited_for = |link: &&Link| !link.is_stalled() || plan.path.is_none();
             self.link(peer).filter(waited_for).is_some_and(|link| !link.charged.admits(*extra, limit))
         };
         if let Some((peer, _)) = peers.find(full) {
             Some(Blocker::Peer { peer: peer.clone(), light })
-        } else if deferred && !self.deferred_load.admits(extra, limit) {
+        } else if deferred && !self.open.deferred_load().admits(extra, limit) {
             Some(Blocker::Deferred { light })
-        } else if !self.open_load.admits(extra, self.budget.total(light)) {
+        } else if !self.open.load().admits(extra, self.budget.total(light)) {
             Some(Blocker::Total { light })
+        } else if self.window_is_full() {
+            Some(Blocker::Window)
         } else {
-            self.window_is_full().then_some(Blocker::Window)
+            None
         }
     }
 
-    /// Marks the peers that have been suspect for too long as stalled, unless they cannot be told of a gap.
+    /// Marks the peers that have been suspect for too long as stalled. Their budgets then block no more broadcasts.
     pub(super) fn check_stalls(&mut self, now: Time) {
-        for link in self.links.iter_mut().filter(|link| !link.stalled) {
-            link.stalled = link.waited_since.is_some_and(|since| since + MAX_STALL <= now)
-                && link.features.is_some_and(|features| features.gap_reports);
-            self.capacity_freed |= link.stalled;
+        for link in self.links.iter_mut() {
+            self.capacity_freed |= link.check_stall(now);
         }
     }
 
-    /// Gives a stalled `peer` up for open batch `seq` if that exceeds its budget. Returns `true` if it did.
+    /// Gives up on a stalled `peer` for open batch `seq` if the batch exceeds the peer's budget. Returns `true` if it
+    /// did.
     pub(super) fn skip_if_full(&mut self, seq: u64, peer: &Peer, wire: &mut impl Wire) -> bool {
-        let Some(link) = self.links.get(peer).filter(|link| link.stalled) else { return false };
+        let Some(link) = self.links.get(peer).filter(|link| link.is_stalled()) else { return false };
         let Some(open) = self.open.get_mut(seq).filter(|open| open.path.is_some()) else { return false };
-        let light = self.budget.is_light(self.streams.pressure(&open.cast.group).0);
-        let skipped =
-            !link.charged.admits(open.load(), self.budget.per_peer(light)) && open.receivers.lose(peer);
+        let light = self.budget.is_light(self.streams.pressure(&open.cast.group).unfinished);
+        if link.charged.admits(open.load(), self.budget.per_peer(light)) {
+            return false;
+        }
+        let skipped = open.receivers.lose(peer);
         if skipped && !self.rules.breaks(Mutation::SkipNotRecorded) {
             wire.broadcast_abandoned(peer, &open.cast);
         }

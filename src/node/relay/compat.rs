@@ -1,4 +1,4 @@
-//! The relay's released entry points that the driver does not call. Each wraps one that it does.
+//! Public entry points of earlier releases. The driver no longer calls them, and each wraps a method that it does call.
 
 use bytes::Bytes;
 
@@ -11,8 +11,8 @@ impl Relay {
     /// Starts a broadcast: sends it, queues it, or adds it to a batch.
     ///
     /// The relay does not deliver to this node's members; see [`Begun::Sent`].
-    pub fn broadcast(&mut self, cast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
-        self.try_broadcast(&cast, None, world, wire).begun
+    pub fn broadcast(&mut self, broadcast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
+        self.try_broadcast(&broadcast, None, world, wire).begun
     }
 
     /// Removes a link and its queue. Broadcasts that wait for the peer as router are flooded, and all others
@@ -36,16 +36,16 @@ impl Relay {
         wire: &mut impl Wire,
         now: Time,
     ) -> Option<LocalDelivery> {
-        let Received { frame, cast, body, targeted, duplicates } =
+        let Received { frame, cast: metadata, body, targeted, duplicates } =
             self.receive_frame(from, message, body, world, wire, now)?;
         let new = match duplicates.is_empty() {
-            true => Some((cast, body)),
-            false => cast.only(&body, |at| !duplicates.contains(at)),
+            true => Some((metadata, body)),
+            false => metadata.only(&body, |at| !duplicates.contains(at)),
         };
         if new.is_none() {
             self.complete(&frame, Places::ALL);
         }
-        new.map(|(cast, body)| LocalDelivery { cast, body, targeted, hop: frame.hop })
+        new.map(|(metadata, body)| LocalDelivery { cast: metadata, body, targeted, hop: frame.hop })
     }
 
     /// Records that all frames from `from` up to and including `hop` were delivered, and schedules the
@@ -60,7 +60,7 @@ impl Relay {
 
     /// Returns the next peer for which [`Relay::poll_progress`] should be called.
     pub fn poll_wake(&mut self) -> Option<Peer> {
-        self.wake.pop()
+        self.outputs.pop_ack()
     }
 
     /// Returns the pending cumulative acknowledgement and routing results for `to`. Call it until it returns
@@ -71,7 +71,7 @@ impl Relay {
 
     /// Returns the next receipt.
     pub fn poll_settled(&mut self) -> Option<Settled> {
-        self.settled.pop_front().map(|receipt| receipt.settled)
+        self.outputs.pop_receipt().map(|receipt| receipt.settled)
     }
 
     /// Returns `true` if capacity may have been freed since the last call, so that broadcasts refused with

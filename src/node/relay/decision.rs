@@ -1,7 +1,8 @@
 //! The router's lookup of a batch's holders, and the split of a batch whose groups have different ones.
 //!
-//! Both happen before the relay is locked. The table then has every join that had completed when the broadcasts began, and
-//! a holder whose link fails in between is left to the origin like any other.
+//! Both happen before the relay is locked, which is safe for two reasons. The table already has every join that had
+//! completed when the broadcasts began. And if a holder's link fails before the lock is taken, the router leaves that
+//! holder to the origin, like any other that it cannot reach.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +20,20 @@ pub(super) struct Decision {
     /// The holders of all its groups, sorted. The origin delivers to its own members, and this node's are served from
     /// the route request, so neither is listed.
     pub(super) targets: Vec<Peer>,
-    /// The share of each target. Empty if all of them get the whole batch.
+    /// The part of the batch for each target, in the order of `targets`. Empty if all of them get the whole batch.
     pub(super) parts: Vec<Part>,
-    /// The holder counts for the response: of the first group, and of each turn if the holders differ. `None` for a
-    /// flood.
-    pub(super) holders: Option<(u32, Vec<u32>)>,
+    /// `None` for a flood.
+    pub(super) holders: Option<HolderCounts>,
     pub(super) copies: Copies,
+}
+
+/// The numbers of holders that the router reports to the origin, for its receipts.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct HolderCounts {
+    /// The count for the batch's first group.
+    pub(super) nodes: u32,
+    /// The count for each later segment. Empty if all groups have the same holders.
+    pub(super) turns: Vec<u32>,
 }
 
 /// The broadcasts of a batch whose groups one target holds.
@@ -40,28 +49,37 @@ fn count(peers: &[Peer]) -> u32 {
 
 impl Decision {
     /// Looks up the holders of every group in a batch. Fails if any lookup does, so the whole batch is flooded.
-    pub(super) fn look_up(cast: &Cast, hash: ViewHash, me: &Peer, world: &impl World) -> Result<Self, Flood> {
-        let first = world.target_peers(cast.group.as_bytes(), hash)?;
+    pub(super) fn look_up(
+        metadata: &Cast,
+        hash: ViewHash,
+        me: &Peer,
+        world: &impl World,
+    ) -> Result<Self, Flood> {
+        let first = world.target_peers(metadata.group.as_bytes(), hash)?;
         let nodes = count(&first);
-        let is_remote = |peer: &Peer| *peer != cast.id.origin && peer != me;
-        // Segments usually share their holders.
-        let mut last = &cast.group;
-        let alike = cast.turns.iter().take_while(|turn| {
-            let same_group = std::mem::replace(&mut last, &turn.group) == &turn.group;
-            same_group || world.has_targets(turn.group.as_bytes(), hash, &first)
-        });
-        let alike = alike.count();
-        let Some(differing) = cast.turns.get(alike) else {
+        let is_remote = |peer: &Peer| *peer != metadata.id.origin && peer != me;
+        // Count the following segments that have the same holders, which usually all do.
+        let mut alike = 0;
+        let mut previous = &metadata.group;
+        for turn in &metadata.turns {
+            if turn.group != *previous && !world.has_targets(turn.group.as_bytes(), hash, &first) {
+                break;
+            }
+            previous = &turn.group;
+            alike += 1;
+        }
+        let Some(differing) = metadata.turns.get(alike) else {
             let mut targets = first;
             targets.retain(is_remote);
             targets.sort_unstable();
-            return Ok(Self { holders: Some((nodes, Vec::new())), ..Self::flood(targets) });
+            let holders = Some(HolderCounts { nodes, turns: Vec::new() });
+            return Ok(Self { holders, ..Self::flood(targets) });
         };
         let common = Places::range(0..differing.place as usize);
         let mut shares: BTreeMap<Peer, Places> = first.into_iter().map(|peer| (peer, common)).collect();
-        let mut counts = Vec::with_capacity(cast.turns.len());
+        let mut counts = Vec::with_capacity(metadata.turns.len());
         counts.resize(alike, nodes);
-        for (places, group) in cast.segments().skip(alike + 1) {
+        for (places, group) in metadata.segments().skip(alike + 1) {
             let holders = world.target_peers(group.as_bytes(), hash)?;
             counts.push(count(&holders));
             let places = Places::range(places);
@@ -72,7 +90,8 @@ impl Decision {
         }
         let remote = shares.into_iter().filter(|(peer, _)| is_remote(peer));
         let (targets, parts) = remote.map(|(peer, places)| (peer, Part { places, frame: None })).unzip();
-        Ok(Self { targets, parts, holders: Some((nodes, counts)), copies: Copies::default() })
+        let holders = Some(HolderCounts { nodes, turns: counts });
+        Ok(Self { targets, parts, holders, copies: Copies::default() })
     }
 
     /// Returns the decision to flood a batch to `targets`, which are sorted.
@@ -81,9 +100,9 @@ impl Decision {
     }
 
     /// Copies each target's broadcasts into a frame of their own, if the groups have different holders.
-    pub(super) fn split(&mut self, cast: &Cast, body: &Bytes) {
-        for part in self.parts.iter_mut().filter(|part| part.places.len() < cast.lengths.len()) {
-            part.frame = cast.part(body, part.places);
+    pub(super) fn split(&mut self, metadata: &Cast, body: &Bytes) {
+        for part in self.parts.iter_mut().filter(|part| part.places.len() < metadata.lengths.len()) {
+            part.frame = metadata.part(body, part.places);
         }
     }
 }

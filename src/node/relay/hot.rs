@@ -23,16 +23,17 @@
 //! groups are hot at a time. While the link to a holder is suspect, the group goes through the router again, as
 //! at-most-once broadcasts always do.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::node::message::PeersMark;
 use crate::node::rules::Mutation;
 use crate::types::{Group, Peer};
 use crate::view::ViewHash;
 
+use super::links::Links;
 use super::open::OpenBatch;
 use super::origin::{FrameKind, Plan, RouteRequest};
-use super::streams::Path;
+use super::streams::{Path, Streams};
 use super::{Relay, Wire};
 
 /// Maximum number of hot groups per origin. Further groups use their routers as usual.
@@ -40,11 +41,11 @@ const MAX_HOT_GROUPS: usize = 64;
 
 /// The origin's cached holder list for one hot group. Valid only for `router` and the view `hash`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct HotGroup {
+struct HotGroup {
     router: Peer,
     hash: ViewHash,
     /// The holders that the router last reported, excluding this node and the router.
-    pub(super) holders: Vec<Peer>,
+    holders: Vec<Peer>,
     /// The checksum of `holders`.
     mark: PeersMark,
     /// The number of the broadcast that made the group hot. Responses to earlier ones are ignored.
@@ -52,7 +53,7 @@ pub(super) struct HotGroup {
     /// The number of the last broadcast for which `holders` was used.
     last: u64,
     /// The batch most recently held for exactly these holders.
-    pub(super) batch: Option<u64>,
+    batch: Option<u64>,
 }
 
 impl HotGroup {
@@ -60,6 +61,70 @@ impl HotGroup {
     fn new(router: Peer, hash: ViewHash, seq: u64) -> Self {
         let mark = PeersMark::default();
         Self { router, hash, holders: Vec::new(), mark, since: seq, last: seq, batch: None }
+    }
+}
+
+/// Consecutive broadcasts to one group through a router.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Streak {
+    group: Group,
+    /// The number of broadcasts after the first.
+    repeats: usize,
+}
+
+/// The groups whose holders this node sends to directly.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct HotGroups {
+    groups: BTreeMap<Group, HotGroup>,
+    /// The number of consecutive broadcasts after which a group is hot.
+    threshold: usize,
+    /// The latest streak since the last timer tick.
+    streak: Option<Streak>,
+    /// The origin's next sequence number at the last timer tick.
+    seq_at_last_tick: u64,
+}
+
+impl HotGroups {
+    pub(super) fn new(threshold: usize) -> Self {
+        Self { groups: BTreeMap::new(), threshold, streak: None, seq_at_last_tick: 1 }
+    }
+
+    /// The number of groups and cached holders.
+    pub(super) fn footprint(&self) -> usize {
+        self.groups.values().map(|hot| 1 + hot.holders.len()).sum()
+    }
+
+    /// Returns the batch that was most recently held for exactly the cached holders of `group`.
+    pub(super) fn held_batch(&self, group: &Group) -> Option<u64> {
+        self.groups.get(group)?.batch
+    }
+
+    /// Counts a broadcast to `group`. Returns `true` if its streak has reached the threshold.
+    #[inline]
+    fn extend_streak(&mut self, group: &Group) -> bool {
+        match &mut self.streak {
+            Some(streak) if streak.group == *group => {
+                streak.repeats += 1;
+                streak.repeats >= self.threshold
+            }
+            other => {
+                *other = Some(Streak { group: group.clone(), repeats: 0 });
+                false
+            }
+        }
+    }
+
+    /// Evicts hot groups that were idle for a whole timer tick and have no open broadcast, and those whose router
+    /// is disconnected.
+    pub(super) fn handle_tick(&mut self, next_seq: u64, links: &Links, streams: &Streams) {
+        self.streak = None;
+        let idle_below = std::mem::replace(&mut self.seq_at_last_tick, next_seq);
+        // A broadcast refused as busy set `last` to a number that has not been assigned yet.
+        let last_assigned = next_seq - 1;
+        self.groups.retain(|group, hot| {
+            let active = hot.last.min(last_assigned) >= idle_below || streams.contains(group);
+            active && links.get(&hot.router).is_some()
+        });
     }
 }
 
@@ -71,16 +136,19 @@ impl Relay {
             return;
         };
         let seq = self.next_seq;
-        if self.hot.get(group).is_some_and(|hot| hot.router != *router || hot.hash != request.hash) {
-            self.hot.remove(group);
+        if self.hot.groups.get(group).is_some_and(|hot| hot.router != *router || hot.hash != request.hash) {
+            self.hot.groups.remove(group);
         }
-        if !self.hot.contains_key(group) && self.hot.len() < MAX_HOT_GROUPS && self.is_hot(group) {
-            self.hot.insert(group.clone(), HotGroup::new(router.clone(), request.hash, seq));
+        let may_add = !self.hot.groups.contains_key(group) && self.hot.groups.len() < MAX_HOT_GROUPS;
+        if may_add && self.becomes_hot(group) {
+            self.hot.groups.insert(group.clone(), HotGroup::new(router.clone(), request.hash, seq));
         }
         let lagging = self.is_lagging(group);
-        let Some(hot) = self.hot.get_mut(group) else { return };
-        // The router may have better links than a suspect one, but must not overtake the frames that are queued on it.
-        if !hot.holders.iter().all(|peer| self.links.get(peer).is_some_and(|link| lagging || !link.suspect)) {
+        let Some(hot) = self.hot.groups.get_mut(group) else { return };
+        // If the link to a holder is suspect, the router's link to it may be better. But a lagging group has frames
+        // queued on the suspect link, which the router would overtake.
+        let is_usable = |peer: &Peer| self.links.get(peer).is_some_and(|link| lagging || !link.suspect);
+        if !hot.holders.iter().all(is_usable) {
             hot.batch = None;
             return;
         }
@@ -93,30 +161,23 @@ impl Relay {
         plan.frames.extend(hot.holders.iter().map(|peer| (peer.clone(), kind)));
     }
 
-    /// Counts a broadcast to `group`. Returns `true` if at least `hot_from` to the same group precede it, in the
+    /// Counts a broadcast to `group`. Returns `true` if enough broadcasts to the same group directly precede it, in the
     /// newest open batch or since the last timer tick.
-    fn is_hot(&mut self, group: &Group) -> bool {
-        if self.open.last().map_or(0, |(_, open)| open.trailing_count(group)) >= self.hot_from {
+    fn becomes_hot(&mut self, group: &Group) -> bool {
+        let in_newest_batch = self.open.last().map_or(0, |(_, open)| open.trailing_count(group));
+        if in_newest_batch >= self.hot.threshold {
             // After a fault, a second change of path could make the group wait for a second silent holder.
             return !self.streams.is_disturbed(group);
         }
-        match &mut self.streak {
-            Some((last, repeats)) if last == group => {
-                *repeats += 1;
-                // With broadcasts in flight, the change of path would cost a round trip.
-                *repeats >= self.hot_from && !self.streams.contains(group)
-            }
-            other => {
-                *other = Some((group.clone(), 0));
-                false
-            }
-        }
+        let is_long_streak = self.hot.extend_streak(group);
+        // With broadcasts in flight, the change of path would cost a round trip.
+        is_long_streak && !self.streams.contains(group)
     }
 
     /// Records batch `seq` as the one that further broadcasts to its hot group may be appended to.
     pub(super) fn note_hot_batch(&mut self, seq: u64) {
         let Some(open) = self.open.get(seq) else { return };
-        if let Some(hot) = self.hot.get_mut(&open.cast.group).filter(|hot| hot.last == seq) {
+        if let Some(hot) = self.hot.groups.get_mut(&open.cast.group).filter(|hot| hot.last == seq) {
             hot.batch = Some(seq);
         }
     }
@@ -131,41 +192,32 @@ impl Relay {
         let mark = holders.iter().collect();
         // All batches in flight get the same correction; only the first one changes the cache.
         let changed = |hot: &&mut HotGroup| hot.since <= seq && hot.mark != mark;
-        let Some(hot) = self.hot.get_mut(&group).filter(changed) else { return };
+        let Some(hot) = self.hot.groups.get_mut(&group).filter(changed) else { return };
         let before: BTreeSet<Peer> =
             std::mem::replace(&mut hot.holders, holders.clone()).into_iter().collect();
-        (hot.mark, hot.batch) = (mark, None);
+        hot.mark = mark;
+        hot.batch = None;
         if self.rules.breaks(Mutation::HotOvertakes) {
             return;
         }
         let unverified = |open: &OpenBatch| {
             let same_path = |request: RouteRequest| request.sent_to.is_some() && request.hash == hot.hash;
-            let kind = open.receivers.router().filter(|it| it.peer == hot.router).map(|it| it.kind);
+            let router = open.receivers.router().filter(|router| router.peer == hot.router);
+            let kind = router.map(|router| router.kind);
             open.cast.group == group && matches!(kind, Some(FrameKind::Route(request)) if same_path(request))
         };
-        let batches = self.open.iter().filter(|(of, open)| *of == seq || unverified(open));
-        let batches: Vec<u64> = batches.map(|(of, _)| of).collect();
-        let new: Vec<&Peer> =
-            holders.iter().filter(|it| !before.contains(it) && self.link(it).is_some()).collect();
-        for of in batches {
-            new.iter().for_each(|peer| self.send_or_queue(of, peer, wire));
-            // The caller has more receivers to add to batch `seq`.
-            if of != seq {
-                self.check_completion(of);
+        let batches = self.open.iter().filter(|(first, open)| *first == seq || unverified(open));
+        let batches: Vec<u64> = batches.map(|(first, _)| first).collect();
+        let new_holders: Vec<&Peer> =
+            holders.iter().filter(|peer| !before.contains(peer) && self.link(peer).is_some()).collect();
+        for first in batches {
+            for peer in &new_holders {
+                self.send_or_queue(first, peer, wire);
+            }
+            // The caller has more receivers to add to batch `seq`, which must not close before that.
+            if first != seq {
+                self.check_completion(first);
             }
         }
-    }
-
-    /// Evicts hot groups that were idle for a whole timer tick and have no open broadcast, and those whose router
-    /// is disconnected.
-    pub(super) fn evict_hot_groups(&mut self) {
-        self.streak = None;
-        let idle_below = std::mem::replace(&mut self.seq_at_last_tick, self.next_seq);
-        // A broadcast refused as busy set `last` to a number that has not been assigned yet.
-        let (links, streams, last_assigned) = (&self.links, &self.streams, self.next_seq - 1);
-        self.hot.retain(|group, hot| {
-            let active = hot.last.min(last_assigned) >= idle_below || streams.contains(group);
-            active && links.get(&hot.router).is_some()
-        });
     }
 }

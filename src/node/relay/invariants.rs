@@ -16,7 +16,7 @@ impl Relay {
     /// # Errors
     /// A description of the first violation.
     pub fn check_invariants(&self) -> Result<(), String> {
-        if !self.held && self.links.iter().any(|link| link.held) {
+        if !self.batching.is_holding() && self.links.iter().any(|link| link.held) {
             return Err("a link holds a batch, but no release is pending".to_owned());
         }
         self.check_origin()?;
@@ -24,18 +24,20 @@ impl Relay {
     }
 
     fn check_origin(&self) -> Result<(), String> {
-        let (mut all, mut deferred, mut unsettled, mut unfinished) = (Load::default(), Load::default(), 0, 0);
+        let mut all = Load::default();
+        let mut deferred = Load::default();
+        let mut unsettled = 0;
+        let mut unfinished = 0;
         let mut lagging = 0;
         let mut charged: BTreeMap<&Peer, Load> = BTreeMap::new();
         for (seq, open) in self.open.iter() {
             let load = open.load();
             all += load;
-            unfinished += open.unfinished.len();
+            unfinished += open.unfinished().len();
             let mut awaited = open.receivers.waiting().chain(open.receivers.router());
             let is_given_up_later = |peer: &Peer| open.is_backlog() && self.backlog.covers(peer, seq);
-            if let Some(gone) =
-                awaited.find(|it| self.link(&it.peer).is_none() && !is_given_up_later(&it.peer))
-            {
+            let is_gone = |peer: &Peer| self.link(peer).is_none() && !is_given_up_later(peer);
+            if let Some(gone) = awaited.find(|receiver| is_gone(&receiver.peer)) {
                 return Err(format!("broadcast {seq} waits for {}, which is not connected", gone.peer));
             }
             if open.deferred {
@@ -43,25 +45,25 @@ impl Relay {
                 continue;
             }
             if open.path.is_some() {
-                unsettled += open.unsettled.len();
-                lagging += (open.unfinished - open.unsettled).len();
+                unsettled += open.unsettled().len();
+                lagging += (open.unfinished() - open.unsettled()).len();
             }
             if open.receivers.router().is_none()
-                && (open.outstanding(&self.links).1 & open.unfinished).is_empty()
+                && (open.outstanding(&self.links).by_any_peer & open.unfinished()).is_empty()
             {
                 return Err(format!("broadcast {seq} is complete but still open"));
             }
             let receivers = open
                 .receivers
                 .iter()
-                .filter(|it| it.charged && !is_given_up_later(&it.peer))
-                .map(|it| &it.peer);
-            for peer in receivers.chain(open.delays.iter().flat_map(|delays| &delays.slow)) {
+                .filter(|receiver| receiver.charged && !is_given_up_later(&receiver.peer))
+                .map(|receiver| &receiver.peer);
+            for peer in receivers.chain(open.slow_holders()) {
                 *charged.entry(peer).or_default() += load;
             }
         }
-        expect_load(|| "the open load".to_owned(), all, self.open_load)?;
-        expect_load(|| "the deferred load".to_owned(), deferred, self.deferred_load)?;
+        expect_load(|| "the open load".to_owned(), all, self.open.load())?;
+        expect_load(|| "the deferred load".to_owned(), deferred, self.open.deferred_load())?;
         for link in self.links.iter() {
             let actual = charged.remove(&link.peer).unwrap_or_default();
             expect_load(|| format!("the charge to {}", link.peer), actual, link.charged)?;
@@ -75,24 +77,26 @@ impl Relay {
     fn check_router(&self) -> Result<(), String> {
         let mut forwarded: BTreeMap<&Peer, Load> = BTreeMap::new();
         for link in self.links.iter() {
-            let (origin, mut all) = (&link.peer, Load::default());
+            let origin = &link.peer;
+            let mut all = Load::default();
             for (seq, relayed) in link.relayed.iter() {
-                all += relayed.load;
-                if relayed.targets.is_empty() {
+                all += relayed.load();
+                if relayed.is_complete() {
                     return Err(format!("{origin}:{seq} has no pending target but no response"));
                 }
-                for peer in relayed.targets.iter().map(|target| &target.peer) {
+                for peer in relayed.awaited_peers() {
                     if self.link(peer).is_none_or(|link| link.suspect) {
                         return Err(format!("{origin}:{seq} waits for {peer}, which is suspect or down"));
                     }
-                    *forwarded.entry(peer).or_default() += relayed.load;
+                    *forwarded.entry(peer).or_default() += relayed.load();
                 }
             }
-            expect_load(|| format!("the load relayed for {origin}"), all, link.relayed_load)?;
+            expect_load(|| format!("the load relayed for {origin}"), all, link.relayed.load())?;
         }
-        self.links.iter().try_for_each(|link| {
+        for link in self.links.iter() {
             let actual = forwarded.get(&link.peer).copied().unwrap_or_default();
-            expect_load(|| format!("the load forwarded to {}", link.peer), actual, link.forwarded)
-        })
+            expect_load(|| format!("the load forwarded to {}", link.peer), actual, link.forwarded)?;
+        }
+        Ok(())
     }
 }

@@ -1,38 +1,36 @@
-//! The data-lane state of one connection: frame numbers and acknowledgements in both directions, and the frames
-//! that wait for send capacity.
-//!
-//! Frames are numbered from 1. The transport delivers them in order, so the numbers serve acknowledgement and
-//! error detection only, not retransmission.
-//!
-//! Invariant: `confirmed <= sent`.
+//! The data-lane state of one connection: its frames in both directions, and those that wait for send capacity.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
+
+use bytes::Bytes;
 
 use crate::node::Time;
 use crate::node::hashing::shrink_queue;
-use crate::node::message::{Cast, Interim, Routed};
-use crate::types::{Group, Peer};
+use crate::node::message::{Cast, DataMessage};
+use crate::types::Peer;
 
-use super::Features;
+use super::body::{Body, Copies};
 use super::budget::Load;
 use super::congestion::LinkWindow;
+use super::inbox::Inbox;
+use super::lookup::LookupQueues;
 use super::open::OpenBatch;
-use super::order::Detours;
 use super::origin::FrameKind;
-use super::receiver::Inbox;
-use super::router::{Forward, RelayedBatch};
-use super::seq_map::SeqMap;
+use super::relayed::RelayedBatches;
+use super::sent_frames::{FrameOwner, SentFrames};
+use super::{Features, Sent, Wire};
 
-/// At-most-once frames are accounted for in spans of about this many bytes, not one by one.
-const SPAN_BYTES: usize = 64 << 10;
+/// How long a suspect peer with a full budget may delay its groups. The timer adds up to one tick.
+const MAX_STALL: Time = Time::from_millis(250);
 
-/// The batch to update when a frame is acknowledged.
+/// A frame of another origin, which this node forwards as router, while it waits for send capacity.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum FrameOwner {
-    /// The open batch of this node with that number.
-    Own(u64),
-    /// The batch of that origin and number, which this node forwarded as router.
-    Relayed(Peer, u64),
+struct Forward {
+    cast: Cast,
+    body: Body,
+    targeted: bool,
+    /// The first number of the original batch, of which `cast` may be a part.
+    batch_seq: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -46,24 +44,16 @@ pub(super) struct Link {
     pub(super) answered_below: u64,
     pub(super) suspect: bool,
     /// While the link is suspect, the time since which broadcasts may have been waiting for it.
-    pub(super) waited_since: Option<Time>,
+    waited_since: Option<Time>,
     /// True if the link has been suspect for so long that a full budget makes the origin skip the peer.
-    pub(super) stalled: bool,
+    stalled: bool,
     /// `None` without congestion control.
     pub(super) window: Option<LinkWindow>,
-    /// True if an acknowledgement is due although it has no news.
+    /// True if an acknowledgement must be sent even if it repeats the last one, to test whether the peer responds.
     pub(super) probe_due: bool,
     /// `None` until the peer's capabilities are known.
     pub(super) features: Option<Features>,
-    /// The number of the last frame that the transport accepted.
-    sent: u64,
-    /// The highest cumulative acknowledgement from the peer.
-    confirmed: u64,
-    /// The unacknowledged frames other than at-most-once ones, by frame number.
-    in_flight: SeqMap<FrameOwner>,
-    /// The unacknowledged at-most-once frames, as the last frame number and the bytes of each span.
-    at_most_once: VecDeque<(u64, usize)>,
-    at_most_once_bytes: usize,
+    pub(super) sent: SentFrames,
     /// This node's at-most-once batches that are held or wait for send capacity, in send order.
     pub(super) at_most_once_batches: Vec<(FrameKind, OpenBatch)>,
     /// This node's batches that wait for send capacity or are held for batching, in send order.
@@ -71,29 +61,18 @@ pub(super) struct Link {
     /// True if the unsent batches wait for a release rather than for send capacity.
     pub(super) held: bool,
     /// Other origins' batches that wait for send capacity, in send order.
-    pub(super) forwards: VecDeque<Forward>,
+    forwards: VecDeque<Forward>,
     /// This node's open batches that count against the peer's budget.
     pub(super) charged: Load,
     /// The relayed batches that wait for the peer as a holder.
     pub(super) forwarded: Load,
     pub(super) inbox: Inbox,
-    /// Routing results that have not been sent to the peer yet.
-    pub(super) answers: VecDeque<Routed>,
-    /// The peer's batches that this node is relaying, by their first number.
-    pub(super) relayed: SeqMap<Box<RelayedBatch>>,
-    /// The peer's groups for which this node has left a holder to it.
-    pub(super) detours: Detours,
-    /// The sum of `relayed`.
-    pub(super) relayed_load: Load,
-    /// The batches in `relayed` for which an interim result is due.
-    pub(super) interim_due: BTreeSet<u64>,
-    /// Interim results that must precede their batches' `answers`.
-    pub(super) last_interims: VecDeque<Interim>,
-    /// Unsent holder lookups, and unsent answers to the peer's; see the `lookup` module.
-    pub(super) queries: VecDeque<Group>,
-    pub(super) replies: VecDeque<(Group, Vec<Peer>)>,
+    /// The peer's batches that this node routes.
+    pub(super) relayed: RelayedBatches,
+    pub(super) lookups: LookupQueues,
 }
 
+// Getters.
 impl Link {
     pub(super) fn new(peer: Peer, session: u64, since: u64) -> Self {
         Self {
@@ -107,11 +86,7 @@ impl Link {
             window: None,
             probe_due: false,
             features: None,
-            sent: 0,
-            confirmed: 0,
-            in_flight: SeqMap::new(),
-            at_most_once: VecDeque::new(),
-            at_most_once_bytes: 0,
+            sent: SentFrames::new(),
             at_most_once_batches: Vec::new(),
             unsent: VecDeque::new(),
             held: false,
@@ -119,15 +94,14 @@ impl Link {
             charged: Load::default(),
             forwarded: Load::default(),
             inbox: Inbox::new(),
-            answers: VecDeque::new(),
-            relayed: SeqMap::new(),
-            detours: Detours::default(),
-            relayed_load: Load::default(),
-            interim_due: BTreeSet::new(),
-            last_interims: VecDeque::new(),
-            queries: VecDeque::new(),
-            replies: VecDeque::new(),
+            relayed: RelayedBatches::new(),
+            lookups: LookupQueues::default(),
         }
+    }
+
+    /// True if the link has been suspect for so long that a full budget makes the origin skip the peer.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled
     }
 
     /// True if this node's frames are queued because the transport had no capacity.
@@ -145,10 +119,16 @@ impl Link {
         !self.unsent.is_empty() || !self.forwards.is_empty() || !self.at_most_once_batches.is_empty()
     }
 
-    /// Whether the peer understands `cast`, if that is known.
-    pub(super) fn can_read(&self, cast: &Cast) -> Option<bool> {
-        if cast.annotation_table().is_some() {
-            self.features.map(|it| it.annotated_batches)
+    /// True if a frame that this node forwards as router is queued and has annotations.
+    pub(super) fn has_annotated_forward(&self) -> bool {
+        self.forwards.iter().any(|frame| frame.cast.annotation_table().is_some())
+    }
+
+    /// Returns whether the peer can decode a frame with this metadata, or `None` if that depends on capabilities
+    /// that the peer has not reported yet.
+    pub(super) fn can_read(&self, metadata: &Cast) -> Option<bool> {
+        if metadata.annotation_table().is_some() {
+            self.features.map(|features| features.annotated_batches)
         } else {
             Some(true)
         }
@@ -156,88 +136,130 @@ impl Link {
 
     /// True if the peer is known to understand a broadcast to several groups.
     pub(super) fn reads_lists(&self) -> bool {
-        self.features.is_some_and(|it| it.group_lists)
+        self.features.is_some_and(|features| features.group_lists)
+    }
+
+    /// True if the peer is known to keep each group's broadcasts in order through faults.
+    pub(super) fn keeps_order(&self) -> bool {
+        self.features.is_some_and(|features| features.keeps_order)
     }
 
     /// The number of frames beyond the peer's cumulative acknowledgement.
     pub(super) fn unconfirmed(&self) -> u64 {
-        self.sent - self.confirmed
-    }
-
-    /// True if fewer than `window` bytes of at-most-once frames are unacknowledged.
-    pub(super) fn takes_at_most_once(&self, window: usize) -> bool {
-        // The lower limit keeps a tiny budget from being used up by the overhead of a few frames.
-        self.at_most_once_bytes < window.max(16 * SPAN_BYTES)
-    }
-
-    pub(super) fn in_flight(&self) -> usize {
-        self.in_flight.len()
+        self.sent.unconfirmed()
     }
 
     /// The number of entries in the link's queues.
     pub(super) fn footprint(&self) -> usize {
-        let outgoing = self.in_flight() + self.at_most_once.len() + self.unsent.len() + self.forwards.len();
-        let results = self.answers.len() + self.interim_due.len() + self.last_interims.len();
-        outgoing + self.at_most_once_batches.len() + results + self.inbox.len() + self.relayed.len()
+        let queued = self.unsent.len() + self.forwards.len() + self.at_most_once_batches.len();
+        queued + self.sent.footprint() + self.inbox.len() + self.relayed.footprint()
+    }
+}
+
+// Suspicion and timers.
+impl Link {
+    /// Marks the link as suspect. Without `waited_since` it never stalls.
+    pub(super) fn mark_suspect(&mut self, waited_since: Option<Time>) {
+        self.waited_since = waited_since;
+        self.suspect = true;
+    }
+
+    pub(super) fn mark_resumed(&mut self) {
+        self.suspect = false;
+        self.waited_since = None;
+        self.stalled = false;
+    }
+
+    /// Marks the link as stalled if it has been suspect for too long, and returns `true` if that is new. A peer that
+    /// cannot be told of a gap never stalls, because it would not learn of the broadcasts that skip it.
+    pub(super) fn check_stall(&mut self, now: Time) -> bool {
+        if self.stalled {
+            return false;
+        }
+        let is_overdue = self.waited_since.is_some_and(|since| since + MAX_STALL <= now);
+        self.stalled = is_overdue && self.features.is_some_and(|features| features.gap_reports);
+        self.stalled
     }
 
     /// Runs the link's timers, and frees the memory of past bursts.
     pub(super) fn handle_tick(&mut self) {
-        self.detours.expire();
-        self.in_flight.shrink();
-        self.relayed.shrink();
+        self.relayed.handle_tick();
+        self.sent.shrink();
         self.inbox.shrink();
         shrink_queue(&mut self.unsent);
         shrink_queue(&mut self.forwards);
-        shrink_queue(&mut self.answers);
-        shrink_queue(&mut self.last_interims);
-        shrink_queue(&mut self.queries);
-        shrink_queue(&mut self.replies);
+        self.lookups.shrink();
     }
+}
 
-    pub(super) fn next_hop(&self) -> u64 {
-        self.sent + 1
-    }
-
-    /// Records that the transport accepted frame [`Link::next_hop`].
-    pub(super) fn sent(&mut self, owner: FrameOwner) {
-        self.sent += 1;
-        self.in_flight.insert(self.sent, owner);
-    }
-
-    /// Like [`Link::sent`], for an at-most-once frame.
-    pub(super) fn sent_at_most_once(&mut self, load: Load) {
-        self.sent += 1;
-        let bytes = load.weight();
-        self.at_most_once_bytes += bytes;
-        match self.at_most_once.back_mut() {
-            Some(span) if span.1 < SPAN_BYTES => *span = (self.sent, span.1 + bytes),
-            _ => self.at_most_once.push_back((self.sent, bytes)),
+// Frames that this node forwards to the peer as router.
+impl Link {
+    /// Tries to send another origin's frame at once. The caller must record an accepted frame in [`Link::sent`].
+    pub(super) fn try_forward(
+        &self,
+        metadata: &mut Cast,
+        body: &Bytes,
+        targeted: bool,
+        wire: &mut impl Wire,
+    ) -> Sent {
+        if self.can_read(metadata) != Some(true) {
+            return Sent::Busy;
         }
+        metadata.hop = self.sent.next_hop();
+        wire.try_send(&self.peer, DataMessage::Deliver { cast: &*metadata, targeted }, body)
     }
 
-    /// Records a cumulative acknowledgement. Returns whether it is new, or `None` if frame `hop` was never sent.
-    pub(super) fn confirm(&mut self, hop: u64) -> Option<bool> {
-        if hop > self.sent {
-            return None;
+    /// Sends another origin's frame, or queues it if `copies` is given. Returns `false` if it did neither.
+    pub(super) fn forward(
+        &mut self,
+        metadata: &mut Cast,
+        body: &Bytes,
+        targeted: bool,
+        batch_seq: u64,
+        copies: Option<&mut Copies>,
+        wire: &mut impl Wire,
+    ) -> bool {
+        let sent =
+            if self.is_backlogged() { Sent::Busy } else { self.try_forward(metadata, body, targeted, wire) };
+        match (sent, copies) {
+            (Sent::Accepted, _) => self.sent.push(FrameOwner::Relayed(metadata.id.origin.clone(), batch_seq)),
+            (Sent::Busy, Some(copies)) => {
+                let unnumbered = Cast { hop: 0, ..metadata.clone() };
+                let body = copies.add(body.clone());
+                self.forwards.push_back(Forward { cast: unnumbered, body, targeted, batch_seq });
+            }
+            (Sent::Busy | Sent::NoLink, _) => return false,
         }
-        while let Some(&(_, bytes)) = self.at_most_once.front().filter(|(last, _)| *last <= hop) {
-            self.at_most_once_bytes -= bytes;
-            self.at_most_once.pop_front();
+        true
+    }
+
+    /// Tries to send the oldest queued frame of another origin. Returns `false` if there is none or no capacity.
+    pub(super) fn send_queued_forward(&mut self, wire: &mut impl Wire) -> bool {
+        let Some(mut frame) = self.forwards.pop_front() else { return false };
+        // After `NoLink` the transport reports the peer as down, which fails its queued frames.
+        if self.try_forward(&mut frame.cast, frame.body.bytes(), frame.targeted, wire) != Sent::Accepted {
+            frame.cast.hop = 0;
+            self.forwards.push_front(frame);
+            return false;
         }
-        let new = hop > self.confirmed;
-        self.confirmed = self.confirmed.max(hop);
-        Some(new)
+        self.sent.push(FrameOwner::Relayed(frame.cast.id.origin, frame.batch_seq));
+        true
     }
 
-    /// Takes the owner of the oldest frame that the cumulative acknowledgement covers.
-    pub(super) fn pop_confirmed(&mut self) -> Option<FrameOwner> {
-        self.in_flight.first().filter(|first| *first <= self.confirmed)?;
-        self.in_flight.pop_first()
+    pub(super) fn discard_forwards(&mut self) {
+        self.forwards.clear();
     }
 
-    /// Returns the owner of frame `hop`, and forgets the frame if it is `complete`.
-    pub(super) fn owner(&mut self, hop: u64, complete: bool) -> Option<FrameOwner> {
-        if complete { self.in_flight.remove(hop) } else { self.in_flight.get(hop).cloned() }
+    /// Discards the queued frames of `origin`, and returns the number of broadcasts in them.
+    pub(super) fn discard_forwards_of(&mut self, origin: &Peer) -> u64 {
+        let mut discarded = 0;
+        self.forwards.retain(|frame| {
+            if frame.cast.id.origin != *origin {
+                return true;
+            }
+            discarded += frame.cast.lengths.len().max(1) as u64;
+            false
+        });
+        discarded
     }
 }

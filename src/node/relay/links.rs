@@ -6,40 +6,55 @@ use super::link::Link;
 use crate::types::{NodeId, NodeMap, Peer};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Links(NodeMap<Link>);
+pub(super) struct Links {
+    by_node: NodeMap<Link>,
+    /// The last session number that was assigned.
+    last_session: u64,
+}
 
 impl Links {
     #[inline]
     pub(super) fn get(&self, peer: &Peer) -> Option<&Link> {
-        self.0.get(&peer.node).filter(|link| link.peer.incarnation == peer.incarnation)
+        self.by_node.get(&peer.node).filter(|link| link.peer.incarnation == peer.incarnation)
     }
 
     #[inline]
     pub(super) fn get_mut(&mut self, peer: &Peer) -> Option<&mut Link> {
-        self.0.get_mut(&peer.node).filter(|link| link.peer.incarnation == peer.incarnation)
+        self.by_node.get_mut(&peer.node).filter(|link| link.peer.incarnation == peer.incarnation)
     }
 
     /// Returns the link to `node`, whatever its incarnation.
     pub(super) fn by_node(&self, node: &NodeId) -> Option<&Link> {
-        self.0.get(node)
+        self.by_node.get(node)
+    }
+
+    /// Returns the peers whose links satisfy `test`, sorted.
+    pub(super) fn peers_where(&self, test: impl Fn(&Link) -> bool) -> Vec<Peer> {
+        self.iter().filter(|link| test(link)).map(|link| link.peer.clone()).collect()
+    }
+
+    /// Assigns the session number for a new link.
+    pub(super) fn next_session(&mut self) -> u64 {
+        self.last_session += 1;
+        self.last_session
     }
 
     /// Adds a link, replacing any link to the same node.
     pub(super) fn insert(&mut self, link: Link) {
-        self.0.insert(link.peer.node.clone(), link);
+        self.by_node.insert(link.peer.node.clone(), link);
     }
 
     pub(super) fn remove(&mut self, peer: &Peer) -> Option<Link> {
         self.get(peer)?;
-        self.0.remove(&peer.node)
+        self.by_node.remove(&peer.node)
     }
 
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &Link> {
-        self.0.values()
+        self.by_node.values()
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Link> {
-        self.0.values_mut()
+        self.by_node.values_mut()
     }
 }
 

@@ -6,20 +6,80 @@
 //!
 //! The answers affect only admission, never delivery, so they may be stale or lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::budget::Blocker;
 use super::origin::Plan;
 use super::{Relay, World};
+use crate::node::hashing::shrink_queue;
 use crate::types::{Group, Peer};
 
 /// The maximum number of cached answers, and of answers queued for one origin.
 const MAX_LOOKUPS: usize = 65_536;
 
-/// The holders of each group that were over budget when the router answered. `None` while the query is open.
-pub(super) type Lookups = BTreeMap<Group, Option<Vec<Peer>>>;
+/// The origin's cache of the routers' answers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Lookups {
+    /// The holders of each group that were over budget when the router answered. `None` while the query is open.
+    answers: BTreeMap<Group, Option<Vec<Peer>>>,
+}
+
+impl Lookups {
+    pub(super) fn len(&self) -> usize {
+        self.answers.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.answers.is_empty()
+    }
+
+    /// Returns the holders of `group` whose budgets its broadcasts must fit into. Empty without an answer.
+    pub(super) fn slow_holders(&self, group: &Group) -> &[Peer] {
+        self.answers.get(group).and_then(Option::as_deref).unwrap_or_default()
+    }
+
+    /// Adds `holder` to the cached answer for `group`, if there is one.
+    pub(super) fn add_slow_holder(&mut self, group: &Group, holder: &Peer) {
+        if let Some(Some(holders)) = self.answers.get_mut(group)
+            && !holders.contains(holder)
+        {
+            holders.push(holder.clone());
+        }
+    }
+}
+
+/// The lookup messages that have yet to be sent to one peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct LookupQueues {
+    /// This node's queries to the peer as router.
+    queries: VecDeque<Group>,
+    /// The holders of the groups that the peer has asked for.
+    replies: VecDeque<(Group, Vec<Peer>)>,
+}
+
+impl LookupQueues {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.queries.is_empty() && self.replies.is_empty()
+    }
+
+    pub(super) fn pop_query(&mut self) -> Option<Group> {
+        self.queries.pop_front()
+    }
+
+    pub(super) fn pop_reply(&mut self) -> Option<(Group, Vec<Peer>)> {
+        self.replies.pop_front()
+    }
+
+    /// Frees the memory of past bursts.
+    pub(super) fn shrink(&mut self) {
+        shrink_queue(&mut self.queries);
+        shrink_queue(&mut self.replies);
+    }
+}
 
 impl Relay {
+    /// True if some peer is charged with more than its budget and the reserve for light groups.
     fn is_overrun(&self) -> bool {
         self.links.iter().any(|link| self.budget.is_exceeded(link.charged, true))
     }
@@ -27,17 +87,19 @@ impl Relay {
     /// Refuses a broadcast whose holders have to be looked up first, and queues the query.
     pub(super) fn require_lookup(&mut self, group: &Group, plan: &Plan) -> Option<Blocker> {
         let (router, _) = plan.router().filter(|(_, request)| request.sent_to.is_none())?;
-        if matches!(self.lookups.get(group), Some(Some(_))) || !self.is_overrun() {
+        let is_answered = matches!(self.lookups.answers.get(group), Some(Some(_)));
+        if is_answered || !self.is_overrun() {
             return None;
         }
-        let link = self.links.get_mut(router).filter(|link| link.inbox.selective)?;
-        if !self.lookups.contains_key(group) {
-            if self.lookups.len() >= MAX_LOOKUPS {
-                self.lookups.clear();
+        let link = self.links.get_mut(router).filter(|link| link.inbox.is_selective())?;
+        let answers = &mut self.lookups.answers;
+        if !answers.contains_key(group) {
+            if answers.len() >= MAX_LOOKUPS {
+                answers.clear();
             }
-            self.lookups.insert(group.clone(), None);
-            if link.queries.len() < MAX_LOOKUPS {
-                link.queries.push_back(group.clone());
+            answers.insert(group.clone(), None);
+            if link.lookups.queries.len() < MAX_LOOKUPS {
+                link.lookups.queries.push_back(group.clone());
             }
             self.wake(router);
         }
@@ -46,19 +108,24 @@ impl Relay {
 
     /// Answers an origin's queries from the routing table, with no holders if the table is not usable.
     pub(super) fn handle_queries(&mut self, origin: &Peer, groups: Vec<Group>, world: &impl World) {
-        let Some(link) = self.link_mut(origin).filter(|_| !groups.is_empty()) else { return };
+        if groups.is_empty() {
+            return;
+        }
+        let Some(link) = self.link_mut(origin) else { return };
         let hash = world.with_published(|published| published.hash);
-        for group in groups.into_iter().take(MAX_LOOKUPS.saturating_sub(link.replies.len())) {
+        let capacity = MAX_LOOKUPS.saturating_sub(link.lookups.replies.len());
+        for group in groups.into_iter().take(capacity) {
             let holders = world.target_peers(group.as_bytes(), hash).unwrap_or_default();
-            link.replies.push_back((group, holders));
+            link.lookups.replies.push_back((group, holders));
         }
         self.wake(origin);
     }
 
+    /// Caches a router's answer for `group`, reduced to the holders that are over their budgets.
     pub(super) fn handle_reply(&mut self, group: &Group, mut holders: Vec<Peer>) {
         holders
             .retain(|peer| self.link(peer).is_some_and(|link| self.budget.is_exceeded(link.charged, false)));
-        if let Some(answer) = self.lookups.get_mut(group) {
+        if let Some(answer) = self.lookups.answers.get_mut(group) {
             holders.shrink_to_fit();
             *answer = Some(holders);
         }
@@ -68,6 +135,6 @@ impl Relay {
     /// Forgets the open queries, so that a lost one is repeated, and the answers too if the overrun has ended.
     pub(super) fn expire_lookups(&mut self) {
         let overrun = !self.lookups.is_empty() && self.is_overrun();
-        self.lookups.retain(|_, answer| overrun && answer.is_some());
+        self.lookups.answers.retain(|_, answer| overrun && answer.is_some());
     }
 }

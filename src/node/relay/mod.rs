@@ -12,8 +12,9 @@
 //!   members.
 //!
 //! Frames are numbered per link, and acknowledged cumulatively or selectively. The relay never retransmits on a
-//! link: the transport either delivers in order or reports the peer as down. Frames are passed to
-//! [`Wire::try_send`] while the relay is borrowed mutably, so their numbers match their order on the wire.
+//! link: the transport either delivers in order or reports the peer as down. The relay numbers a frame and queues it
+//! with [`Wire::try_send`] in one step, so the numbers match the order on the wire. The driver encodes and sends the
+//! queued frames after it has unlocked the relay.
 //!
 //! # Isolation and order
 //!
@@ -50,8 +51,8 @@
 //!
 //! # Invariants
 //!
-//! * An open broadcast waits for at least one peer unless it is deferred. That peer is connected, or its `backlog` is being
-//!   given up.
+//! * An open broadcast waits for at least one peer unless it is deferred. That peer is connected, or it has
+//!   disconnected and the `backlog` module is removing it from the open broadcasts in steps.
 //! * A relayed broadcast waits for at least one peer, and only for connected peers that are not suspect.
 //! * The low watermark never exceeds the number of an open broadcast.
 
@@ -65,18 +66,24 @@ mod compat;
 mod completion;
 mod congestion;
 mod decision;
+mod dedupe;
 mod hot;
+mod inbox;
 mod invariants;
 mod link;
 mod links;
 mod lookup;
 mod open;
+mod open_batches;
 mod order;
 mod origin;
+mod outputs;
 mod peers;
 mod publisher_window;
 mod receiver;
+mod relayed;
 mod router;
+mod sent_frames;
 mod seq_map;
 mod streams;
 #[cfg(test)]
@@ -84,25 +91,25 @@ mod tests;
 mod types;
 mod window;
 
-use std::collections::{BTreeMap, VecDeque};
-
 use crate::types::{Group, NodeId, Peer};
 
 use super::effect::Effect;
-use super::hashing::shrink_queue;
 use super::message::Cast;
 use super::rules::{Mutation, Rules};
 use super::settings::Settings;
 use super::{Action, Actions, Time};
 
-use budget::{Budget, Load};
+use backlog::Backlog;
+use batch::Batching;
+use budget::Budget;
 use congestion::LinkWindow;
-use hot::HotGroup;
+use dedupe::Deduplicator;
+use hot::HotGroups;
 use link::Link;
 use links::Links;
-use open::OpenBatch;
-use receiver::Origin;
-use seq_map::SeqMap;
+use lookup::Lookups;
+use open_batches::OpenBatches;
+use outputs::Outputs;
 use streams::Streams;
 
 pub use super::places::Places;
@@ -111,9 +118,10 @@ pub(crate) use budget::Blocker;
 #[cfg(feature = "testing")]
 pub(crate) use budget::DISTANCE_FACTOR;
 pub(crate) use congestion::MIN_WINDOW;
+pub(crate) use dedupe::DeliveredSet;
 pub(super) use origin::Destination;
 pub(crate) use publisher_window::{Conditions, Credit, PublisherWindow};
-pub(crate) use receiver::{Arrival, DeliveredSet};
+pub(crate) use receiver::Arrival;
 pub(crate) use types::{Attempt, Confirmed, Drops, Features, Skipped};
 pub use types::{
     Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,
@@ -127,50 +135,22 @@ pub struct Relay {
     me: Peer,
     rules: Rules,
     budget: Budget,
-    window_ttl: Time,
+    /// The sequence number of this node's next broadcast.
     next_seq: u64,
-    /// This node's open batches, by the number of their first broadcast.
-    open: SeqMap<OpenBatch>,
-    /// The sum of `open`.
-    open_load: Load,
-    /// The sum of the deferred batches in `open`.
-    deferred_load: Load,
-    backlog: backlog::Backlog,
+    open: OpenBatches,
+    backlog: Backlog,
     streams: Streams,
-    lookups: lookup::Lookups,
-    run_from: usize,
-    /// True if every peer understands annotated batches.
-    may_annotate: bool,
-    /// True if a batch has been held since the last [`Relay::release`].
-    held: bool,
-    /// True if an [`Effect::Release`] is due.
-    release_due: bool,
-    /// Restricts batches to a single group until the next timer tick. Set when a router fails to reach a
-    /// holder of a mixed batch: the origin then has to send it the whole batch, including groups that it does
-    /// not hold.
-    single_group_batches: bool,
-    /// The groups whose holders this node sends to directly.
-    hot: BTreeMap<Group, HotGroup>,
-    hot_from: usize,
-    /// The group of the last broadcast through a router, and the number of its repeats.
-    streak: Option<(Group, usize)>,
-    /// The value of `next_seq` at the previous timer tick.
-    seq_at_last_tick: u64,
+    lookups: Lookups,
+    batching: Batching,
+    hot: HotGroups,
     links: Links,
-    /// The number of links that this relay has had.
-    sessions: u64,
-    origins: BTreeMap<Peer, Origin>,
-    hash_seed: u64,
+    dedupe: Deduplicator,
     /// True if the peers have been probed since the last timer tick.
     probed: bool,
-    settled: VecDeque<Confirmed>,
-    /// Peers for which an acknowledgement is pending, in descending order.
-    wake: Vec<Peer>,
+    outputs: Outputs,
     /// True if an [`Effect::Room`] is due.
     capacity_freed: bool,
     drops: Drops,
-    /// The numbers of targeted and of flooded broadcasts that have settled.
-    reach_counts: (u64, u64),
 }
 
 // Getters.
@@ -181,39 +161,25 @@ impl Relay {
             me,
             rules: settings.rules,
             budget: Budget::new(settings),
-            window_ttl: settings.tombstone_ttl,
             next_seq: 1,
-            open: SeqMap::new(),
-            open_load: Load::default(),
-            deferred_load: Load::default(),
-            backlog: backlog::Backlog::default(),
+            open: OpenBatches::new(),
+            backlog: Backlog::default(),
             streams: Streams::new(settings.hash_seed),
-            lookups: BTreeMap::new(),
-            run_from: settings.run_from,
-            may_annotate: true,
-            held: false,
-            release_due: false,
-            single_group_batches: false,
-            hot: BTreeMap::new(),
-            hot_from: settings.hot_from,
-            streak: None,
-            seq_at_last_tick: 1,
+            lookups: Lookups::default(),
+            batching: Batching::new(settings.run_from),
+            hot: HotGroups::new(settings.hot_from),
             links: Links::default(),
-            sessions: 0,
-            origins: BTreeMap::new(),
-            hash_seed: settings.hash_seed,
+            dedupe: Deduplicator::new(settings),
             probed: false,
-            settled: VecDeque::new(),
-            wake: Vec::new(),
+            outputs: Outputs::default(),
             capacity_freed: false,
             drops: Drops::default(),
-            reach_counts: (0, 0),
         }
     }
 
     /// Returns the number of this node's open broadcasts.
     pub fn open(&self) -> usize {
-        self.open_load.count
+        self.open.load().count
     }
 
     /// Returns the number of frames that this node has forwarded as router and not yet responded to.
@@ -231,8 +197,9 @@ impl Relay {
         self.drops
     }
 
+    /// Returns the numbers of targeted and of flooded broadcasts that have settled.
     pub(super) fn reach_counts(&self) -> (u64, u64) {
-        self.reach_counts
+        (self.outputs.settled_as(Reach::Targeted), self.outputs.settled_as(Reach::Flooded))
     }
 
     pub(super) fn next_seq(&self) -> u64 {
@@ -240,7 +207,7 @@ impl Relay {
     }
 
     pub(super) fn is_open(&self, seq: u64) -> bool {
-        self.open.contains(seq)
+        self.open.get(seq).is_some()
     }
 
     pub(super) fn is_sending_to(&self, group: &Group) -> bool {
@@ -254,15 +221,13 @@ impl Relay {
         (older.map(|link| link.peer.node.clone()).collect(), unknown)
     }
 
+    /// Returns the number of this node's broadcasts below `seq` that still wait for a peer.
     pub(super) fn open_before(&self, seq: u64) -> usize {
         let batches = self.open.iter().take_while(|(first, _)| *first < seq);
-        let below = |open: &OpenBatch| {
-            let items = open.cast.items().enumerate();
-            items.filter(|(place, (number, _))| *number < seq && open.unfinished.contains(*place)).count()
-        };
-        batches.map(|(_, open)| below(open)).sum()
+        batches.map(|(_, open)| open.unfinished_before(seq)).sum()
     }
 
+    /// Returns the metadata of this node's open batches that `peer` may lack.
     pub(super) fn unconfirmed_by<'a>(&'a self, peer: &'a Peer) -> impl Iterator<Item = &'a Cast> {
         self.open.iter().filter(|(_, open)| open.is_unconfirmed_by(peer)).map(|(_, open)| &open.cast)
     }
@@ -272,17 +237,18 @@ impl Relay {
         self.open()
             + self.streams.len()
             + self.lookups.len()
-            + self.origins.values().map(|origin| origin.window.len()).sum::<usize>()
+            + self.dedupe.window_lengths().sum::<usize>()
             + self.links.iter().map(Link::footprint).sum::<usize>()
-            + self.settled.len()
-            + self.hot.values().map(|hot| 1 + hot.holders.len()).sum::<usize>()
+            + self.outputs.pending_receipts()
+            + self.hot.footprint()
     }
 
     /// Returns the entries of all deduplication windows, and of the largest one.
     #[cfg(feature = "testing")]
     pub(super) fn window_entries(&self) -> (usize, usize) {
-        let lengths = self.origins.values().map(|origin| origin.window.len());
-        (lengths.clone().sum(), lengths.max().unwrap_or(0))
+        let total = self.dedupe.window_lengths().sum();
+        let largest = self.dedupe.window_lengths().max().unwrap_or(0);
+        (total, largest)
     }
 
     fn link(&self, peer: &Peer) -> Option<&Link> {
@@ -310,14 +276,13 @@ impl Relay {
             self.remove_link(&earlier, wire);
         }
         self.finish_backlog(peer, wire);
-        self.sessions += 1;
-        let mut link = Link::new(peer.clone(), self.sessions, self.next_seq);
+        let mut link = Link::new(peer.clone(), self.links.next_session(), self.next_seq);
         link.window = self.streams.min_window.map(|min| LinkWindow::new(min, wire.now()));
         self.links.insert(link);
-        self.check_annotation_support();
+        self.batching.check_annotation_support(&self.links);
     }
 
-    /// Records what `peer` understands, once per session.
+    /// Records the protocol features of `peer`, once per session.
     pub(super) fn handle_features(&mut self, peer: &Peer, features: Features, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
         link.features = Some(features);
@@ -331,13 +296,14 @@ impl Relay {
     /// results stop waiting for it, but broadcasts sent to it stay open.
     pub fn handle_peer_suspect(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.links.get_mut(peer) else { return };
-        // A broken connection is suspect at once, but a silent peer has held its groups up for a while already.
-        let (now, timed) = (wire.now(), link.window.as_ref().and_then(LinkWindow::waiting_since));
-        link.waited_since = link
-            .window
-            .is_some()
-            .then(|| timed.into_iter().chain(self.streams.waiting_since()).fold(now, Time::min));
-        link.suspect = true;
+        let now = wire.now();
+        // A broken connection is suspect at once, but a silent peer has delayed its groups for a while already. The
+        // wait therefore counts from the oldest round trip that a congestion window is timing.
+        let waited_since = link.window.as_ref().map(|window| {
+            let timed = window.waiting_since().into_iter().chain(self.streams.waiting_since());
+            timed.fold(now, Time::min)
+        });
+        link.mark_suspect(waited_since);
         self.capacity_freed = true;
         self.check_stalls(now);
         self.fail_relay_target(peer);
@@ -355,20 +321,17 @@ impl Relay {
     /// Clears the suspect flag of a link that lost no frames, and retries its queue.
     pub fn handle_peer_resumed(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
-        (link.suspect, link.waited_since, link.stalled) = (false, None, false);
+        link.mark_resumed();
         self.handle_room(peer, wire);
     }
 
     /// Removes a link and its queue. Broadcasts that wait for the peer as router are flooded, and all others
-    /// stop waiting for it. A large backlog takes further calls of [`Relay::release`] for that.
+    /// stop waiting for it. If there are many of them, further calls of [`Relay::release`] finish that work.
     pub(super) fn remove_link(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.links.remove(peer) else { return };
-        self.wake.retain(|woken| woken != peer);
-        // Copies of the peer's broadcasts can still be on their way through a router, however long it has been silent.
-        if let Some(origin) = self.origins.get_mut(peer) {
-            origin.window.last_used = origin.window.last_used.max(wire.now());
-        }
-        self.check_annotation_support();
+        self.outputs.cancel_ack(peer);
+        self.dedupe.handle_peer_down(peer, || wire.now());
+        self.batching.check_annotation_support(&self.links);
         self.drop_at_most_once(&link);
         self.forget_origin(&link);
         self.fail_relay_target(peer);
@@ -384,15 +347,16 @@ impl Relay {
         let Some(link) = self.link_mut(peer) else { return };
         let was_full = link.is_full();
         link.held = false;
-        let own_first = !link.next_hop().is_multiple_of(2);
+        let own_first = !link.sent.next_hop().is_multiple_of(2);
         self.flush_at_most_once(peer, wire);
         // With capacity for only one frame at a time, the same queue must not always be first.
         if !own_first {
             self.send_queued_forward(peer, wire);
         }
         loop {
-            let own = self.send_queued(peer, wire);
-            if !self.send_queued_forward(peer, wire) && !own {
+            let sent_own = self.send_queued(peer, wire);
+            let sent_relayed = self.send_queued_forward(peer, wire);
+            if !sent_own && !sent_relayed {
                 break;
             }
         }
@@ -411,38 +375,40 @@ impl Relay {
             (Sent::NoLink, _) => self.check_completion(seq),
             (Sent::Accepted | Sent::Busy, _) => {}
         }
-        // The backlog of a suspect peer is given up in steps, once it is reported as down.
+        // Stop at a closed link to a suspect peer. Its queue can be very long, so those batches are left to
+        // `remove_link`, which gives them up in steps.
         sent == Sent::Accepted || (sent == Sent::NoLink && !self.link(peer).is_some_and(|link| link.suspect))
     }
 
     /// Runs the timers: expires idle hot groups and the windows of disconnected origins, retries queued frames,
     /// and frees the memory of past bursts.
     pub fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
-        self.single_group_batches = false;
-        self.evict_hot_groups();
+        self.batching.handle_tick();
+        self.hot.handle_tick(self.next_seq, &self.links, &self.streams);
         self.expire_lookups();
         self.skip_backlog();
-        let (links, ttl) = (&self.links, self.window_ttl);
-        self.origins.retain(|origin, state| {
-            links.get(origin).is_some() || state.window.last_used.saturating_add(ttl) > now
-        });
+        self.dedupe.expire(&self.links, now);
         self.check_stalls(now);
         self.tick_windows(now);
-        let waiting = self.links.iter().filter(|link| link.has_unsent());
-        let waiting: Vec<Peer> = waiting.map(|link| link.peer.clone()).collect();
-        waiting.iter().for_each(|peer| self.handle_room(peer, wire));
-        let owed = self.links.iter().filter(|link| link.inbox.owes_cumulative() && link.relayed.len() > 0);
-        owed.map(|link| link.peer.clone()).collect::<Vec<_>>().iter().for_each(|peer| self.wake(peer));
+        for peer in &self.links.peers_where(Link::has_unsent) {
+            self.handle_room(peer, wire);
+        }
+        // A router lets an acknowledgement wait for its response, but only until the next tick.
+        let delays_ack = |link: &Link| link.inbox.owes_cumulative() && link.relayed.len() > 0;
+        for peer in &self.links.peers_where(delays_ack) {
+            self.wake(peer);
+        }
         self.open.shrink();
-        shrink_queue(&mut self.settled);
-        self.links.iter_mut().for_each(Link::handle_tick);
-        self.origins.values_mut().for_each(Origin::shrink);
+        self.outputs.shrink();
+        for link in self.links.iter_mut() {
+            link.handle_tick();
+        }
+        self.dedupe.shrink();
     }
 
+    /// Asks the driver to poll the acknowledgements for `peer`.
     fn wake(&mut self, peer: &Peer) {
-        if let Err(place) = self.wake.binary_search_by(|woken| peer.cmp(woken)) {
-            self.wake.insert(place, peer.clone());
-        }
+        self.outputs.request_ack(peer);
     }
 }
 
@@ -451,15 +417,15 @@ impl Relay {
     /// Appends all effects to `into`, in the order of [`Relay::poll_action`].
     #[inline]
     pub(super) fn take_actions(&mut self, into: &mut Actions) {
-        while let Some(peer) = self.wake.pop() {
+        while let Some(peer) = self.outputs.pop_ack() {
             into.push(Action::Acknowledge(peer));
         }
-        if self.release_due
+        if self.outputs.is_release_due()
             || self.capacity_freed
-            || !self.settled.is_empty()
-            || !self.streams.reopened.is_empty()
+            || self.outputs.pending_receipts() > 0
+            || self.streams.has_reopened()
         {
-            into.reserve(self.settled.len());
+            into.reserve(self.outputs.pending_receipts());
             while let Some(action) = self.poll_action() {
                 into.push(action);
             }
@@ -470,18 +436,21 @@ impl Relay {
     /// capacity notification.
     #[inline]
     pub(super) fn poll_action(&mut self) -> Option<Action> {
-        if let Some(peer) = self.wake.pop() {
+        if let Some(peer) = self.outputs.pop_ack() {
             return Some(Action::Acknowledge(peer));
         }
-        if std::mem::take(&mut self.release_due) {
+        if self.outputs.take_release() {
             return Some(Action::Effect(Effect::Release));
         }
-        if let Some(group) = self.streams.reopened.pop() {
+        if let Some(group) = self.streams.pop_reopened() {
             return Some(Action::Retry(group));
         }
-        match self.settled.pop_front() {
-            Some(receipt) => Some(Action::Receipt(receipt)),
-            None => std::mem::take(&mut self.capacity_freed).then_some(Action::Effect(Effect::Room)),
+        if let Some(receipt) = self.outputs.pop_receipt() {
+            return Some(Action::Receipt(receipt));
         }
+        if std::mem::take(&mut self.capacity_freed) {
+            return Some(Action::Effect(Effect::Room));
+        }
+        None
     }
 }

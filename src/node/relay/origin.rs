@@ -49,8 +49,11 @@ impl FrameKind {
     /// Turns a request to forward on `path` into one that verifies an empty list, which the router answers with the
     /// holders.
     pub(super) fn stop_forwarding(&mut self, path: &mut Path) {
-        if let (Self::Route(request), Path::Forwarded(session)) = (self, *path) {
-            (request.sent_to, *path) = (Some(PeersMark::default()), Path::Listed(session, request.hash));
+        if let Self::Route(request) = self
+            && let Path::Forwarded(session) = *path
+        {
+            request.sent_to = Some(PeersMark::default());
+            *path = Path::Listed(session, request.hash);
         }
     }
 }
@@ -72,7 +75,7 @@ pub(super) struct Plan {
     /// `None` for a broadcast to one node.
     pub(super) path: Option<Path>,
     pub(super) reach: Reach,
-    /// The initial value of [`OpenBatch::nodes`].
+    /// If targeted, the number of holders, or 0 until the router reports it. If flooded, 1 for the origin.
     pub(super) nodes: usize,
     /// Holders in this node's own table that it has no link to.
     pub(super) unreachable: Vec<Peer>,
@@ -99,14 +102,15 @@ pub(in crate::node) struct Destination<'a> {
 impl<'a> Destination<'a> {
     pub(in crate::node) fn look_up(group: &[u8], published: &'a Published, world: &impl World) -> Self {
         let router = published.router(group);
-        let holders = (*router == published.me).then(|| world.target_peers(group, published.hash));
+        let is_router = *router == published.me;
+        let holders = if is_router { Some(world.target_peers(group, published.hash)) } else { None };
         Self { published, router, holders }
     }
 }
 
 /// The amount that a new broadcast counts against a budget.
-pub(super) fn load_of(cast: &NewCast) -> Load {
-    Load::one(cast.group.as_bytes().len() + content_bytes(&cast.headers, &cast.body))
+pub(super) fn load_of(broadcast: &NewCast) -> Load {
+    Load::one(broadcast.group.as_bytes().len() + content_bytes(&broadcast.headers, &broadcast.body))
 }
 
 // Commands.
@@ -118,29 +122,34 @@ impl Relay {
     /// copies a short payload.
     pub(in crate::node) fn try_broadcast(
         &mut self,
-        cast: &NewCast,
+        broadcast: &NewCast,
         known: Option<&Destination<'_>>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Attempt {
-        let remote = match &cast.audience {
+        let remote = match &broadcast.audience {
             Audience::Node(peer) if *peer != self.me => Some(peer),
             Audience::Node(_) | Audience::Group => None,
         };
         let deliver_here = remote.is_none();
-        let recorded = cast.audience == Audience::Group && !cast.at_most_once && wire.records_broadcasts();
+        let recorded =
+            broadcast.audience == Audience::Group && !broadcast.at_most_once && wire.records_broadcasts();
         let (begun, blocker) = if remote.is_some_and(|peer| self.link(peer).is_none()) {
-            (Begun::NoLink(Box::new(cast.clone())), None)
+            (Begun::NoLink(Box::new(broadcast.clone())), None)
         } else {
-            match self.admit(cast, known, world, wire) {
+            match self.admit(broadcast, known, world, wire) {
                 Ok(id) => (Begun::Sent { id, deliver_here }, None),
-                Err(blocker) => (Begun::Busy(Box::new(cast.clone())), Some(blocker)),
+                Err(blocker) => (Begun::Busy(Box::new(broadcast.clone())), Some(blocker)),
             }
         };
         if recorded && matches!(begun, Begun::Sent { .. }) {
-            match is_list(&cast.group) && !self.rules.breaks(Mutation::ListNotRecorded) {
-                true => group_list::split(&cast.headers).0.for_each(|group| wire.broadcast_accepted(&group)),
-                false => wire.broadcast_accepted(&cast.group),
+            if is_list(&broadcast.group) && !self.rules.breaks(Mutation::ListNotRecorded) {
+                let (groups, _) = group_list::split(&broadcast.headers);
+                for group in groups {
+                    wire.broadcast_accepted(&group);
+                }
+            } else {
+                wire.broadcast_accepted(&broadcast.group);
             }
         }
         Attempt { begun, blocker }
@@ -148,75 +157,73 @@ impl Relay {
 
     /// Discards the receipt of broadcast `seq`. The broadcast itself still completes.
     pub fn abandon(&mut self, seq: u64) {
-        // Batches are keyed by their first number and their numbers can interleave, so search backwards from
-        // `seq`. The match is usually among the first few.
-        for (_, open) in self.open.iter_mut().rev().skip_while(|(first, _)| *first > seq) {
-            if let Some(place) = open.cast.items().position(|(number, _)| number == seq) {
-                if let Some(ticket) = open.tickets.get_mut(place) {
-                    *ticket = None;
-                }
-                return;
-            }
-        }
+        self.open.discard_receipt(seq);
     }
 
+    /// Accepts a broadcast and assigns its id, or returns the limit that refuses it.
     fn admit(
         &mut self,
-        cast: &NewCast,
+        broadcast: &NewCast,
         known: Option<&Destination<'_>>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
-        if cast.at_most_once {
-            return self.send_at_most_once(cast, world, wire);
+        if broadcast.at_most_once {
+            return self.send_at_most_once(broadcast, world, wire);
         }
-        self.group_congestion(&cast.group, wire)?;
-        let id = self.admit_acknowledged(cast, known, world, wire)?;
-        let weight = Load::one(content_bytes(&cast.headers, &cast.body)).weight();
-        self.streams.handle_sent(&cast.group, weight, &self.links, || wire.now());
+        self.group_congestion(&broadcast.group, wire)?;
+        let id = self.admit_acknowledged(broadcast, known, world, wire)?;
+        let weight = Load::one(content_bytes(&broadcast.headers, &broadcast.body)).weight();
+        self.streams.handle_sent(&broadcast.group, weight, &self.links, || wire.now());
         self.advance_streams(wire);
         Ok(id)
     }
 
+    /// Settles, batches, defers or sends an acknowledged broadcast whose group's congestion window is open.
     fn admit_acknowledged(
         &mut self,
-        cast: &NewCast,
+        broadcast: &NewCast,
         known: Option<&Destination<'_>>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
-        let load = load_of(cast);
+        let load = load_of(broadcast);
         let spare = self.has_spare_capacity(load);
-        if spare && let Some(id) = self.append_to_newest(cast, world) {
+        if spare && let Some(id) = self.append_to_newest(broadcast, world) {
             return Ok(id);
         }
-        let mut plan = self.plan(cast, known, world);
-        if spare && let Some(id) = self.settle_at_once(cast, &plan, wire) {
+        let mut plan = self.plan(broadcast, known, world);
+        if spare && let Some(id) = self.settle_at_once(broadcast, &plan, wire) {
             return Ok(id);
         }
-        self.add_hot_holders(&cast.group, &mut plan);
-        if let (true, Some((_, kind)), Some(path)) =
-            (self.is_lagging(&cast.group), plan.frames.first_mut(), &mut plan.path)
+        self.add_hot_holders(&broadcast.group, &mut plan);
+        if self.is_lagging(&broadcast.group)
+            && let Some((_, kind)) = plan.frames.first_mut()
+            && let Some(path) = &mut plan.path
         {
             kind.stop_forwarding(path);
         }
-        let ordered = !self.rules.breaks(Mutation::PathChangeOvertakes);
-        let deferred = plan.path.is_some_and(|path| ordered && self.streams.must_defer(&cast.group, path));
-        if !spare && let Some(blocker) = self.blocker(&cast.group, load, &plan, deferred) {
+        let deferred = match plan.path {
+            Some(path) if !self.rules.breaks(Mutation::PathChangeOvertakes) => {
+                self.streams.must_defer(&broadcast.group, path)
+            }
+            Some(_) | None => false,
+        };
+        if !spare && let Some(blocker) = self.blocker(&broadcast.group, load, &plan, deferred) {
             return Err(blocker);
         }
-        self.link_congestion(&cast.group, load, &plan, wire)?;
-        if !spare && let Some(blocker) = self.require_lookup(&cast.group, &plan) {
+        self.link_congestion(&broadcast.group, load, &plan, wire)?;
+        if !spare && let Some(blocker) = self.require_lookup(&broadcast.group, &plan) {
             return Err(blocker);
         }
         if deferred {
-            return Ok(self.defer(cast, &plan, wire));
+            return Ok(self.defer(broadcast, &plan, wire));
         }
-        let batching = self.may_batch(cast, &plan);
+        let batching = self.may_batch(broadcast, &plan);
         if !batching {
             // Send the held batches first, to preserve order.
             self.send_held(wire);
-        } else if let Some(id) = self.append_to_held(cast, &plan) {
+        } else if let Some(id) = self.append_to_held(broadcast, &plan) {
             return Ok(id);
         }
         if let Some((router, _)) = plan.router()
@@ -224,42 +231,50 @@ impl Relay {
         {
             return Err(Blocker::Queue(router.clone()));
         }
-        if batching { Ok(self.hold(cast, &plan, wire)) } else { self.send_now(cast, &plan, wire) }
+        if batching { Ok(self.hold(broadcast, &plan, wire)) } else { self.send_now(broadcast, &plan, wire) }
     }
 
     /// Accepts a broadcast that has no other recipient and nothing to wait for, and issues its receipt.
-    fn settle_at_once(&mut self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> Option<BroadcastId> {
+    fn settle_at_once(&mut self, broadcast: &NewCast, plan: &Plan, wire: &impl Wire) -> Option<BroadcastId> {
         let is_local = plan.frames.is_empty() && plan.unreachable.is_empty() && plan.reach == Reach::Targeted;
-        if !is_local || self.streams.has_entry(&cast.group) || !wire.absent_peers().is_empty() {
+        if !is_local || self.streams.has_entry(&broadcast.group) || !wire.absent_peers().is_empty() {
             return None;
         }
         let id = self.next_id();
         self.next_seq += 1;
-        self.reach_counts.0 += 1;
-        if let Some(ticket) = cast.ticket {
+        self.outputs.count_settled(Reach::Targeted, 1);
+        if let Some(ticket) = broadcast.ticket {
             let settled = Settled { ticket, id: id.clone(), reach: plan.reach, nodes: plan.nodes };
-            self.settled.push_back(Confirmed { settled, skipped: Skipped::default() });
+            self.outputs.push_receipt(Confirmed { settled, skipped: Skipped::default() });
         }
         Some(id)
     }
 
     /// Chooses the first hop. Uses a router only if this node is `Ready` and the router's link is not suspect.
-    pub(super) fn plan(&self, cast: &NewCast, known: Option<&Destination<'_>>, world: &impl World) -> Plan {
-        if let Audience::Node(peer) = &cast.audience {
-            // An exclusion leaves no place for the mark of an unordered broadcast.
-            let path = cast.except.as_ref().map(|_| Path::Direct);
+    pub(super) fn plan(
+        &self,
+        broadcast: &NewCast,
+        known: Option<&Destination<'_>>,
+        world: &impl World,
+    ) -> Plan {
+        if let Audience::Node(peer) = &broadcast.audience {
+            // A frame marks a broadcast as unordered in its `except` field. If the caller uses that field, the
+            // broadcast must be ordered with the rest of its group.
+            let path = if broadcast.except.is_some() { Some(Path::Direct) } else { None };
             return Plan { path, ..self.plan_targets(std::slice::from_ref(peer)) };
         }
-        if is_list(&cast.group) {
+        if is_list(&broadcast.group) {
             let mut plan = self.plan_flood();
-            plan.unreachable
-                .extend(self.links.iter().filter(|it| !it.reads_lists()).map(|it| it.peer.clone()));
+            let older = self.links.iter().filter(|link| !link.reads_lists());
+            plan.unreachable.extend(older.map(|link| link.peer.clone()));
             plan.frames.retain(|(peer, _)| !plan.unreachable.contains(peer));
             return plan;
         }
         let routed = world.with_published(|published| {
-            let mutated = self.rules.breaks(Mutation::UnreadySenderTrusted);
-            if published.status != Status::Ready && !(mutated && published.status == Status::Converging) {
+            let trusts_unready = self.rules.breaks(Mutation::UnreadySenderTrusted);
+            if published.status != Status::Ready
+                && !(trusts_unready && published.status == Status::Converging)
+            {
                 return None;
             }
             let looked_up;
@@ -271,7 +286,7 @@ impl Relay {
                     known
                 }
                 Some(_) | None => {
-                    looked_up = Destination::look_up(cast.group.as_bytes(), published, world);
+                    looked_up = Destination::look_up(broadcast.group.as_bytes(), published, world);
                     &looked_up
                 }
             };
@@ -294,8 +309,11 @@ impl Relay {
         routed.unwrap_or_else(|| self.plan_flood())
     }
 
+    /// Plans direct frames to `targets`, apart from this node.
     fn plan_targets(&self, targets: &[Peer]) -> Plan {
-        let (nodes, mut frames, mut unreachable) = (targets.len(), SmallVec::new(), Vec::new());
+        let nodes = targets.len();
+        let mut frames = SmallVec::new();
+        let mut unreachable = Vec::new();
         for peer in targets.iter().filter(|peer| **peer != self.me) {
             match self.link(peer) {
                 Some(_) => frames.push((peer.clone(), FrameKind::Deliver { targeted: true })),
@@ -321,11 +339,13 @@ impl Relay {
 
     /// Creates the batch for the next acknowledged broadcast.
     #[inline(always)]
-    pub(super) fn new_batch(&self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> OpenBatch {
-        let mut open = OpenBatch::new(cast, self.next_id(), plan);
-        let named = cast.audience == Audience::Group && !self.rules.breaks(Mutation::AbsentNotNamed);
-        if let Some(absent) = named.then(|| wire.absent_peers()).filter(|absent| !absent.is_empty()) {
-            open.delays_mut().absent = absent;
+    pub(super) fn new_batch(&self, broadcast: &NewCast, plan: &Plan, wire: &impl Wire) -> OpenBatch {
+        let mut open = OpenBatch::new(broadcast, self.next_id(), plan);
+        if broadcast.audience == Audience::Group && !self.rules.breaks(Mutation::AbsentNotNamed) {
+            let absent = wire.absent_peers();
+            if !absent.is_empty() {
+                open.set_absent(absent);
+            }
         }
         open
     }
@@ -334,33 +354,40 @@ impl Relay {
     #[inline(always)]
     pub(super) fn insert_open(&mut self, open: OpenBatch) {
         self.next_seq += 1;
-        self.open_load += open.load();
-        self.streams.add(&open.cast.group, open.bytes_at(0), open.path.filter(|_| !open.deferred));
-        self.open.insert(open.cast.id.seq, open);
+        // A deferred batch counts towards its path only when it is sent.
+        let path = if open.deferred { None } else { open.path };
+        self.streams.add(&open.cast.group, open.bytes_at(0), path);
+        self.open.insert(open);
     }
 
+    /// Opens a batch of one broadcast and sends its frames, or refuses it if the queue to the router is full.
     fn send_now(
         &mut self,
-        cast: &NewCast,
+        broadcast: &NewCast,
         plan: &Plan,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
-        let (id, floor) = (self.next_id(), self.low_watermark());
-        let mut open = self.new_batch(cast, plan, wire);
+        let id = self.next_id();
+        let floor = self.low_watermark();
+        let mut open = self.new_batch(broadcast, plan, wire);
         // Try the route request before the sequence number is consumed, so that the caller can retry.
-        let routed = plan.router().map(|(router, request)| {
-            let link = self.links.get_mut(router);
-            (
-                router,
-                link.map_or(Sent::NoLink, |link| open.send(link, floor, FrameKind::Route(request), wire)),
-            )
-        });
+        let mut routed = None;
+        if let Some((router, request)) = plan.router() {
+            let sent = match self.links.get_mut(router) {
+                Some(link) => open.send(link, floor, FrameKind::Route(request), wire),
+                None => Sent::NoLink,
+            };
+            routed = Some((router, sent));
+        }
         if let Some((router, Sent::Busy)) = routed {
             return Err(Blocker::Queue(router.clone()));
         }
         if open.cast.has_list() {
-            // These peers are connected, so nothing else records the broadcast for them.
-            plan.unreachable.iter().for_each(|peer| wire.broadcast_abandoned(peer, &open.cast));
+            // These peers are connected but cannot read a broadcast to several groups. Only absent peers have their
+            // missed broadcasts recorded automatically.
+            for peer in &plan.unreachable {
+                wire.broadcast_abandoned(peer, &open.cast);
+            }
         }
         self.insert_open(open);
         for (peer, kind) in plan.frames.iter().skip(usize::from(routed.is_some())) {
@@ -380,13 +407,24 @@ impl Relay {
         // Seal even if the frame is only queued: later broadcasts are not meant for this additional receiver.
         open.seal();
         let kind = FrameKind::Deliver { targeted: false };
-        // A peer that cannot read the batch has connected since it began.
-        match self.links.get(peer).filter(|link| link.can_read(&open.cast) == Some(true)) {
-            Some(link) if open.receivers.insert(link.peer.clone(), kind) && !open.deferred => {
-                self.transmit(seq, peer, kind, wire);
+        // A peer that cannot read the batch must have connected after the batch began, so it need not get it.
+        let Some(link) = self.links.get(peer).filter(|link| link.can_read(&open.cast) == Some(true)) else {
+            if open.receivers.get(peer).is_none() {
+                open.add_unreachable(peer.clone());
             }
-            None if open.receivers.get(peer).is_none() => open.delays_mut().unreachable.push(peer.clone()),
-            Some(_) | None => {}
+            return;
+        };
+        let is_new = open.receivers.insert(link.peer.clone(), kind);
+        if is_new && !open.deferred {
+            self.transmit(seq, peer, kind, wire);
+        }
+    }
+
+    /// Calls [`Relay::send_or_queue`] for each of `peers`.
+    #[inline]
+    pub(super) fn send_or_queue_all(&mut self, seq: u64, peers: &[Peer], wire: &mut impl Wire) {
+        for peer in peers {
+            self.send_or_queue(seq, peer, wire);
         }
     }
 
@@ -396,12 +434,14 @@ impl Relay {
     /// Does not check for completion. The caller may have more receivers to add, and the batch must not close
     /// before it has.
     pub(super) fn transmit(&mut self, seq: u64, peer: &Peer, kind: FrameKind, wire: &mut impl Wire) {
-        let (queued, stalled) =
-            self.link(peer).map_or((false, false), |it| (!it.unsent.is_empty(), it.stalled));
-        if stalled && self.skip_if_full(seq, peer, wire) {
+        let link = self.link(peer);
+        let has_queue = link.is_some_and(|link| !link.unsent.is_empty());
+        let is_stalled = link.is_some_and(Link::is_stalled);
+        if is_stalled && self.skip_if_full(seq, peer, wire) {
             return;
         }
-        if (queued || self.send_own(seq, peer, kind, wire) == Sent::Busy)
+        let sent = if has_queue { Sent::Busy } else { self.send_own(seq, peer, kind, wire) };
+        if sent == Sent::Busy
             && let Some(link) = self.link_mut(peer)
         {
             link.unsent.push_back((seq, kind));

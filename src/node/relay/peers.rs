@@ -42,7 +42,8 @@ impl Receivers {
     /// Adds a recipient. Returns `false`, and changes nothing, if the peer was added before.
     pub(super) fn insert(&mut self, peer: Peer, kind: FrameKind) -> bool {
         let Err(at) = self.0.binary_search_by(|receiver| receiver.peer.cmp(&peer)) else { return false };
-        let (pending, response_pending) = (Places::ALL, matches!(kind, FrameKind::Route(_)));
+        let pending = Places::ALL;
+        let response_pending = kind.is_route();
         self.0.insert(at, Receiver { peer, kind, pending, lost: false, response_pending, charged: false });
         true
     }
@@ -80,11 +81,12 @@ impl Receivers {
 
     /// Stops waiting for a disconnected peer. Returns `true` if an acknowledgement was expected.
     pub(super) fn lose(&mut self, peer: &Peer) -> bool {
-        let receiver = self.get_mut(peer).filter(|receiver| !receiver.expected().is_empty());
-        receiver.is_some_and(|receiver| {
-            receiver.lost = true;
-            true
-        })
+        let Some(receiver) = self.get_mut(peer) else { return false };
+        if receiver.expected().is_empty() {
+            return false;
+        }
+        receiver.lost = true;
+        true
     }
 
     /// The router, while its response is pending.

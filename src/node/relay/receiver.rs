@@ -1,4 +1,4 @@
-//! The receiver's role: checks frame numbers, detects duplicates, and acknowledges what has been delivered.
+//! The receiver's role: checks frame numbers, detects duplicates, and acknowledges delivered broadcasts.
 //!
 //! The broadcasts of a link may be delivered in any order. The cumulative acknowledgement stops at the first frame
 //! with an undelivered broadcast. A peer with the capability also gets selective acknowledgements for the frames
@@ -6,48 +6,38 @@
 //!
 //! Invariant: a broadcast is acknowledged only after the driver has reported it as complete.
 
-use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
-
 use bytes::Bytes;
 
-use crate::config::MAX_DEDUPE_WINDOW;
 use crate::node::Time;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::rules::Mutation;
 use crate::types::Peer;
 
 use super::decision::Decision;
-use super::order::Latest;
+use super::link::Link;
 use super::origin::RouteRequest;
-use super::seq_map::SeqMap;
-use super::window::{SeqStatus, Window};
-use super::{FrameId, Places, Received, Relay, Wire, World};
+use super::{DeliveredSet, FrameId, Places, Received, Relay, Wire, World};
 
-/// Maximum number of deduplication windows. The least recently used one is evicted, after which duplicates of
-/// that origin's open broadcasts go undetected.
-const MAX_WINDOWS: usize = 65_536;
-/// Maximum number of frames in one selective acknowledgement.
-const MAX_SELECTIVE_FRAMES: usize = 512;
-
-/// A data frame on its way into the relay, which completes it in place.
+/// A received data frame. [`Relay::receive`] fills in its session, its number and its duplicates in place.
 pub(crate) struct Arrival {
     pub(crate) frame: Received,
     request: Option<RouteRequest>,
-    /// The holders for that request, unless the table cannot be trusted.
+    /// The holders for `request`, unless the routing table cannot be trusted.
     decision: Option<Decision>,
 }
 
 impl Arrival {
     #[inline]
     pub(crate) fn new(from: &Peer, message: DataMessage, body: Bytes) -> Self {
-        let (cast, targeted, request) = match message {
-            DataMessage::Deliver { cast, targeted } => (cast, targeted, None),
-            DataMessage::Route { cast, hash, sent_to } => (cast, false, Some(RouteRequest { hash, sent_to })),
+        let (metadata, targeted, request) = match message {
+            DataMessage::Deliver { cast: metadata, targeted } => (metadata, targeted, None),
+            DataMessage::Route { cast: metadata, hash, sent_to } => {
+                (metadata, false, Some(RouteRequest { hash, sent_to }))
+            }
         };
         let frame = FrameId { peer: from.clone(), session: 0, hop: 0 };
         Self {
-            frame: Received { frame, cast, body, targeted, duplicates: Places::NONE },
+            frame: Received { frame, cast: metadata, body, targeted, duplicates: Places::NONE },
             request,
             decision: None,
         }
@@ -56,136 +46,15 @@ impl Arrival {
     /// Looks up the holders if the frame is a route request to this node, `me`. Must precede [`Relay::receive`].
     #[inline]
     pub(in crate::node) fn look_up(&mut self, me: &Peer, world: &impl World) {
-        let (Some(request), Received { cast, body, .. }) = (&self.request, &self.frame) else { return };
-        self.decision = Decision::look_up(cast, request.hash, me, world).ok();
-        if let Some(decision) = self.decision.as_mut().filter(|_| request.sent_to.is_none()) {
-            decision.split(cast, body);
+        let Some(request) = &self.request else { return };
+        let frame = &self.frame;
+        self.decision = Decision::look_up(&frame.cast, request.hash, me, world).ok();
+        // The origin of a hot group sends to the holders itself, so the router needs no frames for them.
+        if request.sent_to.is_none()
+            && let Some(decision) = &mut self.decision
+        {
+            decision.split(&frame.cast, &frame.body);
         }
-    }
-}
-
-/// What this node has received of one origin's broadcasts, on all links.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Origin {
-    pub(super) window: Window,
-    latest: Latest,
-    /// The highest number that was dropped for being late. The window has it, although no member does.
-    last_dropped: u64,
-}
-
-/// Broadcasts of one origin that this node has passed on to its members, as of some moment. It may omit others.
-#[derive(Clone, Debug)]
-pub(crate) struct DeliveredSet {
-    window: Window,
-    last_dropped: u64,
-}
-
-impl DeliveredSet {
-    pub(crate) fn contains(&self, seq: u64) -> bool {
-        seq > self.last_dropped && self.window.contains(seq)
-    }
-}
-
-/// Returns the highest number among the `late` broadcasts of a frame that have not arrived before, or 0.
-#[cold]
-fn last_unseen(cast: &Cast, late: Places, window: &Window) -> u64 {
-    let late = cast.items().enumerate().filter(|(place, _)| late.contains(*place));
-    late.map(|(_, (seq, _))| seq).filter(|seq| !window.contains(*seq)).max().unwrap_or(0)
-}
-
-impl Origin {
-    pub(super) fn shrink(&mut self) {
-        self.window.shrink();
-        self.latest.expire(self.window.low_watermark());
-        self.latest.shrink();
-    }
-}
-
-/// The incoming frames of one link.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Inbox {
-    /// The number of the last frame received.
-    received: u64,
-    /// The last cumulative acknowledgement sent.
-    acknowledged: u64,
-    /// The undelivered broadcasts, by frame number.
-    incomplete: SeqMap<Places>,
-    /// True if the peer understands selective acknowledgements and interim results.
-    pub(super) selective: bool,
-    /// The frames that have progressed since their last selective acknowledgement.
-    unreported: BTreeSet<u64>,
-}
-
-impl Inbox {
-    pub(super) fn new() -> Self {
-        let (incomplete, unreported) = (SeqMap::new(), BTreeSet::new());
-        Self { received: 0, acknowledged: 0, incomplete, selective: false, unreported }
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.incomplete.len() + self.unreported.len()
-    }
-
-    pub(super) fn shrink(&mut self) {
-        self.incomplete.shrink();
-    }
-
-    /// All frames up to this number are delivered.
-    fn delivered(&self) -> u64 {
-        self.incomplete.first().map_or(self.received, |first| first - 1)
-    }
-
-    /// The numbers of the frames up to `hop` that may be incomplete. Empty if frame `hop` has not arrived.
-    pub(super) fn undelivered_through(&self, hop: u64) -> RangeInclusive<u64> {
-        self.delivered() + 1..=if hop <= self.received { hop } else { 0 }
-    }
-
-    /// Records the next frame, with `count` broadcasts, and returns its number.
-    fn push(&mut self, count: usize) -> u64 {
-        self.received += 1;
-        self.incomplete.insert(self.received, Places::range(0..count));
-        self.received
-    }
-
-    /// Marks broadcasts of frame `hop` as delivered. Returns `true` if an acknowledgement is now due.
-    fn complete(&mut self, hop: u64, places: Places) -> bool {
-        let Some(pending) = self.incomplete.get_mut(hop) else { return false };
-        *pending = *pending - places;
-        if pending.is_empty() {
-            self.incomplete.discard(hop);
-        }
-        let cumulative = hop <= self.delivered();
-        if !cumulative && self.selective {
-            self.unreported.insert(hop);
-        }
-        cumulative || self.selective
-    }
-
-    /// Returns the number of the last frame if all earlier ones have been acknowledged.
-    pub(super) fn sole_unacknowledged(&self) -> Option<u64> {
-        (self.acknowledged + 1 == self.received).then_some(self.received)
-    }
-
-    pub(super) fn has_unreported(&self) -> bool {
-        !self.unreported.is_empty()
-    }
-
-    pub(super) fn owes_cumulative(&self) -> bool {
-        self.delivered() > self.acknowledged
-    }
-
-    /// Returns the cumulative acknowledgement and marks it as sent.
-    pub(super) fn take_cumulative(&mut self) -> u64 {
-        self.acknowledged = self.delivered();
-        self.acknowledged
-    }
-
-    /// Takes the selective acknowledgements that the cumulative one does not cover.
-    pub(super) fn take_selective(&mut self) -> Vec<(u64, Places)> {
-        let delivered = self.delivered();
-        let hops = std::iter::from_fn(|| self.unreported.pop_first()).filter(|hop| *hop > delivered);
-        let pending = |hop| (hop, self.incomplete.get(hop).copied().unwrap_or_default());
-        hops.take(MAX_SELECTIVE_FRAMES).map(pending).collect()
     }
 }
 
@@ -198,19 +67,20 @@ impl Relay {
         wire: &mut impl Wire,
         now: Time,
     ) -> bool {
-        let Received { frame, cast, body, duplicates, .. } = received;
+        let Received { frame, cast: metadata, body, duplicates, .. } = received;
         let Some(link) = self.links.get_mut(&frame.peer) else { return false };
-        if cast.hop != link.inbox.received + 1 {
+        if metadata.hop != link.inbox.received() + 1 {
             // A frame behind a gap is never acknowledged, so its sender cannot mistake it for delivered.
-            self.drops.violations += u64::from(cast.hop > link.inbox.received);
+            self.drops.violations += u64::from(metadata.hop > link.inbox.received());
             return false;
         }
-        (frame.session, frame.hop) = (link.session, link.inbox.push(cast.lengths.len().max(1)));
-        let keeps_order = link.features.is_some_and(|features| features.keeps_order);
+        frame.session = link.session;
+        frame.hop = link.inbox.push(metadata.lengths.len().max(1));
+        let keeps_order = link.keeps_order();
         if let Some(request) = *request {
-            self.route(&frame.peer, cast, request, decision, body, wire);
+            self.route(&frame.peer, metadata, request, decision, body, wire);
         }
-        *duplicates = self.find_duplicates(&frame.peer, keeps_order, cast, now);
+        *duplicates = self.find_duplicates(&frame.peer, keeps_order, metadata, now);
         true
     }
 
@@ -226,7 +96,7 @@ impl Relay {
     ) -> Option<Received> {
         let mut arrival = Arrival::new(from, message, body);
         arrival.look_up(&self.me, world);
-        self.receive(&mut arrival, wire, now).then_some(arrival.frame)
+        if self.receive(&mut arrival, wire, now) { Some(arrival.frame) } else { None }
     }
 
     /// Acknowledges and drops an undecodable frame. It still consumes a frame number, so that later frames
@@ -242,7 +112,7 @@ impl Relay {
     /// Like [`Relay::skip`], for a frame that may have been a route request, which its origin will flood.
     pub(in crate::node) fn handle_undecodable(&mut self, from: &Peer) {
         if let Some(link) = self.link_mut(from) {
-            link.detours.all = true;
+            link.relayed.detours_mut().add_all();
         }
         self.skip(from);
     }
@@ -252,9 +122,10 @@ impl Relay {
         let Some(link) = self.link_mut(&frame.peer).filter(|link| link.session == frame.session) else {
             return;
         };
-        let rides = link.inbox.received == frame.hop
-            && link.relayed.last().is_some_and(|(_, relayed)| relayed.acknowledges == Some(frame.hop));
-        if link.inbox.complete(frame.hop, places) && !rides {
+        let waits_for_response =
+            link.inbox.received() == frame.hop && link.relayed.will_acknowledge(frame.hop);
+        let is_ack_due = link.inbox.complete(frame.hop, places);
+        if is_ack_due && !waits_for_response {
             self.wake(&frame.peer);
         }
     }
@@ -262,67 +133,39 @@ impl Relay {
     /// Starts sending selective acknowledgements to `peer`, including those for frames that came earlier.
     pub(in crate::node) fn enable_selective_acks(&mut self, peer: &Peer) {
         let Some(link) = self.link_mut(peer) else { return };
-        link.inbox.selective = true;
-        link.inbox.unreported = (link.inbox.delivered() + 1..=link.inbox.received).collect();
-        link.interim_due = link.relayed.iter().map(|(seq, _)| seq).collect();
-        if !link.inbox.unreported.is_empty() || !link.interim_due.is_empty() {
+        link.inbox.enable_selective();
+        link.relayed.schedule_all_interim();
+        if link.inbox.has_unreported() || link.relayed.len() > 0 {
             self.wake(peer);
         }
     }
 
     /// See [`Node::delivered_from`](crate::node::Node::delivered_from).
     pub(in crate::node) fn delivered_from(&self, origin: &Peer) -> Option<DeliveredSet> {
-        let state = self.origins.get(origin)?;
-        let last_dropped =
-            if self.rules.breaks(Mutation::DroppedDiscounted) { 0 } else { state.last_dropped };
-        Some(DeliveredSet { window: state.window.clone(), last_dropped })
+        self.dedupe.delivered_from(origin, self.rules)
     }
 
     /// Records the broadcasts of a frame in their origin's state, and returns those that are duplicates or late.
-    fn find_duplicates(&mut self, from: &Peer, keeps_order: bool, cast: &Cast, now: Time) -> Places {
+    /// `keeps_order` is true if the frame's sender, `from`, has that capability.
+    fn find_duplicates(&mut self, from: &Peer, keeps_order: bool, metadata: &Cast, now: Time) -> Places {
         // The origin has already delivered to its own members.
-        if cast.id.origin == self.me {
-            return Places::range(0..cast.lengths.len().max(1));
+        if metadata.id.origin == self.me {
+            return Places::range(0..metadata.lengths.len().max(1));
         }
         // An at-most-once broadcast takes a single path and is never resent, so it has no duplicates.
-        if cast.at_most_once || self.rules.breaks(Mutation::NoDedupe) {
+        if metadata.at_most_once || self.rules.breaks(Mutation::NoDedupe) {
             return Places::NONE;
         }
-        let origin = &cast.id.origin;
-        let in_order = keeps_order || from == origin;
-        let enforced = match from == origin {
-            true => keeps_order,
-            false => self.links.get(origin).and_then(|link| link.features).is_some_and(|it| it.keeps_order),
-        };
-        let checks_order = !self.rules.breaks(Mutation::LateBroadcastDelivered);
-        let Origin { window, latest, last_dropped } = match self.origins.get_mut(origin) {
-            Some(state) => state,
-            None => self.new_origin(origin, now),
-        };
-        latest.enforced |= enforced && checks_order;
-        let (mut duplicates, mut out_of_range) = (latest.check(cast, in_order), 0);
-        if !duplicates.is_empty() {
-            *last_dropped = last_unseen(cast, duplicates, window).max(*last_dropped);
+        let origin = &metadata.id.origin;
+        let is_direct = from == origin;
+        let in_order = keeps_order || is_direct;
+        let mut drops_late =
+            if is_direct { keeps_order } else { self.link(origin).is_some_and(Link::keeps_order) };
+        if self.rules.breaks(Mutation::LateBroadcastDelivered) {
+            drops_late = false;
         }
-        for (place, (seq, _)) in cast.items().enumerate() {
-            let status = window.note(seq, cast.floor, MAX_DEDUPE_WINDOW, now);
-            out_of_range += u64::from(status == SeqStatus::OutOfRange);
-            if status != SeqStatus::New {
-                duplicates.insert(place);
-            }
-        }
-        self.drops.violations += out_of_range;
-        duplicates
-    }
-
-    fn new_origin(&mut self, origin: &Peer, now: Time) -> &mut Origin {
-        if self.origins.len() >= MAX_WINDOWS {
-            let oldest =
-                self.origins.iter().min_by_key(|(_, it)| it.window.last_used).map(|(o, _)| o.clone());
-            oldest.and_then(|origin| self.origins.remove(&origin));
-        }
-        let new =
-            || Origin { window: Window::new(now), latest: Latest::new(self.hash_seed), last_dropped: 0 };
-        self.origins.entry(origin.clone()).or_insert_with(new)
+        let duplicates = self.dedupe.record(metadata, in_order, drops_late, now);
+        self.drops.violations += duplicates.out_of_range;
+        duplicates.places
     }
 }

@@ -147,6 +147,7 @@ impl<T> SeqMap<T> {
         }
     }
 
+    /// Like [`SeqMap::index`], for a `number` that is `ahead` of the first key by that much.
     fn search(&self, number: u64, ahead: u64) -> Result<usize, usize> {
         // Where the keys are consecutive, the distance from the first or the last key gives the index.
         let behind = self.entries.back().map_or(0, |(last, _)| last.saturating_sub(number));
@@ -169,7 +170,9 @@ impl<T: Eq> Eq for SeqMap<T> {}
 impl<T: Hash> Hash for SeqMap<T> {
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write_usize(self.count);
-        self.iter().for_each(|entry| entry.hash(state));
+        for entry in self.iter() {
+            entry.hash(state);
+        }
     }
 }
 

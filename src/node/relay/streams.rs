@@ -21,12 +21,12 @@ use std::hash::{Hash, Hasher};
 use super::budget::Load;
 use super::congestion::SendWindow;
 use super::links::Links;
-use super::open::OpenBatch;
 use super::origin::Plan;
 use super::{NewCast, Relay, Wire};
 use crate::node::Time;
 use crate::node::group_list::list_name;
 use crate::node::hashing::{GroupTable, shrink_table};
+use crate::node::message::Cast;
 use crate::node::rules::Mutation;
 use crate::types::{BroadcastId, Group, Peer};
 use crate::view::ViewHash;
@@ -62,7 +62,7 @@ struct Stream {
     deferred: VecDeque<u64>,
     /// Holders behind the router that it has reported as slow or unreachable.
     slow: Vec<Peer>,
-    /// Created when the smallest window is in flight, which for most groups it never is.
+    /// Created once the group has as many bytes in flight as the smallest window allows. Most groups never do.
     window: Option<Box<SendWindow>>,
     /// True if the window has refused a broadcast and has not opened since.
     refused: bool,
@@ -79,13 +79,22 @@ pub(super) struct Completed {
     pub(super) ordered: bool,
 }
 
+/// The state of a group that decides which budgets its next broadcast must fit into.
+#[derive(Default)]
+pub(super) struct Pressure<'a> {
+    /// The group's broadcasts that some recipient has yet to acknowledge.
+    pub(super) unfinished: Load,
+    /// The holders behind the router that it has reported as slow or unreachable.
+    pub(super) slow_holders: &'a [Peer],
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Streams {
     groups: GroupTable<Stream>,
     /// Groups whose deferred batches can start, or whose windows have yet to learn of receipts.
     changed: Vec<Group>,
     /// Groups whose refused broadcasts can be retried.
-    pub(super) reopened: Vec<Group>,
+    reopened: Vec<Group>,
     /// The sum of [`Stream::lagging`].
     lagging: usize,
     /// The smallest congestion window. `None` without congestion control.
@@ -113,12 +122,24 @@ impl Hash for Streams {
 // Getters.
 impl Streams {
     pub(super) fn new(seed: u64) -> Self {
-        let (groups, changed, reopened) = (GroupTable::new(seed), Vec::new(), Vec::new());
-        Self { groups, changed, reopened, lagging: 0, min_window: None, windows: 0, recent: 0 }
+        Self {
+            groups: GroupTable::new(seed),
+            changed: Vec::new(),
+            reopened: Vec::new(),
+            lagging: 0,
+            min_window: None,
+            windows: 0,
+            recent: 0,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
         self.groups.0.len()
+    }
+
+    /// True if [`Streams::pop_reopened`] has a group.
+    pub(super) fn has_reopened(&self) -> bool {
+        !self.reopened.is_empty()
     }
 
     fn get(&self, group: &Group) -> Option<&Stream> {
@@ -132,6 +153,7 @@ impl Streams {
         self.groups.0.get_index_mut(self.recent).map(|(_, stream)| stream)
     }
 
+    /// True if the group has an unfinished broadcast or a congestion window.
     pub(super) fn has_entry(&self, group: &Group) -> bool {
         self.get(group).is_some()
     }
@@ -143,7 +165,8 @@ impl Streams {
 
     /// True if a broadcast on `path` could overtake an earlier one to `group`.
     pub(super) fn must_defer(&mut self, group: &Group, path: Path) -> bool {
-        self.get_mut(group).is_some_and(|it| !it.deferred.is_empty() || (it.unsettled > 0 && it.path != path))
+        let Some(stream) = self.get_mut(group) else { return false };
+        !stream.deferred.is_empty() || (stream.unsettled > 0 && stream.path != path)
     }
 
     /// True if the group waits for a change of path, or for a suspect peer.
@@ -151,9 +174,9 @@ impl Streams {
         self.get(group).is_some_and(|stream| stream.lagging > 0 || !stream.deferred.is_empty())
     }
 
-    /// Returns the group's unfinished load and its slow holders.
-    pub(super) fn pressure(&self, group: &Group) -> (Load, &[Peer]) {
-        self.get(group).map_or((Load::default(), &[]), |stream| (stream.unfinished, &stream.slow))
+    pub(super) fn pressure(&self, group: &Group) -> Pressure<'_> {
+        let Some(stream) = self.get(group) else { return Pressure::default() };
+        Pressure { unfinished: stream.unfinished, slow_holders: &stream.slow }
     }
 
     /// Returns the weight of the group's broadcasts without a receipt.
@@ -201,11 +224,13 @@ impl Streams {
         stream.unfinished += Load::one(bytes);
         stream.in_flight += Load::one(bytes).weight();
         if let Some(path) = path {
-            (stream.unsettled, stream.path) = (stream.unsettled + 1, path);
+            stream.unsettled += 1;
+            stream.path = path;
         }
     }
 
-    /// Tells the window of the group that was [added](Self::add) to last of a broadcast of `weight` bytes.
+    /// Records a broadcast of `weight` bytes in the congestion window of `group`, and creates the window if it is
+    /// needed. No-op unless `group` is the last one that was looked up, as it is after [`Streams::add`].
     pub(super) fn handle_sent(
         &mut self,
         group: &Group,
@@ -213,14 +238,12 @@ impl Streams {
         links: &Links,
         now: impl Fn() -> Time,
     ) {
-        let (Some(min), Some((there, stream))) = (self.min_window, self.groups.0.get_index_mut(self.recent))
-        else {
-            return;
-        };
-        if (stream.window.is_some() || stream.in_flight >= min) && there == group {
+        let Some(min) = self.min_window else { return };
+        let Some((recent_group, stream)) = self.groups.0.get_index_mut(self.recent) else { return };
+        if (stream.window.is_some() || stream.in_flight >= min) && recent_group == group {
             self.windows += usize::from(stream.window.is_none());
             let new = || {
-                // The group's own rate is not known yet, but the links on its path have carried it.
+                // The group's own delivery rate is not known yet, so start with that of the fastest link on its path.
                 let on_path = links.iter().filter(|link| match stream.path {
                     Path::Forwarded(session) => link.session == session,
                     Path::Direct | Path::Verified(..) | Path::Listed(..) | Path::Interrupted => true,
@@ -234,12 +257,22 @@ impl Streams {
 
     /// Returns `true` if the group's window is full. The group is then listed in `reopened` when it may be open.
     pub(super) fn refuses(&mut self, group: &Group, now: impl FnOnce() -> Time) -> bool {
-        let Some(stream) = (self.windows > 0).then(|| self.get_mut(group)).flatten() else { return false };
+        if self.windows == 0 {
+            return false;
+        }
+        let Some(stream) = self.get_mut(group) else { return false };
         let full = stream.window.as_ref().is_some_and(|window| window.is_full(stream.in_flight, now));
         stream.refused |= full;
         full
     }
 
+    /// Takes a group whose refused broadcasts can be retried.
+    #[inline]
+    pub(super) fn pop_reopened(&mut self) -> Option<Group> {
+        self.reopened.pop()
+    }
+
+    /// Subtracts completed broadcasts from their group, and removes the group's entry if it is no longer needed.
     pub(super) fn remove(&mut self, group: &Group, Completed { settled, finished, ordered }: Completed) {
         let Some((index, _, stream)) = self.groups.0.get_full_mut(group) else { return };
         stream.in_flight -= settled.weight();
@@ -263,30 +296,42 @@ impl Streams {
         }
     }
 
-    /// Makes the group's next broadcast wait until the router has nothing of it left to forward.
-    pub(super) fn interrupt(&mut self, group: &Group) {
-        if let Some(stream) = self.get_mut(group).filter(|stream| matches!(stream.path, Path::Forwarded(_))) {
-            stream.path = Path::Interrupted;
+    /// Makes the next broadcast to each group of a batch wait until the router has nothing of that group left to
+    /// forward.
+    pub(super) fn interrupt_groups_of(&mut self, metadata: &Cast) {
+        for (_, group) in metadata.segments() {
+            if let Some(stream) = self.get_mut(group)
+                && matches!(stream.path, Path::Forwarded(_))
+            {
+                stream.path = Path::Interrupted;
+            }
         }
     }
 
     /// Makes the group's next broadcasts subject to the budget of `holder`, until it has none in flight.
     pub(super) fn add_slow_holder(&mut self, group: &Group, holder: &Peer) {
-        let applies = |it: &&mut Stream| it.unfinished.count > 0 && !it.slow.contains(holder);
-        if let Some(stream) = self.get_mut(group).filter(applies) {
+        let Some(stream) = self.get_mut(group) else { return };
+        if stream.unfinished.count > 0 && !stream.slow.contains(holder) {
             stream.slow.push(holder.clone());
         }
     }
 
+    /// Removes a disconnected peer from the slow holders of all groups.
     pub(super) fn forget_holder(&mut self, holder: &Peer) {
-        self.groups.0.values_mut().for_each(|stream| stream.slow.retain(|peer| peer != holder));
+        for stream in self.groups.0.values_mut() {
+            stream.slow.retain(|peer| peer != holder);
+        }
     }
 
+    /// Switches congestion control off, and has the broadcasts that a window has refused retried.
     pub(super) fn remove_windows(&mut self) {
-        (self.min_window, self.windows) = (None, 0);
+        self.min_window = None;
+        self.windows = 0;
         self.groups.0.retain(|group, stream| {
             stream.window = None;
-            self.reopened.extend(std::mem::take(&mut stream.refused).then(|| group.clone()));
+            if std::mem::take(&mut stream.refused) {
+                self.reopened.push(group.clone());
+            }
             stream.unfinished.count > 0
         });
     }
@@ -301,7 +346,10 @@ impl Streams {
                 let kept = window.handle_tick(now) || stream.unfinished.count > 0;
                 self.windows -= usize::from(!kept);
                 waiting |= stream.refused;
-                self.reopened.extend((retried && std::mem::take(&mut stream.refused)).then(|| group.clone()));
+                if retried && stream.refused {
+                    stream.refused = false;
+                    self.reopened.push(group.clone());
+                }
                 kept
             });
         }
@@ -313,34 +361,35 @@ impl Streams {
 impl Relay {
     /// True if a router's frames for `group` could overtake those that this node has queued for a suspect peer.
     pub(super) fn is_lagging(&self, group: &Group) -> bool {
+        if self.streams.lagging == 0 || self.rules.breaks(Mutation::LaggingGroupForwarded) {
+            return false;
+        }
         let lags = |group: &Group| self.streams.get(group).is_some_and(|stream| stream.lagging > 0);
-        self.streams.lagging > 0
-            && (lags(group) || (lags(&list_name()) && !self.rules.breaks(Mutation::ListOvertaken)))
-            && !self.rules.breaks(Mutation::LaggingGroupForwarded)
+        // Broadcasts to several groups share one reserved name, and may address any group.
+        lags(group) || (lags(&list_name()) && !self.rules.breaks(Mutation::ListOvertaken))
     }
 
     /// Accepts a broadcast without sending it. It joins the group's last deferred batch if that has the same
     /// recipients.
-    pub(super) fn defer(&mut self, cast: &NewCast, plan: &Plan, wire: &impl Wire) -> BroadcastId {
-        let last = self.streams.get(&cast.group).and_then(|stream| stream.deferred.back().copied());
-        if let Some(id) = last.and_then(|first| self.append_to_deferred(first, cast, plan)) {
+    pub(super) fn defer(&mut self, broadcast: &NewCast, plan: &Plan, wire: &impl Wire) -> BroadcastId {
+        let last = self.streams.get(&broadcast.group).and_then(|stream| stream.deferred.back().copied());
+        if let Some(id) = last.and_then(|first| self.append_to_deferred(first, broadcast, plan)) {
             return id;
         }
-        let mut open = self.new_batch(cast, plan, wire);
+        let mut open = self.new_batch(broadcast, plan, wire);
         open.deferred = true;
-        if self.is_batchable(cast) {
+        if self.batching.accepts(broadcast) {
             open.start_batch();
         }
         let id = open.cast.id.clone();
-        self.deferred_load += open.load();
         self.insert_open(open);
-        if let Some(stream) = self.streams.get_mut(&cast.group) {
+        if let Some(stream) = self.streams.get_mut(&broadcast.group) {
             stream.deferred.push_back(id.seq);
         }
         id
     }
 
-    /// Passes new receipts on to their groups' windows, and sends the deferred batches whose barrier has lifted.
+    /// Passes new receipts on to their groups' windows, and sends the deferred batches that need not wait any longer.
     /// Every input that can issue a receipt ends with this.
     pub(super) fn advance_streams(&mut self, wire: &mut impl Wire) {
         while let Some(group) = self.streams.changed.pop() {
@@ -364,40 +413,34 @@ impl Relay {
     fn start_deferred(&mut self, group: &Group, wire: &mut impl Wire) {
         let lagging = self.is_lagging(group);
         let Some(stream) = self.streams.get_mut(group) else { return };
-        // Before the paths are compared, because that can make them equal.
-        for seq in stream.deferred.iter().filter(|_| lagging) {
-            self.open.get_mut(*seq).into_iter().for_each(OpenBatch::stop_forwarding);
+        // This must precede the comparison of the paths below, because it can make them equal.
+        if lagging {
+            for seq in &stream.deferred {
+                if let Some(open) = self.open.get_mut(*seq) {
+                    open.stop_forwarding();
+                }
+            }
         }
         let path_of = |seq: &u64| self.open.get(*seq).and_then(|open| open.path);
         let path = stream.deferred.front().and_then(path_of);
         let same_path = stream.deferred.iter().take_while(|seq| path_of(seq) == path).count();
         let batches: Vec<u64> = stream.deferred.drain(..same_path).collect();
-        // Count all of them first: a batch that settles at once must not lift the next barrier.
+        // Count all batches as unsettled before any is sent. Otherwise one that settles at once would start the
+        // deferred batches of the next path too early.
         for seq in &batches {
             let Some(open) = self.open.get(*seq) else { continue };
-            (stream.path, stream.unsettled) =
-                (open.path.unwrap_or_default(), stream.unsettled + open.count());
+            stream.path = open.path.unwrap_or_default();
+            stream.unsettled += open.count();
         }
         for seq in batches {
-            let Some(open) = self.open.get_mut(seq) else { continue };
-            open.seal();
-            open.deferred = false;
-            self.deferred_load -= open.load();
+            let Some(open) = self.open.end_deferral(seq) else { continue };
             self.capacity_freed = true;
-            let frames: Vec<_> = open.receivers.waiting().map(|it| (it.peer.clone(), it.kind)).collect();
-            frames.iter().for_each(|(peer, kind)| self.transmit(seq, peer, *kind, wire));
+            let frames: Vec<_> =
+                open.receivers.waiting().map(|receiver| (receiver.peer.clone(), receiver.kind)).collect();
+            for (peer, kind) in &frames {
+                self.transmit(seq, peer, *kind, wire);
+            }
             self.check_completion(seq);
-        }
-    }
-}
-
-impl OpenBatch {
-    /// Makes a deferred batch ask its router to list the holders instead of forwarding to them.
-    fn stop_forwarding(&mut self) {
-        if let (Some(path), Some(router)) =
-            (&mut self.path, self.receivers.iter_mut().find(|it| it.response_pending))
-        {
-            router.kind.stop_forwarding(path);
         }
     }
 }

@@ -89,7 +89,7 @@ pub(crate) struct Features {
     pub(crate) annotated_batches: bool,
     /// It tells its members of the broadcasts that this node reports as missed.
     pub(crate) gap_reports: bool,
-    /// Its frames never overtake an earlier broadcast that their receiver is due; see the `order` module.
+    /// Its frames never overtake an earlier broadcast that their receiver should get; see the `order` module.
     pub(crate) keeps_order: bool,
     /// It understands a [broadcast to several groups](crate::node::group_list).
     pub(crate) group_lists: bool,
@@ -249,7 +249,7 @@ pub struct Received {
     pub duplicates: Places,
 }
 
-/// Counts what the relay has dropped.
+/// Counts the broadcasts and frames that the relay has dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Drops {
     /// At-most-once broadcasts that this node did not send as origin or router, once per destination.

@@ -28,7 +28,7 @@ pub(super) struct Window {
     /// watermark are clear and the last word is non-zero, so equal sets have equal representations.
     seen: VecDeque<u64>,
     /// Time of the last lookup or of the end of the origin's session, for expiry and eviction.
-    pub(super) last_used: Time,
+    last_used: Time,
 }
 
 /// Bits per word of the bitmap.
@@ -45,6 +45,15 @@ impl Window {
 
     pub(super) fn low_watermark(&self) -> u64 {
         self.low_watermark
+    }
+
+    pub(super) fn last_used(&self) -> Time {
+        self.last_used
+    }
+
+    /// Counts the window as used at `now`, which delays its expiry.
+    pub(super) fn touch(&mut self, now: Time) {
+        self.last_used = self.last_used.max(now);
     }
 
     /// Returns `true` if `seq` has been seen and is not below the low watermark.
@@ -78,6 +87,7 @@ impl Window {
         }
     }
 
+    /// Moves the watermark up, and forgets the numbers below it.
     fn raise(&mut self, low_watermark: u64) {
         let passed = low_watermark / WORD_BITS - self.low_watermark / WORD_BITS;
         self.low_watermark = low_watermark;

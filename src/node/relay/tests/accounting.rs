@@ -89,7 +89,11 @@ fn an_ack_of_an_unsent_frame_is_rejected() {
     relay.broadcast(cast(false, 1), &world, &mut wire);
     relay.handle_peer_suspect(&peer("r"), &mut wire); // the flood sends frame 1 to t
     relay.handle_progress(&peer("t"), Progress { hop: u64::MAX, routed: vec![] }, &mut wire);
-    assert_eq!(relay.link(&peer("t")).unwrap().in_flight(), 1, "the invalid acknowledgement must be ignored");
+    assert_eq!(
+        relay.link(&peer("t")).unwrap().sent.in_flight(),
+        1,
+        "the invalid acknowledgement must be ignored"
+    );
     assert_eq!(relay.violations(), 1);
 }
 

@@ -257,7 +257,7 @@ fn held_broadcasts_form_one_batch_with_separate_receipts() {
     let receipts: Vec<(u64, u64)> =
         std::iter::from_fn(|| relay.poll_settled()).map(|it| (it.ticket.0, it.id.seq)).collect();
     assert_eq!(receipts, [(1, 1), (2, 2), (4, 4)], "the third receipt was abandoned");
-    assert_eq!((relay.open(), relay.open_load.bytes), (0, 0));
+    assert_eq!((relay.open(), relay.open.load().bytes), (0, 0));
 }
 
 #[test]

@@ -534,7 +534,7 @@ impl Storm {
         for relay in self.relays.iter().flatten() {
             // These budgets are too small to have a reserve for light groups.
             assert!(relay.open() as u64 <= 4 * DEDUPE_WINDOW / 2, "seed {}: P7", self.seed);
-            assert!(relay.open_load.bytes <= 4 * MAX_OPEN_BYTES, "seed {}: P7", self.seed);
+            assert!(relay.open.load().bytes <= 4 * MAX_OPEN_BYTES, "seed {}: P7", self.seed);
         }
     }
 
@@ -637,10 +637,7 @@ impl Storm {
             for link in relay.links.iter() {
                 assert_eq!(link.footprint(), 0, "seed {seed}: n{n}: {link:?}");
             }
-            assert!(
-                relay.origins.values().all(|it| it.window.len() as u64 <= 32 * DEDUPE_WINDOW),
-                "seed {seed}"
-            );
+            assert!(relay.dedupe.window_lengths().all(|len| len as u64 <= 32 * DEDUPE_WINDOW), "seed {seed}");
             assert_eq!(relay.violations(), 0, "seed {seed}: n{n}");
         }
         assert!(self.tickets.is_empty(), "seed {seed}: P6: receipts never issued: {:?}", self.tickets);

@@ -1,0 +1,131 @@
+//! The frames that one link has received: their numbers, their undelivered broadcasts, and the acknowledgements that
+//! are due for them.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use super::Places;
+use super::seq_map::SeqMap;
+
+/// Maximum number of frames in one selective acknowledgement.
+const MAX_SELECTIVE_FRAMES: usize = 512;
+
+/// The incoming frames of one link.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Inbox {
+    /// The number of the last frame received.
+    received: u64,
+    /// The last cumulative acknowledgement sent.
+    acknowledged: u64,
+    /// The undelivered broadcasts, by frame number.
+    incomplete: SeqMap<Places>,
+    /// True if the peer understands selective acknowledgements and interim results.
+    selective: bool,
+    /// The frames that have progressed since their last selective acknowledgement.
+    unreported: BTreeSet<u64>,
+}
+
+impl Inbox {
+    pub(super) fn new() -> Self {
+        Self {
+            received: 0,
+            acknowledged: 0,
+            incomplete: SeqMap::new(),
+            selective: false,
+            unreported: BTreeSet::new(),
+        }
+    }
+
+    /// The number of the last frame received.
+    pub(super) fn received(&self) -> u64 {
+        self.received
+    }
+
+    /// True if the peer understands selective acknowledgements and interim results.
+    pub(super) fn is_selective(&self) -> bool {
+        self.selective
+    }
+
+    /// Switches selective acknowledgements on, and schedules one for each frame beyond the cumulative acknowledgement.
+    pub(super) fn enable_selective(&mut self) {
+        self.selective = true;
+        self.unreported = (self.delivered() + 1..=self.received).collect();
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.incomplete.len() + self.unreported.len()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.incomplete.shrink();
+    }
+
+    /// All frames up to this number are delivered.
+    fn delivered(&self) -> u64 {
+        self.incomplete.first().map_or(self.received, |first| first - 1)
+    }
+
+    /// The numbers of the frames up to `hop` that may be incomplete. Empty if frame `hop` has not arrived.
+    pub(super) fn undelivered_through(&self, hop: u64) -> RangeInclusive<u64> {
+        let last = if hop <= self.received { hop } else { 0 };
+        self.delivered() + 1..=last
+    }
+
+    /// Records the next frame, with `count` broadcasts, and returns its number.
+    #[inline]
+    pub(super) fn push(&mut self, count: usize) -> u64 {
+        self.received += 1;
+        self.incomplete.insert(self.received, Places::range(0..count));
+        self.received
+    }
+
+    /// Marks broadcasts of frame `hop` as delivered. Returns `true` if an acknowledgement is now due.
+    #[inline]
+    pub(super) fn complete(&mut self, hop: u64, places: Places) -> bool {
+        let Some(pending) = self.incomplete.get_mut(hop) else { return false };
+        *pending = *pending - places;
+        if pending.is_empty() {
+            self.incomplete.discard(hop);
+        }
+        let cumulative = hop <= self.delivered();
+        if !cumulative && self.selective {
+            self.unreported.insert(hop);
+        }
+        cumulative || self.selective
+    }
+
+    /// Returns the number of the last frame if all earlier ones have been acknowledged.
+    pub(super) fn sole_unacknowledged(&self) -> Option<u64> {
+        if self.acknowledged + 1 == self.received { Some(self.received) } else { None }
+    }
+
+    pub(super) fn has_unreported(&self) -> bool {
+        !self.unreported.is_empty()
+    }
+
+    /// True if more frames are delivered than the last cumulative acknowledgement covers.
+    pub(super) fn owes_cumulative(&self) -> bool {
+        self.delivered() > self.acknowledged
+    }
+
+    /// Returns the cumulative acknowledgement and marks it as sent.
+    pub(super) fn take_cumulative(&mut self) -> u64 {
+        self.acknowledged = self.delivered();
+        self.acknowledged
+    }
+
+    /// Takes the selective acknowledgements that the cumulative one does not cover.
+    pub(super) fn take_selective(&mut self) -> Vec<(u64, Places)> {
+        let delivered = self.delivered();
+        let mut frames = Vec::new();
+        while frames.len() < MAX_SELECTIVE_FRAMES
+            && let Some(hop) = self.unreported.pop_first()
+        {
+            if hop > delivered {
+                let pending = self.incomplete.get(hop).copied().unwrap_or_default();
+                frames.push((hop, pending));
+            }
+        }
+        frames
+    }
+}
