@@ -1,14 +1,14 @@
 //! The queue of this node's broadcasts that have not started yet.
 //!
 //! A broadcast waits here if the relay or the fan-out has refused it, if it was made during a delivery, or if
-//! an earlier one to its group waits. Each group has a FIFO *lane*, and lanes take turns one broadcast at a
-//! time. Lanes that the relay refused are filed under the exhausted budget, so that a retry costs one attempt
-//! for each budget that is still exhausted, however many groups wait for it.
+//! an earlier one to its group waits. Each group has a FIFO [`GroupQueue`], and the groups take turns one broadcast at
+//! a time. The groups that the relay has refused are filed in one *class* for each exhausted budget, so that a retry
+//! costs one attempt for each budget that is still exhausted, however many groups wait for it.
 //!
 //! # Invariants
 //!
-//! * The broadcasts of a group start in the order in which they were queued. A lane exists until its last one
-//!   has started, so a caller that checks [`Admission::contains`] cannot overtake it.
+//! * The broadcasts of a group start in the order in which they were queued. A group's queue exists until its last
+//!   broadcast has started, so a caller that checks [`Admission::contains`] cannot overtake it.
 //! * No retry is lost: a refusal counts only if no capacity was freed during the attempt.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -19,11 +19,11 @@ use crate::node::relay::{Blocker, NewCast};
 use crate::node::{Mutation, Rules, Settings};
 use crate::types::Group;
 
-/// The length at which a lane refuses broadcasts whose callers do not wait, unless it is paced.
-const MAX_LANE_LEN: usize = 1024;
-/// The memory limit for those broadcasts in all lanes, in bytes.
+/// The length at which a group's queue refuses broadcasts whose callers do not wait, unless it is [paced](Mode::Paced).
+const MAX_QUEUE_LEN: usize = 1024;
+/// The memory limit for those broadcasts in all groups together, in bytes.
 const MAX_BYTES: usize = 64 << 20;
-/// The memory limit for paced broadcasts in all lanes, in budgets.
+/// The memory limit for paced broadcasts in all groups together, in budgets.
 const DETACHED_BUDGETS: usize = 4;
 
 /// How a caller hands over a broadcast.
@@ -33,8 +33,8 @@ pub(crate) enum Mode {
     Waiting,
     /// The caller moves on. Refused if the queue is full or the group is under backpressure.
     Detached,
-    /// Like `Detached`, after a refusal that is no backpressure. Its lane may then hold a destination's budget: the
-    /// congestion windows pace a burst, and must not refuse one that the budgets allow.
+    /// Like `Detached`, after a refusal that is not backpressure. The group's queue may then hold a destination's
+    /// budget: the congestion windows pace a burst, and must not refuse one that the budgets allow.
     Paced,
     /// The caller is a subscriber. The broadcast is held until [`Admission::release`]. Refused if the queue
     /// is full.
@@ -65,21 +65,23 @@ impl Refusal {
 pub(crate) struct Entry<T> {
     pub(crate) caller: T,
     id: u64,
+    /// True until [`Admission::release`], for a [`Mode::Deferred`] broadcast.
     held: bool,
     /// The bytes counted against the memory limits.
     bytes: usize,
 }
 
+/// The waiting broadcasts of one group, oldest first.
 #[derive(Clone, Debug)]
-struct Lane<T> {
-    queue: VecDeque<(Entry<T>, NewCast)>,
+struct GroupQueue<T> {
+    entries: VecDeque<(Entry<T>, NewCast)>,
     /// The sum of the entries' bytes.
     bytes: usize,
     /// True once an entry has been refused without backpressure; see [`Mode::Paced`].
     paced: bool,
     state: State,
-    /// The lane's last refusal. It stays after a success, so that the lane shares freed capacity with the
-    /// others.
+    /// The group's last refusal. It stays after a success, so that the group shares freed capacity with the other
+    /// groups in its class.
     refusal: Option<Refusal>,
 }
 
@@ -93,17 +95,27 @@ enum State {
     Unfiled,
 }
 
-/// The lanes that wait for one budget, or for none.
+/// The groups that wait for one budget, or for none.
 #[derive(Clone, Debug)]
 struct Class {
-    lanes: BTreeMap<u64, Group>,
+    /// By position, which is the order of their turns.
+    groups: BTreeMap<u64, Group>,
+    /// False from a refusal until the next [`Admission::retry`].
     runnable: bool,
+}
+
+/// The amount that may be in flight to one destination.
+#[derive(Clone, Copy, Debug)]
+struct Budget {
+    /// The bytes of the broadcasts' content.
+    bytes: usize,
+    count: usize,
 }
 
 /// See the [module documentation](self).
 #[derive(Clone, Debug)]
 pub(crate) struct Admission<T> {
-    lanes: BTreeMap<Group, Lane<T>>,
+    queues: BTreeMap<Group, GroupQueue<T>>,
     classes: BTreeMap<ClassKey, Class>,
     /// The groups in the state `Taken`.
     taken: Vec<Group>,
@@ -111,15 +123,14 @@ pub(crate) struct Admission<T> {
     next_id: u64,
     len: usize,
     bytes: usize,
-    /// The content bytes and the number of broadcasts in a destination's budget.
-    budget: (usize, usize),
+    budget: Budget,
     rules: Rules,
 }
 
-/// `None` for the lanes that wait for no shared limit.
+/// The limit that a class waits for, as in [`Refusal::Relay`]. `None` for the groups that wait for no shared limit.
 type ClassKey = Option<Option<Blocker>>;
 
-impl<T> Lane<T> {
+impl<T> GroupQueue<T> {
     fn class(&self) -> ClassKey {
         match &self.refusal {
             Some(Refusal::FanOut | Refusal::Relay(Some(Blocker::GroupWindow))) | None => None,
@@ -128,7 +139,7 @@ impl<T> Lane<T> {
     }
 
     fn index_of(&self, id: u64) -> Option<usize> {
-        self.queue.binary_search_by_key(&id, |(entry, _)| entry.id).ok()
+        self.entries.binary_search_by_key(&id, |(entry, _)| entry.id).ok()
     }
 }
 
@@ -136,9 +147,16 @@ impl<T> Lane<T> {
 impl<T> Admission<T> {
     pub(crate) fn new(settings: &Settings) -> Self {
         let count = usize::try_from(settings.dedupe_window / 2).unwrap_or(usize::MAX);
-        let (budget, rules) = ((settings.max_unacknowledged, count), settings.rules);
-        let (lanes, classes) = (BTreeMap::new(), BTreeMap::new());
-        Self { lanes, classes, taken: Vec::new(), next_id: 0, len: 0, bytes: 0, budget, rules }
+        Self {
+            queues: BTreeMap::new(),
+            classes: BTreeMap::new(),
+            taken: Vec::new(),
+            next_id: 0,
+            len: 0,
+            bytes: 0,
+            budget: Budget { bytes: settings.max_unacknowledged, count },
+            rules: settings.rules,
+        }
     }
 
     /// Returns the number of broadcasts that are queued or being attempted.
@@ -148,12 +166,12 @@ impl<T> Admission<T> {
 
     /// True if a broadcast to `group` is queued or being attempted.
     pub(crate) fn contains(&self, group: &Group) -> bool {
-        self.lanes.contains_key(group)
+        self.queues.contains_key(group)
     }
 
     /// True if the caller of a broadcast that is queued for `group` satisfies `test`.
     pub(crate) fn any_in(&self, group: &Group, test: impl Fn(&T) -> bool) -> bool {
-        self.lanes.get(group).is_some_and(|lane| lane.queue.iter().any(|(entry, _)| test(&entry.caller)))
+        self.queues.get(group).is_some_and(|queue| queue.entries.iter().any(|(entry, _)| test(&entry.caller)))
     }
 
     /// True if [`Admission::take`] has a broadcast.
@@ -168,11 +186,11 @@ impl<T> Admission<T> {
 
     /// Returns the number of unstarted broadcasts with a lower id than `id`.
     pub(crate) fn count_before(&self, id: u64) -> usize {
-        let count = |lane: &Lane<T>| {
-            let taken = matches!(lane.state, State::Taken { id: taken, .. } if taken < id);
-            usize::from(taken) + lane.queue.partition_point(|(entry, _)| entry.id < id)
+        let count = |queue: &GroupQueue<T>| {
+            let taken = matches!(queue.state, State::Taken { id: taken, .. } if taken < id);
+            usize::from(taken) + queue.entries.partition_point(|(entry, _)| entry.id < id)
         };
-        self.lanes.values().map(count).sum()
+        self.queues.values().map(count).sum()
     }
 }
 
@@ -182,39 +200,49 @@ impl<T> Admission<T> {
     ///
     /// # Errors
     /// Returns the broadcast and its caller if `mode` allows no more.
-    pub(crate) fn push(&mut self, cast: NewCast, caller: T, mode: Mode) -> Result<u64, Box<(NewCast, T)>> {
-        let lane = self.lanes.get(&cast.group);
-        let size = OVERHEAD + cast.group.as_bytes().len() + content_size(&cast.body, &cast.headers);
-        let full = lane.is_some_and(|lane| lane.queue.len() >= MAX_LANE_LEN)
-            || is_over_limit(self.bytes, MAX_BYTES, lane.is_some());
-        let (refused, bytes) = match mode {
-            Mode::Waiting => (false, 0),
+    pub(crate) fn push(
+        &mut self,
+        broadcast: NewCast,
+        caller: T,
+        mode: Mode,
+    ) -> Result<u64, Box<(NewCast, T)>> {
+        let queue = self.queues.get(&broadcast.group);
+        let size =
+            OVERHEAD + broadcast.group.as_bytes().len() + content_size(&broadcast.body, &broadcast.headers);
+        let full = queue.is_some_and(|queue| queue.entries.len() >= MAX_QUEUE_LEN)
+            || is_over_limit(self.bytes, MAX_BYTES, queue.is_some());
+        let refused = match mode {
+            Mode::Waiting => false,
             Mode::Detached | Mode::Paced => {
-                let paced = mode == Mode::Paced || lane.is_some_and(|lane| lane.paced);
-                let pressed = lane.and_then(|lane| lane.refusal.as_ref()).is_some_and(Refusal::is_pressure);
-                (pressed || (full && (!paced || self.exceeds_budget(lane))), size)
+                let paced = mode == Mode::Paced || queue.is_some_and(|queue| queue.paced);
+                let last_refusal = queue.and_then(|queue| queue.refusal.as_ref());
+                let has_backpressure = last_refusal.is_some_and(Refusal::is_pressure);
+                has_backpressure || (full && (!paced || self.exceeds_budget(queue)))
             }
-            Mode::Deferred => (full, size),
+            Mode::Deferred => full,
         };
         if refused {
-            return Err(Box::new((cast, caller)));
+            return Err(Box::new((broadcast, caller)));
         }
-        let (id, group) = (self.next_id, cast.group.clone());
+        // A caller that waits bounds its own memory, so its broadcast does not count against the limits.
+        let bytes = if mode == Mode::Waiting { 0 } else { size };
+        let id = self.next_id;
+        let group = broadcast.group.clone();
         self.next_id += 1;
         self.len += 1;
         self.bytes += bytes;
-        let new = || Lane {
-            queue: VecDeque::with_capacity(1),
+        let new = || GroupQueue {
+            entries: VecDeque::with_capacity(1),
             bytes: 0,
             paced: false,
             state: State::Unfiled,
             refusal: None,
         };
-        let lane = self.lanes.entry(group.clone()).or_insert_with(new);
-        lane.bytes += bytes;
-        lane.paced |= mode == Mode::Paced;
-        lane.queue.push_back((Entry { caller, id, held: mode == Mode::Deferred, bytes }, cast));
-        if lane.queue.len() == 1 {
+        let queue = self.queues.entry(group.clone()).or_insert_with(new);
+        queue.bytes += bytes;
+        queue.paced |= mode == Mode::Paced;
+        queue.entries.push_back((Entry { caller, id, held: mode == Mode::Deferred, bytes }, broadcast));
+        if queue.entries.len() == 1 {
             self.file(&group);
         }
         Ok(id)
@@ -222,8 +250,8 @@ impl<T> Admission<T> {
 
     /// Lets a [`Mode::Deferred`] broadcast start.
     pub(crate) fn release(&mut self, group: &Group, id: u64) {
-        let Some(lane) = self.lanes.get_mut(group) else { return };
-        if let Some((entry, _)) = lane.index_of(id).and_then(|index| lane.queue.get_mut(index)) {
+        let Some(queue) = self.queues.get_mut(group) else { return };
+        if let Some((entry, _)) = queue.index_of(id).and_then(|index| queue.entries.get_mut(index)) {
             entry.held = false;
             self.file(group);
         }
@@ -231,21 +259,21 @@ impl<T> Admission<T> {
 
     /// Removes a broadcast, unless it has started or is being attempted.
     pub(crate) fn cancel(&mut self, group: &Group, id: u64) -> Option<(Entry<T>, NewCast)> {
-        let lane = self.lanes.get_mut(group)?;
-        let index = lane.index_of(id)?;
-        let removed = lane.queue.remove(index)?;
-        lane.bytes -= removed.0.bytes;
+        let queue = self.queues.get_mut(group)?;
+        let index = queue.index_of(id)?;
+        let (entry, broadcast) = queue.entries.remove(index)?;
+        queue.bytes -= entry.bytes;
         self.len -= 1;
-        self.bytes -= removed.0.bytes;
+        self.bytes -= entry.bytes;
         if index == 0 {
             // The next broadcast may be smaller or for another node, so it gets an attempt of its own.
             self.unfile(group);
-            if let Some(lane) = self.lanes.get_mut(group) {
-                lane.refusal = None;
+            if let Some(queue) = self.queues.get_mut(group) {
+                queue.refusal = None;
             }
             self.file(group);
         }
-        Some(removed)
+        Some((entry, broadcast))
     }
 
     /// Records that the relay may have capacity again.
@@ -253,9 +281,11 @@ impl<T> Admission<T> {
         if self.rules.breaks(Mutation::AdmissionNotRetried) {
             return;
         }
-        self.classes.values_mut().for_each(|class| class.runnable = true);
+        for class in self.classes.values_mut() {
+            class.runnable = true;
+        }
         for group in &self.taken {
-            if let Some(Lane { state: State::Taken { retry, .. }, .. }) = self.lanes.get_mut(group) {
+            if let Some(GroupQueue { state: State::Taken { retry, .. }, .. }) = self.queues.get_mut(group) {
                 *retry = true;
             }
         }
@@ -263,8 +293,8 @@ impl<T> Admission<T> {
 
     /// Records that the fan-out or the congestion window of `group` may accept more.
     pub(crate) fn retry_group(&mut self, group: &Group) {
-        match self.lanes.get_mut(group) {
-            Some(Lane { state: State::Taken { retry, .. }, .. }) => *retry = true,
+        match self.queues.get_mut(group) {
+            Some(GroupQueue { state: State::Taken { retry, .. }, .. }) => *retry = true,
             Some(_) => self.file(group),
             None => {}
         }
@@ -277,49 +307,51 @@ impl<T> Admission<T> {
     /// [`Admission::refused`].
     pub(crate) fn take(&mut self) -> Option<(Entry<T>, NewCast)> {
         let runnable = self.classes.values().filter(|class| class.runnable);
-        let group = runnable.filter_map(|class| class.lanes.first_key_value()).min()?.1.clone();
+        let (_, group) = runnable.filter_map(|class| class.groups.first_key_value()).min()?;
+        let group = group.clone();
         self.unfile(&group);
-        let lane = self.lanes.get_mut(&group)?;
-        let (entry, cast) = lane.queue.pop_front()?;
-        lane.state = State::Taken { id: entry.id, retry: false };
-        lane.bytes -= entry.bytes;
+        let queue = self.queues.get_mut(&group)?;
+        let (entry, broadcast) = queue.entries.pop_front()?;
+        queue.state = State::Taken { id: entry.id, retry: false };
+        queue.bytes -= entry.bytes;
         self.len -= 1;
         self.bytes -= entry.bytes;
         self.taken.push(group);
-        Some((entry, cast))
+        Some((entry, broadcast))
     }
 
     /// Records that the broadcast taken for `group` has started, or has failed for good.
     pub(crate) fn done(&mut self, group: &Group) {
         self.taken.retain(|taken| taken != group);
-        if let Some(lane) = self.lanes.get_mut(group) {
-            lane.state = State::Unfiled;
+        if let Some(queue) = self.queues.get_mut(group) {
+            queue.state = State::Unfiled;
             self.file(group);
         }
     }
 
-    /// Puts a refused broadcast back at the front of its lane.
-    pub(crate) fn refused(&mut self, entry: Entry<T>, cast: NewCast, refusal: Refusal) {
-        let group = cast.group.clone();
+    /// Puts a refused broadcast back at the front of its group's queue.
+    pub(crate) fn refused(&mut self, entry: Entry<T>, broadcast: NewCast, refusal: Refusal) {
+        let group = broadcast.group.clone();
         self.taken.retain(|taken| *taken != group);
-        let Some(lane) = self.lanes.get_mut(&group) else { return };
-        let retry =
-            matches!(std::mem::replace(&mut lane.state, State::Unfiled), State::Taken { retry: true, .. });
-        lane.bytes += entry.bytes;
-        lane.paced |= !refusal.is_pressure();
+        let Some(queue) = self.queues.get_mut(&group) else { return };
+        let retry = matches!(queue.state, State::Taken { retry: true, .. });
+        queue.state = State::Unfiled;
+        queue.bytes += entry.bytes;
+        queue.paced |= !refusal.is_pressure();
         self.len += 1;
         self.bytes += entry.bytes;
         if self.rules.breaks(Mutation::AdmissionOvertakes) {
-            lane.queue.push_back((entry, cast));
+            queue.entries.push_back((entry, broadcast));
         } else {
-            lane.queue.push_front((entry, cast));
+            queue.entries.push_front((entry, broadcast));
         }
-        lane.refusal = Some(refusal);
-        let class = lane.class();
-        if class.is_some() || retry {
+        queue.refusal = Some(refusal);
+        let key = queue.class();
+        let waits_for_shared_limit = key.is_some();
+        if waits_for_shared_limit || retry {
             self.file(&group);
         }
-        if let Some(class) = self.classes.get_mut(&class).filter(|_| class.is_some()) {
+        if waits_for_shared_limit && let Some(class) = self.classes.get_mut(&key) {
             class.runnable = retry;
         }
     }
@@ -327,44 +359,42 @@ impl<T> Admission<T> {
 
 // Internal helpers.
 impl<T> Admission<T> {
-    /// True if `lane` holds a destination's budget, or all lanes hold their limit.
-    fn exceeds_budget(&self, lane: Option<&Lane<T>>) -> bool {
-        let (bytes, count) = self.budget;
-        let content = |lane: &Lane<T>| lane.bytes.saturating_sub(OVERHEAD * lane.queue.len());
-        lane.is_some_and(|lane| lane.queue.len() >= count || content(lane) >= bytes)
-            || is_over_limit(self.bytes, bytes.saturating_mul(DETACHED_BUDGETS), lane.is_some())
+    /// True if `queue` holds a destination's budget, or all groups together hold their limit.
+    fn exceeds_budget(&self, queue: Option<&GroupQueue<T>>) -> bool {
+        let Budget { bytes, count } = self.budget;
+        let content = |queue: &GroupQueue<T>| queue.bytes.saturating_sub(OVERHEAD * queue.entries.len());
+        queue.is_some_and(|queue| queue.entries.len() >= count || content(queue) >= bytes)
+            || is_over_limit(self.bytes, bytes.saturating_mul(DETACHED_BUDGETS), queue.is_some())
     }
 
-    /// Puts an unfiled lane at the back of its class if its first entry is not held. Removes it if it is
+    /// Puts an unfiled group at the back of its class if its first entry is not held. Removes its queue if that is
     /// empty.
     fn file(&mut self, group: &Group) {
-        let Some(lane) = self.lanes.get_mut(group).filter(|lane| lane.state == State::Unfiled) else {
+        let Some(queue) = self.queues.get_mut(group).filter(|queue| queue.state == State::Unfiled) else {
             return;
         };
-        match lane.queue.front() {
-            None => drop(self.lanes.remove(group)),
+        match queue.entries.front() {
+            None => drop(self.queues.remove(group)),
             Some((entry, _)) if entry.held => {}
             Some(_) => {
-                let new = || Class { lanes: BTreeMap::new(), runnable: true };
-                self.classes
-                    .entry(lane.class())
-                    .or_insert_with(new)
-                    .lanes
-                    .insert(self.next_id, group.clone());
-                lane.state = State::Filed(self.next_id);
+                let new = || Class { groups: BTreeMap::new(), runnable: true };
+                let class = self.classes.entry(queue.class()).or_insert_with(new);
+                class.groups.insert(self.next_id, group.clone());
+                queue.state = State::Filed(self.next_id);
                 self.next_id += 1;
             }
         }
     }
 
+    /// Takes a group out of its class, and removes the class if it is then empty.
     fn unfile(&mut self, group: &Group) {
-        let Some(lane) = self.lanes.get_mut(group) else { return };
-        let State::Filed(position) = lane.state else { return };
-        lane.state = State::Unfiled;
-        let key = lane.class();
+        let Some(queue) = self.queues.get_mut(group) else { return };
+        let State::Filed(position) = queue.state else { return };
+        queue.state = State::Unfiled;
+        let key = queue.class();
         let Some(class) = self.classes.get_mut(&key) else { return };
-        class.lanes.remove(&position);
-        if class.lanes.is_empty() {
+        class.groups.remove(&position);
+        if class.groups.is_empty() {
             self.classes.remove(&key);
         }
     }

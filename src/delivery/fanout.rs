@@ -1,22 +1,22 @@
 //! The queue of deliveries to local members: FIFO within a group, deficit round robin between groups.
 //!
 //! The thread that receives a frame *claims* those of its groups that have no backlog and no other claim, and delivers
-//! to them *inline*. The queue takes the other groups, and takes over when a thread has done its share of work or when a
-//! mailbox asks it to yield. A group then has a *lane* until its backlog is gone.
+//! to them *inline*. The fan-out takes the other groups, and takes over when a thread has done its share of work or
+//! when a mailbox asks it to yield. A group then has a [`GroupQueue`] until its backlog is gone.
 //!
 //! ```text
-//!   (no lane) ──▶ (Blocked) ──▶ Ready ──▶ Running ──▶ Ready, or (no lane)
-//!                                 ▲          │ full mailbox
-//!                                 └─ Parked ◀┘
+//!   (no queue) ──▶ (Blocked) ──▶ Ready ──▶ Running ──▶ Ready, or (no queue)
+//!                                  ▲          │ full mailbox
+//!                                  └─ Parked ◀┘
 //! ```
 //!
-//! Members run user code, so a [`Turn`] takes the lane's jobs with it and runs without the queue.
+//! Members run user code, so a [`Turn`] takes the group's jobs with it and runs without the lock on the [`FanOut`].
 //!
 //! # Invariants
 //!
 //! * The broadcasts that a group receives from peers are delivered in order of arrival, one at a time. A
-//!   group with a lane cannot be claimed, and a lane that begins during a claim is `Blocked` until its end.
-//! * A broadcast is acknowledged when its own delivery ends. A duplicate waits in its group's lane, so it is
+//!   group with a queue cannot be claimed, and a queue that is created during a claim is `Blocked` until its end.
+//! * A broadcast is acknowledged when its own delivery ends. A duplicate waits in its group's queue, so it is
 //!   acknowledged after its first copy.
 //! * A broadcast that exceeds the memory limit is replaced by a gap.
 
@@ -25,38 +25,40 @@ use std::ops::Range;
 
 use smallvec::SmallVec;
 
+use super::group_queues::{GroupQueues, Hashed, KEPT_QUEUES, QueueId};
 use super::inline::{Bucket, Claims, Inline};
 use super::job::{Content, Job, OwnDelivery, Pause, Recipients, Remainder, Source, Work};
-use super::lanes::{Hashed, KEPT_LANES, LaneId, Lanes};
 use super::sweep::{SHARDS, Sweep};
 use super::{Gap, GapCause, is_over_limit};
 use crate::node::relay::{Places, Received};
 use crate::node::{Mutation, Time};
 use crate::types::Group;
 
-/// The limit on the weight of a lane's own broadcasts. A broadcast weighs as much as the deliveries that it
-/// takes, so this is about 0.1 s of work.
+/// The limit on the weight of this node's own broadcasts in one group's queue. A broadcast weighs as much as the
+/// deliveries that it takes, so this is about 0.1 s of work.
 const MAX_OWN_WEIGHT: usize = 1_000_000;
-/// The minimum weights of a broadcast, which also limit a lane to about 4,000 of them and to 16 MB.
+/// The minimum weights of a broadcast, which also limit a group's queue to about 4,000 of them and to 16 MB.
 const MIN_WEIGHT: usize = 256;
 const BYTES_PER_WEIGHT: usize = 16;
-/// The most turns that a lane sits out after a turn that took too long.
+/// The most turns that a group sits out after a turn that took too long.
 const MAX_SKIPPED_TURNS: usize = 100;
-/// The largest job queue that is kept for another lane, in jobs.
+/// The largest capacity of an empty job list that is kept for reuse, in jobs.
 const MAX_SPARE_CAPACITY: usize = 4;
 
 /// See the [module documentation](self). `T` identifies one of this node's own broadcasts to its caller.
 #[derive(Clone, Debug)]
 pub(crate) struct FanOut<T> {
-    lanes: Lanes<Lane<T>>,
-    /// The empty job queues of up to [`KEPT_LANES`] former lanes.
-    spare_queues: Vec<VecDeque<Job<T>>>,
-    /// The `Ready` lanes in the order of their turns, and one entry for the sweeps if there are any.
+    queues: GroupQueues<GroupQueue<T>>,
+    /// The empty job lists of up to [`KEPT_QUEUES`] removed queues, which save new queues an allocation.
+    spare_job_lists: Vec<VecDeque<Job<T>>>,
+    /// The `Ready` queues in the order of their turns, and one entry for the sweeps if there are any.
     ring: VecDeque<Slot>,
+    /// The groups whose queues are `Parked`, each with the earliest time at which it continues.
     parked: BTreeSet<(Time, Group)>,
     sweeps: VecDeque<Sweep>,
     claims: Claims,
-    blocked: Vec<(Bucket, LaneId)>,
+    /// The `Blocked` queues, each with the claim that it waits for.
+    blocked: Vec<(Bucket, QueueId)>,
     jobs: usize,
     bytes: usize,
     next_own_id: u64,
@@ -71,18 +73,27 @@ pub(crate) struct FanOut<T> {
 
 #[derive(Clone, Debug)]
 enum Slot {
-    Lane(LaneId),
+    Queue(QueueId),
     Sweep,
 }
 
+/// The pending deliveries of one group.
 #[derive(Clone, Debug)]
-struct Lane<T> {
+struct GroupQueue<T> {
     jobs: VecDeque<Job<T>>,
     state: State,
-    /// The id and weight of each own broadcast in the lane or its turn, oldest first.
-    own: VecDeque<(u64, usize)>,
+    /// This node's own broadcasts in `jobs` or in the running turn, oldest first.
+    own: VecDeque<OwnBroadcast>,
+    /// The sum of the weights in `own`.
     own_weight: usize,
     turns_to_skip: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct OwnBroadcast {
+    id: u64,
+    /// See [`MAX_OWN_WEIGHT`].
+    weight: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +120,7 @@ pub(crate) struct Turn<T> {
     pub(crate) work: Work,
     /// The callers of the own broadcasts that the turn has finished.
     pub(crate) finished: Vec<T>,
-    lane: LaneId,
+    queue: QueueId,
     jobs: VecDeque<Job<T>>,
     pause: Option<Pause>,
     freed_jobs: usize,
@@ -117,6 +128,7 @@ pub(crate) struct Turn<T> {
 }
 
 impl<T> Turn<T> {
+    /// Runs the group's jobs in order, until all are done or one is interrupted.
     pub(crate) fn run(&mut self, recipients: &mut impl Recipients) {
         while let Some(job) = self.jobs.front_mut() {
             if let Err(pause) = job.run(&self.group, &mut self.work, recipients) {
@@ -138,8 +150,8 @@ impl<T> Turn<T> {
 impl<T> FanOut<T> {
     pub(crate) fn new(quantum: usize, max_bytes: usize, seed: u64) -> Self {
         Self {
-            lanes: Lanes::new(),
-            spare_queues: Vec::new(),
+            queues: GroupQueues::new(),
+            spare_job_lists: Vec::new(),
             ring: VecDeque::new(),
             parked: BTreeSet::new(),
             sweeps: VecDeque::new(),
@@ -161,7 +173,7 @@ impl<T> FanOut<T> {
 
     /// True if no group has a backlog.
     pub(crate) fn is_empty(&self) -> bool {
-        self.lanes.is_empty() && self.sweeps.is_empty()
+        self.queues.is_empty() && self.sweeps.is_empty()
     }
 
     /// True if [`FanOut::next`] has work.
@@ -174,16 +186,15 @@ impl<T> FanOut<T> {
         self.is_behind(self.key(group))
     }
 
-    /// True if this node may start another broadcast to `group`. `recent_work` counts against the lane's
-    /// limit.
+    /// True if this node may start another broadcast to `group`. `recent_work` counts against the group's limit.
     ///
-    /// A refusal always has an own broadcast in the lane, so a turn that finishes one is the signal to retry.
+    /// This is `false` only while an own broadcast is queued for the group, so a turn that finishes one is the signal
+    /// to retry.
     pub(crate) fn accepts_own(&self, group: &Group, recent_work: usize) -> bool {
-        self.lanes
-            .find(self.key(group))
-            .and_then(|id| self.lanes.get(id))
-            .filter(|lane| !lane.own.is_empty())
-            .is_none_or(|lane| lane.own_weight + recent_work < MAX_OWN_WEIGHT && self.bytes < self.max_bytes)
+        let queue = self.queues.find(self.key(group)).and_then(|id| self.queues.get(id));
+        let Some(queue) = queue else { return true };
+        queue.own.is_empty()
+            || (queue.own_weight + recent_work < MAX_OWN_WEIGHT && self.bytes < self.max_bytes)
     }
 
     /// Returns the id of the next own broadcast to be queued.
@@ -193,7 +204,7 @@ impl<T> FanOut<T> {
 
     /// Returns the number of unfinished own broadcasts with a lower id than `id`.
     pub(crate) fn own_before(&self, id: u64) -> usize {
-        self.lanes.values().map(|lane| lane.own.partition_point(|(own, _)| *own < id)).sum()
+        self.queues.values().map(|queue| queue.own.partition_point(|own| own.id < id)).sum()
     }
 
     /// Returns the time at which to call [`FanOut::handle_timeout`].
@@ -220,7 +231,8 @@ impl<T> FanOut<T> {
         }
         let may_wait =
             !self.is_empty() && !recipients.node().settings().rules.breaks(Mutation::FanOutOvertakes);
-        let (mut queued, mut buckets) = (Places::NONE, SmallVec::with_capacity(frame.cast.turns.len() + 1));
+        let mut queued = Places::NONE;
+        let mut buckets = SmallVec::with_capacity(frame.cast.turns.len() + 1);
         for (places, group) in frame.cast.segments() {
             let key = self.key(group);
             let bucket = Bucket::of(key);
@@ -234,16 +246,26 @@ impl<T> FanOut<T> {
             self.queue_frame(frame, queued, recipients);
         }
         self.claims.set(&buckets, true);
-        (!buckets.is_empty()).then(|| Inline { places: Places::ALL - queued, buckets, rest: Vec::new() })
+        if buckets.is_empty() {
+            return None;
+        }
+        Some(Inline::new(Places::ALL - queued, buckets))
     }
 
+    /// Queues the broadcasts at `places`, and replaces those beyond the memory limit with gaps.
     #[inline(never)]
     fn queue_frame(&mut self, frame: &Received, places: Places, recipients: &impl Recipients) {
-        let (node, rules) = (recipients.node(), recipients.node().settings().rules);
+        let node = recipients.node();
+        let rules = node.settings().rules;
         if rules.breaks(Mutation::DuplicateAckedEarly) {
             node.complete(&frame.frame, frame.duplicates);
         }
-        let shares = if frame.cast.at_most_once { 1 } else { 2 + node.with_published(|p| p.connected.len()) };
+        // The limit for acknowledged broadcasts grows with the number of peers; see `max_bytes`.
+        let shares = if frame.cast.at_most_once {
+            1
+        } else {
+            2 + node.with_published(|published| published.connected.len())
+        };
         let limit = self.max_bytes.saturating_mul(shares);
         Job::split(frame, Remainder { places, next_member: 0 }, recipients, |group, job| {
             let full = self.bytes >= limit && is_over_limit(self.bytes, limit, self.has_backlog(group));
@@ -266,10 +288,10 @@ impl<T> FanOut<T> {
     /// Ends an inline delivery, and queues its remainder ahead of everything that has arrived meanwhile.
     #[inline]
     pub(crate) fn end_inline(&mut self, inline: &mut Inline<T>) {
-        self.claims.set(&inline.buckets, false);
-        while let Some((group, job)) = inline.rest.pop() {
-            if let Some(lane) = self.lane_for(&group, &job) {
-                lane.jobs.push_front(job);
+        self.claims.set(inline.buckets(), false);
+        while let Some((group, job)) = inline.pop_rest() {
+            if let Some(queue) = self.queue_for(&group, &job) {
+                queue.jobs.push_front(job);
             }
         }
         if !self.blocked.is_empty() {
@@ -277,11 +299,12 @@ impl<T> FanOut<T> {
         }
     }
 
+    /// Makes the `Blocked` queues whose claims have ended `Ready`.
     fn unblock(&mut self) {
         for (_, id) in self.blocked.extract_if(.., |(bucket, _)| !self.claims.contains(*bucket)) {
-            if let Some((_, lane)) = self.lanes.get_mut(id) {
-                lane.state = State::Ready;
-                self.ring.push_back(Slot::Lane(id));
+            if let Some((_, queue)) = self.queues.get_mut(id) {
+                queue.state = State::Ready;
+                self.ring.push_back(Slot::Queue(id));
             }
         }
     }
@@ -292,17 +315,18 @@ impl<T> FanOut<T> {
         let weight = members.max(MIN_WEIGHT).max(delivery.message.size() / BYTES_PER_WEIGHT);
         self.push(&group, Job::own(delivery, caller));
         let own_id = self.next_own_id;
-        if let Some(lane) = self.lane_mut(&group) {
-            lane.own.push_back((own_id, weight));
-            lane.own_weight += weight;
+        if let Some(queue) = self.queue_mut(&group) {
+            queue.own.push_back(OwnBroadcast { id: own_id, weight });
+            queue.own_weight += weight;
         }
         self.next_own_id += 1;
     }
 
     /// Queues a gap for the members of `group` whose generation is in `generations`.
     pub(crate) fn push_gap(&mut self, group: &Group, gap: Gap, generations: Range<u64>) {
-        let last = self.lane_mut(group).and_then(|lane| lane.jobs.back_mut());
-        if !last.is_some_and(|last| last.absorb(&gap, &generations)) {
+        let last = self.queue_mut(group).and_then(|queue| queue.jobs.back_mut());
+        let is_merged = last.is_some_and(|last| last.absorb(&gap, &generations));
+        if !is_merged {
             self.push(group, Job::gap(gap, generations));
         }
     }
@@ -312,17 +336,20 @@ impl<T> FanOut<T> {
         if self.sweeps.is_empty() {
             self.ring.push_back(Slot::Sweep);
         }
-        self.sweeps.push_back(Sweep { gap, generations, next_shard: 0, ahead: BTreeSet::new() });
+        self.sweeps.push_back(Sweep::new(gap, generations));
     }
 
     /// Answers [`Next::Shard`]. The next shard follows when these groups have had a turn.
     pub(crate) fn sweep_shard(&mut self, groups: &BTreeSet<Group>) {
         let Some(mut sweep) = self.sweeps.pop_front() else { return };
-        for group in groups.iter().filter(|group| !sweep.ahead.remove(*group)) {
-            self.append(group, Job::gap(sweep.gap.clone(), sweep.generations.clone()));
+        for group in groups {
+            let has_gap = sweep.take_early(group);
+            if !has_gap {
+                self.append(group, sweep.job());
+            }
         }
-        sweep.next_shard += 1;
-        if sweep.next_shard < SHARDS {
+        sweep.advance();
+        if sweep.next_shard() < SHARDS {
             self.sweeps.push_front(sweep);
         }
         if !self.sweeps.is_empty() {
@@ -334,11 +361,11 @@ impl<T> FanOut<T> {
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         while self.deadline().is_some_and(|deadline| deadline <= now)
             && let Some((_, group)) = self.parked.pop_first()
-            && let Some(id) = self.lanes.find(self.key(&group))
-            && let Some((_, lane)) = self.lanes.get_mut(id)
+            && let Some(id) = self.queues.find(self.key(&group))
+            && let Some((_, queue)) = self.queues.get_mut(id)
         {
-            lane.state = State::Ready;
-            self.ring.push_back(Slot::Lane(id));
+            queue.state = State::Ready;
+            self.ring.push_back(Slot::Queue(id));
         }
     }
 
@@ -351,24 +378,25 @@ impl<T> FanOut<T> {
 
 // Turns.
 impl<T> FanOut<T> {
+    /// Starts the next turn or the next step of a sweep, in round-robin order.
     pub(crate) fn next(&mut self) -> Option<Next<T>> {
         while self.is_runnable() {
-            let Slot::Lane(id) = self.ring.pop_front()? else {
-                return self.sweeps.front().map(|sweep| Next::Shard(sweep.next_shard));
+            let Slot::Queue(id) = self.ring.pop_front()? else {
+                return self.sweeps.front().map(|sweep| Next::Shard(sweep.next_shard()));
             };
-            let (group, lane) = self.lanes.get_mut(id)?;
-            if lane.turns_to_skip > 0 && !self.ring.is_empty() {
-                lane.turns_to_skip -= 1;
-                self.ring.push_back(Slot::Lane(id));
+            let (group, queue) = self.queues.get_mut(id)?;
+            if queue.turns_to_skip > 0 && !self.ring.is_empty() {
+                queue.turns_to_skip -= 1;
+                self.ring.push_back(Slot::Queue(id));
                 continue;
             }
-            lane.state = State::Running;
+            queue.state = State::Running;
             return Some(Next::Turn(Turn {
                 group: group.clone(),
-                lane: id,
+                queue: id,
                 work: Work::up_to(self.quantum),
                 finished: Vec::new(),
-                jobs: std::mem::take(&mut lane.jobs),
+                jobs: std::mem::take(&mut queue.jobs),
                 pause: None,
                 freed_jobs: 0,
                 freed_bytes: 0,
@@ -379,35 +407,36 @@ impl<T> FanOut<T> {
 
     /// Takes back the unfinished jobs of a turn.
     pub(crate) fn end_turn(&mut self, turn: &mut Turn<T>) {
-        // The queue may have been cleared meanwhile.
-        let Some((group, lane)) = self.lanes.get_mut(turn.lane) else { return };
-        if *group != turn.group || lane.state != State::Running {
+        // `FanOut::clear` may have removed the group's queue meanwhile, and another group may have reused its id.
+        let Some((group, queue)) = self.queues.get_mut(turn.queue) else { return };
+        if *group != turn.group || queue.state != State::Running {
             return;
         }
         self.jobs -= turn.freed_jobs;
         self.bytes -= turn.freed_bytes;
         if !turn.finished.is_empty() {
-            lane.own_weight -= lane.own.drain(..turn.finished.len()).map(|(_, weight)| weight).sum::<usize>();
+            let finished = queue.own.drain(..turn.finished.len());
+            queue.own_weight -= finished.map(|own| own.weight).sum::<usize>();
         }
-        if !lane.jobs.is_empty() {
-            turn.jobs.append(&mut lane.jobs);
+        if !queue.jobs.is_empty() {
+            turn.jobs.append(&mut queue.jobs);
         }
-        std::mem::swap(&mut turn.jobs, &mut lane.jobs);
-        lane.turns_to_skip = (turn.work.excess() / self.quantum).min(MAX_SKIPPED_TURNS);
+        std::mem::swap(&mut turn.jobs, &mut queue.jobs);
+        queue.turns_to_skip = (turn.work.excess() / self.quantum).min(MAX_SKIPPED_TURNS);
         match turn.pause {
-            _ if lane.jobs.is_empty() => self.remove_lane(turn.lane),
+            _ if queue.jobs.is_empty() => self.remove_queue(turn.queue),
             Some(Pause::Reader(deadline)) => {
-                lane.state = State::Parked;
+                queue.state = State::Parked;
                 self.parked.insert((deadline, turn.group.clone()));
             }
             _ => {
-                lane.state = State::Ready;
-                self.ring.push_back(Slot::Lane(turn.lane));
+                queue.state = State::Ready;
+                self.ring.push_back(Slot::Queue(turn.queue));
             }
         }
         if self.ring.is_empty() {
-            self.ring.shrink_to(KEPT_LANES);
-            self.lanes.shrink();
+            self.ring.shrink_to(KEPT_QUEUES);
+            self.queues.shrink();
         }
     }
 }
@@ -419,14 +448,15 @@ impl<T> FanOut<T> {
         Hashed::new(self.seed, group)
     }
 
+    /// True if the group has a queue, or a sweep has yet to queue its gap for the group.
     #[inline]
     fn is_behind(&self, key: Hashed<'_>) -> bool {
-        self.lanes.find(key).is_some() || self.sweeps.iter().any(|sweep| sweep.owes(self.seed, key.group))
+        self.queues.find(key).is_some() || self.sweeps.iter().any(|sweep| sweep.owes(self.seed, key.group))
     }
 
-    fn lane_mut(&mut self, group: &Group) -> Option<&mut Lane<T>> {
-        let id = self.lanes.find(self.key(group))?;
-        self.lanes.get_mut(id).map(|(_, lane)| lane)
+    fn queue_mut(&mut self, group: &Group) -> Option<&mut GroupQueue<T>> {
+        let id = self.queues.find(self.key(group))?;
+        self.queues.get_mut(id).map(|(_, queue)| queue)
     }
 
     /// Appends a job, behind the gaps that sweeps still owe the group.
@@ -441,8 +471,8 @@ impl<T> FanOut<T> {
     fn append_owed_gaps(&mut self, group: &Group) {
         let mut owed = Vec::new();
         for sweep in self.sweeps.iter_mut().filter(|sweep| sweep.owes(self.seed, group)) {
-            sweep.ahead.insert(group.clone());
-            owed.push(Job::gap(sweep.gap.clone(), sweep.generations.clone()));
+            sweep.mark_early(group);
+            owed.push(sweep.job());
         }
         for gap in owed {
             self.append(group, gap);
@@ -451,39 +481,39 @@ impl<T> FanOut<T> {
 
     #[inline]
     fn append(&mut self, group: &Group, job: Job<T>) {
-        if let Some(lane) = self.lane_for(group, &job) {
-            lane.jobs.push_back(job);
+        if let Some(queue) = self.queue_for(group, &job) {
+            queue.jobs.push_back(job);
         }
     }
 
-    /// Counts a job that is about to be added, and returns its lane.
-    fn lane_for(&mut self, group: &Group, job: &Job<T>) -> Option<&mut Lane<T>> {
+    /// Counts a job that is about to be added, and returns its group's queue, which it creates if necessary.
+    fn queue_for(&mut self, group: &Group, job: &Job<T>) -> Option<&mut GroupQueue<T>> {
         self.jobs += 1;
         self.bytes += job.bytes;
         let key = self.key(group);
-        let id = self.lanes.find(key).unwrap_or_else(|| self.add_lane(key));
-        self.lanes.get_mut(id).map(|(_, lane)| lane)
+        let id = self.queues.find(key).unwrap_or_else(|| self.add_queue(key));
+        self.queues.get_mut(id).map(|(_, queue)| queue)
     }
 
-    fn add_lane(&mut self, key: Hashed<'_>) -> LaneId {
+    fn add_queue(&mut self, key: Hashed<'_>) -> QueueId {
         let bucket = Bucket::of(key);
         let state = if self.claims.contains(bucket) { State::Blocked } else { State::Ready };
-        let jobs = self.spare_queues.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
-        let lane = Lane { jobs, state, own: VecDeque::new(), own_weight: 0, turns_to_skip: 0 };
-        let id = self.lanes.insert(key, lane);
+        let jobs = self.spare_job_lists.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
+        let queue = GroupQueue { jobs, state, own: VecDeque::new(), own_weight: 0, turns_to_skip: 0 };
+        let id = self.queues.insert(key, queue);
         if state == State::Blocked {
             self.blocked.push((bucket, id));
         } else {
-            self.ring.push_back(Slot::Lane(id));
+            self.ring.push_back(Slot::Queue(id));
         }
         id
     }
 
-    /// Removes a lane that has no jobs.
-    fn remove_lane(&mut self, id: LaneId) {
-        let Some(Lane { jobs, .. }) = self.lanes.remove(id) else { return };
-        if jobs.capacity() <= MAX_SPARE_CAPACITY && self.spare_queues.len() < KEPT_LANES {
-            self.spare_queues.push(jobs);
+    /// Removes a queue that has no jobs.
+    fn remove_queue(&mut self, id: QueueId) {
+        let Some(GroupQueue { jobs, .. }) = self.queues.remove(id) else { return };
+        if jobs.capacity() <= MAX_SPARE_CAPACITY && self.spare_job_lists.len() < KEPT_QUEUES {
+            self.spare_job_lists.push(jobs);
         }
     }
 }

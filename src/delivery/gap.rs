@@ -179,6 +179,7 @@ impl Gap {
         if self.group != next.group {
             self.group = None;
         }
-        (self.missed, self.sweep) = (self.missed.saturating_add(next.missed), 0);
+        self.missed = self.missed.saturating_add(next.missed);
+        self.sweep = 0;
     }
 }

@@ -135,25 +135,41 @@ struct Connected {
     reads_numbers: bool,
     /// The peer's broadcasts that had been delivered when the session began. Kept until its first report.
     delivered: Option<DeliveredSet>,
-    /// If the peer was absent before this session, the start of its grace period and the time of its return.
-    returned: Option<(Time, Time)>,
+    /// `Some` if the peer was absent before this session.
+    returned: Option<Returned>,
     /// The generation at the peer's first control frame. The peer had seen the session begin by then, so its
     /// broadcasts reach all later members.
     heard_at: Option<u64>,
     farewell: Farewell,
     unsent: Record,
-    /// The number and content of the report that awaits confirmation.
-    in_flight: Option<(u64, Record)>,
+    /// The report that awaits confirmation.
+    in_flight: Option<SentReport>,
     last_report_sent: bool,
+}
+
+/// The end of a peer's absence.
+#[derive(Clone, Copy, Debug)]
+struct Returned {
+    at: Time,
+    /// The start of the grace period of that absence.
+    grace_from: Time,
+}
+
+#[derive(Clone, Debug)]
+struct SentReport {
+    number: u64,
+    record: Record,
 }
 
 #[derive(Clone, Debug)]
 struct Absent {
     /// True if the peer is known to accept reports, so that it gets one as soon as it returns.
     reports: bool,
+    /// True if the peer is known to accept reports with sequence numbers.
     reads_numbers: bool,
     since: Time,
     record: Record,
+    /// False once the record has been dropped, because it expired, exceeded the limits, or the peer cannot read it.
     recording: bool,
     /// The first generation whose join may have completed without the peer. Until the peer notices the end of
     /// the session, it neither delivers to such a member nor records the broadcast.
@@ -169,14 +185,17 @@ struct Absent {
     outlived: bool,
 }
 
-/// What the members have been told of an absent peer.
+/// The gaps that the members have received for an absent peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Nothing: it may still return with its record.
+    /// None, because the peer may still return with its record.
     Expected,
+    /// The first gap: the grace period is over, or the peer had none.
     Lost,
+    /// The last gap, after `tombstone_ttl`.
     PresumedDead,
-    /// It is known to have ended, or the majority takes its refusal for its death. They were told then, and are not told again.
+    /// The peer is known to have ended, or the majority takes its refused dial for its death. The members received a
+    /// gap at that moment, and receive no further one.
     Dead,
 }
 
@@ -188,13 +207,15 @@ pub(crate) struct Gaps {
     presume_dead_after: Time,
     connected: BTreeMap<Peer, Connected>,
     absent: BTreeMap<Peer, Absent>,
-    /// While this node is outside the majority, the peers that may form it. Otherwise those that its peers still reach.
-    may_run: Vec<Peer>,
+    /// The absent peers that must not be presumed dead. While this node is outside the majority, these are the peers
+    /// that may form the majority. Otherwise they are the peers that other nodes still reach.
+    absent_but_running: Vec<Peer>,
     has_broadcast: bool,
     /// The broadcasts since the set of absent peers last changed, so that one update serves all their records.
     shared: Record,
     /// Set once this node shuts down: the broadcasts that its last reports cannot list.
     leaving: Option<Unlisted>,
+    /// The number of the latest report to any peer.
     last_report: u64,
     /// The sender of an undecodable frame that members have not been told of.
     undecodable: Option<Peer>,
@@ -211,12 +232,12 @@ impl Gaps {
     /// Returns false while [`Gaps::handle_broadcast`] would have no effect.
     pub(crate) fn needs_broadcasts(&self) -> bool {
         !self.has_broadcast
-            || !self.may_run.is_empty()
+            || !self.absent_but_running.is_empty()
             || self.absent.values().any(|absent| absent.recording || absent.stage < Stage::PresumedDead)
     }
 
     /// Returns the peers that have vanished and may be running, which every receipt, request, count and list names as
-    /// missing. None while [`Gaps::needs_broadcasts`] is false.
+    /// missing. Empty while [`Gaps::needs_broadcasts`] is false.
     pub(crate) fn absent_peers(&self) -> Vec<Peer> {
         let alive = self.absent.iter().filter(|(_, absent)| absent.stage < Stage::PresumedDead);
         alive.map(|(peer, _)| peer).chain(self.beyond_split()).cloned().collect()
@@ -232,7 +253,7 @@ impl Gaps {
 
     /// Returns the peers that this node must not presume dead, however long they stay away.
     fn beyond_split(&self) -> impl Iterator<Item = &Peer> {
-        self.may_run.iter().filter(|peer| !self.has_returned(peer))
+        self.absent_but_running.iter().filter(|peer| !self.has_returned(peer))
     }
 
     /// Returns true if `peer` or a later incarnation of it is connected.
@@ -240,7 +261,8 @@ impl Gaps {
         self.connected.keys().any(|other| other.node == peer.node && other.incarnation >= peer.incarnation)
     }
 
-    /// Returns those of them that a member must be told of when it joins, because the others have been.
+    /// Returns the running but absent peers for which the existing members have received a gap. A member that joins now
+    /// must receive one too.
     pub(crate) fn lost_to_new_members(&self) -> Vec<&Peer> {
         let is_told =
             |peer: &&Peer| self.absent.get(*peer).is_none_or(|absent| absent.stage > Stage::Expected);
@@ -263,7 +285,7 @@ impl Gaps {
     #[cfg(any(feature = "cache", test))]
     pub(crate) fn is_dead(&self, peer: &Peer) -> bool {
         self.absent.get(peer).is_some_and(|absent| absent.stage == Stage::Dead)
-            && !self.may_run.contains(peer)
+            && !self.absent_but_running.contains(peer)
     }
 
     /// Returns true for a connected peer that was absent before its current session.
@@ -283,9 +305,9 @@ impl Gaps {
 
     /// Returns the peers that have yet to confirm this node's last report.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = &Peer> {
-        let done = |c: &Connected| {
-            let confirmed = c.last_report_sent && c.in_flight.is_none();
-            confirmed || c.reports == Some(false) || c.farewell != Farewell::None
+        let done = |connected: &Connected| {
+            let confirmed = connected.last_report_sent && connected.in_flight.is_none();
+            confirmed || connected.reports == Some(false) || connected.farewell != Farewell::None
         };
         self.connected.iter().filter(move |(_, connected)| !done(connected)).map(|(peer, _)| peer)
     }
@@ -318,7 +340,7 @@ impl Gaps {
     /// Discards the record of report `number`, which the peer has handled.
     pub(crate) fn handle_confirmed(&mut self, peer: &Peer, number: u64) {
         if let Some(connected) = self.connected.get_mut(peer) {
-            connected.in_flight.take_if(|(sent, _)| *sent == number);
+            connected.in_flight.take_if(|sent| sent.number == number);
         }
     }
 
@@ -335,13 +357,15 @@ impl Gaps {
     ///
     /// `delivered` must predate the session's frames. Their low watermark makes the relay forget the abandoned broadcasts,
     /// and they can overtake the report.
-    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, delivered: Option<DeliveredSet>, now: Now) {
+    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, mut delivered: Option<DeliveredSet>, now: Now) {
         let earlier = |other: &&Peer| other.node == peer.node && other.incarnation <= peer.incarnation;
         for other in self.connected.keys().filter(earlier).cloned().collect::<Vec<_>>() {
             self.handle_peer_down(&other, 0, now);
         }
         self.update_records();
-        let delivered = delivered.filter(|_| !self.rules.breaks(Mutation::DeliveredForgotten));
+        if self.rules.breaks(Mutation::DeliveredForgotten) {
+            delivered = None;
+        }
         let mut connected = Connected { delivered, ..Connected::default() };
         if let Some(absent) = self.absent.remove(peer) {
             self.possible(GapCause::PeerLost, peer, absent.unknown_to_peer..now.generation);
@@ -349,8 +373,9 @@ impl Gaps {
             for other in self.absent.values_mut() {
                 other.outlived |= other.agreed_at.is_none_or(|agreed_at| absent.since <= agreed_at);
             }
-            (connected.returned, connected.unsent) = (Some((absent.grace_from, now.time)), absent.record);
-            connected.reports = absent.reports.then_some(true);
+            connected.returned = Some(Returned { at: now.time, grace_from: absent.grace_from });
+            connected.unsent = absent.record;
+            connected.reports = if absent.reports { Some(true) } else { None };
             connected.reads_numbers = absent.reads_numbers;
         } else if self.has_broadcast {
             connected.unsent.unlisted = Unlisted::BeforeSession;
@@ -358,15 +383,17 @@ impl Gaps {
         connected.unsent.unlisted = connected.unsent.unlisted.min(Unlisted::BeforeSession);
         self.connected.insert(peer.clone(), connected);
         for other in self.absent.keys().filter(|other| other.node == peer.node).cloned().collect::<Vec<_>>() {
-            if self.absent.remove(&other).is_some_and(|absent| absent.stage != Stage::Dead) {
+            let earlier = self.absent.remove(&other);
+            if earlier.is_some_and(|absent| absent.stage != Stage::Dead) {
                 self.possible(GapCause::PeerRestarted, &other, 0..now.generation);
             }
         }
     }
 
-    /// Handles the peers that are absent while this node is outside the majority, or that its peers still reach.
+    /// Records the absent peers that must not be presumed dead: those that may form the majority while this node is
+    /// outside it, or else those that other nodes still reach.
     pub(crate) fn handle_minority(&mut self, absent: Vec<Peer>) {
-        self.may_run = absent;
+        self.absent_but_running = absent;
     }
 
     /// Notes a control or bulk frame from `peer`. Call it before the node handles the frame: a member that
@@ -432,7 +459,7 @@ impl Gaps {
             ..
         } = connected;
         let farewell = if self.rules.breaks(Mutation::FarewellIgnored) { Farewell::None } else { farewell };
-        // An older release sends no last report, so its goodbye has to do.
+        // An older release sends no last report, so its goodbye counts as an orderly end.
         let orderly =
             farewell == Farewell::LastReport || (farewell, reports) == (Farewell::Goodbye, Some(false));
         let may_return = farewell <= Farewell::Refused && (heard_at.is_some() || returned.is_some());
@@ -445,9 +472,16 @@ impl Gaps {
             return;
         }
         self.update_records();
-        if let Some((_, sent)) = in_flight.filter(|_| !self.rules.breaks(Mutation::RecordSentOnce)) {
-            record.merge(&sent, self.limits.record_bytes);
+        if let Some(sent) = in_flight
+            && !self.rules.breaks(Mutation::RecordSentOnce)
+        {
+            record.merge(&sent.record, self.limits.record_bytes);
         }
+        // A very short session may not have carried the peer's report, so the earlier grace period continues.
+        let grace_from = match returned {
+            Some(returned) if now.time < returned.at + REPORT_TIME => returned.grace_from,
+            Some(_) | None => now.time,
+        };
         let mut absent = Absent {
             reports: reports == Some(true),
             reads_numbers,
@@ -455,9 +489,7 @@ impl Gaps {
             record,
             recording: true,
             unknown_to_peer: oldest_pending,
-            grace_from: returned
-                .filter(|(_, at)| now.time < *at + REPORT_TIME)
-                .map_or(now.time, |(from, _)| from),
+            grace_from,
             stage: if expected { Stage::Expected } else { Stage::Lost },
             refused: farewell == Farewell::Refused,
             agreed_at: None,
@@ -484,29 +516,33 @@ impl Gaps {
     pub(crate) fn poll_reports(&mut self) -> Vec<Outgoing> {
         let mut due = Vec::new();
         for (peer, connected) in &mut self.connected {
-            let last = self.leaving.filter(|_| !connected.last_report_sent);
-            let free = connected.reports == Some(true) && connected.in_flight.is_none();
-            if !free || (last.is_none() && connected.unsent.is_empty()) {
+            let is_last = self.leaving.is_some() && !connected.last_report_sent;
+            let may_send = connected.reports == Some(true) && connected.in_flight.is_none();
+            if !may_send || (!is_last && connected.unsent.is_empty()) {
                 continue;
             }
             let mut record = std::mem::take(&mut connected.unsent);
-            record.unlisted = record.unlisted.max(last.unwrap_or_default());
+            if is_last && let Some(unlisted) = self.leaving {
+                record.unlisted = record.unlisted.max(unlisted);
+            }
             if !connected.reads_numbers {
                 record.forget_numbers();
             }
             self.last_report += 1;
-            let report = record.to_report(last.is_some());
+            let report = record.to_report(is_last);
             due.push(Outgoing { to: peer.clone(), number: self.last_report, report });
-            connected.last_report_sent |= last.is_some();
-            connected.in_flight = Some((self.last_report, record));
+            connected.last_report_sent |= is_last;
+            connected.in_flight = Some(SentReport { number: self.last_report, record });
         }
         due
     }
 }
 
 impl Absent {
+    /// Drops the record. The report then says that any broadcast may be missing.
     fn stop_recording(&mut self) {
-        (self.recording, self.record) = (false, Record::default());
+        self.recording = false;
+        self.record = Record::default();
         self.record.unlisted = Unlisted::Any;
     }
 }
@@ -524,7 +560,7 @@ impl Gaps {
                 None => absent.stop_recording(),
             }
         }
-        // Sequence numbers only avoid false gaps, so they get what the groups leave.
+        // Sequence numbers only avoid false gaps, so they may use only the memory that the groups' counts leave.
         for absent in self.absent.values_mut() {
             match spare.checked_sub(absent.record.run_bytes()) {
                 Some(rest) => spare = rest,
@@ -533,6 +569,7 @@ impl Gaps {
         }
     }
 
+    /// Forgets the peer that has been absent longest, and gives the members its last gap if that is still due.
     fn forget_oldest(&mut self, now: Now) {
         let oldest = self.absent.iter().min_by_key(|(_, absent)| absent.since).map(|(peer, _)| peer.clone());
         if let Some((peer, absent)) = oldest.and_then(|peer| self.absent.remove_entry(&peer))

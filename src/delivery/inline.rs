@@ -2,8 +2,8 @@
 
 use smallvec::SmallVec;
 
+use super::group_queues::Hashed;
 use super::job::{Job, Recipients, Work, deliver_frame};
-use super::lanes::Hashed;
 use crate::node::relay::{Places, Received};
 use crate::types::Group;
 
@@ -52,14 +52,31 @@ impl Claims {
 /// [`FanOut::end_inline`](super::FanOut::end_inline).
 #[must_use]
 pub(crate) struct Inline<T> {
-    pub(super) places: Places,
-    pub(super) buckets: SmallVec<[Bucket; 8]>,
+    places: Places,
+    /// The claims that this delivery holds.
+    buckets: SmallVec<[Bucket; 8]>,
     /// The part that [`Inline::deliver`] has left.
-    pub(super) rest: Vec<(Group, Job<T>)>,
+    rest: Vec<(Group, Job<T>)>,
 }
 
 impl<T> Inline<T> {
-    /// Delivers as much as `work` and the mailboxes allow. The caller must not hold the queue.
+    #[inline]
+    pub(super) fn new(places: Places, buckets: SmallVec<[Bucket; 8]>) -> Self {
+        Self { places, buckets, rest: Vec::new() }
+    }
+
+    #[inline]
+    pub(super) fn buckets(&self) -> &[Bucket] {
+        &self.buckets
+    }
+
+    /// Takes the last of the jobs that [`Inline::deliver`] has left.
+    #[inline]
+    pub(super) fn pop_rest(&mut self) -> Option<(Group, Job<T>)> {
+        self.rest.pop()
+    }
+
+    /// Delivers as much as `work` and the mailboxes allow. The caller must not hold the fan-out's lock.
     #[inline]
     pub(crate) fn deliver(&mut self, frame: &Received, work: &mut Work, recipients: &mut impl Recipients) {
         if let Some(rest) = deliver_frame(frame, self.places, work, recipients) {

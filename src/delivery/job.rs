@@ -56,7 +56,8 @@ pub(crate) struct Work {
     /// The turn ends when `done` and `caused` add up to this.
     limit: usize,
     pub(crate) done: usize,
-    /// See [`Recipients::end_message`]. A group that feeds a larger one must not outrun it.
+    /// The work caused by broadcasts that the members made during the turn; see [`Recipients::end_message`]. It counts
+    /// so that a group whose members broadcast to a larger group does not outrun that group's deliveries.
     caused: usize,
 }
 
@@ -70,6 +71,7 @@ impl Work {
         (self.done + self.caused).saturating_sub(self.limit)
     }
 
+    /// Fails once the turn has reached its limit.
     #[inline]
     fn check(&self) -> Result<(), Pause> {
         if self.done + self.caused < self.limit { Ok(()) } else { Err(Pause::TurnOver) }
@@ -99,15 +101,22 @@ fn visit<R: Recipients>(
     }
     // Most groups have one member on a node.
     if let Some(member) = members.sole().filter(|member| member.number >= first) {
-        let cost = work.check().and_then(|()| each(recipients, member).map_err(Pause::Reader));
-        work.done += cost.inspect_err(|_| *next = member.number)?;
+        match work.check().and_then(|()| each(recipients, member).map_err(Pause::Reader)) {
+            Ok(cost) => work.done += cost,
+            Err(pause) => {
+                *next = member.number;
+                return Err(pause);
+            }
+        }
         work.caused += recipients.end_message();
         return Ok(());
     }
     for slice in members.slices().filter(|slice| slice.last().is_some_and(|last| last.number >= first)) {
         let skip = if first == 0 { 0 } else { slice.partition_point(|member| member.number < first) };
         for chunk in slice.get(skip..).unwrap_or_default().chunks(PREFETCH) {
-            chunk.iter().for_each(|member| recipients.prefetch(&member.handle));
+            for member in chunk {
+                recipients.prefetch(&member.handle);
+            }
             for member in chunk {
                 match work.check().and_then(|()| each(recipients, member).map_err(Pause::Reader)) {
                     Ok(cost) => work.done += cost,
@@ -137,6 +146,7 @@ impl Cursor {
         Self { except, next_member: 0 }
     }
 
+    /// Offers `message` to the remaining members, apart from the excluded one.
     fn deliver<R: Recipients>(
         &mut self,
         members: &LocalMembers<R::Member>,
@@ -168,7 +178,12 @@ impl Cursor {
             if !reached.insert(member.number) {
                 return Ok(1);
             }
-            recipients.offer(member, message).inspect_err(|_| _ = reached.remove(&member.number))
+            let offered = recipients.offer(member, message);
+            if offered.is_err() {
+                // Nothing was delivered, so the next attempt must visit this member again.
+                reached.remove(&member.number);
+            }
+            offered
         })
     }
 }
@@ -223,7 +238,9 @@ pub(super) fn deliver_frame<R: Recipients>(
     work: &mut Work,
     recipients: &mut R,
 ) -> Option<Remainder> {
-    let (mut previous, mut vacant) = (None::<Message>, None);
+    let mut previous: Option<Message> = None;
+    // The last group that was found to have no local members.
+    let mut vacant = None;
     let due = places - frame.duplicates;
     for item in items(frame) {
         let Item { place, group, .. } = item;
@@ -275,7 +292,7 @@ pub(super) enum Content {
     Gap(Gap, Range<u64>),
 }
 
-/// What to acknowledge when a job is done.
+/// The party that must be notified when a job is done.
 #[derive(Clone, Debug)]
 pub(super) enum Source<T> {
     Frame(FrameId, Places),
@@ -316,13 +333,15 @@ impl<T> Job<T> {
         let mut resume_at = rest.next_member;
         let mut vacant = Places::NONE;
         while let Some(item) = items.peek() {
-            let (group, cursor) = (item.group, Cursor::new(recipients.node(), item.except()));
+            let group = item.group;
+            let cursor = Cursor::new(recipients.node(), item.except());
             let next_member = std::mem::take(&mut resume_at);
             let is_alike = |next: &Item<'_>| {
                 next.group == group && Cursor::new(recipients.node(), next.except()) == cursor
             };
             let held = item.is_among(recipients.unpacked()) || recipients.node().holds(group.as_bytes());
-            let (mut messages, mut places) = (SmallVec::<[Message; 1]>::new(), Places::NONE);
+            let mut messages = SmallVec::<[Message; 1]>::new();
+            let mut places = Places::NONE;
             while let Some(item) = items.next_if(is_alike) {
                 places.insert(item.place);
                 if held && !frame.duplicates.contains(item.place) {
@@ -336,7 +355,8 @@ impl<T> Job<T> {
             }
             messages.reverse();
             let bytes = messages.iter().map(|message| OVERHEAD + message.size()).sum::<usize>().max(OVERHEAD);
-            let (content, source) = (Content::Messages(messages), Source::Frame(frame.frame.clone(), places));
+            let content = Content::Messages(messages);
+            let source = Source::Frame(frame.frame.clone(), places);
             queue(
                 group,
                 Self { content, source, cursor: Cursor { next_member, ..cursor }, joint: None, bytes },
@@ -360,7 +380,8 @@ impl<T> Job<T> {
             node.complete(&frame.frame, Places::ALL);
         }
         let job = |message: Message| {
-            let (group, source) = (message.group().clone(), Source::Frame(frame.frame.clone(), Places::ALL));
+            let group = message.group().clone();
+            let source = Source::Frame(frame.frame.clone(), Places::ALL);
             let mut job =
                 Self::single(message, source, Cursor::new(node, item.except()), Some(joint.clone()));
             if frame.duplicates.contains(0) {
@@ -373,13 +394,14 @@ impl<T> Job<T> {
 
     /// Acknowledges the broadcasts of a received job, unless another group has yet to get them.
     pub(super) fn complete<M: Clone>(&self, node: &Node<M>) {
-        let is_last =
-            |joint: &Arc<Joint>| joint.finish() || node.settings().rules.breaks(Mutation::ListAckedEarly);
-        if let Source::Frame(frame, places) = &self.source
-            && self.joint.as_ref().is_none_or(is_last)
-        {
-            node.complete(frame, *places);
+        let Source::Frame(frame, places) = &self.source else { return };
+        if let Some(joint) = &self.joint {
+            let is_last = joint.finish();
+            if !is_last && !node.settings().rules.breaks(Mutation::ListAckedEarly) {
+                return;
+            }
         }
+        node.complete(frame, *places);
     }
 
     /// Merges `gap` into this job if that is a gap for the same members which none of them has been told yet.
@@ -423,6 +445,7 @@ impl<T> Job<T> {
                 })?;
             }
         }
+        // A job without members or messages costs one unit too, so that a turn over many of them ends.
         work.done = work.done.max(before + 1);
         Ok(())
     }

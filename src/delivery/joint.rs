@@ -1,6 +1,6 @@
 //! The delivery of one broadcast to several groups.
 //!
-//! Each group gets a job in its own lane, so the broadcast keeps its place in each. The jobs share a [`Joint`]: a
+//! Each group gets a job in its own queue, so the broadcast keeps its place in each. The jobs share a [`Joint`]: a
 //! member gets the message from the first job that reaches it, and the last job to end acknowledges the broadcast.
 
 use std::collections::BTreeSet;
@@ -35,9 +35,12 @@ impl Joint {
         let mut messages: Vec<_> =
             held.map(|group| Message::new(group, payload.clone(), id.clone(), headers.to_vec())).collect();
         if messages.len() > 1 {
-            messages.iter_mut().for_each(Message::set_joint);
+            for message in &mut messages {
+                message.set_joint();
+            }
         }
-        let (jobs, unfinished) = (messages.len(), AtomicUsize::new(messages.len()));
+        let jobs = messages.len();
+        let unfinished = AtomicUsize::new(jobs);
         (messages, Arc::new(Self { reached: Mutex::default(), jobs, unfinished }))
     }
 

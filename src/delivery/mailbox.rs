@@ -40,8 +40,8 @@ use queue::Queue;
 
 /// The yields after which a woken reader has had its turn. A worker may run only 61 tasks during one.
 pub(super) const YIELDS: u32 = 8;
-/// A reader that takes this many messages is running, and may have yielded only because Tokio made it. The count of
-/// yields then starts again.
+/// A reader that has taken this many messages is running, and may have stopped only because its cooperative budget in
+/// Tokio ran out. The count of yields then starts again.
 const READS_PER_TURN: u8 = 128;
 /// The receives for one unit of the reader's cooperative budget. With a unit for each, a reader that also awaits something
 /// else would take fewer messages in a turn, and could count as slow.
@@ -114,12 +114,22 @@ struct State {
     reader: Reader,
     /// The thread on which the reader last waited; see [`this_thread`].
     thread: usize,
-    /// The time in milliseconds and the count of yields at the first delivery since then. Both wrap around.
-    woken: Option<(u32, u32)>,
+    /// `None` until the first delivery since the reader last waited.
+    woken: Option<Woken>,
     /// The messages taken since the count of yields began, up to [`READS_PER_TURN`].
     reads: u8,
 }
 
+/// The scheduler's progress when a delivery woke the reader. Both numbers wrap around.
+#[derive(Clone, Copy)]
+struct Woken {
+    /// The time in milliseconds.
+    millis: u32,
+    /// The value of [`Scheduler::yields`]. It is updated when the reader has taken [`READS_PER_TURN`] messages.
+    yields: u32,
+}
+
+/// The messages that wait behind a full mailbox while its reader may only lack a processor.
 #[derive(Default)]
 struct Burst {
     queue: Queue,
@@ -127,7 +137,7 @@ struct Burst {
     since: Option<Time>,
 }
 
-/// Messages that were dropped under the lock.
+/// Messages that were discarded under the lock, and must be dropped after it is released.
 type Discarded = SmallVec<[Message; 1]>;
 
 /// Returns a number that identifies the calling thread among the running ones.
@@ -150,7 +160,8 @@ fn wake(mut state: MutexGuard<'_, State>) {
     }
 }
 
-/// A panic must not interrupt the delivery to the group's other members.
+/// Wakes the reader and catches a panic of its waker, which must not interrupt the delivery to the group's other
+/// members.
 #[inline(never)]
 fn wake_guarded(waker: Waker) {
     if let Err(panicked) = catch(|| waker.wake()) {
@@ -188,7 +199,10 @@ impl Mailbox {
             return Offer::Closed;
         }
         if state.reader != Reader::Slow && state.woken.is_none() {
-            state.woken = scheduler.map(|it| (it.now.as_millis() as u32, it.yields));
+            state.woken = scheduler.map(|scheduler| Woken {
+                millis: scheduler.now.as_millis() as u32,
+                yields: scheduler.yields,
+            });
         }
         if state.burst.is_some() || !self.fits(&state.queue, message) {
             return self.offer_when_full(state, message, scheduler);
@@ -198,6 +212,8 @@ impl Mailbox {
         Offer::Accepted
     }
 
+    /// Waits for the reader, uses the burst buffer or applies the overflow policy, as the module documentation
+    /// describes.
     #[cold]
     fn offer_when_full(
         &self,
@@ -206,11 +222,14 @@ impl Mailbox {
         scheduler: Option<&Scheduler>,
     ) -> Offer {
         let State { woken, reads, thread, .. } = &mut *state;
-        if let (Some(scheduler), Some((millis, yields))) = (scheduler, woken) {
+        if let Some(scheduler) = scheduler
+            && let Some(woken) = woken
+        {
             if *reads == READS_PER_TURN {
-                (*reads, *yields) = (0, scheduler.yields);
+                *reads = 0;
+                woken.yields = scheduler.yields;
             }
-            if scheduler.yields.wrapping_sub(*yields) < YIELDS {
+            if scheduler.yields.wrapping_sub(woken.yields) < YIELDS {
                 return Offer::Wait(scheduler.now);
             }
             if !scheduler.single_threaded || *thread != this_thread() {
@@ -218,13 +237,10 @@ impl Mailbox {
                     self.memory.bursts.update(0, weight(message));
                     self.has_burst.store(true, Ordering::Relaxed);
                     state.burst.get_or_insert_default().queue.push_message(message.clone());
-                    return if std::mem::replace(&mut state.ticking, true) {
-                        Offer::Accepted
-                    } else {
-                        Offer::Buffered
-                    };
+                    let was_ticking = std::mem::replace(&mut state.ticking, true);
+                    return if was_ticking { Offer::Accepted } else { Offer::Buffered };
                 }
-                if (scheduler.now.as_millis() as u32).wrapping_sub(*millis) < SCHEDULING_MILLIS {
+                if (scheduler.now.as_millis() as u32).wrapping_sub(woken.millis) < SCHEDULING_MILLIS {
                     return Offer::Wait(scheduler.now + Time::from_millis(1));
                 }
             }
@@ -235,32 +251,39 @@ impl Mailbox {
     /// Ends a burst buffer that has lasted too long. Returns `None` if it must be called again at the next tick.
     pub(crate) fn handle_tick(&self, now: Time) -> Option<Offer> {
         let mut state = self.state.lock();
-        let since = state.burst.as_mut().map(|burst| *burst.since.get_or_insert(now));
-        state.ticking = since.is_some_and(|since| now < since + BURST_TIME);
-        match (state.ticking, since) {
-            (true, _) => None,
-            (false, Some(_)) => Some(self.overflow(state, None)),
-            (false, None) => Some(Offer::Accepted),
-        }
+        let Some(burst) = &mut state.burst else {
+            state.ticking = false;
+            return Some(Offer::Accepted);
+        };
+        let since = *burst.since.get_or_insert(now);
+        state.ticking = now < since + BURST_TIME;
+        if state.ticking { None } else { Some(self.overflow(state, None)) }
     }
 
     /// Marks the reader as slow, and applies the overflow policy to the burst buffer and then to `message`.
     fn overflow(&self, mut state: MutexGuard<'_, State>, message: Option<&Message>) -> Offer {
-        (state.reader, state.woken) = (Reader::Slow, None);
-        let (was_open, mut discarded) = (state.closed.is_none(), Discarded::new());
+        state.reader = Reader::Slow;
+        state.woken = None;
+        let was_open = state.closed.is_none();
+        let mut discarded = Discarded::new();
         let mut burst = state.burst.take().map(|burst| burst.queue).unwrap_or_default();
         self.memory.bursts.update(burst.bytes() + OVERHEAD * burst.len(), 0);
         loop {
-            std::iter::from_fn(|| burst.pop_gap()).for_each(|gap| state.queue.push_gap(&gap));
+            while let Some(gap) = burst.pop_gap() {
+                state.queue.push_gap(&gap);
+            }
             let Some((_, buffered)) = burst.pop_message() else { break };
             self.push_or_drop(&mut state, buffered, &mut discarded);
         }
-        message.inspect(|message| self.push_or_drop(&mut state, (*message).clone(), &mut discarded));
+        if let Some(message) = message {
+            self.push_or_drop(&mut state, message.clone(), &mut discarded);
+        }
         let disconnected = was_open && state.closed.is_some();
         wake(state);
         if disconnected { Offer::Disconnected } else { Offer::Dropped(discarded.len() as u64) }
     }
 
+    /// Appends `message`, and applies the overflow policy if it does not fit.
     fn push_or_drop(&self, state: &mut State, message: Message, discarded: &mut Discarded) {
         while state.closed == Some(ClosedReason::Overflow) || !self.fits(&state.queue, &message) {
             if self.overflow == Overflow::DropOldest {
@@ -296,6 +319,7 @@ impl Mailbox {
 
 // The limits.
 impl Mailbox {
+    /// True if `message` is within the limits of the mailbox. An empty mailbox accepts any message.
     #[inline]
     fn fits(&self, queue: &Queue, message: &Message) -> bool {
         let bytes = queue.bytes() + message.size();
@@ -320,7 +344,9 @@ impl Mailbox {
     fn refill(&self, state: &mut State) {
         let State { queue, burst: Some(burst), .. } = state else { return };
         loop {
-            std::iter::from_fn(|| burst.queue.pop_gap()).for_each(|gap| queue.push_gap(&gap));
+            while let Some(gap) = burst.queue.pop_gap() {
+                queue.push_gap(&gap);
+            }
             if burst.queue.front().is_some_and(|message| !self.fits(queue, message)) {
                 return;
             }
@@ -335,8 +361,9 @@ impl Mailbox {
 impl Drop for Mailbox {
     fn drop(&mut self) {
         let state = self.state.lock();
-        let burst = state.burst.as_ref().map(|burst| burst.queue.bytes() + OVERHEAD * burst.queue.len());
-        burst.inspect(|bytes| self.memory.bursts.update(*bytes, 0));
+        if let Some(burst) = &state.burst {
+            self.memory.bursts.update(burst.queue.bytes() + OVERHEAD * burst.queue.len(), 0);
+        }
         if self.borrows && state.queue.bytes() > self.max_bytes {
             self.memory.large.update(state.queue.bytes() - self.max_bytes, 0);
         }
@@ -382,7 +409,11 @@ impl Mailbox {
             if queue.has_had_no_gap() {
                 return queue.take_front().map(Received::Message);
             }
-            queue.pop_gap().map(Received::Gap).or_else(|| Some(Received::Message(queue.pop_message()?.1)))
+            if let Some(gap) = queue.pop_gap() {
+                return Some(Received::Gap(gap));
+            }
+            let (_, message) = queue.pop_message()?;
+            Some(Received::Message(message))
         })
     }
 
@@ -390,8 +421,12 @@ impl Mailbox {
     fn poll<T>(&self, waker: Option<&Waker>, take: impl FnOnce(&mut Queue) -> Option<T>) -> Poll<Option<T>> {
         let mut state = self.state.lock();
         if state.reader == Reader::New {
-            state.reader = if waker.is_some() { Reader::Prompt } else { Reader::Slow };
-            state.woken.take_if(|_| waker.is_none());
+            if waker.is_some() {
+                state.reader = Reader::Prompt;
+            } else {
+                state.reader = Reader::Slow;
+                state.woken = None;
+            }
         }
         if let Some(item) = self.change(&mut state.queue, take) {
             state.reads = READS_PER_TURN.min(state.reads + 1);
@@ -405,7 +440,10 @@ impl Mailbox {
             return Poll::Ready(None);
         }
         let Some(waker) = waker else { return Poll::Pending };
-        (state.reader, state.thread, state.woken, state.reads) = (Reader::Prompt, this_thread(), None, 0);
+        state.reader = Reader::Prompt;
+        state.thread = this_thread();
+        state.woken = None;
+        state.reads = 0;
         let replaced = match &state.waker {
             Some(registered) if registered.will_wake(waker) => None,
             Some(_) | None => state.waker.replace(waker.clone()),
@@ -416,7 +454,8 @@ impl Mailbox {
     }
 
     /// Applies the overflow policy to the burst buffer of a mailbox that has never been read. Call it when the
-    /// application uses the mailbox without waiting on it: it is running, and is no reader that has yet to start.
+    /// application uses the mailbox without waiting on it. That shows that the application is running, so the mailbox
+    /// is not unread because its reader's task has yet to start.
     #[inline]
     pub(crate) fn handle_inspection(&self) -> Option<Offer> {
         if self.has_burst.load(Ordering::Relaxed) { self.overflow_if_unread() } else { None }
@@ -425,7 +464,10 @@ impl Mailbox {
     #[cold]
     fn overflow_if_unread(&self) -> Option<Offer> {
         let state = self.state.lock();
-        (state.reader == Reader::New && state.burst.is_some()).then(|| self.overflow(state, None))
+        if state.reader != Reader::New || state.burst.is_none() {
+            return None;
+        }
+        Some(self.overflow(state, None))
     }
 
     pub(crate) fn closed(&self) -> Option<ClosedReason> {

@@ -69,7 +69,7 @@ impl Message {
 
     /// Returns the group, unless the message stands for several.
     pub(super) fn sole_group(&self) -> Option<&Group> {
-        (!self.shared.is_joint).then_some(&self.shared.group)
+        if self.shared.is_joint { None } else { Some(&self.shared.group) }
     }
 
     /// Turns this message into another one of the same batch. Reuses the allocation if no member has kept it.
@@ -83,7 +83,8 @@ impl Message {
             shared.group = group.clone();
         }
         shared.size = content_size(&payload, &shared.headers);
-        (shared.payload, shared.id.seq) = (payload, seq);
+        shared.payload = payload;
+        shared.id.seq = seq;
     }
 
     /// Returns the group that the message was sent to.
@@ -150,8 +151,10 @@ impl Message {
 
 impl PartialEq for Message {
     fn eq(&self, other: &Self) -> bool {
-        let (a, b) = (&*self.shared, &*other.shared);
-        a.id == b.id && a.group == b.group && a.payload == b.payload && a.headers == b.headers
+        self.id() == other.id()
+            && self.group() == other.group()
+            && self.payload() == other.payload()
+            && self.headers() == other.headers()
     }
 }
 

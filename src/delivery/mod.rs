@@ -7,16 +7,16 @@
 //!
 //! A broadcast waits in one place on the way out and in one on the way in. Both keep a FIFO queue per group and
 //! serve the groups in turn, so a busy group or a slow node delays only the groups involved. Both are empty on a
-//! node that keeps up, where a broadcast is sent and delivered on the thread that brings it.
+//! node that keeps up, where a broadcast is sent on its caller's thread and delivered on the thread that receives it.
 
 mod admission;
 mod fanout;
 mod gap;
 pub(crate) mod gaps;
+mod group_queues;
 mod inline;
 mod job;
 mod joint;
-mod lanes;
 mod mailbox;
 mod message;
 mod options;

@@ -1,7 +1,7 @@
 //! A gap for all groups, queued one shard of groups at a time.
 //!
-//! The gap must precede every later broadcast. So a group that gets one before the sweep has reached it is
-//! told first, and is then skipped by the sweep.
+//! The gap must precede every later broadcast. So if a broadcast arrives for a group that the sweep has not reached,
+//! the gap is queued for that group at once, and the sweep later skips the group.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -9,6 +9,7 @@ use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Gap;
+use super::job::Job;
 use crate::types::Group;
 
 /// The number of steps in a sweep. With a million groups, a step queues about 8,000 gaps.
@@ -21,19 +22,51 @@ pub(crate) fn shard_of(seed: u64, group: &Group) -> (u64, usize) {
     (hash, (hash >> 32) as usize % SHARDS)
 }
 
+/// The progress of one gap through the shards of groups.
 #[derive(Clone, Debug)]
 pub(super) struct Sweep {
-    pub(super) gap: Gap,
-    pub(super) generations: Range<u64>,
+    gap: Gap,
+    /// The generations of the members that get the gap.
+    generations: Range<u64>,
     /// All groups in lower shards have the gap in their queues.
-    pub(super) next_shard: usize,
-    /// The groups in other shards that have it too.
-    pub(super) ahead: BTreeSet<Group>,
+    next_shard: usize,
+    /// The groups in the remaining shards for which the gap was queued early.
+    early: BTreeSet<Group>,
 }
 
 impl Sweep {
+    pub(super) fn new(gap: Gap, generations: Range<u64>) -> Self {
+        Self { gap, generations, next_shard: 0, early: BTreeSet::new() }
+    }
+
+    /// The shard whose groups get the gap next. It equals [`SHARDS`] when the sweep is done.
+    pub(super) fn next_shard(&self) -> usize {
+        self.next_shard
+    }
+
     /// True if the gap has yet to be queued for `group`.
     pub(super) fn owes(&self, seed: u64, group: &Group) -> bool {
-        shard_of(seed, group).1 >= self.next_shard && !self.ahead.contains(group)
+        let (_, shard) = shard_of(seed, group);
+        shard >= self.next_shard && !self.early.contains(group)
+    }
+
+    /// Returns the job that delivers the gap to one group.
+    pub(super) fn job<T>(&self) -> Job<T> {
+        Job::gap(self.gap.clone(), self.generations.clone())
+    }
+
+    /// Records that the gap was queued for `group` before the sweep reached its shard.
+    pub(super) fn mark_early(&mut self, group: &Group) {
+        self.early.insert(group.clone());
+    }
+
+    /// Returns `true` if the gap was queued early for `group`, and forgets that mark.
+    pub(super) fn take_early(&mut self, group: &Group) -> bool {
+        self.early.remove(group)
+    }
+
+    /// Records that all groups of the next shard have the gap.
+    pub(super) fn advance(&mut self) {
+        self.next_shard += 1;
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::mailbox::{BURST_TIME, YIELDS};
 use super::*;
-use crate::Config;
+use crate::config::Config;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Arrival, Audience, Blocker, NewCast};
 use crate::node::{MemberRef, Node, Settings, Ticket, Time};

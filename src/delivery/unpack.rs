@@ -22,14 +22,16 @@ pub(super) struct Item<'a> {
     annotation: Option<Annotation<'a>>,
 }
 
+/// Iterates over the broadcasts of a frame.
 pub(super) fn items(frame: &Received) -> impl Iterator<Item = Item<'_>> {
-    let (mut lengths, mut rest) = (frame.cast.lengths.iter(), &frame.body[..]);
+    let mut lengths = frame.cast.lengths.iter();
+    let mut rest = &frame.body[..];
     frame.cast.items().zip(frame.cast.annotations()).enumerate().map(
         move |(place, ((seq, group), annotation))| {
             // A single broadcast has no length. The decoder has validated those of a batch against the body.
             let length = lengths.next().map_or(rest.len(), |length| rest.len().min(*length as usize));
-            let payload;
-            (payload, rest) = rest.split_at(length);
+            let (payload, after) = rest.split_at(length);
+            rest = after;
             Item { place, group, frame, seq, payload, annotation }
         },
     )
@@ -37,17 +39,20 @@ pub(super) fn items(frame: &Received) -> impl Iterator<Item = Item<'_>> {
 
 /// Returns the message of each broadcast of a frame, unless `node` does not hold its group.
 pub(crate) fn unpack<M: Clone>(frame: &Received, node: &Node<M>) -> Vec<Option<Message>> {
-    let (mut items, mut messages) = (items(frame), Vec::with_capacity(frame.cast.lengths.len().max(1)));
+    let mut items = items(frame);
+    let mut messages = Vec::with_capacity(frame.cast.lengths.len().max(1));
     for (places, group) in frame.cast.segments() {
         let is_held = frame.cast.has_list() || node.holds(group.as_bytes());
         for item in items.by_ref().take(places.len()) {
-            messages.push(is_held.then(|| item.build(None)));
+            let message = if is_held { Some(item.build(None)) } else { None };
+            messages.push(message);
         }
     }
     messages
 }
 
 impl Item<'_> {
+    /// The member that the sender has excluded from this broadcast.
     pub(super) fn except(&self) -> Option<&MemberId> {
         self.annotation.as_ref().map_or(&self.frame.cast.except, |own| &own.except).as_ref()
     }
@@ -74,15 +79,17 @@ impl Item<'_> {
     }
 
     fn build(&self, previous: Option<Message>) -> Message {
-        let (cast, payload) = (&self.frame.cast, self.payload());
-        let headers = match (cast.annotation_table(), previous) {
+        let metadata = &self.frame.cast;
+        let payload = self.payload();
+        let headers = match (metadata.annotation_table(), previous) {
             (Some(_), _) => self.annotation.as_ref().map(Annotation::headers).unwrap_or_default(),
             (None, Some(mut message)) => {
                 message.advance(self.group, payload, self.seq);
                 return message;
             }
-            (None, None) => cast.headers.clone(),
+            (None, None) => metadata.headers.clone(),
         };
-        Message::new(self.group.clone(), payload, BroadcastId::new(cast.id.origin.clone(), self.seq), headers)
+        let id = BroadcastId::new(metadata.id.origin.clone(), self.seq);
+        Message::new(self.group.clone(), payload, id, headers)
     }
 }

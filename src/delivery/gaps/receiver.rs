@@ -23,16 +23,23 @@ impl Gaps {
         now: Now,
     ) {
         let before_session = self.connected.get_mut(peer).and_then(|connected| connected.delivered.take());
-        let discounts_all = self.rules.breaks(Mutation::LostDiscounted);
-        report.discount(|seq| {
-            discounts_all || before_session.iter().chain(&delivered).any(|set| set.contains(seq))
-        });
-        if let Some(connected) = self.connected.get_mut(peer).filter(|_| report.last) {
+        if self.rules.breaks(Mutation::LostDiscounted) {
+            report.discount(|_| true);
+        } else {
+            report.discount(|seq| before_session.iter().chain(&delivered).any(|set| set.contains(seq)));
+        }
+        if report.last
+            && let Some(connected) = self.connected.get_mut(peer)
+        {
             connected.farewell = Farewell::LastReport;
         }
         for known in report.groups {
-            let (cause, generations) = (GapCause::Disconnected, 0..now.generation);
-            self.raise(Notice { cause, peer: peer.clone(), known: Some(known), generations });
+            self.raise(Notice {
+                cause: GapCause::Disconnected,
+                peer: peer.clone(),
+                known: Some(known),
+                generations: 0..now.generation,
+            });
         }
         match report.unlisted {
             Unlisted::None => {}
@@ -54,7 +61,8 @@ impl Gaps {
         }
         let mut dead = Vec::new();
         for (peer, absent) in &mut self.absent {
-            // A node that is cut off loses its peers one by one, and counts as the majority after the first.
+            // Require an agreed view. A node that is being cut off loses its peers one by one, and still counts as part
+            // of the majority after the first loss.
             let is_dropped = support.is_agreed && !view.contains(peer);
             let is_confirmed = is_dropped || self.rules.breaks(Mutation::RefusalTrustedUnagreed);
             let is_recent = absent.refused && now.time < absent.since + GRACE;
@@ -86,27 +94,38 @@ impl Gaps {
         !ended.is_empty()
     }
 
-    /// Runs the timers. `ready` is true if the node is `Ready`, so that no connected peer has an absent one.
+    /// Runs the timers. `ready` is true if the node is `Ready`, so that no connected peer has an absent peer in its
+    /// view.
     pub(crate) fn handle_timeout(&mut self, ready: bool, now: Now) {
         self.tell_undecodable(now);
         let mut due = Vec::new();
         for (peer, absent) in &mut self.absent {
             let age = now.time.saturating_sub(absent.since);
-            let stage = match now.time.saturating_sub(absent.grace_from) >= GRACE {
-                _ if age >= self.presume_dead_after => Stage::PresumedDead,
-                true => Stage::Lost,
-                false => Stage::Expected,
+            let stage = if age >= self.presume_dead_after {
+                Stage::PresumedDead
+            } else if now.time.saturating_sub(absent.grace_from) >= GRACE {
+                Stage::Lost
+            } else {
+                Stage::Expected
             };
             if ready && absent.agreed_at.is_none() {
-                (absent.agreed_at, absent.outlived) = (Some(now.time), true);
+                absent.agreed_at = Some(now.time);
+                absent.outlived = true;
             }
-            // The last gap came too early if the peer was still in the cluster, or this node was not.
-            if ready && std::mem::take(&mut absent.outlived) && absent.stage == Stage::PresumedDead {
-                due.push(peer.clone());
+            if ready && absent.outlived {
+                absent.outlived = false;
+                // The peer may have gone on broadcasting after the members received their last gap: it was still in
+                // the cluster, or this node was cut off. So they need another gap.
+                if absent.stage == Stage::PresumedDead {
+                    due.push(peer.clone());
+                }
             }
             if stage > absent.stage {
-                let repeated = std::mem::replace(&mut absent.stage, stage) == Stage::Lost;
-                due.extend((!repeated || !self.rules.breaks(Mutation::NoLastGap)).then(|| peer.clone()));
+                let is_second_gap = absent.stage == Stage::Lost;
+                absent.stage = stage;
+                if !(is_second_gap && self.rules.breaks(Mutation::NoLastGap)) {
+                    due.push(peer.clone());
+                }
             }
             if age >= RECORD_TTL {
                 absent.stop_recording();
@@ -115,9 +134,12 @@ impl Gaps {
         if !self.absent.values().any(|absent| absent.recording) {
             self.shared = Record::default();
         }
-        due.iter().for_each(|peer| self.tell_lost(peer, now));
+        for peer in &due {
+            self.tell_lost(peer, now);
+        }
     }
 
+    /// Raises a possible gap for all current members, because `peer` is lost.
     pub(super) fn tell_lost(&mut self, peer: &Peer, now: Now) {
         if !self.rules.breaks(Mutation::LossNotTold) {
             self.possible(GapCause::PeerLost, peer, 0..now.generation);
@@ -133,13 +155,18 @@ impl Gaps {
         self.possible(cause, peer, 0..end);
     }
 
+    /// Raises the pending gap for an undecodable frame, unless the last such gap was too recent.
     fn tell_undecodable(&mut self, now: Now) {
-        if let Some(peer) = self.undecodable.take_if(|_| now.time >= self.next_undecodable_at) {
+        if now.time < self.next_undecodable_at {
+            return;
+        }
+        if let Some(peer) = self.undecodable.take() {
             self.next_undecodable_at = now.time.saturating_add(UNDECODABLE_INTERVAL);
             self.possible(GapCause::Undecodable, &peer, 0..now.generation);
         }
     }
 
+    /// Raises a possible gap, in all groups, for the members in `generations`.
     pub(super) fn possible(&mut self, cause: GapCause, peer: &Peer, generations: Range<u64>) {
         self.raise(Notice { cause, peer: peer.clone(), known: None, generations });
     }

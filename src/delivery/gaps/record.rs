@@ -183,7 +183,8 @@ impl Report {
         let (mut report, rest) = postcard::take_from_bytes::<Self>(body).ok()?;
         report.runs = postcard::from_bytes(rest).ok()?;
         let runs: usize = report.runs.iter().map(Vec::len).sum();
-        (report.runs.len() == report.groups.len() && runs <= MAX_RUNS).then_some(report)
+        let is_valid = report.runs.len() == report.groups.len() && runs <= MAX_RUNS;
+        if is_valid { Some(report) } else { None }
     }
 
     /// Subtracts the numbered broadcasts that `is_delivered` selects, and removes the groups that then lack none.

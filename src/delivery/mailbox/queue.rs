@@ -30,8 +30,16 @@ struct Gaps {
     head: u64,
     /// The sum of all known gaps, read or not.
     missed: u64,
-    /// The latest sweep that has reached the queue, and the position of its gap.
-    sweep: (u64, u64),
+    last_sweep: SweepGap,
+}
+
+/// The gap of a sweep, which is the fan-out's delivery of one gap to all groups.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct SweepGap {
+    /// The number of the sweep, or 0 for none.
+    sweep: u64,
+    /// The position of the message that follows the gap.
+    position: u64,
 }
 
 impl Gaps {
@@ -40,17 +48,19 @@ impl Gaps {
         let before = |end: u64| self.unread.partition_point(|(at, _)| *at < end);
         let row = before(position)..before(position + 1);
         let covers =
-            |(_, earlier): &&mut (u64, Gap)| earlier.group().is_none_or(|it| Some(it) == gap.group());
+            |(_, earlier): &&mut (u64, Gap)| earlier.group().is_none_or(|group| Some(group) == gap.group());
         if let Some((_, earlier)) = self.unread.range_mut(row.clone()).find(covers) {
             return earlier.merge(gap);
         }
         self.unread.insert(row.end, (position, gap.clone()));
         if gap.group().is_none() || row.len() >= MAX_ROW {
+            // Merge the whole row into its first gap.
             for _ in row.clone() {
-                let next = self.unread.remove(row.start + 1);
-                next.zip(self.unread.get_mut(row.start))
-                    .into_iter()
-                    .for_each(|(next, first)| first.1.merge(&next.1));
+                if let Some((_, next)) = self.unread.remove(row.start + 1)
+                    && let Some((_, first)) = self.unread.get_mut(row.start)
+                {
+                    first.merge(&next);
+                }
             }
         }
     }
@@ -93,11 +103,11 @@ impl Queue {
     /// only if a message has come since, because that may be one which the group had queued before the sweep.
     pub(super) fn tell(&mut self, gap: &Gap, group: &Group) {
         let gaps = self.gaps.get_or_insert_default();
-        let here = (gap.sweep, gaps.head + self.messages.len() as u64);
-        if gap.sweep > gaps.sweep.0 {
-            gaps.sweep = here;
+        let here = SweepGap { sweep: gap.sweep, position: gaps.head + self.messages.len() as u64 };
+        if gap.sweep > gaps.last_sweep.sweep {
+            gaps.last_sweep = here;
             self.push_gap(&gap.concerning(None));
-        } else if gap.sweep == 0 || gaps.sweep != here {
+        } else if gap.sweep == 0 || gaps.last_sweep != here {
             self.push_gap(&gap.concerning(Some(group)));
         }
     }
@@ -106,7 +116,10 @@ impl Queue {
     #[inline]
     pub(super) fn pop_gap(&mut self) -> Option<Gap> {
         let gaps = self.gaps.as_mut()?;
-        gaps.unread.front().filter(|(position, _)| *position == gaps.head)?;
+        let (position, _) = gaps.unread.front()?;
+        if *position != gaps.head {
+            return None;
+        }
         let (_, gap) = gaps.unread.pop_front()?;
         if gaps.unread.is_empty() {
             gaps.unread.shrink_to(1);
@@ -114,7 +127,8 @@ impl Queue {
         Some(gap)
     }
 
-    /// Removes the first message and the gap that precedes it. With several groups, remove the gaps first.
+    /// Removes the first message and the gap that precedes it. A mailbox of several groups can have several gaps there,
+    /// which the caller must first remove with [`Queue::pop_gap`].
     pub(super) fn pop_message(&mut self) -> Option<(Option<Gap>, Message)> {
         let message = self.take_front()?;
         let gap = self.pop_gap();
@@ -145,13 +159,18 @@ impl Queue {
         let message = self.messages.pop_front()?;
         self.bytes -= message.size();
         let gaps = self.gaps.get_or_insert_default();
-        (gaps.head, gaps.missed) = (gaps.head + 1, gaps.missed.saturating_add(1));
+        gaps.head += 1;
+        gaps.missed = gaps.missed.saturating_add(1);
         let before = |end: u64| gaps.unread.partition_point(|(at, _)| *at < end);
         let row = before(gaps.head)..before(gaps.head + 1);
         let after: Vec<_> = gaps.unread.drain(row.clone()).collect();
-        gaps.unread.range_mut(..row.start).for_each(|(at, _)| *at = gaps.head);
+        for (position, _) in gaps.unread.range_mut(..row.start) {
+            *position = gaps.head;
+        }
         gaps.add(gaps.head, &Gap::dropped(&message));
-        after.iter().for_each(|(at, gap)| gaps.add(*at, gap));
+        for (position, gap) in &after {
+            gaps.add(*position, gap);
+        }
         Some(message)
     }
 

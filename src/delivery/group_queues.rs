@@ -1,4 +1,4 @@
-//! The fan-out's table of lanes. A group is looked up once per job, and its turns find the lane by its [`LaneId`].
+//! The fan-out's table of group queues. A group is looked up once per job, and its turns find its queue by [`QueueId`].
 
 use hashbrown::HashTable;
 use slab::Slab;
@@ -6,12 +6,12 @@ use slab::Slab;
 use super::shard_of;
 use crate::types::Group;
 
-/// The lanes for which an idle table keeps its memory.
-pub(super) const KEPT_LANES: usize = 256;
+/// The queues for which an idle table keeps its memory.
+pub(super) const KEPT_QUEUES: usize = 256;
 
-/// Identifies a lane until it is removed.
+/// Identifies a queue until it is removed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LaneId(usize);
+pub(super) struct QueueId(usize);
 
 /// A group with its [seeded hash](shard_of).
 #[derive(Clone, Copy, Debug)]
@@ -28,20 +28,20 @@ impl<'a> Hashed<'a> {
 }
 
 #[derive(Clone, Debug)]
-struct Entry<L> {
+struct Entry<Q> {
     group: Group,
     hash: u64,
-    lane: L,
+    queue: Q,
 }
 
-/// A map from groups to lanes of type `L`. All its keys must be hashed with one seed.
+/// A map from groups to queues of type `Q`. All its keys must be hashed with one seed.
 #[derive(Clone, Debug)]
-pub(super) struct Lanes<L> {
-    entries: Slab<Entry<L>>,
+pub(super) struct GroupQueues<Q> {
+    entries: Slab<Entry<Q>>,
     by_group: HashTable<usize>,
 }
 
-impl<L> Lanes<L> {
+impl<Q> GroupQueues<Q> {
     pub(super) fn new() -> Self {
         Self { entries: Slab::new(), by_group: HashTable::new() }
     }
@@ -51,44 +51,44 @@ impl<L> Lanes<L> {
     }
 
     #[inline]
-    pub(super) fn find(&self, key: Hashed<'_>) -> Option<LaneId> {
+    pub(super) fn find(&self, key: Hashed<'_>) -> Option<QueueId> {
         let matches = |index: &usize| self.entries.get(*index).is_some_and(|entry| entry.group == *key.group);
-        self.by_group.find(key.hash, matches).copied().map(LaneId)
+        self.by_group.find(key.hash, matches).copied().map(QueueId)
     }
 
-    pub(super) fn get(&self, id: LaneId) -> Option<&L> {
-        self.entries.get(id.0).map(|entry| &entry.lane)
+    pub(super) fn get(&self, id: QueueId) -> Option<&Q> {
+        self.entries.get(id.0).map(|entry| &entry.queue)
     }
 
     #[inline]
-    pub(super) fn get_mut(&mut self, id: LaneId) -> Option<(&Group, &mut L)> {
-        self.entries.get_mut(id.0).map(|entry| (&entry.group, &mut entry.lane))
+    pub(super) fn get_mut(&mut self, id: QueueId) -> Option<(&Group, &mut Q)> {
+        self.entries.get_mut(id.0).map(|entry| (&entry.group, &mut entry.queue))
     }
 
-    pub(super) fn values(&self) -> impl Iterator<Item = &L> {
-        self.entries.iter().map(|(_, entry)| &entry.lane)
+    pub(super) fn values(&self) -> impl Iterator<Item = &Q> {
+        self.entries.iter().map(|(_, entry)| &entry.queue)
     }
 
-    /// Adds the lane of a group that has none.
+    /// Adds the queue of a group that has none.
     #[inline]
-    pub(super) fn insert(&mut self, key: Hashed<'_>, lane: L) -> LaneId {
-        let index = self.entries.insert(Entry { group: key.group.clone(), hash: key.hash, lane });
+    pub(super) fn insert(&mut self, key: Hashed<'_>, queue: Q) -> QueueId {
+        let index = self.entries.insert(Entry { group: key.group.clone(), hash: key.hash, queue });
         self.by_group.insert_unique(key.hash, index, |index| hash_at(&self.entries, *index));
-        LaneId(index)
+        QueueId(index)
     }
 
     #[inline]
-    pub(super) fn remove(&mut self, id: LaneId) -> Option<L> {
+    pub(super) fn remove(&mut self, id: QueueId) -> Option<Q> {
         let entry = self.entries.try_remove(id.0)?;
         if let Ok(found) = self.by_group.find_entry(entry.hash, |index| *index == id.0) {
             found.remove();
         }
-        Some(entry.lane)
+        Some(entry.queue)
     }
 
     /// Frees the memory of a past burst.
     pub(super) fn shrink(&mut self) {
-        let kept = KEPT_LANES.max(2 * self.entries.len());
+        let kept = KEPT_QUEUES.max(2 * self.entries.len());
         if self.entries.is_empty() && self.entries.capacity() > kept {
             self.entries = Slab::with_capacity(kept);
         }
@@ -96,6 +96,6 @@ impl<L> Lanes<L> {
     }
 }
 
-fn hash_at<L>(entries: &Slab<Entry<L>>, index: usize) -> u64 {
+fn hash_at<Q>(entries: &Slab<Entry<Q>>, index: usize) -> u64 {
     entries.get(index).map_or(0, |entry| entry.hash)
 }
