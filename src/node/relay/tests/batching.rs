@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::*;
 use crate::config::Config;
 use crate::node::message::{Cast, DataMessage, Progress, Routed, RoutedOutcome};
 use crate::node::published::{Flood, Published, Status};
+use crate::node::relay::*;
 use crate::node::{Settings, Ticket, Time};
 use crate::ring::{Ring, RingConfig};
 use crate::types::{BroadcastId, Group, Incarnation, NodeId};
@@ -257,7 +257,7 @@ fn held_broadcasts_form_one_batch_with_separate_receipts() {
     let receipts: Vec<(u64, u64)> =
         std::iter::from_fn(|| relay.poll_settled()).map(|it| (it.ticket.0, it.id.seq)).collect();
     assert_eq!(receipts, [(1, 1), (2, 2), (4, 4)], "the third receipt was abandoned");
-    assert_eq!((relay.open(), relay.open_load.bytes), (0, 0));
+    assert_eq!((relay.open(), relay.open.load().bytes), (0, 0));
 }
 
 #[test]

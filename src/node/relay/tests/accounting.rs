@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::*;
 use crate::config::Config;
 use crate::node::Ticket;
 use crate::node::message::{Cast, DataMessage, Progress};
 use crate::node::message::{Routed, RoutedOutcome};
 use crate::node::published::Status;
 use crate::node::published::{Flood, Published};
+use crate::node::relay::*;
 use crate::ring::{Ring, RingConfig};
 use crate::types::{Incarnation, NodeId};
 use crate::view::View;
@@ -89,7 +89,11 @@ fn an_ack_of_an_unsent_frame_is_rejected() {
     relay.broadcast(cast(false, 1), &world, &mut wire);
     relay.handle_peer_suspect(&peer("r"), &mut wire); // the flood sends frame 1 to t
     relay.handle_progress(&peer("t"), Progress { hop: u64::MAX, routed: vec![] }, &mut wire);
-    assert_eq!(relay.link(&peer("t")).unwrap().in_flight(), 1, "the invalid acknowledgement must be ignored");
+    assert_eq!(
+        relay.link(&peer("t")).unwrap().sent.in_flight(),
+        1,
+        "the invalid acknowledgement must be ignored"
+    );
     assert_eq!(relay.violations(), 1);
 }
 
