@@ -14,11 +14,11 @@ use tokio::time::timeout;
 /// The interval at which a waiting lane looks for capacity that other lanes have freed.
 const RECHECK: Duration = Duration::from_millis(100);
 
-/// What one lane holds of a budget.
+/// The part of a budget that one lane holds.
 pub(super) struct Share {
     bytes: AtomicUsize,
     freed: Notify,
-    /// One permit, so that only the first waiter checks.
+    /// Has one permit, so that only the lane's first waiting call checks for capacity.
     turn: Semaphore,
 }
 

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::budget::Reservation;
-use super::host::{Host, connection};
+use super::host::{Connection, Host, connection};
 use super::lane::{Lane, LaneId, Place};
 use super::name::{Flavor, ServiceName};
 use super::queue::{OLD_CAPACITY, Response};
@@ -16,13 +16,13 @@ use super::routes::{Client, Location, RESTART_TIME, Search};
 use super::rules::Mutation;
 use super::wire::{CallHead, Envelope, MAX_KEY_LEN, Outcome};
 use super::{CallError, Services};
-use crate::Muster;
 use crate::cache::{PartitionId, Term};
 use crate::driver::Driver;
-use crate::muster::FOREVER;
+use crate::muster::{FOREVER, Muster};
 use crate::requests::handlers::MIN_CHARGE;
 use crate::requests::wire::{decode, encode};
 use crate::requests::{self, RequestError};
+use crate::timing::exponential;
 use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::Capability;
 
@@ -46,11 +46,12 @@ async fn send_to(
     on_sent: impl FnOnce(),
 ) -> Result<Bytes, CallError> {
     let slot = match connection(driver, peer) {
-        Some((slot, false)) => Some(slot),
+        Some(Connection { slot, is_suspect: false }) => Some(slot),
         None if peer == driver.node.me() => None,
-        // If the node is dead, the call would end in doubt.
-        Some((_, true)) | None => return Err(CallError::NoOwner),
+        // A suspect node may be dead, and the caller could then not tell whether the call has run.
+        Some(Connection { is_suspect: true, .. }) | None => return Err(CallError::NoOwner),
     };
+    // A node that has announced its retirement from the service has not run the calls that are still open.
     let has_retired =
         |services: &Services| slot.is_some_and(|slot| services.routes.lock().has_retired(name, slot));
     match requests::request_and_report(driver, &peer.node, name.calls(), body, timeout, on_sent).await {
@@ -145,7 +146,8 @@ impl Outgoing {
         if timeout_at(deadline, lane.outbox().turn()).await.is_err() {
             return Err(self.outbox_is_full());
         }
-        // A task of its own, because a caller that stops polling would otherwise hold up its lane. Dropping the set aborts it.
+        // The call runs in its own task, because a caller that stops polling would otherwise hold up its lane. Dropping
+        // the set aborts the task.
         let mut task = JoinSet::new();
         task.spawn_on(self.begin_in(lane, deadline, None), &driver.runtime);
         match task.join_next().await {
@@ -174,6 +176,7 @@ impl Outgoing {
         RequestError::Busy { node: self.driver.node.me().node.clone() }.into()
     }
 
+    /// Takes the last place in `lane` at once, and returns the future that sends the call and counts its outcome.
     fn begin_in(
         self,
         lane: Lane,
@@ -211,16 +214,17 @@ impl Outgoing {
     fn host(&self) -> Option<Arc<Host>> {
         let host = self.services()?.host(&self.client.name)?;
         let is_excluded = host.table.lock().facts().excluded;
-        (!is_excluded).then_some(host)
+        if is_excluded { None } else { Some(host) }
     }
 }
 
 // The attempts.
 impl Outgoing {
+    /// Sends the call until an owner admits it or the deadline passes.
     async fn send(&self, place: &Place, deadline: Instant) -> Result<Answered, CallError> {
-        let mut back_off = MIN_BACK_OFF;
+        let mut pauses = 0;
         loop {
-            let Ok(prepared) = timeout_at(deadline, self.prepare(place, &mut back_off)).await else {
+            let Ok(prepared) = timeout_at(deadline, self.prepare(place, &mut pauses)).await else {
                 return Err(place.obstacle());
             };
             let (location, _reserved) = prepared?;
@@ -239,26 +243,24 @@ impl Outgoing {
         }
     }
 
-    /// Waits until it is this call's turn, its key has an owner, and that owner has capacity.
-    async fn prepare(
-        &self,
-        place: &Place,
-        back_off: &mut Duration,
-    ) -> Result<(Location, Reservation), CallError> {
+    /// Waits until it is this call's turn, its key has an owner, and that owner has capacity. `pauses` counts the call's
+    /// pauses after refusals.
+    async fn prepare(&self, place: &Place, pauses: &mut u32) -> Result<(Location, Reservation), CallError> {
         loop {
             place.turn().await;
             let was_refused = place.is_refused();
             if was_refused {
                 self.check_shutdown(place.refused_for())?;
-                sleep(*back_off).await;
-                *back_off = MAX_BACK_OFF.min(2 * *back_off);
+                *pauses = pauses.saturating_add(1);
+                sleep(exponential(MIN_BACK_OFF, MAX_BACK_OFF, *pauses)).await;
             }
             if self.driver.is_stopped() {
                 return Err(RequestError::Stopped.into());
             }
-            // Boxed, because few calls need it and each waiting call would pay for its size.
-            let found = match self.known_owner().filter(|_| !was_refused) {
+            let known = if was_refused { None } else { self.known_owner() };
+            let found = match known {
                 Some(location) => Ok(location),
+                // Boxed, because few calls need it and each waiting call would pay for its size.
                 None => Box::pin(self.find_owner(place, was_refused)).await,
             };
             match found {
@@ -269,6 +271,7 @@ impl Outgoing {
         }
     }
 
+    /// Waits for capacity in the budget of the first hop, which is the owner or its relay.
     async fn reserve_at(
         &self,
         location: Location,
@@ -276,8 +279,9 @@ impl Outgoing {
     ) -> Result<(Location, Reservation), CallError> {
         self.client.handle_served();
         place.handle_owner(&location.owner.node);
-        let budget = self.client.budget_at(&self.relay_to(&location).unwrap_or(&location.owner).node);
-        let limit = if self.is_current(&location.owner) { usize::MAX } else { OLD_CAPACITY };
+        let first_hop = self.relay_to(&location).unwrap_or(&location.owner);
+        let budget = self.client.budget_at(&first_hop.node);
+        let limit = if self.supports_deadlines(&location.owner) { usize::MAX } else { OLD_CAPACITY };
         let bytes = (self.payload.len() + self.key.encoded_len()).max(MIN_CHARGE);
         let reserved = budget.reserve(place.in_flight(), bytes, limit).await.ok_or(CallError::NoOwner)?;
         Ok((location, reserved))
@@ -285,7 +289,7 @@ impl Outgoing {
 
     /// Fails a call to an actor if all serving nodes drain, and an owner has refused the call's lane for `refused_for`.
     ///
-    /// Only the calls of stopping actors can still run then. Any other would block those behind it in the lane.
+    /// Only the calls of stopping actors can still run then. Any other would block the later calls of its lane.
     fn check_shutdown(&self, refused_for: Duration) -> Result<(), CallError> {
         let may_still_run =
             self.purpose == Purpose::Run || (self.is_from_actor && refused_for < RECLAIM_TIME);
@@ -303,7 +307,7 @@ impl Outgoing {
         match self.purpose {
             Purpose::Run => self.client.was_served() || may_be_restarting,
             Purpose::Ask => true,
-            // It has no timeout that would end the wait.
+            // A one-way message has no timeout that would end the wait.
             Purpose::Tell => place.refused_for() < RESTART_TIME,
         }
     }
@@ -329,7 +333,7 @@ impl Outgoing {
                 Search::NotServed => return Err(self.not_served()),
             },
         };
-        if must_probe && self.is_current(&location.owner) {
+        if must_probe && self.supports_deadlines(&location.owner) {
             let probe = encode(&CallHead::Probe(self.envelope(place)), b"");
             match self.attempt(&location, probe, PROBE_TIMEOUT, || {}).await {
                 Ok(_) => {}
@@ -340,12 +344,12 @@ impl Outgoing {
         Ok(location)
     }
 
-    /// Returns `true` if `owner` is known to run this release or a later one.
-    fn is_current(&self, owner: &Peer) -> bool {
+    /// Returns `true` if `owner` is known to understand deadlines and probes, which release 0.1.2 does not.
+    fn supports_deadlines(&self, owner: &Peer) -> bool {
         let capabilities = || self.driver.session(owner).and_then(|session| session.capabilities());
         self.client.name.flavor == Flavor::Actors
             || owner == self.driver.node.me()
-            || capabilities().is_some_and(|all| all.has(Capability::Deadlines))
+            || capabilities().is_some_and(|capabilities| capabilities.has(Capability::Deadlines))
     }
 
     /// Returns the relay, if this node has no link to the owner.
@@ -353,7 +357,7 @@ impl Outgoing {
         let me = self.driver.node.me();
         let relay = location.relay.as_ref().filter(|relay| *relay != me)?;
         let needs_relay = location.owner != *me && connection(&self.driver, &location.owner).is_none();
-        needs_relay.then_some(relay)
+        if needs_relay { Some(relay) } else { None }
     }
 
     fn head(&self, place: &Place) -> CallHead {
@@ -389,7 +393,10 @@ impl Outgoing {
         }
         let reply = send_to(&self.driver, &self.client.name, first_hop, body, timeout, on_sent).await;
         let is_lost = matches!(reply, Err(CallError::Request(RequestError::NodeLost { .. })));
-        if is_lost && self.host().is_some_and(|host| host.breaks(Mutation::RetryInDoubt)) {
+        if is_lost
+            && let Some(host) = self.host()
+            && host.breaks(Mutation::RetryInDoubt)
+        {
             return Err(CallError::NoOwner);
         }
         let node = location.owner.node.clone();

@@ -40,8 +40,8 @@ impl ServiceConfig {
     }
 
     /// Sets the number of partitions, which is also the number of calls that a `Service` can run at once. Give actors at
-    /// least three for each node. A node with another number than the running ones owns nothing, and fails its [health](crate::Muster::health) check. To
-    /// change the number, use a new name or stop all nodes.
+    /// least three for each node. A node with another number than the running ones owns nothing, and fails its
+    /// [health](crate::Muster::health) check. To change the number, use a new name or stop all nodes.
     ///
     /// Range: 1 to 65,536. Default: 64.
     pub fn partitions(self, partitions: u32) -> Self {
@@ -106,16 +106,18 @@ impl ServiceConfig {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         let name = &self.name.text;
         if !(1..=200).contains(&name.len()) || name.contains('\0') {
-            let (given, allowed) = (format!("{name:?}"), "1 to 200 bytes without a zero byte".into());
+            let given = format!("{name:?}");
+            let allowed = "1 to 200 bytes without a zero byte".into();
             return Err(ConfigError::OutOfRange { option: "name", given, allowed });
         }
-        let (hour, shortest) = (Duration::from_secs(3600), Duration::from_millis(100));
+        let hour = Duration::from_secs(3600);
+        let delays = Duration::from_millis(100)..=7 * 24 * hour;
         if let Some(hook_timeout) = self.hook_timeout {
             within("hook_timeout", hook_timeout, Duration::from_millis(1)..=hour)?;
         }
         within("idle_timeout", self.idle_timeout, Duration::from_millis(1)..=Duration::MAX)?;
-        within("takeover_delay", self.takeover_delay, shortest..=7 * 24 * hour)?;
-        within("minority_grace", self.minority_grace, shortest..=7 * 24 * hour)?;
+        within("takeover_delay", self.takeover_delay, delays.clone())?;
+        within("minority_grace", self.minority_grace, delays)?;
         let why = "a minority must not take over before the majority would";
         at_most(("takeover_delay", self.takeover_delay), ("minority_grace", self.minority_grace), why)?;
         self.cache_config().validate()

@@ -23,9 +23,9 @@ pub(crate) enum Step {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Deadlines {
     pub(super) hook_timeout: Option<Duration>,
-    /// From the loss of the majority until other nodes may take over.
+    /// The time from the loss of the majority until other nodes may take over.
     pub(super) cut_off: Option<Range<Duration>>,
-    /// The wait of the drain that ends last.
+    /// The time from the start to the timeout of the drain that ends last.
     pub(super) drain: Option<Range<Duration>>,
 }
 

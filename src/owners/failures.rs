@@ -46,8 +46,9 @@ pub(crate) struct Failures {
     /// The time since which each partition's acquire has failed.
     failing: BTreeMap<u32, Duration>,
     declined: BTreeSet<u32>,
-    /// The partition of the last try. They take turns, in case one partition's state is the cause.
+    /// The partition of the last try. The declined partitions take turns, in case the state of one is the cause.
     tried: Option<u32>,
+    /// When to ask for the next declined partition back.
     try_at: Duration,
     back_off: Duration,
     has_started_actor: bool,
@@ -130,8 +131,8 @@ impl Failures {
         self.accept_all();
     }
 
-    /// Handles a partition that has arrived without a running actor. As a try it shows nothing and has interrupted nothing,
-    /// so the next one follows at once.
+    /// Handles a partition that has arrived without a running actor. It cannot show whether actors start here again, and
+    /// its move has interrupted nothing, so the next try follows at once.
     pub(crate) fn handle_idle_partition(&mut self, partition: u32, now: Duration) {
         if self.tried == Some(partition) && !self.declined.is_empty() {
             self.try_at = now;
@@ -153,6 +154,7 @@ impl Failures {
         self.try_at = now + self.back_off;
     }
 
+    /// Declines a partition until a later try succeeds.
     pub(crate) fn decline(&mut self, partition: u32, now: Duration) {
         self.back_off = self.back_off.max(MIN_BACK_OFF);
         if self.declined.insert(partition) {

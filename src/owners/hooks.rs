@@ -22,13 +22,13 @@ use crate::sync::Mutex;
 /// For how long a partition's acquire must have failed before its state is suspected as the cause.
 const SUSPECT_STATE_AFTER: Duration = Duration::from_secs(10);
 
-/// The tenant for a [`Service`].
+/// Runs a [`Service`] in each partition that this node owns.
 pub(super) struct Hooks<S> {
     host: Arc<Host>,
     service: S,
     /// The queues of the partitions that this node owns.
     queues: Mutex<BTreeMap<u32, Arc<Queue>>>,
-    /// Those of them whose acquire has succeeded.
+    /// The owned partitions whose acquire has succeeded.
     acquired: Mutex<BTreeSet<u32>>,
 }
 
@@ -87,7 +87,8 @@ impl<S: Service> Tenant for Hooks<S> {
     }
 
     fn dropped_states(&self, partition: u32, _since: u64) -> Option<u64> {
-        self.acquired.lock().contains(&partition).then_some(0)
+        let is_acquired = self.acquired.lock().contains(&partition);
+        if is_acquired { Some(0) } else { None }
     }
 }
 
@@ -99,7 +100,7 @@ enum NotAcquired {
     Interrupted,
 }
 
-/// What the calls of an ownership have left of its state.
+/// The condition of a partition's state after the calls of one ownership.
 enum Condition {
     Intact,
     /// A handler has panicked. Its caller was told, so a drain that began later does not report it.
@@ -147,14 +148,15 @@ impl<S: Service> Ownership<'_, S> {
                 if self.host.breaks(Mutation::FailedAcquireDrops) {
                     return Err(Inherited::Lost);
                 }
-                match inherited.bytes().is_some() && self.suspects_state() {
-                    true => self.examine(acquired).await,
-                    false => Err(inherited),
+                if inherited.bytes().is_some() && self.suspects_state() {
+                    return self.examine(acquired).await;
                 }
+                Err(inherited)
             }
         }
     }
 
+    /// Records that the acquire has succeeded with the state `inherited`, and passes its result on.
     fn accept(&self, state: S::Partition, inherited: &Inherited) -> S::Partition {
         self.host.failures.lock().handle_acquire(self.partition);
         self.host.handle_inherited(self.partition, inherited);
@@ -170,10 +172,12 @@ impl<S: Service> Ownership<'_, S> {
     }
 
     /// Drops a state that the acquire cannot read, which would keep its partition down for good. The state is the cause
-    /// only if an acquire without it succeeds between two failures with it; an outage that ends explains less.
+    /// only if an acquire without it succeeds between two failures with it. An outage that has ended in between would
+    /// let the last attempt succeed too.
     async fn examine(&self, acquired: Acquired) -> Result<S::Partition, Inherited> {
         let inherited = acquired.state.clone();
         let token = acquired.token;
+        // The two further acquires use the next two tokens, so the next grant must be above them.
         self.host.table.lock().observe(token.saturating_add(3), self.host.driver.now());
         let without = Acquired { token: token.saturating_add(1), state: Inherited::Lost, ..acquired };
         let Ok(empty) = self.try_acquire(without).await else { return Err(inherited) };
@@ -216,8 +220,7 @@ impl<S: Service> Ownership<'_, S> {
         let driver = &self.host.driver;
         let mut condition = Condition::Intact;
         while self.host.table.lock().must_release(self.partition).is_none() {
-            // The peers of a stopping scope may already have been told, and do not wait to take over.
-            let Some(Job { call, respond, .. }) = self.queue.pop().filter(|_| !driver.is_stopped()) else {
+            let Some(Job { call, respond, .. }) = self.next_job() else {
                 tokio::select! {
                     biased;
                     () = self.queue.changed() => {}
@@ -247,6 +250,16 @@ impl<S: Service> Ownership<'_, S> {
         condition
     }
 
+    /// Takes the next call from the queue. A stopping scope drops the call instead, because its peers may already know
+    /// of the stop, and then take over without a delay.
+    fn next_job(&self) -> Option<Job> {
+        let job = self.queue.pop()?;
+        if self.host.driver.is_stopped() {
+            return None;
+        }
+        Some(job)
+    }
+
     /// Completes when the running code has delayed a release for too long.
     async fn delays_release(&self) {
         self.host.release_due(self.partition).await;
@@ -254,6 +267,7 @@ impl<S: Service> Ownership<'_, S> {
         self.host.overdue(self.partition).await;
     }
 
+    /// Logs and counts a loss of state. Returns `left`, the remainder for the next owner.
     fn lose(&self, cause: &str, left: Inherited) -> Inherited {
         let service = self.host.config.name.text.as_str();
         tracing::error!(

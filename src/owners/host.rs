@@ -1,6 +1,6 @@
 //! One service on one node: the state that its tasks share, and its control messages.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::deadlines::{Deadlines, Step};
 use super::failures::{Blame, Failures};
 use super::name::{Flavor, ServiceName};
-use super::roster::{Members, Roster};
+use super::roster::{MemberRoutes, Roster};
 use super::routes::Location;
 use super::rules::Mutation;
 use super::stats::Stats;
@@ -32,6 +32,7 @@ use crate::types::{NodeId, Peer};
 /// The time after which a control message counts as refused. A failed link ends the wait earlier.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The state that the tasks of one service share on a node that serves it.
 pub(crate) struct Host {
     pub(crate) driver: Arc<Driver>,
     pub(crate) config: ServiceConfig,
@@ -54,10 +55,17 @@ pub(crate) struct Host {
     pub(super) retired: AtomicBool,
 }
 
-/// Returns the number of this node's connection to `peer`, and whether the link is suspect.
-pub(super) fn connection(driver: &Driver, peer: &Peer) -> Option<(u32, bool)> {
+/// This node's connection to a peer.
+pub(super) struct Connection {
+    /// The number of the connection.
+    pub(super) slot: u32,
+    pub(super) is_suspect: bool,
+}
+
+pub(super) fn connection(driver: &Driver, peer: &Peer) -> Option<Connection> {
     driver.node.with_published(|published| {
-        published.connected.iter().find(|it| it.peer == *peer).map(|it| (it.slot, it.suspect))
+        let link = published.connected.iter().find(|link| link.peer == *peer)?;
+        Some(Connection { slot: link.slot, is_suspect: link.suspect })
     })
 }
 
@@ -71,6 +79,10 @@ pub(super) async fn ask(
 ) -> Result<(Answer, Bytes), RequestError> {
     let reply = requests::request(driver, node, service.control(), encode(control, b""), timeout).await?;
     decode(&reply).ok_or_else(|| RequestError::BadReply { node: node.clone() })
+}
+
+fn refused() -> Bytes {
+    encode(&Answer::Refused, b"")
 }
 
 // The waits and reports of the partitions' tasks and of the tenant.
@@ -106,7 +118,7 @@ impl Host {
         self.config.rules.breaks(mutation)
     }
 
-    /// See [`Roster::has_stand_in`].
+    /// Returns `true` if another node would take the partition if this one declined it.
     pub(crate) fn has_stand_in(&self, partition: u32) -> bool {
         self.roster.lock().has_stand_in(partition)
     }
@@ -118,18 +130,25 @@ impl Host {
 
     /// Returns `true` if the whole node drains, and no other serves, not even across a split.
     pub(crate) fn is_last_to_drain(&self) -> bool {
-        let is_last = |table: &Table| table.is_last() && !table.is_cut_off();
-        self.driver.node.with_published(|published| published.draining) && is_last(&self.table.lock())
+        if !self.driver.node.with_published(|published| published.draining) {
+            return false;
+        }
+        let table = self.table.lock();
+        table.is_last() && !table.is_cut_off()
     }
 
+    /// Makes the tasks that wait for the partition in [`Host::until`] check the table again.
     pub(super) fn wake(&self, partition: u32) {
         if let Some(changed) = self.table_changed.get(partition as usize) {
             changed.notify_waiters();
         }
     }
 
+    /// Wakes the tasks of all partitions, and a drain that waits for them.
     pub(super) fn wake_all(&self) {
-        self.table_changed.iter().for_each(Notify::notify_waiters);
+        for changed in &self.table_changed {
+            changed.notify_waiters();
+        }
         self.driver.pulse.notify_waiters();
     }
 
@@ -146,6 +165,11 @@ impl Host {
             }
             changed.await;
         }
+    }
+
+    /// Completes once `holds` is true. It is checked on each change that concerns the partition.
+    pub(crate) async fn until_true(&self, partition: u32, holds: impl Fn(&Table) -> bool) {
+        self.until(partition, |table| if holds(table) { Some(()) } else { None }).await;
     }
 
     /// Completes when an owned partition must be released.
@@ -165,12 +189,11 @@ impl Host {
         }
     }
 
-    /// Completes when the time is up for code that delays a release from now on. A rival leaves it little.
+    /// Completes when the time is up for code that delays a release from now on. If another node has a later grant,
+    /// the code gets only an eighth of `takeover_delay`, because the partition has two owners meanwhile.
     pub(crate) async fn overdue(&self, partition: u32) {
-        let has_rival =
-            |table: &mut Table| (table.must_release(partition) == Some(Release::Rival)).then_some(());
         let outlasts_rival = async {
-            self.until(partition, has_rival).await;
+            self.until_true(partition, |table| table.must_release(partition) == Some(Release::Rival)).await;
             sleep(self.config.takeover_delay / 8).await;
         };
         tokio::select! {
@@ -185,6 +208,7 @@ impl Host {
         self.roster_changed.notify_one();
     }
 
+    /// Adapts the time limits to a drain that waits for `timeout`, unless an earlier drain waits longer.
     pub(super) fn handle_drain(&self, timeout: Duration) {
         let now = self.driver.now();
         self.deadlines.send_modify(|deadlines| {
@@ -194,7 +218,7 @@ impl Host {
         });
     }
 
-    /// See [`Table::time_to_release`].
+    /// Limits the application's code to the [time that is left](Table::time_to_release) while this node is cut off.
     pub(super) fn handle_cut_off(&self, cut_off: Option<Range<Duration>>) {
         self.deadlines.send_if_modified(|deadlines| {
             let has_changed = deadlines.cut_off != cut_off;
@@ -208,7 +232,7 @@ impl Host {
         self.roster_changed.notify_one();
     }
 
-    /// See [`Failures::handle_failed_start`].
+    /// Records the failed start of an actor, and returns its [likely cause](Failures::handle_failed_start).
     pub(crate) fn handle_failed_start(&self, partition: u32, key_hash: u64) -> Blame {
         let has_working_stand_in = self.roster.lock().has_working_stand_in(partition);
         self.failures.lock().handle_failed_start(key_hash, has_working_stand_in, self.driver.now())
@@ -246,15 +270,18 @@ impl Host {
         let relay = self.roster.lock().relay(peer);
         let message = encode(control, payload);
         let reply = match relay.filter(|relay| relay != self.driver.node.me()) {
-            Some(relay) => self.send(&relay, encode(&Control::Forward { to: peer.clone() }, &message)).await,
+            Some(relay) => {
+                let forward = encode(&Control::Forward { to: peer.clone() }, &message);
+                self.send(&relay, forward).await
+            }
             None => self.send(peer, message).await,
         };
         reply.and_then(|reply| decode(&reply)).unwrap_or((Answer::Refused, Bytes::new()))
     }
 
     async fn send(&self, peer: &Peer, message: Bytes) -> Option<Bytes> {
-        if peer != self.driver.node.me() {
-            connection(&self.driver, peer)?;
+        if peer != self.driver.node.me() && connection(&self.driver, peer).is_none() {
+            return None;
         }
         let handler = self.config.name.control();
         requests::request(&self.driver, &peer.node, handler, message, CONTROL_TIMEOUT).await.ok()
@@ -262,15 +289,19 @@ impl Host {
 
     /// Returns the latest known owner of a key, and a node that has a link to it.
     pub(super) fn locate(&self, hash: u64) -> Option<Location> {
-        let owner = self.table.lock().owner(PartitionId::of_hash(hash, self.config.partitions).get())?;
+        let partition = PartitionId::of_hash(hash, self.config.partitions).get();
+        let owner = self.table.lock().owner(partition)?;
         let relay = self.roster.lock().relay(&owner);
         Some(Location { owner, relay })
     }
 
-    pub(super) async fn ask_all(self: &Arc<Self>, members: &Members, control: Control) -> Vec<Answer> {
+    /// Sends a control message to all `members` at once. Returns their answers in the order of arrival.
+    pub(super) async fn ask_all(self: &Arc<Self>, members: &MemberRoutes, control: Control) -> Vec<Answer> {
         let mut asks = JoinSet::new();
         for peer in members.keys() {
-            let (host, peer, control) = (self.clone(), peer.clone(), control.clone());
+            let host = self.clone();
+            let peer = peer.clone();
+            let control = control.clone();
             asks.spawn(async move { host.ask(&peer, &control).await.0 });
         }
         let mut answers = Vec::new();
@@ -288,67 +319,86 @@ impl Host {
 
     /// Answers a control message.
     pub(super) async fn answer<T: Tenant>(self: Arc<Self>, tenant: Weak<T>, request: Request) -> Bytes {
-        let (refused, now) = (|| encode(&Answer::Refused, b""), self.driver.now());
+        let now = self.driver.now();
         let Some((control, payload)) = decode(&request.payload) else { return refused() };
-        let (answer, changed) = match control {
+        let answer = match control {
             Control::Claim { partition, members, demand } => {
-                (self.table.lock().handle_claim(partition, members, demand, now), partition..=partition)
+                let answer = self.table.lock().handle_claim(partition, members, demand, now);
+                self.wake_after_message(partition..=partition);
+                answer
             }
             Control::Announce { partition, grant } => {
-                (self.handle_announce(partition, grant, now), partition..=partition)
+                let answer = self.handle_announce(partition, grant, now);
+                self.wake_after_message(partition..=partition);
+                answer
             }
             Control::Reports { from, clock, reports } => {
                 let accepted = self.table.lock().handle_reports(&from, clock, reports, now);
-                (if accepted { Answer::Done } else { Answer::Refused }, 0..=self.config.partitions)
+                self.wake_after_message(0..=self.config.partitions);
+                if accepted { Answer::Done } else { Answer::Refused }
             }
             Control::Fetch { partition, token, offset, clock } => {
                 // If the claimant is cut off before it announces, later tokens must still outrank its copy.
                 self.table.lock().observe(clock, now);
                 let chunk = self.table.lock().handle_fetch(partition, token, offset);
-                return chunk.map_or_else(refused, |it| encode(&Answer::Done, &it));
+                return chunk.map_or_else(refused, |chunk| encode(&Answer::Done, &chunk));
             }
-            // This node relays no more calls.
-            Control::Locate { .. } if self.retired.load(Ordering::Acquire) => return refused(),
-            Control::Locate { hash } => {
-                let location = self.locate(hash);
-                let relay = location.as_ref().and_then(|location| location.relay.clone());
-                let owner = location.map(|location| location.owner);
-                return encode(&Answer::Located { partitions: self.config.partitions, owner, relay }, b"");
-            }
-            Control::Status(status) => {
-                let from = status.from.clone();
-                if !self.handle_status(*status, &payload, None) {
-                    return refused();
-                }
-                let (mine, payload) = self.status_for(&from);
-                self.table.lock().handle_renewal(from, now);
-                return encode(&Answer::Status(mine.into()), &payload);
-            }
+            Control::Locate { hash } => self.answer_locate(hash),
+            Control::Status(status) => return self.answer_status(*status, &payload, now),
             Control::Forward { to } => return self.send(&to, payload).await.unwrap_or_else(refused),
-            Control::Resume(resume) => {
-                let answer = tenant.upgrade().map(|tenant| tenant.resume(*resume, payload));
-                return encode(&answer.unwrap_or(Answer::Refused), b"");
-            }
+            Control::Resume(resume) => match tenant.upgrade() {
+                Some(tenant) => tenant.resume(*resume, payload),
+                None => Answer::Refused,
+            },
             Control::Leaving { partition } => {
                 let has_leaving = self.table.lock().has_leaving(partition);
-                return encode(if has_leaving { &Answer::Owned } else { &Answer::Done }, b"");
+                if has_leaving { Answer::Owned } else { Answer::Done }
             }
-            Control::Rest => return encode(&T::answer_rest(&self.driver), b""),
+            Control::Rest => T::answer_rest(&self.driver),
             Control::Receipt { partition, since } => {
                 let receipt = tenant.upgrade().and_then(|tenant| self.receipt(&*tenant, partition, since));
-                return encode(&receipt.map_or(Answer::Refused, Answer::Receipt), b"");
+                receipt.map_or(Answer::Refused, Answer::Receipt)
             }
         };
+        encode(&answer, b"")
+    }
+
+    /// Wakes the tasks of the partitions that a message may have changed, and a drain that may now be complete.
+    fn wake_after_message(&self, partitions: RangeInclusive<u32>) {
         let draining = self.table.lock().facts().draining;
-        for partition in changed {
+        for partition in partitions {
             self.wake(partition);
         }
         if draining {
             self.driver.pulse.notify_waiters();
         }
-        encode(&answer, b"")
     }
 
+    fn answer_locate(&self, hash: u64) -> Answer {
+        // The answer could name this node as the relay, but a retired node relays no more calls.
+        if self.retired.load(Ordering::Acquire) {
+            return Answer::Refused;
+        }
+        let partitions = self.config.partitions;
+        match self.locate(hash) {
+            Some(Location { owner, relay }) => Answer::Located { partitions, owner: Some(owner), relay },
+            None => Answer::Located { partitions, owner: None, relay: None },
+        }
+    }
+
+    /// Answers a member's status with this node's own, which renews the member's lease.
+    fn answer_status(&self, status: Status, payload: &[u8], now: Duration) -> Bytes {
+        let from = status.from.clone();
+        if !self.handle_status(status, payload, None) {
+            return refused();
+        }
+        let (own_status, own_payload) = self.status_for(&from);
+        self.table.lock().handle_renewal(from, now);
+        encode(&Answer::Status(own_status.into()), &own_payload)
+    }
+
+    /// Returns the receipt for the states that the ownership with token `since` was given, once this node owns the
+    /// partition and the application's code has accepted them.
     fn receipt(&self, tenant: &impl Tenant, partition: u32, since: u64) -> Option<Receipt> {
         let dropped = tenant.dropped_states(partition, since)?;
         // Read last. If another ownership has begun meanwhile, its origin can only show more losses.
@@ -357,7 +407,8 @@ impl Host {
     }
 
     fn handle_announce(&self, partition: u32, grant: Grant, now: Duration) -> Answer {
-        // Before the state is dropped, which may end a drain. Actors count their own losses.
+        // The loss is counted before the table drops the state, because that may end the drain which must report it.
+        // Actors count their own losses.
         let is_discarded = self.table.lock().is_discarded_by(partition, &grant);
         if is_discarded && self.config.name.flavor == Flavor::Partitions {
             let service = self.config.name.text.as_str();
@@ -377,7 +428,7 @@ impl Host {
         (roster.status(peer), encode(&roster.status_payload(self.driver.now()), b""))
     }
 
-    /// See [`Roster::handle_status`].
+    /// Handles a status, which may answer one that this node sent at `asked`. Returns `false` if its sender is no member.
     pub(super) fn handle_status(&self, status: Status, payload: &[u8], asked: Option<Duration>) -> bool {
         let payload = postcard::from_bytes(payload).ok();
         let mut roster = self.roster.lock();

@@ -27,13 +27,13 @@ pub(super) enum LaneId {
 struct Order {
     /// The numbers of the calls that have not ended.
     open: BTreeSet<u64>,
-    /// Those of them that have yet to be sent, or sent again.
+    /// The open calls that have yet to be sent, or sent again, each with the notifier of its turn.
     unsent: BTreeMap<u64, Arc<Notify>>,
-    /// Rises with each refusal. The calls that were already on their way then are refused too, which is no news.
+    /// Rises with each refusal, so that the refusals of the calls that were already on their way can be ignored.
     round: u64,
     /// The reason for the refusal, until an owner admits calls again.
     refusal: Option<CallError>,
-    /// When the first of those refusals came.
+    /// When the lane was first refused since an owner last admitted its calls.
     refused_since: Option<Instant>,
     /// The node that got the last call.
     target: Option<NodeId>,
@@ -54,16 +54,23 @@ struct Shared {
     outbox: Arc<Share>,
 }
 
+#[derive(Default)]
+struct LaneEntry {
+    shared: Arc<Shared>,
+    /// The number of [`Lane`] handles. The entry is removed with the last one.
+    users: usize,
+}
+
 /// The lanes of one service that are in use.
 #[derive(Default)]
-pub(super) struct Lanes(Mutex<BTreeMap<LaneId, (Arc<Shared>, usize)>>);
+pub(super) struct Lanes(Mutex<BTreeMap<LaneId, LaneEntry>>);
 
 impl Lanes {
     pub(super) fn get(self: &Arc<Self>, id: LaneId) -> Lane {
         let mut lanes = self.0.lock();
-        let (shared, users) = lanes.entry(id).or_default();
-        *users += 1;
-        Lane { lanes: self.clone(), id, shared: shared.clone() }
+        let entry = lanes.entry(id).or_default();
+        entry.users += 1;
+        Lane { lanes: self.clone(), id, shared: entry.shared.clone() }
     }
 }
 
@@ -96,7 +103,7 @@ impl Drop for Lane {
     fn drop(&mut self) {
         let mut lanes = self.lanes.0.lock();
         match lanes.get_mut(&self.id) {
-            Some((_, users)) if *users > 1 => *users -= 1,
+            Some(entry) if entry.users > 1 => entry.users -= 1,
             Some(_) | None => drop(lanes.remove(&self.id)),
         }
     }
@@ -129,6 +136,7 @@ impl Place {
         &self.lane.shared.in_flight
     }
 
+    /// Returns the number of refusals so far, for [`Place::handle_refusal`].
     pub(super) fn round(&self) -> u64 {
         self.order().round
     }

@@ -86,6 +86,7 @@ impl Granted {
             || self.vanished.iter().all(|(peer, since)| self.takeover_time(peer, *since) <= now)
     }
 
+    /// Returns the earliest time for a takeover from `peer`, which has been missing since `vanished`.
     fn takeover_time(&self, peer: &Peer, vanished: Duration) -> Duration {
         let delayed = vanished.saturating_add(self.terms.takeover_delay);
         if self.rules.breaks(Mutation::IgnoreLeases) {

@@ -26,7 +26,8 @@ impl LeavingActor {
 
     /// Records that none of the actor's code runs any more.
     pub(crate) fn handle_stopped(&mut self) {
-        if !std::mem::replace(&mut self.has_stopped, true) {
+        if !self.has_stopped {
+            self.has_stopped = true;
             self.host.table.lock().handle_actor_stopped(self.partition, self.token);
         }
     }
@@ -66,9 +67,10 @@ pub(crate) async fn has_nothing_left(host: &Arc<Host>, partition: u32, holder: &
         (table.facts().members.clone(), table.facts().members_hash, table.is_settled())
     };
     if holder == host.driver.node.me() || members.contains_key(holder) {
-        return host.ask(holder, &Control::Leaving { partition }).await.0 == Answer::Done;
+        let (answer, _) = host.ask(holder, &Control::Leaving { partition }).await;
+        return answer == Answer::Done;
     }
-    // As in a takeover: members that would support a claim have all outwaited the lease of every other node.
+    // The holder is no member. As in a takeover, its lease has ended if this node and all members would support a claim.
     let poll = Control::Claim { partition, members: hash, demand: false };
     is_settled && !host.ask_all(&members, poll).await.contains(&Answer::Refused)
 }

@@ -114,8 +114,6 @@ pub(crate) mod deadlines;
 mod error;
 mod extension;
 mod failures;
-#[cfg(test)]
-mod golden;
 mod hooks;
 pub(crate) mod host;
 mod lane;
@@ -142,7 +140,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::cache::{PartitionId, Term};
-use crate::{Muster, NodeId};
+use crate::muster::Muster;
+use crate::types::NodeId;
 
 pub use config::ServiceConfig;
 pub use error::{CallError, ServiceError};
@@ -239,7 +238,9 @@ pub struct Serving {
 
 impl Drop for Serving {
     fn drop(&mut self) {
-        self.host.upgrade().inspect(|host| host.cache.drain(&host.driver));
+        if let Some(host) = self.host.upgrade() {
+            host.cache.drain(&host.driver);
+        }
     }
 }
 
@@ -265,4 +266,9 @@ impl Muster {
     ) -> Result<Serving, ServiceError> {
         Services::serve(self.driver(), config.into(), |host| Hooks::new(host, service))
     }
+}
+
+#[cfg(test)]
+mod tests {
+    mod golden;
 }

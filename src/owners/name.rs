@@ -2,7 +2,7 @@
 
 use smol_str::SmolStr;
 
-/// What a service runs in its partitions.
+/// The kind of code that a service runs in its partitions: a [`Service`](super::Service), or actors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Flavor {
     Partitions,

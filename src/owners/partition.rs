@@ -1,4 +1,4 @@
-//! The task of one partition, which claims it and lets the tenant own it.
+//! The task of one partition, which claims it and then runs the application's code in it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,31 +7,33 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::host::Host;
-use super::roster::Members;
+use super::roster::MemberRoutes;
+use super::table::{AskedMembers, Support};
 use super::tenant::Tenant;
 use super::wire::{Answer, CHUNK_LEN, Control, Grant};
 use super::{Acquired, Inherited};
-use crate::cache::PartitionId;
+use crate::timing::exponential;
 
-/// The range of the pause after a refused claim, which doubles each time.
-const MIN_BACK_OFF: Duration = Duration::from_millis(2);
+/// The first pause after a refused claim, and between two demands to an owner. Both double up to [`MAX_BACK_OFF`].
+const CLAIM_BACK_OFF: Duration = Duration::from_millis(4);
+const DEMAND_BACK_OFF: Duration = Duration::from_millis(2);
 const MAX_BACK_OFF: Duration = Duration::from_millis(250);
 /// The pause before a partition that has failed to start is claimed again.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
 
 /// Owns the partition whenever the table says so. Returns once a draining node is done with it.
 pub(super) async fn run<T: Tenant>(host: Arc<Host>, tenant: Arc<T>, partition: u32) {
-    let mut back_off = MIN_BACK_OFF;
+    let mut refusals: u32 = 0;
     while let Some(claim) = Claim::next(&host, partition).await {
-        let Some((token, state)) = claim.make().await else {
+        let Some(acquired) = claim.make().await else {
             host.table.lock().handle_end(partition, Inherited::Lost);
-            back_off = MAX_BACK_OFF.min(2 * back_off);
-            sleep(back_off).await;
+            refusals = refusals.saturating_add(1);
+            sleep(exponential(CLAIM_BACK_OFF, MAX_BACK_OFF, refusals)).await;
             continue;
         };
-        back_off = MIN_BACK_OFF;
+        refusals = 0;
         host.wake(partition);
-        let released = tenant.own(Acquired { partition: PartitionId::new(partition), token, state }).await;
+        let released = tenant.own(acquired).await;
         host.table.lock().handle_end(partition, released);
         let is_failing = host.failures.lock().is_failing(partition);
         sleep(if is_failing { FAILURE_DELAY } else { Duration::ZERO }).await;
@@ -42,55 +44,74 @@ pub(super) async fn run<T: Tenant>(host: Arc<Host>, tenant: Arc<T>, partition: u
 struct Claim<'a> {
     host: &'a Arc<Host>,
     partition: u32,
-    /// The members that are asked, and their hash.
-    members: Members,
-    hash: u64,
+    members: AskedMembers,
 }
 
 impl<'a> Claim<'a> {
     /// Waits until the partition is wanted here. Returns `None` once a draining node is done with it.
     async fn next(host: &'a Arc<Host>, partition: u32) -> Option<Self> {
-        let begun = host.until(partition, |table| match table.is_done_with(partition) {
-            true => Some(None),
-            false => table.begin_claim(partition).map(Some),
+        // The outer `Some` ends the wait.
+        let begun = host.until(partition, |table| {
+            if table.is_done_with(partition) {
+                return Some(None);
+            }
+            table.begin_claim(partition).map(Some)
         });
-        let (members, hash) = begun.await?;
-        Some(Self { host, partition, members, hash })
+        let members = begun.await?;
+        Some(Self { host, partition, members })
     }
 
     /// Returns the token and the state, or `None` if the claim has failed.
-    async fn make(&self) -> Option<(u64, Inherited)> {
-        let Self { host, partition, ref members, hash } = *self;
-        let ask = |demand| host.ask_all(members, Control::Claim { partition, members: hash, demand });
-        let mut answers = ask(false).await;
-        let mut pause = Duration::ZERO;
-        // An owner is asked to release only while every member supports the claim. Otherwise nobody might succeed it.
-        while answers.contains(&Answer::Owned) && !answers.contains(&Answer::Refused) {
-            sleep(pause).await;
-            pause = (2 * pause).clamp(MIN_BACK_OFF, MAX_BACK_OFF);
-            host.table.lock().may_continue(partition, members).then_some(())?;
-            answers = ask(true).await;
-        }
-        let free =
-            |answer| if let Answer::Free { clock, report } = answer { Some((clock, report)) } else { None };
-        let reports = answers.into_iter().map(free).collect::<Option<_>>()?;
-        let choice = host.table.lock().choose(partition, reports, host.driver.now());
+    async fn make(&self) -> Option<Acquired> {
+        let host = self.host;
+        let support = self.gather_support().await?;
+        let choice = host.table.lock().choose(self.partition, support, host.driver.now());
         let bytes = match &choice.source {
             Some(source) => self.fetch(source, choice.grant.token).await?,
             None => Bytes::new(),
         };
-        host.table.lock().park(partition, &choice, bytes);
+        host.table.lock().park(self.partition, &choice, bytes);
         if !self.announce(choice.grant).await {
             return None;
         }
-        host.table.lock().acquire(partition, members)
+        host.table.lock().acquire(self.partition, &self.members)
     }
 
-    /// Returns `true` if every member has accepted the grant. Relays hear of it last, because a draining one then stops.
+    /// Asks the members until none of them owns the partition. Returns `None` if one refuses, or the claim is outdated.
+    async fn gather_support(&self) -> Option<Vec<Support>> {
+        let mut answers = self.ask_members(false).await;
+        let mut demands: u32 = 0;
+        // An owner is asked to release only while every member supports the claim. The partition might otherwise be left
+        // without an owner.
+        while answers.contains(&Answer::Owned) && !answers.contains(&Answer::Refused) {
+            sleep(exponential(DEMAND_BACK_OFF, MAX_BACK_OFF, demands)).await;
+            demands = demands.saturating_add(1);
+            if !self.host.table.lock().may_continue(self.partition, &self.members) {
+                return None;
+            }
+            answers = self.ask_members(true).await;
+        }
+        let mut support = Vec::with_capacity(answers.len());
+        for answer in answers {
+            let Answer::Free { clock, report } = answer else { return None };
+            support.push(Support { clock, report });
+        }
+        Some(support)
+    }
+
+    /// Sends the claim to every member. With `demand`, an owner begins to release.
+    async fn ask_members(&self, demand: bool) -> Vec<Answer> {
+        let claim = Control::Claim { partition: self.partition, members: self.members.hash, demand };
+        self.host.ask_all(&self.members.routes, claim).await
+    }
+
+    /// Returns `true` if every member has accepted the grant. The members behind relays get it first, because a draining
+    /// relay may stop as soon as it has the grant.
     async fn announce(&self, grant: Grant) -> bool {
         let announce = Control::Announce { partition: self.partition, grant };
-        let members = self.members.clone().into_iter();
-        let (relayed, direct): (Members, Members) = members.partition(|(_, route)| route.via.is_some());
+        let routes = self.members.routes.clone().into_iter();
+        let (relayed, direct): (MemberRoutes, MemberRoutes) =
+            routes.partition(|(_, route)| route.is_relayed());
         for members in [relayed, direct] {
             let answers = self.host.ask_all(&members, announce.clone()).await;
             if answers.iter().any(|answer| *answer != Answer::Done) {
@@ -100,8 +121,10 @@ impl<'a> Claim<'a> {
         true
     }
 
+    /// Returns the state that was released under the grant `source`. Its owner advances its clock to `clock`.
     async fn fetch(&self, source: &Grant, clock: u64) -> Option<Bytes> {
-        let (partition, token) = (self.partition, source.token);
+        let partition = self.partition;
+        let token = source.token;
         if source.owner == *self.host.driver.node.me() {
             return self.host.table.lock().parked(partition, token);
         }

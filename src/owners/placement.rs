@@ -18,9 +18,9 @@ pub(super) type Declined = BTreeMap<Peer, BTreeSet<u32>>;
 /// One node's partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Share {
-    /// Those for which it is the first choice.
+    /// The partitions for which the node is the first choice.
     pub(super) placed: BTreeSet<u32>,
-    /// Those that it should own, given what the nodes decline.
+    /// The partitions that the node should own, once each declined partition has gone to another node.
     pub(super) wanted: BTreeSet<u32>,
 }
 
@@ -29,8 +29,10 @@ pub(super) struct Placement {
     /// The name that is hashed: that of the cache whose primaries the service follows, or of its own cache.
     name: String,
     partitions: u32,
-    /// Release 0.1.2 and caches use the ring, so only actors on their own can have equal shares.
+    /// True if all nodes get equal shares. Only actors that follow no cache can, because release 0.1.2 and caches place
+    /// partitions by the ring.
     is_balanced: bool,
+    /// The nodes that get partitions.
     takers: BTreeSet<Peer>,
     /// The first choice for each partition.
     first: BTreeMap<u32, Peer>,
@@ -73,11 +75,13 @@ impl Placement {
         share
     }
 
+    /// Returns the node that takes a partition which its first choice declines.
     fn stand_in(&self, partition: u32, declined: &Declined) -> Option<&Peer> {
         let accepts = |taker: &&Peer| declined.get(*taker).is_some_and(|all| !all.contains(&partition));
         self.takers.iter().filter(accepts).max_by_key(|taker| self.weight(partition, taker))
     }
 
+    /// Places each partition on the consistent-hash ring of the takers, as a cache does.
     fn on_ring(&self) -> BTreeMap<u32, Peer> {
         let ring = Ring::of(self.takers.iter().map(|taker| taker.node.clone()), RingConfig::default());
         let mut first = BTreeMap::new();

@@ -95,8 +95,9 @@ impl State {
 pub(crate) struct Queue {
     state: Mutex<State>,
     stats: Arc<Stats>,
-    /// Notified for the reader, and for [`Queue::watch`].
+    /// Wakes the reader in [`Queue::changed`].
     has_call: Notify,
+    /// Wakes [`Queue::watch`].
     became_busy: Notify,
 }
 

@@ -37,7 +37,7 @@ async fn ask_owner(host: &Host, partition: u32) -> bool {
     let Some((owner, handed)) = host.table.lock().awaited_receipt(partition) else { return false };
     let gives_receipts = !host.roster.lock().runs_0_1_2(&owner);
     if gives_receipts {
-        let question = Control::Receipt { partition, since: handed.since };
+        let question = Control::Receipt { partition, since: handed.since() };
         let (Answer::Receipt(receipt), _) = host.ask(&owner, &question).await else { return false };
         report_losses(host, partition, handed.lost_by(receipt));
     }

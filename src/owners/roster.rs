@@ -7,9 +7,11 @@
 //! # Invariants
 //! * Members that all have the same members have no link to any other serving node.
 //! * A member counts for this node's [lease](super::lease) only while it answers, whatever its route.
-//! * If the loss of a relay parts the members, they all rank the parts alike, and only the first continues.
+//! * If the loss of a relay splits the members, they all rank the connected components alike, and only the first continues.
 
-use std::cmp::Reverse;
+mod route;
+mod version;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -20,26 +22,29 @@ use super::rules::{Mutation, Rules};
 use super::wire::{Link, Status, StatusPayload, Tenancy};
 use crate::majority::{Departures, Fate, Observation, StableView, Voting};
 use crate::ring::key_hash;
-use crate::types::{NodeId, Peer};
+use crate::types::Peer;
+
+pub(crate) use route::{MemberRoutes, Route};
+use route::{Reachable, RouteFinder, largest_component};
+use version::StatusVersion;
 
 /// The number of the latest ended members that a status names.
 const MAX_ENDED: usize = 64;
 
-/// The connections over which a member is reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Route {
-    slot: u32,
-    /// The relay, and the number of its connection to the member.
-    pub(super) via: Option<(Peer, u32)>,
+/// This node's own condition, as the service's cache reports it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct OwnState {
+    pub(super) draining: bool,
+    /// True if this node knows of each node in its view whether it serves.
+    pub(super) complete: bool,
 }
 
-/// The other nodes that serve or are draining.
-pub(crate) type Members = BTreeMap<Peer, Route>;
-
+/// Another node that serves or is draining.
 #[derive(Debug)]
 struct Member {
     route: Route,
     draining: bool,
+    /// The latest status that the member has sent.
     status: Option<Status>,
     voting: Voting,
     /// `None` until its first status, and for release 0.1.2.
@@ -47,7 +52,34 @@ struct Member {
     /// When the lease from this member ends.
     lease_end: Duration,
     /// True if it has answered through a relay since this node last had a link to it.
-    is_relayed: bool,
+    has_answered_via_relay: bool,
+}
+
+impl Member {
+    fn new(reachable: Reachable, lease_end: Duration) -> Self {
+        Self {
+            route: reachable.route,
+            draining: reachable.draining,
+            status: None,
+            voting: Voting::Unknown,
+            tenancy: None,
+            lease_end,
+            has_answered_via_relay: false,
+        }
+    }
+
+    /// Returns the links that the member's latest status names.
+    fn links(&self) -> &[Link] {
+        self.status.as_ref().map_or(&[], |status| &status.links)
+    }
+
+    fn handle_route(&mut self, reachable: Reachable) {
+        self.route = reachable.route;
+        self.draining = reachable.draining;
+        if !self.route.is_relayed() {
+            self.has_answered_via_relay = false;
+        }
+    }
 }
 
 /// See the [module documentation](self). Methods are getters and inputs.
@@ -55,18 +87,18 @@ struct Member {
 pub(super) struct Roster {
     me: Peer,
     rules: Rules,
+    /// The length of a lease.
     lease: Duration,
+    /// The majority vote among the members.
     stable: StableView,
+    /// This node's links to serving nodes.
     links: Vec<Link>,
-    draining: bool,
-    complete: bool,
+    own: OwnState,
     tenancy: Tenancy,
     members: BTreeMap<Peer, Member>,
     /// The absent nodes that were running when their relay was lost, and that continue instead of this one.
     outranked_by: BTreeSet<Peer>,
-    /// The links, the hash of the members and the departures, and the number of their changes.
-    shared: (Vec<Link>, u64, Departures),
-    version: u64,
+    version: StatusVersion,
 }
 
 // Getters.
@@ -79,47 +111,53 @@ impl Roster {
             rules: config.rules,
             lease: Terms::of(config).lease(),
             links: Vec::new(),
-            draining: false,
-            complete: false,
+            own: OwnState::default(),
             tenancy: Tenancy::default(),
             members: BTreeMap::new(),
             outranked_by: BTreeSet::new(),
-            shared: Default::default(),
-            version: 0,
+            version: StatusVersion::default(),
         }
     }
 
-    pub(super) fn members(&self) -> Members {
-        self.members.iter().map(|(peer, it)| (peer.clone(), it.route.clone())).collect()
+    pub(super) fn routes(&self) -> MemberRoutes {
+        self.members.iter().map(|(peer, member)| (peer.clone(), member.route.clone())).collect()
     }
 
-    pub(super) fn route(&self, peer: &Peer) -> Option<&Route> {
-        self.members.get(peer).map(|it| &it.route)
-    }
-
-    /// Returns the node that has a link to the member `peer`, which may be this one.
+    /// Returns the node that has a link to `peer`, which may be this one. Returns `None` unless `peer` is a member or
+    /// this node.
     pub(super) fn relay(&self, peer: &Peer) -> Option<Peer> {
-        let Some(route) = self.route(peer) else { return (*peer == self.me).then(|| peer.clone()) };
-        Some(route.via.as_ref().map_or(&self.me, |(relay, _)| relay).clone())
+        if *peer == self.me {
+            return Some(self.me.clone());
+        }
+        let route = &self.members.get(peer)?.route;
+        Some(route.relay().unwrap_or(&self.me).clone())
     }
 
+    /// Returns the hash of the members, including this node.
     pub(super) fn hash(&self) -> u64 {
-        self.shared.1
+        self.version.members_hash()
     }
 
+    /// Returns the version of this node's status.
     pub(super) fn version(&self) -> u64 {
-        self.version
+        self.version.number()
     }
 
     pub(super) fn status(&self, to: &Peer) -> Status {
-        let (from, links, members) = (self.me.clone(), self.links.clone(), self.hash());
-        Status { from, version: self.version, links, members, departures: self.departures(to) }
+        Status {
+            from: self.me.clone(),
+            version: self.version(),
+            links: self.links.clone(),
+            members: self.hash(),
+            departures: self.departures(to),
+        }
     }
 
     pub(super) fn status_payload(&self, now: Duration) -> StatusPayload {
         StatusPayload { ballot: self.stable.ballot(now), tenancy: self.tenancy.clone() }
     }
 
+    /// Returns the partitions that this node and each member fail to start.
     pub(super) fn declined(&self) -> Declined {
         let mut all = Declined::from([(self.me.clone(), self.tenancy.declined.clone())]);
         for (peer, member) in &self.members {
@@ -140,6 +178,7 @@ impl Roster {
         self.stand_ins(partition).any(|tenancy| !tenancy.fails_starts)
     }
 
+    /// Returns the tenancy of each member that neither drains nor declines the partition.
     fn stand_ins(&self, partition: u32) -> impl Iterator<Item = &Tenancy> {
         let staying = self.members.values().filter(|member| !member.draining);
         let tenancies = staying.filter_map(|member| member.tenancy.as_ref());
@@ -158,7 +197,8 @@ impl Roster {
 
     fn departures(&self, to: &Peer) -> Departures {
         let mut departures = self.stable.departures(to, |_| true);
-        departures.ended.drain(..departures.ended.len().saturating_sub(MAX_ENDED));
+        let surplus = departures.ended.len().saturating_sub(MAX_ENDED);
+        departures.ended.drain(..surplus);
         departures
     }
 
@@ -170,20 +210,25 @@ impl Roster {
 
     /// Returns `true` if every member that this node has a link to has named its own links.
     pub(super) fn is_complete(&self) -> bool {
-        self.complete && self.members.values().all(|it| it.route.via.is_some() || it.status.is_some())
+        let has_reported = |member: &Member| member.route.is_relayed() || member.status.is_some();
+        self.own.complete && self.members.values().all(has_reported)
     }
 
+    /// Returns `true` if every member has reported the same members as this node has.
     pub(super) fn is_agreed(&self) -> bool {
-        let agrees = |it: &Member| it.status.as_ref().is_some_and(|status| status.members == self.hash());
-        self.complete && self.members.values().all(agrees)
+        let agrees =
+            |member: &Member| member.status.as_ref().is_some_and(|status| status.members == self.hash());
+        self.own.complete && self.members.values().all(agrees)
     }
 
     /// Returns `true` if some member lacks a link to another.
     pub(super) fn lacks_links(&self) -> bool {
-        let mut statuses = self.members.values().filter_map(|it| it.status.as_ref());
-        self.links.len() < self.members.len() || statuses.any(|it| it.links.len() < self.members.len())
+        let needed = self.members.len();
+        let mut statuses = self.members.values().filter_map(|member| member.status.as_ref());
+        self.links.len() < needed || statuses.any(|status| status.links.len() < needed)
     }
 
+    /// Returns the absent nodes whose loss this side has accepted.
     pub(super) fn given_up(&self) -> BTreeSet<Peer> {
         self.stable.with_fate(Fate::GivenUp).cloned().collect()
     }
@@ -199,17 +244,22 @@ impl Roster {
 
     /// Returns `true` while the leases from a majority run.
     pub(super) fn has_lease(&self, now: Duration) -> bool {
-        let trusts_links = self.rules.breaks(Mutation::TrustLinks);
-        self.is_majority_with(|member| now < member.lease_end || (trusts_links && member.route.via.is_none()))
+        let has_renewed = |member: &Member| now < member.lease_end;
+        if self.rules.breaks(Mutation::TrustLinks) {
+            return self.is_majority_with(|member| has_renewed(member) || !member.route.is_relayed());
+        }
+        self.is_majority_with(has_renewed)
     }
 
-    /// Returns the time until which the leases from a majority run, if the others are known to outwait them.
+    /// Returns the time until which the leases from a majority run. Returns `None` beside a member of release 0.1.2,
+    /// which is not known to wait for that time before it takes over.
     pub(super) fn lease_end(&self) -> Option<Duration> {
         if self.members.values().any(|member| member.voting == Voting::Nominations) {
             return None;
         }
+        let has_majority_until = |end: &Duration| self.is_majority_with(|member| member.lease_end >= *end);
         let ends = self.members.values().map(|member| member.lease_end);
-        ends.filter(|end| self.is_majority_with(|member| member.lease_end >= *end)).max()
+        ends.filter(has_majority_until).max()
     }
 
     /// Returns the next time at which the lease from a member ends.
@@ -223,6 +273,7 @@ impl Roster {
         self.stable.voters().shortfall(is_counted).is_none()
     }
 
+    /// Returns `true` if nodes that this one has lost together with their relay take over instead of it.
     pub(super) fn is_outranked(&self) -> bool {
         !self.outranked_by.is_empty()
     }
@@ -234,48 +285,43 @@ impl Roster {
 
     /// Returns the nodes that get partitions: those that still reach each other once the draining ones have stopped.
     pub(super) fn takers(&self) -> BTreeSet<Peer> {
-        let others = self.members.iter().filter(|(_, it)| !it.draining).map(|(peer, _)| peer);
-        let staying: BTreeSet<&Peer> = others.chain((!self.draining).then_some(&self.me)).collect();
-        let may_part = staying.len() <= self.members.len() && self.lacks_links();
-        match may_part && !self.rules.breaks(Mutation::StrandPartitions) {
-            true => self.first_part(staying),
-            false => staying.into_iter().cloned().collect(),
+        let others = self.members.iter().filter(|(_, member)| !member.draining);
+        let mut staying: BTreeSet<&Peer> = others.map(|(peer, _)| peer).collect();
+        if !self.own.draining {
+            staying.insert(&self.me);
         }
+        // A draining node may be the only relay between two of the others.
+        let is_any_draining = staying.len() < self.members.len() + 1;
+        if is_any_draining && self.lacks_links() && !self.rules.breaks(Mutation::StrandPartitions) {
+            return self.first_component(staying);
+        }
+        staying.into_iter().cloned().collect()
     }
 
-    /// Returns the largest connected part of `nodes`, and in a tie the one with the lowest name.
-    fn first_part(&self, mut nodes: BTreeSet<&Peer>) -> BTreeSet<Peer> {
-        let names = |from: &Peer, to: &Peer| {
-            let theirs = self.members.get(from).and_then(|it| it.status.as_ref()).map(|it| &it.links);
-            theirs
-                .or((*from == self.me).then_some(&self.links))
-                .is_some_and(|all| all.iter().any(|it| it.peer == *to))
-        };
-        let mut parts: Vec<BTreeSet<Peer>> = Vec::new();
-        while let Some(first) = nodes.pop_first() {
-            let (mut part, mut open) = (BTreeSet::new(), vec![first]);
-            while let Some(from) = open.pop() {
-                let linked: Vec<&Peer> =
-                    nodes.iter().copied().filter(|to| names(from, to) || names(to, from)).collect();
-                nodes.retain(|it| !linked.contains(it));
-                open.extend(linked);
-                part.insert(from.clone());
-            }
-            parts.push(part);
+    /// Returns the connected component of `nodes` that continues if they split. A link counts if either end names it.
+    fn first_component(&self, nodes: BTreeSet<&Peer>) -> BTreeSet<Peer> {
+        let names_link = |from: &Peer, to: &Peer| self.links_of(from).iter().any(|link| link.peer == *to);
+        largest_component(nodes, |one, other| names_link(one, other) || names_link(other, one))
+    }
+
+    /// Returns the known links of a member or of this node.
+    fn links_of(&self, peer: &Peer) -> &[Link] {
+        if *peer == self.me {
+            return &self.links;
         }
-        parts.into_iter().min_by_key(|part| Reverse(part.len())).unwrap_or_default()
+        self.members.get(peer).map_or(&[], Member::links)
     }
 }
 
 // Inputs.
 impl Roster {
     /// Handles this node's links to serving nodes, also if only the time has changed. `has_ended` selects the nodes that
-    /// have said goodbye. `complete` is true if this node knows of each node in its view whether it serves.
+    /// have said goodbye.
     pub(super) fn handle_links(
         &mut self,
         links: Vec<Link>,
         has_ended: impl Fn(&Peer) -> bool,
-        (draining, complete): (bool, bool),
+        own: OwnState,
         now: Duration,
     ) {
         let ended: Vec<Peer> = self.members.keys().filter(|peer| has_ended(peer)).cloned().collect();
@@ -283,10 +329,9 @@ impl Roster {
             self.stable.handle_goodbye(peer, now);
         }
         let is_due = self.stable.poll_timeout().is_some_and(|due| due <= now);
-        let has_changed = links != self.links || complete != self.complete || draining != self.draining;
+        let has_changed = links != self.links || own != self.own;
         self.links = links;
-        self.complete = complete;
-        self.draining = draining;
+        self.own = own;
         if is_due || has_changed || !ended.is_empty() {
             self.refresh(now);
         }
@@ -302,11 +347,14 @@ impl Roster {
         now: Duration,
     ) -> bool {
         let is_news = self.is_news(&status);
-        let (from, mut departures) = (status.from.clone(), std::mem::take(&mut status.departures));
+        let from = status.from.clone();
+        let mut departures = std::mem::take(&mut status.departures);
         let Some(member) = self.members.get_mut(&from) else { return false };
         if let Some(asked) = asked {
             member.lease_end = member.lease_end.max(asked.saturating_add(self.lease));
-            member.is_relayed |= member.route.via.is_some();
+            if member.route.is_relayed() {
+                member.has_answered_via_relay = true;
+            }
         }
         if !is_news {
             return true;
@@ -315,32 +363,43 @@ impl Roster {
         member.status = Some(status);
         member.tenancy = tenancy;
         member.voting = if ballot.is_some() { Voting::Ballots } else { Voting::Nominations };
-        // A node that has never met the others that are gone must not wait for them.
-        let missing = self.missing();
-        for peer in std::mem::take(&mut departures.ended) {
-            if self.members.contains_key(&peer) || missing.contains(&peer) {
-                self.stable.handle_goodbye(&peer, now);
-            }
-        }
+
+        self.handle_reported_ends(std::mem::take(&mut departures.ended), now);
         self.update_members(now);
-        // The sender's confirmation must not count before its ballot.
+        // Without agreement for now: the vote must not count the sender as agreeing before it has the sender's ballot.
         self.observe(false, now);
-        let (missing, absent) = (self.missing(), &departures.absent);
-        departures
-            .given_up
-            .retain(|peer| *peer == self.me || missing.contains(peer) || absent.contains(peer));
+        self.forget_unknown_losses(&mut departures);
         self.stable.handle_message(&from, departures, ballot, now);
         self.refresh(now);
         true
     }
 
+    /// Handles the nodes that a member reports to have shut down, as far as this node has met them.
+    fn handle_reported_ends(&mut self, ended: Vec<Peer>, now: Duration) {
+        let missing = self.missing();
+        for peer in ended {
+            if self.members.contains_key(&peer) || missing.contains(&peer) {
+                self.stable.handle_goodbye(&peer, now);
+            }
+        }
+    }
+
+    /// Removes the given-up nodes that neither this node nor the sender of `departures` misses. This node would
+    /// otherwise count them as missing, and delay its claims for nodes that it has never met.
+    fn forget_unknown_losses(&self, departures: &mut Departures) {
+        let missing = self.missing();
+        let Departures { given_up, absent, .. } = departures;
+        given_up.retain(|peer| *peer == self.me || missing.contains(peer) || absent.contains(peer));
+    }
+
+    /// Handles the condition of the application's code on this node.
     pub(super) fn handle_tenancy(&mut self, mut tenancy: Tenancy) {
         if self.rules.breaks(Mutation::NothingDeclined) {
             tenancy.declined.clear();
         }
         if tenancy != self.tenancy {
             self.tenancy = tenancy;
-            self.version += 1;
+            self.version.advance();
         }
     }
 
@@ -351,52 +410,52 @@ impl Roster {
     }
 
     /// Returns the latest incarnation of each node that is at most two links away, and its route.
-    fn reachable(&self) -> BTreeMap<Peer, (Route, bool)> {
-        let mut relays: Vec<&Link> =
-            self.links.iter().filter(|_| !self.rules.breaks(Mutation::NoRelay)).collect();
-        relays.sort_by_key(|relay| relay.draining);
-        let direct = self.links.iter().map(|link| (link, link, false));
-        let relayed = relays.into_iter().flat_map(|relay| {
-            let status = self.members.get(&relay.peer).and_then(|it| it.status.as_ref());
-            status.into_iter().flat_map(|it| &it.links).map(move |link| (link, relay, true))
-        });
-        let ended: BTreeSet<&Peer> = self.stable.with_fate(Fate::Ended).collect();
-        let mut found: BTreeMap<&NodeId, (&Link, Route)> = BTreeMap::new();
-        for (link, first, is_relayed) in direct.chain(relayed) {
-            let peer = &link.peer;
-            let is_new = found.get(&peer.node).is_none_or(|(it, _)| it.peer.incarnation < peer.incarnation);
-            if is_new && peer.node != self.me.node && !ended.contains(peer) && !ended.contains(&first.peer) {
-                let via = is_relayed.then(|| (first.peer.clone(), link.slot));
-                found.insert(&peer.node, (link, Route { slot: first.slot, via }));
+    fn reachable(&self) -> BTreeMap<Peer, Reachable> {
+        let ended = self.stable.with_fate(Fate::Ended).collect();
+        let mut finder = RouteFinder::new(&self.me.node, ended);
+        // The first route wins, so direct links come first, and draining relays last.
+        for link in &self.links {
+            finder.add_direct(link);
+        }
+        if self.rules.breaks(Mutation::NoRelay) {
+            return finder.finish();
+        }
+        let mut to_relays: Vec<&Link> = self.links.iter().collect();
+        to_relays.sort_by_key(|link| link.draining);
+        for to_relay in to_relays {
+            let Some(relay) = self.members.get(&to_relay.peer) else { continue };
+            for link in relay.links() {
+                finder.add_relayed(to_relay, link);
             }
         }
-        found.into_values().map(|(link, route)| (link.peer.clone(), (route, link.draining))).collect()
+        finder.finish()
     }
 
     /// Returns the end of the lease from a peer that becomes a member.
     ///
-    /// A new voter counts before its first answer, or its arrival would interrupt every owner. It cannot stand in for
-    /// another until it has confirmed the view. An absent voter could, and may not know that this node is back.
+    /// A new node counts before its first answer, or its arrival would interrupt every owner. That is safe, because it
+    /// cannot replace another voter until it has confirmed the view. A voter that returns has its vote at once, and may
+    /// not know that this node is back, so it must answer first.
     fn first_lease_end(&self, peer: &Peer, now: Duration) -> Duration {
         let was_absent = self.stable.absent().any(|(absent, _)| absent == peer);
         if was_absent { now } else { now.saturating_add(self.lease) }
     }
 
+    /// Derives the members, the vote and the version of the status from the latest inputs.
     fn refresh(&mut self, now: Duration) {
         self.update_members(now);
         self.observe(self.is_agreed(), now);
         self.outranked_by.retain(|peer| self.stable.absent().any(|(absent, _)| absent == peer));
-        let shared = (self.links.clone(), self.hash(), self.departures(&self.me));
-        let has_news = self.stable.poll_audience().is_some();
-        self.version += u64::from(has_news || shared != self.shared);
-        self.shared = shared;
+        let departures = self.departures(&self.me);
+        let has_voting_news = self.stable.poll_audience().is_some();
+        self.version.set_contents(&self.links, departures, has_voting_news);
     }
 
-    /// Gives the members to the stable view.
+    /// Passes the current members to the majority vote.
     fn observe(&mut self, is_agreed: bool, now: Duration) {
         let mut seen = Observation { is_agreed, ..Observation::default() };
         let others = self.members.iter().map(|(peer, member)| (peer, member.voting, member.draining));
-        for (peer, voting, draining) in others.chain([(&self.me, Voting::Ballots, self.draining)]) {
+        for (peer, voting, draining) in others.chain([(&self.me, Voting::Ballots, self.own.draining)]) {
             seen.view.insert(peer.clone());
             seen.members.insert(peer.clone(), voting);
             if draining {
@@ -406,53 +465,56 @@ impl Roster {
         self.stable.handle_observation(seen, now);
     }
 
+    /// Makes the reachable nodes the members.
     fn update_members(&mut self, now: Duration) {
         let reachable = self.reachable();
-        let has_lost_relay = |(peer, it): &(&Peer, &Member)| {
-            let is_lost =
-                |(relay, _): &(Peer, u32)| reachable.get(relay).is_none_or(|(to, _)| to.via.is_some());
-            it.is_relayed && !reachable.contains_key(*peer) && it.route.via.as_ref().is_some_and(is_lost)
-        };
-        let hidden: Vec<&Peer> = self.members.iter().filter(has_lost_relay).map(|(peer, _)| peer).collect();
-        if !hidden.is_empty() && !self.rules.breaks(Mutation::BothEndsTakeOver) {
-            let first = self.first_part(reachable.keys().chain(hidden).chain([&self.me]).collect());
-            self.outranked_by = if first.contains(&self.me) { BTreeSet::new() } else { first };
+        if !self.rules.breaks(Mutation::BothEndsTakeOver) {
+            self.rank_after_relay_loss(&reachable);
         }
-        let mut before = std::mem::take(&mut self.members);
-        for (peer, (route, draining)) in reachable {
-            let member = match before.remove(&peer) {
-                Some(known) => {
-                    let is_relayed = known.is_relayed && route.via.is_some();
-                    Member { route, draining, is_relayed, ..known }
+        let mut former = std::mem::take(&mut self.members);
+        for (peer, reached) in reachable {
+            let member = match former.remove(&peer) {
+                Some(mut member) => {
+                    member.handle_route(reached);
+                    member
                 }
-                None => {
-                    let lease_end = self.first_lease_end(&peer, now);
-                    Member {
-                        route,
-                        draining,
-                        status: None,
-                        voting: Voting::Unknown,
-                        tenancy: None,
-                        lease_end,
-                        is_relayed: false,
-                    }
-                }
+                None => Member::new(reached, self.first_lease_end(&peer, now)),
             };
             self.members.insert(peer, member);
         }
-        for peer in before.keys() {
+        for peer in former.keys() {
             self.stable.handle_link_down(peer);
         }
         let all: BTreeSet<Peer> = self.members.keys().chain([&self.me]).cloned().collect();
-        let hash = key_hash(&postcard::to_allocvec(&all).unwrap_or_default());
-        self.version += u64::from(std::mem::replace(&mut self.shared.1, hash) != hash);
+        let encoded = postcard::to_allocvec(&all).unwrap_or_default();
+        self.version.set_members_hash(key_hash(&encoded));
+    }
+
+    /// Decides which side continues, if members become unreachable only because the link to their relay is gone. They
+    /// are probably still running, and rank the sides in the same way.
+    fn rank_after_relay_loss(&mut self, reachable: &BTreeMap<Peer, Reachable>) {
+        let has_link_to =
+            |peer: &Peer| reachable.get(peer).is_some_and(|reached| !reached.route.is_relayed());
+        let mut hidden = Vec::new();
+        for (peer, member) in &self.members {
+            let has_lost_relay = member.route.relay().is_some_and(|relay| !has_link_to(relay));
+            if has_lost_relay && member.has_answered_via_relay && !reachable.contains_key(peer) {
+                hidden.push(peer);
+            }
+        }
+        if hidden.is_empty() {
+            return;
+        }
+        let running = reachable.keys().chain(hidden).chain([&self.me]).collect();
+        let first = self.first_component(running);
+        self.outranked_by = if first.contains(&self.me) { BTreeSet::new() } else { first };
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Incarnation;
+    use crate::types::{Incarnation, NodeId};
 
     fn peer(name: &str) -> Peer {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
@@ -475,7 +537,12 @@ mod tests {
             members: 0,
             departures: Departures::default(),
         };
-        roster.handle_links(links(&["b"]), |_| false, (false, true), Duration::ZERO);
+        roster.handle_links(
+            links(&["b"]),
+            |_| false,
+            OwnState { draining: false, complete: true },
+            Duration::ZERO,
+        );
         roster.handle_status(status("b", &["a", "c", "d", "e"]), None, None, Duration::ZERO);
         assert_eq!(roster.relay(&peer("c")), Some(peer("b")));
         assert!(roster.has_lease(lease / 2) && !roster.has_lease(lease));

@@ -1,4 +1,4 @@
-//! What a scope's callers know of each service, and how they find an owner on a node that does not serve it.
+//! The state that a scope's calls to each service share, and the search for an owner from a node that does not serve it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,10 +27,10 @@ const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_FAREWELLS: usize = 1024;
 /// For how long after a node has gone it may be restarting, and about to serve a name that this node has never called.
 pub(super) const RESTART_TIME: Duration = Duration::from_secs(60);
-/// The calls that this node has open at one owner. The rest of the owner's budget is for replies, and for calls that
-/// time out there a little later.
+/// The bytes of calls that this node may have open at one owner. The rest of the owner's budget is for replies, and
+/// for calls that time out there a little later.
 const IN_FLIGHT_BYTES: usize = BUDGET_BYTES / 4 * 3;
-/// The one-way messages to one service that have not been delivered.
+/// The bytes of undelivered one-way messages that this node may hold for one service.
 const OUTBOX_BYTES: usize = 64 << 20;
 
 /// An owner, and a node that has a link to it.
@@ -47,12 +47,21 @@ pub(super) enum Search {
     NotServed,
 }
 
-/// The knowledge of a scope's callers.
+/// A node's notice that it has retired from a service, and runs no more of its calls.
+struct Farewell {
+    /// Names the service; see [`ServiceName::farewell`].
+    payload: Bytes,
+    /// The number of the connection on which the notice came.
+    slot: u32,
+}
+
+/// The state of a scope's calls to all services.
 #[derive(Default)]
 pub(super) struct Routes {
     clients: BTreeMap<ServiceName, Arc<Client>>,
-    /// The services that no longer run calls, each with the number of the connection to its node.
-    farewells: VecDeque<(Bytes, u32)>,
+    /// Oldest first.
+    farewells: VecDeque<Farewell>,
+    /// When a peer last went down.
     last_departure: Option<Instant>,
 }
 
@@ -76,8 +85,8 @@ impl Routes {
 
     /// Returns `true` if the service has said farewell on the connection with this number.
     pub(super) fn has_retired(&self, name: &ServiceName, slot: u32) -> bool {
-        let farewell = name.farewell();
-        self.farewells.iter().any(|(payload, at)| *payload == farewell && *at == slot)
+        let payload = name.farewell();
+        self.farewells.iter().any(|farewell| farewell.payload == payload && farewell.slot == slot)
     }
 
     pub(super) fn may_be_restarting(&self) -> bool {
@@ -95,7 +104,7 @@ impl Routes {
         if let Some(slot) = slot
             && request.payload.len() <= 255
         {
-            self.farewells.push_back((request.payload.clone(), slot));
+            self.farewells.push_back(Farewell { payload: request.payload.clone(), slot });
         }
         if self.farewells.len() > MAX_FAREWELLS {
             self.farewells.pop_front();
@@ -169,6 +178,7 @@ impl Client {
     pub(super) async fn search(&self, driver: &Arc<Driver>, hash: u64) -> Search {
         let informant = self.hints.lock().as_ref().map(|hints| hints.informant.clone());
         let mut links = driver.node.with_published(|published| published.connected.to_vec());
+        // Suspect peers come last, and the peer that answered last time comes first.
         links.sort_by_key(|link| (link.suspect, Some(&link.peer.node) != informant.as_ref()));
         // A node that is still starting, or is cut off, may just not have reached the servers.
         let mut may_be_served = !driver.obstacles().is_empty() || !driver.absent_peers().is_empty();

@@ -14,7 +14,7 @@ pub(crate) struct Stats {
     /// The partitions and actors whose code has not asked for the next call for some time.
     pub(crate) stuck: Gauge,
     pub(crate) actors: Gauge,
-    /// The states in the application's hands: of owned partitions, and of actors until their successors have them.
+    /// The number of states in use here: of owned partitions, and of actors until their successors have them.
     pub(crate) states: Gauge,
     /// The partitions and actors that have come to this node without all of their state.
     pub(crate) states_lost: Count,

@@ -1,6 +1,6 @@
 //! The task that feeds a service's roster and table from the caches, and keeps each member informed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::host::Host;
 use super::lease::Terms;
 use super::name::Flavor;
 use super::placement::{Placement, Share};
-use super::roster::{Members, Route};
+use super::roster::{MemberRoutes, OwnState, Route};
 use super::table::{Facts, Table};
 use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Tenancy};
 use crate::cache::PartitionId;
@@ -24,8 +24,9 @@ const TICK: Duration = Duration::from_millis(100);
 pub(super) struct Watcher {
     host: Arc<Host>,
     placement: Placement,
-    /// The members, and the tasks that inform them.
-    members: Members,
+    /// The members at the last update.
+    members: MemberRoutes,
+    /// The tasks that send this node's status and reports to the members.
     informers: JoinSet<()>,
     /// The version of this node's status.
     version: watch::Sender<u64>,
@@ -36,7 +37,7 @@ impl Watcher {
         Self {
             placement: Placement::new(&host.config),
             host,
-            members: Members::new(),
+            members: MemberRoutes::new(),
             informers: JoinSet::new(),
             version: watch::Sender::new(0),
         }
@@ -50,7 +51,7 @@ impl Watcher {
             let moved = host.placement.as_ref().unwrap_or(&host.cache).events.changed.notified();
             let now = host.driver.now();
             self.update(now);
-            // The margin of a short lease is less than a tick.
+            // Wakes at the end of a lease, because a short lease has a safety margin of less than a tick.
             let lease_end = host.roster.lock().next_lease_end(now);
             let pause = lease_end.map_or(TICK, |end| TICK.min(end - now));
             tokio::select! {
@@ -63,6 +64,7 @@ impl Watcher {
         }
     }
 
+    /// Passes the current facts to the table, and acts on its decisions.
     fn update(&mut self, now: Duration) {
         let (facts, lease_end) = self.read_facts(now);
         let members = facts.members.clone();
@@ -76,7 +78,11 @@ impl Watcher {
         let cut_off = table.time_to_release();
         drop(table);
 
-        self.version.send_if_modified(|sent| std::mem::replace(sent, version) != version);
+        self.version.send_if_modified(|sent| {
+            let is_new = *sent != version;
+            *sent = version;
+            is_new
+        });
         host.handle_cut_off(cut_off);
         if has_changed {
             host.wake_all();
@@ -90,7 +96,7 @@ impl Watcher {
     }
 
     /// Starts to inform each member that has a new route.
-    fn inform(&mut self, members: Members) {
+    fn inform(&mut self, members: MemberRoutes) {
         for (peer, route) in &members {
             if self.members.get(peer) != Some(route) {
                 let versions = self.version.subscribe();
@@ -102,6 +108,7 @@ impl Watcher {
         while self.informers.try_join_next().is_some() {}
     }
 
+    /// Returns the condition of the application's code on this node. It also ends the declines that have expired.
     fn read_tenancy(&self, now: Duration) -> Tenancy {
         let host = &self.host;
         let holds_any = |table: &Table| table.owned() > 0 || table.has_any_leaving();
@@ -114,31 +121,37 @@ impl Watcher {
     /// Feeds the roster from the cache, and returns the facts and the end of this node's lease.
     fn read_facts(&mut self, now: Duration) -> (Facts, Option<Duration>) {
         let host = &self.host;
-        let (me, has_met) = (host.driver.node.me(), host.table.lock().has_met());
-        // Before the cache, which has a node's goodbye before the connection ends.
+        let me = host.driver.node.me();
+        let has_met = host.table.lock().has_met();
+        // Read before the cache, which gets a node's goodbye before its connection ends. A node that has shut down is
+        // therefore never mistaken for one that is missing.
         let connected = host.driver.node.with_published(|published| published.connected.to_vec());
         let (cache, is_outvoted) = host.cache.inspect(PartitionId::new(0), |node| node.membership());
-        // After the cache, so that it sees every departure that the cache shows.
+        // Read after the cache, so that it covers every departure that the cache shows.
         let misses_nodes = !has_met && host.driver.misses_nodes();
-        let serving = connected.into_iter().filter(|it| cache.live.contains(&it.peer));
-        let links = serving.map(|it| Link {
-            draining: cache.draining.contains(&it.peer),
-            peer: it.peer,
-            slot: it.slot,
-        });
+        let mut links = Vec::new();
+        for connection in connected {
+            if cache.live.contains(&connection.peer) {
+                let draining = cache.draining.contains(&connection.peer);
+                links.push(Link { peer: connection.peer, slot: connection.slot, draining });
+            }
+        }
         let draining = cache.draining.contains(me);
 
         let tenancy = self.read_tenancy(now);
         let mut roster = host.roster.lock();
         roster.handle_tenancy(tenancy);
-        roster.handle_links(
-            links.collect(),
-            |peer| cache.ended.contains(peer),
-            (draining, cache.complete),
-            now,
-        );
-        let (members, takers, lacks_links) = (roster.members(), roster.takers(), roster.lacks_links());
-        // The scope's nodes do not agree on a view while a link is missing.
+        let own = OwnState { draining, complete: cache.complete };
+        roster.handle_links(links, |peer| cache.ended.contains(peer), own, now);
+        let members = roster.routes();
+        let takers = roster.takers();
+        let lacks_links = roster.lacks_links();
+        // Only while a link is missing can a member need this node as a relay for its hand-over.
+        let mut leaving = BTreeSet::new();
+        if lacks_links {
+            leaving.extend(members.keys().filter(|peer| !takers.contains(*peer)).cloned());
+        }
+        // The scope's nodes do not agree on a view while a link is missing, so the members' agreement counts instead.
         let has_agreed =
             lacks_links && roster.is_agreed() && members.len() + 1 >= host.driver.config.min_nodes;
         let mut facts = Facts {
@@ -149,38 +162,50 @@ impl Watcher {
             minority: roster.is_minority(),
             lease_expired: !roster.has_lease(now),
             outranked: roster.is_outranked(),
-            leaving: members.keys().filter(|it| lacks_links && !takers.contains(*it)).cloned().collect(),
-            relays_actors: false,
+            relays_actors: leaving.iter().any(|peer| roster.has_actors(peer)),
+            leaving,
             excluded: is_outvoted || host.cache.is_closed() || host.driver.superseded_by().is_some(),
             draining,
-            has_taker: takers.iter().any(|it| it != me),
+            has_taker: takers.iter().any(|taker| taker != me),
             share: Share::default(),
             missing: roster.missing(),
             given_up: roster.given_up(),
             members,
         };
-        facts.relays_actors = facts.leaving.iter().any(|peer| roster.has_actors(peer));
         let declined = roster.declined();
         let lease_end = roster.lease_end();
         drop(roster);
 
-        let mut primaries = BTreeMap::new();
-        // The two ends of a broken link can know different primaries.
-        if let Some(cache) = host.placement.as_ref().filter(|cache| !cache.is_closed() && !lacks_links) {
-            cache.inspect_all(|node| {
-                primaries.extend(node.primaries().map(|(id, primary)| (id.get(), primary.clone())));
-            });
-        }
+        // The two ends of a broken link can know different primaries, so the ring alone decides then.
+        let primaries = if lacks_links { BTreeMap::new() } else { self.read_primaries() };
         self.placement.handle_takers(takers);
         facts.share = self.placement.share(me, &primaries, &declined);
         (facts, lease_end)
     }
+
+    /// Returns the primary of each partition of the cache that the service is placed with, if that cache is open.
+    fn read_primaries(&self) -> BTreeMap<u32, Peer> {
+        let mut primaries = BTreeMap::new();
+        if let Some(cache) = &self.host.placement
+            && !cache.is_closed()
+        {
+            cache.inspect_all(|node| {
+                primaries.extend(node.primaries().map(|(id, primary)| (id.get(), primary.clone())));
+            });
+        }
+        primaries
+    }
+}
+
+/// Returns `true` while `peer` is a member that is reached over `route`.
+fn has_route(host: &Host, peer: &Peer, route: &Route) -> bool {
+    host.table.lock().facts().members.get(peer) == Some(route)
 }
 
 /// Exchanges statuses with a member for as long as its route lasts: on each change, and to renew the lease.
 async fn share_status(host: Arc<Host>, peer: Peer, route: Route, mut versions: watch::Receiver<u64>) {
     let interval = Terms::of(&host.config).renewal_interval();
-    while host.table.lock().facts().members.get(&peer) == Some(&route) {
+    while has_route(&host, &peer, &route) {
         versions.mark_unchanged();
         let (status, payload) = host.status_for(&peer);
         let asked = host.driver.now();
@@ -197,21 +222,32 @@ async fn share_status(host: Arc<Host>, peer: Peer, route: Route, mut versions: w
 
 /// Sends this node's reports to a member, until it accepts them or the connection ends.
 async fn report_to(host: Arc<Host>, peer: Peer, route: Route) {
-    while host.table.lock().facts().members.get(&peer) == Some(&route) {
-        let (clock, all) = {
-            let table = host.table.lock();
-            (table.clock(host.driver.now()), table.reports())
-        };
-        let mut accepted = true;
-        // Without reports, the message still carries the clock.
-        for chunk in all.chunks(REPORTS_PER_MESSAGE).chain(all.is_empty().then_some(all.as_slice())) {
-            let (from, reports) = (host.driver.node.me().node.clone(), chunk.to_vec());
-            accepted = accepted
-                && host.ask(&peer, &Control::Reports { from, clock, reports }).await.0 == Answer::Done;
-        }
-        if accepted {
+    while has_route(&host, &peer, &route) {
+        if send_reports(&host, &peer).await {
             return;
         }
         sleep(TICK).await;
+    }
+}
+
+/// Sends all reports once. Returns `true` if the member has accepted them.
+async fn send_reports(host: &Host, peer: &Peer) -> bool {
+    let (clock, reports) = {
+        let table = host.table.lock();
+        (table.clock(host.driver.now()), table.reports())
+    };
+    let mut unsent = reports.as_slice();
+    // At least one message is sent, because it carries the clock even without reports.
+    loop {
+        let (batch, rest) = unsent.split_at(unsent.len().min(REPORTS_PER_MESSAGE));
+        let from = host.driver.node.me().node.clone();
+        let (answer, _) = host.ask(peer, &Control::Reports { from, clock, reports: batch.to_vec() }).await;
+        if answer != Answer::Done {
+            return false;
+        }
+        if rest.is_empty() {
+            return true;
+        }
+        unsent = rest;
     }
 }

@@ -62,6 +62,7 @@ impl Kind {
 /// One node's knowledge of a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
+    /// The grant with the highest token that the node knows of.
     pub(crate) latest: Option<Grant>,
     /// The state that the node has, in use or released.
     pub(crate) kept: Option<(Grant, Kind)>,
@@ -143,7 +144,8 @@ pub(crate) enum Control {
     Status(Box<Status>),
     /// The payload is a control message for a node that the sender has no link to.
     Forward { to: Peer },
-    /// For the owner of the key's partition. Only nodes that serve actors send this and the next two.
+    /// Passes a chunk of a stopped actor's state to the owner of its key's partition.
+    /// Only nodes that serve actors send this and the next two.
     Resume(Box<Resume>),
     /// Asks whether the receiver has actors of the partition that it has yet to hand over: `Owned` or `Done`.
     Leaving { partition: u32 },

@@ -8,8 +8,8 @@ use crate::majority::Departures;
 use crate::owners::ServiceConfig;
 use crate::owners::extension::FAREWELL;
 use crate::owners::name::{Flavor, ServiceName};
-use crate::owners::roster::Roster;
-use crate::owners::table::Table;
+use crate::owners::roster::{OwnState, Roster};
+use crate::owners::table::{Support, Table};
 use crate::owners::wire::{
     Answer, CHUNK_LEN, CallHead, Control, Envelope, Grant, Kind, Link, Outcome, Receipt, Report, Resume,
     Status, Tenancy,
@@ -127,9 +127,9 @@ fn tokens() {
         table.choose(0, answers, Duration::from_millis(2)).grant
     };
     let first = grant_after(Vec::new());
-    let after_a_faster_clock = grant_after(vec![(5000, Report::default())]);
+    let after_a_faster_clock = grant_after(vec![Support { clock: 5000, report: Report::default() }]);
     let report = Report { latest: Some(grant(7000)), kept: Some((grant(7000), Kind::HandedOver)) };
-    let after_a_hand_over = grant_after(vec![(5000, report)]);
+    let after_a_hand_over = grant_after(vec![Support { clock: 5000, report }]);
     check_postcard("owners-token", &[first, after_a_faster_clock, after_a_hand_over]);
 }
 
@@ -138,7 +138,7 @@ fn tokens() {
 fn the_hash_of_the_members() {
     let mut roster = Roster::new(peer("a"), &ServiceConfig::new("s"));
     let links = vec![Link { peer: peer("b"), slot: 3, draining: false }];
-    roster.handle_links(links, |_| false, (false, true), Duration::ZERO);
+    roster.handle_links(links, |_| false, OwnState { draining: false, complete: true }, Duration::ZERO);
     check_postcard("owners-members", &[roster.hash()]);
 }
 

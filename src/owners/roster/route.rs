@@ -1,0 +1,111 @@
+//! The graph of links between serving nodes: the route to each member, and the graph's connected components.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::owners::wire::Link;
+use crate::types::{NodeId, Peer};
+
+/// The connections over which a member is reached. A reconnection on the way gives a route that compares unequal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    /// The number of this node's connection to the member, or to its relay.
+    slot: u32,
+    via: Option<Via>,
+}
+
+/// The second hop of a relayed route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Via {
+    relay: Peer,
+    /// The number of the relay's connection to the member.
+    slot: u32,
+}
+
+impl Route {
+    /// Returns the node that forwards messages, or `None` if this node has a link to the member.
+    pub(crate) fn relay(&self) -> Option<&Peer> {
+        self.via.as_ref().map(|via| &via.relay)
+    }
+
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.via.is_some()
+    }
+}
+
+/// The route to each other node that serves or is draining.
+pub(crate) type MemberRoutes = BTreeMap<Peer, Route>;
+
+/// A node that is at most two links away.
+pub(super) struct Reachable {
+    pub(super) route: Route,
+    pub(super) draining: bool,
+}
+
+/// Collects the latest incarnation of each node from a series of links. Of two routes to it, the first one added wins.
+pub(super) struct RouteFinder<'a> {
+    me: &'a NodeId,
+    /// The peers that have shut down. Outdated lists of links may still name them.
+    ended: BTreeSet<&'a Peer>,
+    /// The last link of each route, and the route.
+    found: BTreeMap<&'a NodeId, (&'a Link, Route)>,
+}
+
+impl<'a> RouteFinder<'a> {
+    pub(super) fn new(me: &'a NodeId, ended: BTreeSet<&'a Peer>) -> Self {
+        Self { me, ended, found: BTreeMap::new() }
+    }
+
+    /// Adds one of this node's own links.
+    pub(super) fn add_direct(&mut self, link: &'a Link) {
+        if self.is_new(&link.peer) {
+            let route = Route { slot: link.slot, via: None };
+            self.found.insert(&link.peer.node, (link, route));
+        }
+    }
+
+    /// Adds a link of the node that this one reaches over `to_relay`.
+    pub(super) fn add_relayed(&mut self, to_relay: &Link, link: &'a Link) {
+        if self.is_new(&link.peer) && !self.ended.contains(&to_relay.peer) {
+            let via = Via { relay: to_relay.peer.clone(), slot: link.slot };
+            let route = Route { slot: to_relay.slot, via: Some(via) };
+            self.found.insert(&link.peer.node, (link, route));
+        }
+    }
+
+    pub(super) fn finish(self) -> BTreeMap<Peer, Reachable> {
+        let mut reachable = BTreeMap::new();
+        for (link, route) in self.found.into_values() {
+            reachable.insert(link.peer.clone(), Reachable { route, draining: link.draining });
+        }
+        reachable
+    }
+
+    /// Returns `true` if `peer` is another running node, and neither it nor a later incarnation has a route yet.
+    fn is_new(&self, peer: &Peer) -> bool {
+        let known = self.found.get(&peer.node);
+        let is_latest = known.is_none_or(|(link, _)| link.peer.incarnation < peer.incarnation);
+        is_latest && peer.node != *self.me && !self.ended.contains(peer)
+    }
+}
+
+/// Returns the largest connected component of `nodes`, and in a tie the one with the lowest name.
+pub(super) fn largest_component(
+    mut nodes: BTreeSet<&Peer>,
+    are_linked: impl Fn(&Peer, &Peer) -> bool,
+) -> BTreeSet<Peer> {
+    let mut largest = BTreeSet::new();
+    while let Some(lowest) = nodes.pop_first() {
+        let mut component = BTreeSet::new();
+        let mut to_visit = vec![lowest];
+        while let Some(from) = to_visit.pop() {
+            let neighbours: Vec<&Peer> = nodes.iter().copied().filter(|to| are_linked(from, to)).collect();
+            nodes.retain(|node| !neighbours.contains(node));
+            to_visit.extend(neighbours);
+            component.insert(from.clone());
+        }
+        if component.len() > largest.len() {
+            largest = component;
+        }
+    }
+    largest
+}

@@ -1,0 +1,270 @@
+//! One partition in the [table](super): this node's phase, the latest known grant, and the states that are on their way
+//! to the next owner.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::owners::Inherited;
+use crate::owners::name::Flavor;
+use crate::owners::wire::{Answer, CHUNK_LEN, Grant, Kind, Receipt, Report};
+
+/// States that another node has taken from this one, and for which no owner has given a receipt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Handed {
+    since: u64,
+    /// The [origin](Grant::origin) that the partition's grants keep unless they lose changes.
+    origin: u64,
+    states: usize,
+}
+
+impl Handed {
+    /// Returns the token of the ownership that has taken the first of these states.
+    pub(crate) fn since(&self) -> u64 {
+        self.since
+    }
+
+    /// Returns the number of these states that `receipt` shows to be lost, wholly or in part.
+    pub(crate) fn lost_by(&self, receipt: Receipt) -> usize {
+        if receipt.origin != self.origin {
+            return self.states;
+        }
+        let dropped = usize::try_from(receipt.dropped).unwrap_or(usize::MAX);
+        self.states.min(dropped)
+    }
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Idle,
+    Claiming,
+    Owning {
+        grant: Grant,
+        must_yield: bool,
+    },
+}
+
+/// A state that this node has released, or has fetched and not yet acquired.
+#[derive(Debug)]
+struct Parked {
+    grant: Grant,
+    kind: Kind,
+    bytes: Bytes,
+}
+
+/// The actors of one ownership that has ended, whose states have not reached a later owner.
+#[derive(Clone, Copy, Debug, Default)]
+struct Leaving {
+    count: usize,
+    /// The number of these actors that still run.
+    stopping: usize,
+}
+
+/// See the [module documentation](self). Methods are getters, the ownership's inputs, and inputs about leaving actors.
+#[derive(Debug, Default)]
+pub(super) struct Slot {
+    phase: Phase,
+    /// The grant with the highest token that this node knows of.
+    latest: Option<Grant>,
+    parked: Option<Parked>,
+    /// The token of the last parked state that a claimant has fetched.
+    fetched: Option<u64>,
+    handed: Option<Handed>,
+    /// By the token of the actors' ownership.
+    leaving: BTreeMap<u64, Leaving>,
+    /// True once this node has released the partition while every member drained.
+    is_closed: bool,
+}
+
+// Getters.
+impl Slot {
+    pub(super) fn latest(&self) -> Option<&Grant> {
+        self.latest.as_ref()
+    }
+
+    /// Returns the grant under which this node owns the partition.
+    pub(super) fn owned_grant(&self) -> Option<&Grant> {
+        match &self.phase {
+            Phase::Owning { grant, .. } => Some(grant),
+            Phase::Idle | Phase::Claiming => None,
+        }
+    }
+
+    /// Returns `true` if this node owns the partition, and a release has been requested.
+    pub(super) fn must_yield(&self) -> bool {
+        matches!(self.phase, Phase::Owning { must_yield: true, .. })
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let kept = match self.owned_grant() {
+            Some(grant) => Some((grant.clone(), Kind::HandedOver)),
+            None => self.parked.as_ref().map(|parked| (parked.grant.clone(), parked.kind)),
+        };
+        Report { latest: self.latest.clone(), kept }
+    }
+
+    /// Returns the bytes of the parked state, whatever its token.
+    pub(super) fn parked_bytes(&self) -> Option<&Bytes> {
+        self.parked.as_ref().map(|parked| &parked.bytes)
+    }
+
+    /// Returns the bytes of the parked state, if it has this token.
+    pub(super) fn parked_under(&self, token: u64) -> Option<Bytes> {
+        let parked = self.parked.as_ref().filter(|parked| parked.grant.token == token)?;
+        Some(parked.bytes.clone())
+    }
+
+    /// Returns the grant of the parked state, if the state is not empty and no claimant has fetched it.
+    pub(super) fn unfetched(&self) -> Option<&Grant> {
+        let parked = self.parked.as_ref()?;
+        if parked.bytes.is_empty() || self.fetched == Some(parked.grant.token) {
+            return None;
+        }
+        Some(&parked.grant)
+    }
+
+    pub(super) fn handed(&self) -> Option<Handed> {
+        self.handed
+    }
+
+    /// Returns `true` while the state of an actor has yet to reach a later owner.
+    pub(super) fn has_leaving(&self) -> bool {
+        !self.leaving.is_empty()
+    }
+
+    /// Returns `true` while an actor of an ended ownership still runs.
+    pub(super) fn has_stopping(&self) -> bool {
+        self.leaving.values().any(|leaving| leaving.stopping > 0)
+    }
+
+    /// Returns `true` if actors still run here, and the state of `grant` has lost changes since their ownership. That
+    /// state may then lack the list of these actors, so its owner would start their successors too early.
+    pub(super) fn has_unlisted_actors(&self, grant: &Grant) -> bool {
+        self.leaving.range(..grant.origin).any(|(_, leaving)| leaving.stopping > 0)
+    }
+}
+
+// The inputs of the ownership.
+impl Slot {
+    /// Keeps `grant` if it is later than the latest known one.
+    pub(super) fn learn(&mut self, grant: Option<Grant>) {
+        self.latest = self.latest.take().max(grant);
+    }
+
+    /// Makes the release due, if this node owns the partition.
+    pub(super) fn request_release(&mut self) {
+        if let Phase::Owning { must_yield, .. } = &mut self.phase {
+            *must_yield = true;
+        }
+    }
+
+    /// Answers a claim that this node supports. `clock` is this node's clock reading.
+    pub(super) fn answer_claim(&self, clock: u64) -> Answer {
+        match self.phase {
+            Phase::Idle => Answer::Free { clock, report: self.report() },
+            Phase::Claiming => Answer::Refused,
+            Phase::Owning { .. } => Answer::Owned,
+        }
+    }
+
+    /// Returns a chunk of the parked state with this token. The state counts as fetched after its last chunk.
+    pub(super) fn handle_fetch(&mut self, token: u64, offset: u64) -> Option<Bytes> {
+        let bytes = self.parked_under(token)?;
+        let start = usize::try_from(offset).ok()?;
+        if start > bytes.len() {
+            return None;
+        }
+        let end = bytes.len().min(start + CHUNK_LEN);
+        let chunk = bytes.slice(start..end);
+        if chunk.len() < CHUNK_LEN {
+            self.fetched = Some(token);
+        }
+        Some(chunk)
+    }
+
+    /// Handles the grant of a claimant. An older parked state is dropped: the claimant has fetched it or ruled it out.
+    pub(super) fn handle_announce(&mut self, grant: Grant, flavor: Flavor) {
+        if let Some(released) = self.parked.take_if(|parked| parked.grant < grant) {
+            let is_taken = !released.bytes.is_empty() && self.fetched == Some(released.grant.token);
+            // The state of a partition of actors only lists them. Their own states count as they arrive.
+            if is_taken && flavor == Flavor::Partitions {
+                self.add_handed(grant.token, released.grant.origin);
+            }
+        }
+        self.learn(Some(grant));
+    }
+
+    /// Ends the wait for the receipt for `handed`. States that this node has handed over since then still need one.
+    pub(super) fn handle_receipt(&mut self, handed: Handed) {
+        if self.handed == Some(handed) {
+            self.handed = None;
+        }
+    }
+
+    pub(super) fn begin_claim(&mut self) {
+        self.phase = Phase::Claiming;
+    }
+
+    /// Keeps the state that this node's claim has chosen, under the claim's new grant.
+    pub(super) fn park(&mut self, grant: &Grant, kind: Kind, bytes: Bytes) {
+        self.parked = Some(Parked { grant: grant.clone(), kind, bytes });
+        self.learn(Some(grant.clone()));
+    }
+
+    /// Begins an ownership under the grant of the parked state, and returns that state. Returns `None` if no state is
+    /// parked, or a later grant is known.
+    pub(super) fn acquire(&mut self, must_yield: bool) -> Option<Inherited> {
+        let parked = self.parked.take_if(|parked| self.latest.as_ref() == Some(&parked.grant))?;
+        self.phase = Phase::Owning { grant: parked.grant, must_yield };
+        Some(parked.kind.with(parked.bytes))
+    }
+
+    /// Ends a claim, or an ownership that leaves `state` to the next owner. `is_last` is true if every member drains.
+    pub(super) fn handle_end(&mut self, state: Inherited, is_last: bool) {
+        let ended = std::mem::replace(&mut self.phase, Phase::Idle);
+        if let Phase::Owning { grant, .. } = ended {
+            self.is_closed = is_last;
+            let (kind, bytes) = Kind::split(state);
+            self.parked = Some(Parked { grant, kind, bytes });
+        }
+    }
+
+    /// Counts a state that the ownership with the token `since` has taken from this node.
+    fn add_handed(&mut self, since: u64, origin: u64) {
+        let handed = self.handed.get_or_insert(Handed { since, origin, states: 0 });
+        handed.states += 1;
+    }
+}
+
+// The inputs about actors that outlast the ownership with `token`.
+impl Slot {
+    pub(super) fn handle_actor_leaving(&mut self, token: u64) {
+        let leaving = self.leaving.entry(token).or_default();
+        leaving.count += 1;
+        leaving.stopping += 1;
+    }
+
+    pub(super) fn handle_actor_stopped(&mut self, token: u64) {
+        if let Some(leaving) = self.leaving.get_mut(&token) {
+            leaving.stopping = leaving.stopping.saturating_sub(1);
+        }
+    }
+
+    pub(super) fn handle_actor_taken(&mut self, taker: &Grant) {
+        self.add_handed(taker.token, taker.origin);
+    }
+
+    pub(super) fn handle_actor_gone(&mut self, token: u64) {
+        let Some(leaving) = self.leaving.get_mut(&token) else { return };
+        if leaving.count > 1 {
+            leaving.count -= 1;
+        } else {
+            self.leaving.remove(&token);
+        }
+    }
+}
