@@ -63,7 +63,7 @@ impl<A: Actor> Context<A> {
         let run = self.run.clone();
         let mailbox = &run.mailbox;
         loop {
-            // The peers of a stopping scope may already have been told, and do not wait to take over.
+            // A stopping scope delivers nothing: its peers may already know of the stop, and then take over at once.
             if mailbox.host.driver.is_stopped() {
                 return std::future::pending().await;
             }

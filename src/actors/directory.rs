@@ -31,11 +31,12 @@ pub(crate) struct Predecessor {
     pub(crate) is_partial: bool,
 }
 
-/// The keys whose next actor must be told of a loss. If they are too many to list, all are told.
+/// The keys whose next actor must be told of a loss. If they are too many to list, all keys are included.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Losses {
+    /// True if every key is included, except the `exceptions`.
     by_default: bool,
-    /// The stable hashes of the keys for which the opposite holds.
+    /// The stable hashes of the keys for which the opposite of `by_default` holds.
     exceptions: BTreeSet<u64>,
 }
 
@@ -67,6 +68,7 @@ pub(crate) struct Drops {
 }
 
 impl Drops {
+    /// Returns the number of states dropped by the ownership with `token` and by later ones.
     pub(crate) fn since(&self, token: u64) -> u64 {
         self.counts.range(token..).fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }

@@ -2,8 +2,8 @@
 
 use std::fmt::Debug;
 
-use crate::NodeId;
 use crate::owners::CallError;
+use crate::types::NodeId;
 
 /// The reason why a message to an actor has no reply. `E` is the actor's [`Error`](super::Actor::Error).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -26,7 +26,7 @@ pub(crate) struct Actors {
 #[derive(Default)]
 struct Sends {
     by_application: Accepted,
-    /// A drain waits for all of these, because it makes the actors stop, and those may send as they do.
+    /// A drain waits for all of these, even the later ones, because it makes the actors stop and they may send as they do.
     by_actors: Gauge,
     is_refusing: bool,
     /// The messages that have failed unseen since a drain began or last reported them. `None` before the first drain.
@@ -62,7 +62,8 @@ impl Actors {
 
     /// Returns `true` if no actor runs on this node, and no message of one is on its way.
     pub(super) fn are_at_rest(&self) -> bool {
-        // A message ends after it has started its actor, and an actor after it has sent. So one reading sees a chain.
+        // A message is counted until its receiver is, and an actor until its messages are. The lock keeps an actor from
+        // sending between the two readings, so they cannot both miss a chain of actors that send to each other.
         let sends = self.sends.lock();
         sends.by_actors.get() == 0 && self.running.get() == 0
     }
@@ -90,7 +91,9 @@ impl Extension for Actors {
     }
 
     fn take_losses(&self, losses: &mut Losses) {
-        losses.messages += self.sends.lock().lost.as_mut().map_or(0, std::mem::take);
+        if let Some(lost) = &mut self.sends.lock().lost {
+            losses.messages += std::mem::take(lost);
+        }
     }
 
     fn refuse_requests(&self, _driver: &Arc<Driver>) {
@@ -100,10 +103,8 @@ impl Extension for Actors {
     fn hand_over(&self, left: &mut HandOver) {
         let sends = self.sends.lock();
         left.requests += sends.by_actors.get();
-        left.requests += match sends.is_refusing {
-            true => sends.by_application.all(),
-            false => sends.by_application.before_drain(),
-        };
+        left.requests +=
+            if sends.is_refusing { sends.by_application.all() } else { sends.by_application.before_drain() };
     }
 
     fn close(&self, _driver: &Driver) {

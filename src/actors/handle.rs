@@ -97,18 +97,24 @@ impl<A: Actor> ActorRef<A> {
         let stopped = CallError::from(RequestError::Stopped);
         let call = self.outgoing(message, Purpose::Tell, sender)?;
         let sending = call.begin_one_way(self.timeout).await?;
-        let actors = self.driver.extension::<Actors>().filter(|_| !self.driver.is_stopped());
-        let actors = actors.ok_or(stopped.clone())?;
+        if self.driver.is_stopped() {
+            return Err(stopped.into());
+        }
+        let actors = self.driver.extension::<Actors>().ok_or(stopped.clone())?;
         let accepted = actors.begin_send(sender != Sender::Application).ok_or(stopped)?;
         let (report, result) = oneshot::channel();
         let Self { driver, name, key, .. } = self.clone();
         actors.spawn(&self.driver, async move {
-            if let Err(unseen) = report.send(sending.await)
+            let outcome = sending.await;
+            // The report fails if the `Delivery` has been dropped. A failure would then go unnoticed.
+            if let Err(unseen) = report.send(outcome)
                 && let Err(error) = into_reply::<A>(unseen)
             {
                 let service = name.text.as_str();
                 tracing::warn!(service, ?key, error = ?error.to_string(), "a one-way message may be lost");
-                driver.extension::<Actors>().inspect(|actors| actors.handle_lost_message());
+                if let Some(actors) = driver.extension::<Actors>() {
+                    actors.handle_lost_message();
+                }
             }
             drop(accepted);
             driver.report_progress();
@@ -116,6 +122,7 @@ impl<A: Actor> ActorRef<A> {
         Ok(Delivery { result, node: self.driver.node.me().node.clone(), actor: PhantomData })
     }
 
+    /// Returns the kind of code that runs in the current task.
     fn sender(&self) -> Sender {
         let sender = CURRENT.try_with(|mailbox| {
             if !Arc::ptr_eq(&mailbox.host.driver, &self.driver) {

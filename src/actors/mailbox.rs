@@ -2,7 +2,7 @@
 //!
 //! # Order
 //! A node sends its calls to a key one after another, and each names the latest earlier one that has not ended. A mailbox
-//! admits a call only if it has admitted that one, or a later one. So when a move sends some calls back, those behind them
+//! admits a call only if it has admitted that one, or a later one. So when a move sends some calls back, the later ones
 //! are refused too, wherever they arrive, and their caller repeats them in order.
 
 use std::sync::Arc;
@@ -32,7 +32,7 @@ struct Caller {
     peer: Peer,
     /// The number of its latest call that was admitted.
     admitted: u64,
-    /// When all those calls have ended.
+    /// The time by which all its admitted calls have ended.
     expires: Instant,
 }
 
@@ -61,6 +61,7 @@ impl State {
         Ok(())
     }
 
+    /// Records an admitted call. A new caller also makes the mailbox forget the expired ones.
     fn record(&mut self, peer: Peer, admitted: u64, deadline: Option<Instant>) {
         let now = Instant::now();
         let expires = deadline.unwrap_or(now).min(now + CALLER_TTL);
@@ -125,7 +126,10 @@ impl Mailbox {
     }
 
     fn check_order(&self, state: &State, envelope: &Envelope) -> Result<(), Outcome> {
-        if self.host.breaks(Mutation::OrderIgnored) { Ok(()) } else { state.check_order(envelope) }
+        if self.host.breaks(Mutation::OrderIgnored) {
+            return Ok(());
+        }
+        state.check_order(envelope)
     }
 
     pub(super) fn stop_reason(&self) -> Option<StopReason> {
@@ -232,6 +236,7 @@ impl Run {
         self.progress.lock().was_asked_to_move = true;
     }
 
+    /// Records that the application's function has ended, and returns how far the actor got.
     pub(super) fn end(&self) -> Progress {
         std::mem::replace(&mut *self.progress.lock(), Progress { has_ended: true, ..Progress::default() })
     }

@@ -47,15 +47,16 @@
 //! * If the owner of a partition crashes, or a long split heals, while actors are still stopping, the partition's other
 //!   keys wait for those.
 
-// Actors are a tenant of `owners`, whose claims, leases and tokens they use. `tenant` holds the actors of each partition,
-// and `directory` lists them for the next owner. `task` runs the actors of one key, `mailbox` orders their calls, and
-// `context` is their end of it. `handle` is the callers' end.
+// Actors build on `owners`, whose claims, leases and tokens they use. `tenant` connects the two, `ownership` holds the keys
+// of one owned partition, and `directory` lists them for the next owner. `task` runs the actors of one key, `mailbox`
+// orders their calls, and `context` is the actor's end of the mailbox. `handle` is the callers' end.
 mod context;
 pub(crate) mod directory;
 mod error;
 mod extension;
 mod handle;
 mod mailbox;
+mod ownership;
 mod program;
 mod rest;
 mod restarts;
@@ -68,8 +69,8 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::Muster;
 use crate::cache::Term;
+use crate::muster::Muster;
 use crate::owners::name::{Flavor, ServiceName};
 use crate::owners::{ServiceConfig, ServiceError, Services, Serving};
 

@@ -41,11 +41,13 @@ impl Rest {
 
 /// Returns this node's answer to [`Control::Rest`].
 pub(super) fn answer(driver: &Driver) -> Answer {
-    // The actors of a node that has only dropped one guard never all stop.
+    // A node that has only dropped one `Serving` guard keeps its other kinds of actors running. Waiting for them would
+    // never end.
     let is_draining = driver.node.with_published(|published| published.draining);
-    let (true, Some(actors)) = (is_draining, driver.extension::<Actors>()) else {
+    if !is_draining {
         return Answer::AtRest { begun: 0 };
-    };
+    }
+    let Some(actors) = driver.extension::<Actors>() else { return Answer::AtRest { begun: 0 } };
     let must_reclaim = driver.extension().is_some_and(Services::must_reclaim);
     if must_reclaim || !actors.are_at_rest() {
         return Answer::Refused;

@@ -1,12 +1,13 @@
 //! Decides what follows when the actor of one key fails to start. This core does no I/O.
 //!
 //! A moved state has worked on another node, so it first goes to the other nodes in turn. If it fails on all, the last one
-//! examines it as a `Service` does. The state is the cause only if a start without it succeeds between two failures with it;
-//! an outage that ends explains less.
+//! examines it as a `Service` does. The state is the cause only if a start without it succeeds between two failures with it.
+//! An outage that has ended in between would let the last start succeed too.
 
 use std::time::Duration;
 
 use crate::owners::Blame;
+use crate::timing::exponential;
 
 /// The range of the pause before a failed start is repeated without a call, which doubles each time.
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -44,8 +45,9 @@ pub(super) enum Next {
 pub(super) struct FailedStarts {
     since: Duration,
     count: u32,
-    /// True once no other node was left to try the state. It stays here from then on, or its partition would never rest.
+    /// True once no other node was left to try the state. It then stays here, or its partition would move forever.
     has_tried_all_nodes: bool,
+    /// True once a trial without the state has started.
     starts_without_state: bool,
 }
 
@@ -56,8 +58,7 @@ impl FailedStarts {
 
     /// Returns the pause before the next start, unless a call comes first.
     pub(super) fn delay(&self) -> Duration {
-        let factor = 2_u32.saturating_pow(self.count.saturating_sub(1));
-        MAX_DELAY.min(MIN_DELAY.saturating_mul(factor))
+        exponential(MIN_DELAY, MAX_DELAY, self.count.max(1))
     }
 
     pub(super) fn handle_failure(&mut self, evidence: Evidence, now: Duration) -> Verdict {
@@ -72,7 +73,9 @@ impl FailedStarts {
             Blame::Other if may_move_state && is_persistent => Some(Blame::Other),
             Blame::Node | Blame::Other => None,
         };
-        self.has_tried_all_nodes |= declines.is_some() && !has_stand_in;
+        if declines.is_some() && !has_stand_in {
+            self.has_tried_all_nodes = true;
+        }
 
         let next = if self.starts_without_state {
             Next::DropState

@@ -25,6 +25,7 @@ use crate::owners::leaving::LeavingActor;
 use crate::owners::wire::{Answer, CHUNK_LEN, Control, Kind, Outcome, Resume};
 use crate::owners::{Blame, Inherited};
 use crate::panics::catch_future;
+use crate::timing::exponential;
 use crate::types::Peer;
 
 /// The pause in which a partition should go to another node, before the start is repeated here.
@@ -67,7 +68,8 @@ impl Task {
         }
     }
 
-    /// The rare steps are boxed, because every idle actor would pay for their size.
+    /// Runs until the key is handed over or forgotten. The rare steps are boxed, because every idle actor would pay for
+    /// their size.
     async fn run(mut self) {
         loop {
             if let Some(leaving) = self.mailbox.take_leaving() {
@@ -81,6 +83,7 @@ impl Task {
         }
     }
 
+    /// Runs one actor, keeps the state that it leaves, and returns the pause before the next one.
     async fn run_actor(&mut self) -> Pause {
         let attempt = if self.failed_starts.is_some() { Attempt::Retry } else { Attempt::First };
         let inherited = std::mem::replace(&mut self.state, Inherited::Lost);
@@ -169,11 +172,13 @@ impl Task {
         pause
     }
 
+    /// Starts an actor without the predecessor's state as a trial. Returns `true` if it asks for its first event.
     async fn starts_without_state(&self) -> bool {
         let (_, progress) = self.call_program(Inherited::Lost, Attempt::Trial).await;
         progress.unused.is_none()
     }
 
+    /// Drops the key's state, and logs and counts the loss.
     fn lose(&mut self, cause: &str) {
         let Mailbox { host, key, .. } = &*self.mailbox;
         tracing::error!(service = host.config.name.text.as_str(), ?key, ?cause, "an actor's state is lost");
@@ -208,7 +213,7 @@ impl Task {
     async fn hand_over(&mut self, mut leaving: LeavingActor) {
         leaving.handle_stopped();
         let (kind, bytes) = Kind::split(self.state.clone());
-        let mut back_off = MIN_BACK_OFF;
+        let mut refusals: u32 = 0;
         loop {
             let successor = leaving.successor().await;
             match self.offer(&successor.owner, kind, &bytes).await {
@@ -217,12 +222,13 @@ impl Task {
                     return self.lose("the key's owner has continued without it");
                 }
                 Answer::Done | Answer::Unexpected => return,
-                _ => sleep(back_off).await,
+                _ => refusals = refusals.saturating_add(1),
             }
-            back_off = MAX_BACK_OFF.min(2 * back_off);
+            sleep(exponential(MIN_BACK_OFF, MAX_BACK_OFF, refusals)).await;
         }
     }
 
+    /// Sends the state to `owner` in chunks, and returns the answer to the last chunk that was sent.
     async fn offer(&self, owner: &Peer, kind: Kind, bytes: &Bytes) -> Answer {
         let Mailbox { host, key, token, .. } = &*self.mailbox;
         let _turn = self.tenant.turn_to_offer(bytes.len().min(CHUNK_LEN)).await;

@@ -1,9 +1,8 @@
 //! The actors of the partitions that a node owns.
 //!
-//! A partition is released at once: its actors are asked to stop, and the [`Directory`] lists them. The next owner holds
-//! the calls to those keys back until their states arrive, and serves all other keys meanwhile.
+//! A partition is released at once: its actors are asked to stop, and a [directory](super::directory) lists them. The next
+//! owner holds the calls to these keys back until their states arrive, and serves all other keys meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,24 +12,21 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::directory::{Directory, Drops, Losses, Predecessor};
+use super::StopReason;
 use super::mailbox::Mailbox;
+use super::ownership::Ownership;
 use super::program::Program;
 use super::rest::{self, Rest};
 use super::task::Task;
-use super::{Actors, StopReason};
 use crate::cache::{PartitionId, Term};
 use crate::driver::Driver;
-use crate::driver::accepted::Held;
 use crate::owners::host::Host;
 use crate::owners::leaving::{has_nothing_left, is_any_left};
-use crate::owners::rules::Mutation;
-use crate::owners::table::Release;
+use crate::owners::table::{Release, Table};
 use crate::owners::tenant::{Admission, Tenant};
-use crate::owners::wire::{Answer, CHUNK_LEN, CallHead, Envelope, Outcome, Resume};
+use crate::owners::wire::{Answer, CallHead, Outcome, Resume};
 use crate::owners::{Acquired, Inherited};
 use crate::requests::handlers::{BUDGET_BYTES, MIN_CHARGE};
-use crate::requests::wire::encode;
 use crate::sync::Mutex;
 use crate::types::Peer;
 
@@ -43,157 +39,13 @@ const RECOVERY_CHECK: Duration = Duration::from_millis(10);
 /// The bytes of states that a node has on their way. They share a budget with the messages that renew its lease.
 const OFFER_BYTES: usize = BUDGET_BYTES / 8;
 
-/// A key whose predecessor has yet to hand over. It has no task.
-struct Awaited {
-    predecessor: Predecessor,
-    /// The chunks of the state so far.
-    bytes: Vec<u8>,
-    /// See [`Resume::unused_since`].
-    unused_since: Option<u64>,
-    /// Counts the successor as running, so that a shutdown waits for it.
-    _counted: Option<Held>,
-}
-
-/// One ownership of a partition.
-struct Owned {
-    partition: u32,
-    token: u64,
-    mailboxes: BTreeMap<Term, Arc<Mailbox>>,
-    awaited: BTreeMap<Term, Awaited>,
-    losses: Losses,
-    drops: Drops,
-    /// True while all serving nodes stop their actors. Only those actors' calls are admitted then.
-    is_closing: bool,
-    /// True while states may arrive whose list has crashed with the previous owner. No other key starts then.
-    is_recovering: bool,
-}
-
-impl Owned {
-    fn new(host: &Arc<Host>, acquired: &Acquired) -> Self {
-        let directory = match acquired.state.bytes() {
-            Some(bytes) if !bytes.is_empty() => postcard::from_bytes(bytes).ok(),
-            Some(_) | None => Some(Directory::default()),
-        };
-        let is_intact =
-            directory.is_some() && matches!(acquired.state, Inherited::First | Inherited::HandedOver(_));
-        let Directory { mut leaving, losses, drops } = directory.unwrap_or_default();
-        if host.breaks(Mutation::SuccessorStartsEarly) {
-            leaving.clear();
-        }
-        let mut owned = Self {
-            partition: acquired.partition.get(),
-            token: acquired.token,
-            mailboxes: BTreeMap::new(),
-            awaited: BTreeMap::new(),
-            losses: if is_intact || host.breaks(Mutation::ActorNotTold) {
-                losses
-            } else {
-                Losses::of_all_keys()
-            },
-            drops,
-            is_closing: false,
-            is_recovering: acquired.state == Inherited::Lost,
-        };
-        for (key, mut predecessor) in leaving {
-            predecessor.is_partial |= !is_intact;
-            owned.await_predecessor(host, key, predecessor);
-        }
-        owned
-    }
-
-    fn await_predecessor(&mut self, host: &Arc<Host>, key: Term, predecessor: Predecessor) {
-        self.add_mailbox(host, &key);
-        let _counted = host.driver.extension().map(Actors::begin_actor);
-        self.awaited.insert(key, Awaited { predecessor, bytes: Vec::new(), unused_since: None, _counted });
-    }
-
-    fn add_mailbox(&mut self, host: &Arc<Host>, key: &Term) -> Arc<Mailbox> {
-        let mailbox = Mailbox::new(host, key.clone(), self.partition, self.token);
-        if self.is_closing {
-            mailbox.request_stop(StopReason::Shutdown);
-        }
-        self.mailboxes.insert(key.clone(), mailbox.clone());
-        mailbox
-    }
-
-    /// Returns the key of a state that is arriving, if this owner waits for that state.
-    fn awaiting(&mut self, resume: &Resume) -> Option<&mut Awaited> {
-        self.awaited.get_mut(&resume.key).filter(|awaited| awaited.predecessor.token == resume.token)
-    }
-
-    /// Adds a chunk to a state, and returns the state once it is whole. Until then, it returns the answer to the chunk.
-    fn receive(&mut self, host: &Arc<Host>, resume: &Resume, chunk: &[u8]) -> ControlFlow<Answer, Inherited> {
-        if self.is_recovering && !self.mailboxes.contains_key(&resume.key) {
-            // The owner that has crashed may have got this state too, and run its actor.
-            let predecessor =
-                Predecessor { holder: resume.from.clone(), token: resume.token, is_partial: true };
-            self.await_predecessor(host, resume.key.clone(), predecessor);
-        }
-        let Some(awaited) = self.awaiting(resume) else { return ControlFlow::Break(Answer::Unexpected) };
-        if resume.offset == 0 {
-            awaited.bytes.clear();
-        }
-        if resume.offset != awaited.bytes.len() as u64 {
-            return ControlFlow::Break(Answer::Refused);
-        }
-        awaited.bytes.extend_from_slice(chunk);
-        awaited.unused_since = resume.unused_since;
-        if chunk.len() >= CHUNK_LEN {
-            return ControlFlow::Break(Answer::Done);
-        }
-        ControlFlow::Continue(resume.kind.with(std::mem::take(&mut awaited.bytes).into()))
-    }
-
-    /// Forgets a key that has no state to keep, unless calls wait for it. Returns `true` if it did.
-    fn remove_if_unused(&mut self, mailbox: &Mailbox, state: &Inherited) -> bool {
-        let is_unused = mailbox.queue.is_empty();
-        if is_unused {
-            self.mailboxes.remove(&mailbox.key);
-            self.losses.set(&mailbox.key, *state == Inherited::Lost);
-        }
-        is_unused
-    }
-
-    /// Returns `true` while a moved state has yet to arrive, or an actor has yet to start with a state that has arrived
-    /// since the ownership with token `since` began. A key that failed to start before that would fail every later drain.
-    fn has_unused_states(&self, since: u64) -> bool {
-        let is_unused = |mailbox: &Arc<Mailbox>| mailbox.unused_since() >= Some(since);
-        self.is_recovering || !self.awaited.is_empty() || self.mailboxes.values().any(is_unused)
-    }
-
-    /// Asks the actors to stop, and returns the state of the partition.
-    fn release(mut self, me: &Peer, reason: StopReason) -> Inherited {
-        let mut directory = Directory { leaving: Vec::new(), losses: self.losses, drops: self.drops };
-        for (key, mailbox) in self.mailboxes {
-            let predecessor = match self.awaited.remove(&key) {
-                Some(awaited) => {
-                    mailbox.queue.close();
-                    awaited.predecessor
-                }
-                None => {
-                    mailbox.leave(reason);
-                    Predecessor { holder: me.clone(), token: self.token, is_partial: false }
-                }
-            };
-            directory.leaving.push((key, predecessor));
-        }
-        // A drain reports any bytes that stay behind as discarded.
-        if directory == Directory::default() {
-            return Inherited::HandedOver(Bytes::new());
-        }
-        if directory.leaving.is_empty() && reason == StopReason::Shutdown {
-            return Inherited::Lost;
-        }
-        Inherited::HandedOver(encode(&directory, b""))
-    }
-}
-
 /// See the [module documentation](self).
 pub(super) struct ActorTenant {
     host: Arc<Host>,
     pub(super) program: Program,
     /// By partition; `None` unless this node owns it.
-    partitions: Vec<Mutex<Option<Owned>>>,
+    partitions: Vec<Mutex<Option<Ownership>>>,
+    /// One permit for each byte of states that may be on their way to other nodes.
     offers: Semaphore,
     rest: Rest,
 }
@@ -205,7 +57,7 @@ impl ActorTenant {
     }
 
     /// Runs `act` on the partition, if this node owns it.
-    fn with_owned<R>(&self, partition: u32, act: impl FnOnce(&mut Owned) -> R) -> Option<R> {
+    fn with_owned<R>(&self, partition: u32, act: impl FnOnce(&mut Ownership) -> R) -> Option<R> {
         self.partitions.get(partition as usize)?.lock().as_mut().map(act)
     }
 
@@ -213,27 +65,27 @@ impl ActorTenant {
         PartitionId::of(key, self.host.config.partitions).get()
     }
 
-    fn begin(&self, slot: &Mutex<Option<Owned>>, owned: Owned) {
-        if owned.awaited.is_empty() {
-            self.host.failures.lock().handle_idle_partition(owned.partition, self.host.driver.now());
+    fn begin(&self, slot: &Mutex<Option<Ownership>>, owned: Ownership) {
+        if !owned.awaits_states() {
+            self.host.failures.lock().handle_idle_partition(owned.partition(), self.host.driver.now());
         }
         *slot.lock() = Some(owned);
     }
 
     /// Forgets a key whose actor has ended with `state`, unless calls wait or it must be handed over.
     pub(super) fn remove_if_unused(&self, mailbox: &Mailbox, state: &Inherited) -> bool {
-        let remove = |owned: &mut Owned| !mailbox.is_leaving() && owned.remove_if_unused(mailbox, state);
+        let remove = |owned: &mut Ownership| !mailbox.is_leaving() && owned.remove_if_unused(mailbox, state);
         self.with_owned(mailbox.partition, remove).unwrap_or(false)
     }
 
     /// Records that a key continues without its predecessor's state. Returns `false` if the key must be handed over, so
     /// that the next owner decides.
     pub(super) fn drop_state(&self, mailbox: &Mailbox) -> bool {
-        let record = |owned: &mut Owned| {
+        let record = |owned: &mut Ownership| {
             if mailbox.is_leaving() {
                 return false;
             }
-            owned.drops.add(owned.token);
+            owned.count_dropped_state();
             mailbox.set_unused_since(None);
             true
         };
@@ -246,37 +98,27 @@ impl ActorTenant {
     }
 
     /// Ends the wait for a key's predecessor. Its successor starts if there is a state or a call.
-    fn succeed(self: &Arc<Self>, owned: &mut Owned, key: &Term, state: Inherited) {
-        let Some(awaited) = owned.awaited.remove(key) else { return };
-        let Some(mailbox) = owned.mailboxes.get(key).cloned() else { return };
-        let state = match state {
-            Inherited::First if awaited.predecessor.is_partial => Inherited::Lost,
-            Inherited::HandedOver(bytes) if awaited.predecessor.is_partial => Inherited::Partial(bytes),
-            state => state,
-        };
-        if state.bytes().is_some() {
-            mailbox.set_unused_since(Some(awaited.unused_since.unwrap_or(owned.token)));
-        }
-        if state.bytes().is_some() || !owned.remove_if_unused(&mailbox, &state) {
-            Task::spawn(self, &mailbox, state);
-        }
+    fn succeed(self: &Arc<Self>, owned: &mut Ownership, key: &Term, state: Inherited) {
+        owned.end_wait(key, state, |mailbox, state| Task::spawn(self, mailbox, state));
     }
 
     /// Ends the wait for a key's predecessor without its state.
-    fn succeed_without_state(self: &Arc<Self>, owned: &mut Owned, key: &Term) {
-        owned.drops.add(owned.token);
+    fn succeed_without_state(self: &Arc<Self>, owned: &mut Ownership, key: &Term) {
+        owned.count_dropped_state();
         self.host.stats.states_lost.add(1);
         self.succeed(owned, key, Inherited::Lost);
     }
 
     /// Runs `act` and accepts the state, unless the wait for `resume` has ended meanwhile.
-    fn conclude(&self, resume: &Resume, act: impl FnOnce(&mut Owned)) -> Answer {
+    fn conclude(&self, resume: &Resume, act: impl FnOnce(&mut Ownership)) -> Answer {
         let concluded = self.with_owned(self.partition_of(&resume.key), |owned| {
-            owned.awaiting(resume)?;
+            if !owned.awaits(resume) {
+                return Answer::Refused;
+            }
             act(owned);
-            Some(Answer::Done)
+            Answer::Done
         });
-        concluded.flatten().unwrap_or(Answer::Refused)
+        concluded.unwrap_or(Answer::Refused)
     }
 
     /// Waits for the states that were on their way to an owner that has crashed. Their actors have all stopped, or the
@@ -288,20 +130,17 @@ impl ActorTenant {
             }
         };
         let _is_elapsed = timeout(RECOVERY_TIME, have_arrived).await;
-        self.with_owned(partition, |owned| owned.is_recovering = false);
+        self.with_owned(partition, Ownership::end_recovery);
     }
 
-    /// Gives up the predecessors whose nodes have crashed, are cut off, or no longer have them.
+    /// Stops waiting for the states whose nodes have crashed, are cut off, or no longer have them.
     async fn watch_holders(self: &Arc<Self>, partition: u32) -> Infallible {
-        let holders_in = |owned: &mut Owned| -> BTreeSet<Peer> {
-            owned.awaited.values().map(|awaited| awaited.predecessor.holder.clone()).collect()
-        };
-        if self.with_owned(partition, |owned| owned.is_recovering) == Some(true) {
+        if self.with_owned(partition, |owned| owned.is_recovering()) == Some(true) {
             self.recover(partition).await;
         }
         loop {
             sleep(HOLDER_CHECK).await;
-            let holders = self.with_owned(partition, holders_in).unwrap_or_default();
+            let holders = self.with_owned(partition, |owned| owned.holders()).unwrap_or_default();
             if holders.is_empty() {
                 return std::future::pending().await;
             }
@@ -313,9 +152,9 @@ impl ActorTenant {
         }
     }
 
-    fn give_up(self: &Arc<Self>, owned: &mut Owned, holder: &Peer) {
-        let held = owned.awaited.iter().filter(|(_, awaited)| awaited.predecessor.holder == *holder);
-        let keys: Vec<Term> = held.map(|(key, _)| key.clone()).collect();
+    /// Continues without the states that `holder` has yet to send.
+    fn give_up(self: &Arc<Self>, owned: &mut Ownership, holder: &Peer) {
+        let keys = owned.keys_awaited_from(holder);
         for key in &keys {
             self.succeed_without_state(owned, key);
         }
@@ -327,30 +166,11 @@ impl ActorTenant {
 
     /// Stops the actors of the last nodes while they can still call each other, since no successor would answer.
     async fn close(&self, partition: u32) {
-        self.with_owned(partition, |owned| {
-            owned.is_closing = true;
-            for mailbox in owned.mailboxes.values() {
-                mailbox.request_stop(StopReason::Shutdown);
-            }
-        });
+        self.with_owned(partition, Ownership::begin_closing);
         tokio::select! {
             () = self.rest.reached(&self.host) => {}
-            () = self.host.until(partition, |table| table.has_taker().then_some(())) => {}
+            () = self.host.until_true(partition, Table::has_taker) => {}
             () = self.host.overdue(partition) => {}
-        }
-    }
-
-    fn admits(&self, owned: &Owned, envelope: &Envelope) -> bool {
-        !owned.is_closing || (envelope.is_from_actor && self.host.is_member(&envelope.from))
-    }
-
-    fn probe(&self, owned: &Owned, envelope: &Envelope) -> Outcome {
-        match owned.mailboxes.get(&envelope.key) {
-            _ if !self.admits(owned, envelope) => Outcome::NotOwner,
-            Some(mailbox) => mailbox.probe(envelope),
-            None if owned.is_recovering => Outcome::NotOwner,
-            None if envelope.after.is_none() || self.host.breaks(Mutation::OrderIgnored) => Outcome::Replied,
-            None => Outcome::NotOwner,
         }
     }
 }
@@ -360,7 +180,7 @@ impl Tenant for ActorTenant {
         let partition = acquired.partition.get();
         let Some(slot) = self.partitions.get(partition as usize) else { return acquired.state };
         self.host.handle_inherited(partition, &acquired.state);
-        self.begin(slot, Owned::new(&self.host, &acquired));
+        self.begin(slot, Ownership::new(&self.host, &acquired));
         drop(acquired);
         let serve = async {
             let release = self.host.release_due(partition).await;
@@ -389,21 +209,21 @@ impl Tenant for ActorTenant {
             CallHead::Ask(envelope) => (envelope, false),
             CallHead::Tell(envelope) => (envelope, true),
             CallHead::Probe(envelope) => {
-                let outcome =
-                    self.with_owned(self.partition_of(&envelope.key), |owned| self.probe(owned, &envelope));
+                let outcome = self
+                    .with_owned(self.partition_of(&envelope.key), |owned| owned.probe(&self.host, &envelope));
                 return Admission::Answered(outcome.unwrap_or(Outcome::NotOwner));
             }
             CallHead::Run { .. } | CallHead::Forward { .. } => return Admission::Answered(Outcome::NotOwner),
         };
         let admission = self.with_owned(self.partition_of(&envelope.key), |owned| {
-            let outcome = self.probe(owned, &envelope);
+            let outcome = owned.probe(&self.host, &envelope);
             if outcome != Outcome::Replied {
                 return Admission::Answered(outcome);
             }
-            if let Some(mailbox) = owned.mailboxes.get(&envelope.key) {
+            if let Some(mailbox) = owned.mailbox(&envelope.key) {
                 return mailbox.admit(envelope, payload, deadline, is_one_way);
             }
-            let state = if owned.losses.includes(&envelope.key) { Inherited::Lost } else { Inherited::First };
+            let state = owned.initial_state(&envelope.key);
             let mailbox = owned.add_mailbox(&self.host, &envelope.key);
             let admission = mailbox.admit(envelope, payload, deadline, is_one_way);
             Task::spawn(self, &mailbox, state);
@@ -439,8 +259,7 @@ impl Tenant for ActorTenant {
     }
 
     fn dropped_states(&self, partition: u32, since: u64) -> Option<u64> {
-        let count = |owned: &mut Owned| (!owned.has_unused_states(since)).then(|| owned.drops.since(since));
-        self.with_owned(partition, count).flatten()
+        self.with_owned(partition, |owned| owned.dropped_states(since)).flatten()
     }
 
     fn answer_rest(driver: &Driver) -> Answer {

@@ -1,0 +1,279 @@
+//! The keys of one partition of actors, while this node owns it: their mailboxes, and the states that they wait for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::directory::{Directory, Drops, Losses, Predecessor};
+use super::mailbox::Mailbox;
+use super::{Actors, StopReason};
+use crate::cache::Term;
+use crate::driver::accepted::Held;
+use crate::owners::host::Host;
+use crate::owners::rules::Mutation;
+use crate::owners::wire::{Answer, CHUNK_LEN, Envelope, Outcome, Resume};
+use crate::owners::{Acquired, Inherited};
+use crate::requests::wire::encode;
+use crate::types::Peer;
+
+/// A key whose predecessor has yet to hand over. It has no task.
+struct Awaited {
+    predecessor: Predecessor,
+    /// The chunks of the state so far.
+    bytes: Vec<u8>,
+    /// If no actor has started with the state since an earlier move, the token of the first ownership that got it.
+    unused_since: Option<u64>,
+    /// Counts the successor as running, so that a shutdown waits for it.
+    _counted: Option<Held>,
+}
+
+impl Awaited {
+    /// Returns `true` if `resume` comes from the predecessor, and not from another actor of the same key.
+    fn is_for(&self, resume: &Resume) -> bool {
+        self.predecessor.token == resume.token
+    }
+}
+
+/// One ownership of a partition. Methods are getters and inputs.
+pub(super) struct Ownership {
+    partition: u32,
+    token: u64,
+    mailboxes: BTreeMap<Term, Arc<Mailbox>>,
+    awaited: BTreeMap<Term, Awaited>,
+    losses: Losses,
+    drops: Drops,
+    /// True while all serving nodes stop their actors. Only calls from these actors are admitted then.
+    is_closing: bool,
+    /// True while states may arrive for unknown keys, because the directory was lost with the previous owner. No key starts
+    /// without a state then, since its own may be on the way.
+    is_recovering: bool,
+}
+
+// Getters.
+impl Ownership {
+    pub(super) fn new(host: &Arc<Host>, acquired: &Acquired) -> Self {
+        let directory = match acquired.state.bytes() {
+            Some(bytes) if !bytes.is_empty() => postcard::from_bytes(bytes).ok(),
+            Some(_) | None => Some(Directory::default()),
+        };
+        let is_intact =
+            directory.is_some() && matches!(acquired.state, Inherited::First | Inherited::HandedOver(_));
+        let Directory { mut leaving, mut losses, drops } = directory.unwrap_or_default();
+        if host.breaks(Mutation::SuccessorStartsEarly) {
+            leaving.clear();
+        }
+        if !is_intact && !host.breaks(Mutation::ActorNotTold) {
+            losses = Losses::of_all_keys();
+        }
+        let mut owned = Self {
+            partition: acquired.partition.get(),
+            token: acquired.token,
+            mailboxes: BTreeMap::new(),
+            awaited: BTreeMap::new(),
+            losses,
+            drops,
+            is_closing: false,
+            is_recovering: acquired.state == Inherited::Lost,
+        };
+        for (key, mut predecessor) in leaving {
+            predecessor.is_partial |= !is_intact;
+            owned.await_predecessor(host, key, predecessor);
+        }
+        owned
+    }
+
+    pub(super) fn partition(&self) -> u32 {
+        self.partition
+    }
+
+    pub(super) fn is_recovering(&self) -> bool {
+        self.is_recovering
+    }
+
+    pub(super) fn mailbox(&self, key: &Term) -> Option<&Arc<Mailbox>> {
+        self.mailboxes.get(key)
+    }
+
+    /// Returns the state with which a key starts that has no mailbox.
+    pub(super) fn initial_state(&self, key: &Term) -> Inherited {
+        if self.losses.includes(key) { Inherited::Lost } else { Inherited::First }
+    }
+
+    /// Returns `true` while any key waits for its predecessor.
+    pub(super) fn awaits_states(&self) -> bool {
+        !self.awaited.is_empty()
+    }
+
+    /// Returns `true` if this owner waits for the state that `resume` announces.
+    pub(super) fn awaits(&self, resume: &Resume) -> bool {
+        self.awaited.get(&resume.key).is_some_and(|awaited| awaited.is_for(resume))
+    }
+
+    /// Returns the nodes from which states have yet to arrive.
+    pub(super) fn holders(&self) -> BTreeSet<Peer> {
+        self.awaited.values().map(|awaited| awaited.predecessor.holder.clone()).collect()
+    }
+
+    pub(super) fn keys_awaited_from(&self, holder: &Peer) -> Vec<Term> {
+        let held = self.awaited.iter().filter(|(_, awaited)| awaited.predecessor.holder == *holder);
+        held.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Returns the number of moved states that were dropped since the ownership with token `since` began. Returns `None`
+    /// while a moved state has yet to arrive, or an actor has yet to start with one.
+    pub(super) fn dropped_states(&self, since: u64) -> Option<u64> {
+        // A state that arrived before `since` does not count. A key that fails to start would fail every later drain.
+        let is_unused = |mailbox: &Arc<Mailbox>| mailbox.unused_since() >= Some(since);
+        if self.is_recovering || self.awaits_states() || self.mailboxes.values().any(is_unused) {
+            return None;
+        }
+        Some(self.drops.since(since))
+    }
+
+    /// Returns [`Outcome::Replied`] if the call would be admitted, and otherwise the refusal.
+    pub(super) fn probe(&self, host: &Host, envelope: &Envelope) -> Outcome {
+        if self.is_closing {
+            let is_from_stopping_actor = envelope.is_from_actor && host.is_member(&envelope.from);
+            if !is_from_stopping_actor {
+                return Outcome::NotOwner;
+            }
+        }
+        if let Some(mailbox) = self.mailboxes.get(&envelope.key) {
+            return mailbox.probe(envelope);
+        }
+        if self.is_recovering {
+            return Outcome::NotOwner;
+        }
+        // A key without a mailbox has not admitted the caller's earlier call, which must come first.
+        if envelope.after.is_some() && !host.breaks(Mutation::OrderIgnored) {
+            return Outcome::NotOwner;
+        }
+        Outcome::Replied
+    }
+}
+
+// Inputs.
+impl Ownership {
+    fn await_predecessor(&mut self, host: &Arc<Host>, key: Term, predecessor: Predecessor) {
+        self.add_mailbox(host, &key);
+        let _counted = host.driver.extension().map(Actors::begin_actor);
+        self.awaited.insert(key, Awaited { predecessor, bytes: Vec::new(), unused_since: None, _counted });
+    }
+
+    pub(super) fn add_mailbox(&mut self, host: &Arc<Host>, key: &Term) -> Arc<Mailbox> {
+        let mailbox = Mailbox::new(host, key.clone(), self.partition, self.token);
+        if self.is_closing {
+            mailbox.request_stop(StopReason::Shutdown);
+        }
+        self.mailboxes.insert(key.clone(), mailbox.clone());
+        mailbox
+    }
+
+    /// Adds a chunk to a state, and returns the state once it is whole. Until then, it returns the answer to the chunk.
+    pub(super) fn receive(
+        &mut self,
+        host: &Arc<Host>,
+        resume: &Resume,
+        chunk: &[u8],
+    ) -> ControlFlow<Answer, Inherited> {
+        if self.is_recovering && !self.mailboxes.contains_key(&resume.key) {
+            // The owner that has crashed may have got this state too, and run its actor.
+            let predecessor =
+                Predecessor { holder: resume.from.clone(), token: resume.token, is_partial: true };
+            self.await_predecessor(host, resume.key.clone(), predecessor);
+        }
+        let awaited = self.awaited.get_mut(&resume.key).filter(|awaited| awaited.is_for(resume));
+        let Some(awaited) = awaited else { return ControlFlow::Break(Answer::Unexpected) };
+        if resume.offset == 0 {
+            awaited.bytes.clear();
+        }
+        if resume.offset != awaited.bytes.len() as u64 {
+            return ControlFlow::Break(Answer::Refused);
+        }
+        awaited.bytes.extend_from_slice(chunk);
+        awaited.unused_since = resume.unused_since;
+        if chunk.len() >= CHUNK_LEN {
+            return ControlFlow::Break(Answer::Done);
+        }
+        let bytes = std::mem::take(&mut awaited.bytes);
+        ControlFlow::Continue(resume.kind.with(bytes.into()))
+    }
+
+    /// Forgets a key that has no state to keep, unless calls wait for it. Returns `true` if it did.
+    pub(super) fn remove_if_unused(&mut self, mailbox: &Mailbox, state: &Inherited) -> bool {
+        let is_unused = mailbox.queue.is_empty();
+        if is_unused {
+            self.mailboxes.remove(&mailbox.key);
+            self.losses.set(&mailbox.key, *state == Inherited::Lost);
+        }
+        is_unused
+    }
+
+    /// Ends the wait for a key's predecessor, which has left `state`. Calls `start` if the key needs a task, because it
+    /// has a state or a waiting call.
+    pub(super) fn end_wait(
+        &mut self,
+        key: &Term,
+        state: Inherited,
+        start: impl FnOnce(&Arc<Mailbox>, Inherited),
+    ) {
+        let Some(awaited) = self.awaited.remove(key) else { return };
+        let Some(mailbox) = self.mailboxes.get(key).cloned() else { return };
+        let state = match state {
+            Inherited::First if awaited.predecessor.is_partial => Inherited::Lost,
+            Inherited::HandedOver(bytes) if awaited.predecessor.is_partial => Inherited::Partial(bytes),
+            state => state,
+        };
+        if state.bytes().is_some() {
+            mailbox.set_unused_since(Some(awaited.unused_since.unwrap_or(self.token)));
+        } else if self.remove_if_unused(&mailbox, &state) {
+            return;
+        }
+        start(&mailbox, state);
+    }
+
+    /// Records that a key continues without its predecessor's state.
+    pub(super) fn count_dropped_state(&mut self) {
+        self.drops.add(self.token);
+    }
+
+    pub(super) fn end_recovery(&mut self) {
+        self.is_recovering = false;
+    }
+
+    /// Asks the current and all later actors to stop, because all serving nodes shut down.
+    pub(super) fn begin_closing(&mut self) {
+        self.is_closing = true;
+        for mailbox in self.mailboxes.values() {
+            mailbox.request_stop(StopReason::Shutdown);
+        }
+    }
+
+    /// Asks the actors to stop, and returns the state of the partition.
+    pub(super) fn release(mut self, me: &Peer, reason: StopReason) -> Inherited {
+        let mut directory = Directory { leaving: Vec::new(), losses: self.losses, drops: self.drops };
+        for (key, mailbox) in self.mailboxes {
+            let predecessor = match self.awaited.remove(&key) {
+                Some(awaited) => {
+                    mailbox.queue.close();
+                    awaited.predecessor
+                }
+                None => {
+                    mailbox.leave(reason);
+                    Predecessor { holder: me.clone(), token: self.token, is_partial: false }
+                }
+            };
+            directory.leaving.push((key, predecessor));
+        }
+        // An empty directory has no bytes, because the drain of the last node would report them as a discarded state.
+        if directory == Directory::default() {
+            return Inherited::HandedOver(Bytes::new());
+        }
+        if directory.leaving.is_empty() && reason == StopReason::Shutdown {
+            return Inherited::Lost;
+        }
+        Inherited::HandedOver(encode(&directory, b""))
+    }
+}
