@@ -55,17 +55,21 @@ use super::pattern::{PatternError, RecordPattern};
 use super::term::{Marks, Record, ScratchBuffer, Term, encoded_field};
 use super::version::{Epoch, Lineage, Version};
 
+// `Store` connects parts that each own one concern. Its own methods continue in `absorb` (the changes to the slots), in
+// `exchange`, `counters` and `loaded` (snapshots and merges), and in `pairs` (borrowing reads).
 mod absorb;
 mod bag;
 mod counters;
 mod eviction;
 mod exchange;
 mod expiry;
+mod heap;
 mod index;
 mod journal;
 mod ledger;
 mod loaded;
 mod pairs;
+mod position;
 mod purge;
 mod purged;
 mod slot;
@@ -73,21 +77,24 @@ mod spared;
 mod stamp;
 #[cfg(test)]
 mod tests;
-mod uses;
 
+pub(crate) use eviction::KeyUse;
 use eviction::Policy;
 pub use exchange::{Chunk, Cursor, Loser, MergePlan, SnapshotHeader};
 use expiry::Deadlines;
-use index::Slots;
+use heap::HeapCosts;
+use index::{SLOT_BYTES, SlotId, Slots};
+use journal::Journal;
 pub use ledger::Digest;
 use ledger::Ledger;
 pub(crate) use ledger::OVERHEAD;
-use purge::PurgeQueue;
+use position::{LogPosition, Order};
+use purge::{Popped, PurgeQueue, QueuedTombstone};
 pub(crate) use purge::{TOMBSTONE_DIVISOR, TombstoneLifetime};
-use purged::PurgedKeys;
+use purged::{KeyHash, PurgedDeletes};
 use slot::Slot;
+use spared::Spared;
 use stamp::Epochs;
-pub(crate) use uses::KeyUse;
 
 /// A versioned fact about a partition. A store's contents depend only on the set of entries that it has
 /// absorbed, not on their order.
@@ -163,8 +170,16 @@ impl Write {
     pub(crate) fn for_each_record(&mut self, visit: &mut impl FnMut(&mut Record)) {
         match self {
             Write::Put(record) => visit(record),
-            Write::DeleteRecords(records) => records.iter_mut().for_each(visit),
-            Write::Merge(entries) => entries.iter_mut().filter_map(Entry::record_mut).for_each(visit),
+            Write::DeleteRecords(records) => {
+                for record in records {
+                    visit(record);
+                }
+            }
+            Write::Merge(entries) => {
+                for record in entries.iter_mut().filter_map(Entry::record_mut) {
+                    visit(record);
+                }
+            }
             Write::DeleteKeys(_) | Write::DeleteAll | Write::Nothing => {}
         }
     }
@@ -256,8 +271,8 @@ pub struct Removal {
 
 /// The records and tombstones of one partition. See the [module documentation](self).
 ///
-/// The methods are grouped into reads, writes, and the exchange with other replicas (snapshots, merges and
-/// purging).
+/// The methods are grouped into reads, writes, tombstones, memory, and the exchange with other replicas (snapshots and
+/// merges).
 #[derive(Clone, Debug)]
 pub struct Store {
     table: Table,
@@ -265,21 +280,18 @@ pub struct Store {
     slots: Slots,
     epochs: Epochs,
     ledger: Ledger,
-    lineage: Lineage,
-    applied: Option<Version>,
+    position: LogPosition,
     /// The version of the latest delete of everything. No slot holds a version at or below it.
     floor: Option<Version>,
-    purged_through: Option<Version>,
     purge_queue: PurgeQueue,
-    /// `None` unless a merge may be due.
-    purged_keys: Option<Box<PurgedKeys>>,
-    /// `None` unless this side may lose that merge.
-    spared: Option<Box<spared::Spared>>,
+    purged: PurgedDeletes,
+    /// `None` unless this node is on a side of a split that may lose the merge.
+    spared: Option<Box<Spared>>,
     deadlines: Deadlines,
     /// `None` while nothing is evicted.
     policy: Option<Box<Policy>>,
     /// `None` unless a reader has asked for changes in this epoch.
-    journal: Option<Box<journal::Journal>>,
+    journal: Option<Box<Journal>>,
     /// The number of records that applied writes have removed.
     removals: u64,
 }
@@ -293,12 +305,10 @@ impl Store {
             slots: Slots::new(config.key_field),
             epochs: Epochs::default(),
             ledger: Ledger::default(),
-            lineage: Lineage::default(),
-            applied: None,
+            position: LogPosition::default(),
             floor: None,
-            purged_through: None,
             purge_queue: PurgeQueue::default(),
-            purged_keys: None,
+            purged: PurgedDeletes::default(),
             spared: None,
             deadlines: Deadlines::default(),
             policy: config.max_memory.map(|_| Box::default()),
@@ -311,17 +321,17 @@ impl Store {
 
     /// Returns the version of the last applied write.
     pub fn applied(&self) -> Option<&Version> {
-        self.applied.as_ref()
+        self.position.applied()
     }
 
     /// Returns the open epoch, if any.
     pub fn epoch(&self) -> Option<&Epoch> {
-        self.lineage.epoch()
+        self.lineage().epoch()
     }
 
     /// Returns the store's epoch history.
     pub fn lineage(&self) -> &Lineage {
-        &self.lineage
+        self.position.lineage()
     }
 
     /// Returns the low watermark: the version of the latest delete of everything, if any.
@@ -332,23 +342,23 @@ impl Store {
     /// Returns the version up to which tombstones may have been purged. A replica that was last in sync
     /// before this version may hold deleted records.
     pub fn purged_through(&self) -> Option<&Version> {
-        self.purged_through.as_ref()
+        self.purged.through()
     }
 
     /// Returns the number of records, not counting tombstones.
     pub fn len(&self) -> u64 {
-        self.ledger.records
+        self.ledger.records()
     }
 
     /// Returns `true` if the store has no records. It may still have tombstones.
     pub fn is_empty(&self) -> bool {
-        self.ledger.records == 0
+        self.ledger.records() == 0
     }
 
     /// Returns the accounted size in bytes: the encoding of each record and tombstone, plus a fixed overhead
     /// for each.
     pub fn bytes(&self) -> u64 {
-        self.ledger.bytes + self.ledger.tombstone_bytes
+        self.ledger.record_bytes() + self.ledger.tombstone_bytes()
     }
 
     /// Estimates [`Self::bytes`] after putting `records`. Replaced records are looked up and subtracted only
@@ -362,8 +372,11 @@ impl Store {
         let mut keys = BTreeSet::new();
         let mut freed = 0;
         for record in records {
-            let Some(key) = record.get(self.key_field).filter(|key| keys.insert(*key)) else { continue };
-            freed += self.slots.get(key).map_or(0, |slot| slot.freed_by(record, self.table));
+            let Some(key) = record.get(self.key_field) else { continue };
+            let is_first_put_of_key = keys.insert(key);
+            if is_first_put_of_key && let Some(slot) = self.slots.get(key) {
+                freed += slot.freed_by(record, self.table);
+            }
         }
         all.saturating_sub(freed)
     }
@@ -371,22 +384,27 @@ impl Store {
     /// Returns [`Self::bytes`] after adding tombstones for `keys`, or `None` if any of the keys already has a
     /// record or a tombstone.
     pub(crate) fn bytes_after_deletes(&self, keys: &[Term]) -> Option<u64> {
-        let each = |key: &Term| key.encoded_len() as u64 + OVERHEAD;
-        let absent = |key: &Term| self.slots.get(key).is_none();
-        let all = self.bytes() + keys.iter().map(each).sum::<u64>();
-        keys.iter().all(absent).then_some(all)
+        if keys.iter().any(|key| self.slots.get(key).is_some()) {
+            return None;
+        }
+        let added: u64 = keys.iter().map(|key| key.encoded_len() as u64 + OVERHEAD).sum();
+        Some(self.bytes() + added)
     }
 
     /// Returns the number of key and record tombstones.
     pub fn tombstones(&self) -> u64 {
-        self.ledger.tombstones
+        self.ledger.tombstones()
     }
 
     /// Computes a digest of all records and their versions, in linear time. It does not depend on tombstones
     /// or on the order in which entries arrived.
     pub fn digest(&self) -> Digest {
         let mut digest = Digest::default();
-        self.slots.values().flat_map(Slot::live).for_each(|(record, version)| digest.add(&record, &version));
+        for slot in self.slots.values() {
+            for (record, version) in slot.live() {
+                digest.add(&record, &version);
+            }
+        }
         digest
     }
 
@@ -413,8 +431,15 @@ impl Store {
     fn use_slot(&self, key: &[u8]) -> Option<&Slot> {
         let id = self.slots.find(key)?;
         let slot = self.slots.at(id).filter(|slot| !matches!(slot, Slot::Deleted { .. }))?;
-        self.policy.iter().for_each(|policy| policy.record_use(id));
+        self.record_use(id);
         Some(slot)
+    }
+
+    #[inline]
+    fn record_use(&self, id: SlotId) {
+        if let Some(policy) = &self.policy {
+            policy.record_use(id);
+        }
     }
 
     /// Returns the marks of the record that a set holds under the key of `record`.
@@ -426,13 +451,15 @@ impl Store {
     }
 
     fn slot_of(&self, record: &Record) -> Option<&Slot> {
-        self.slots.at(self.slots.find(encoded_field(record.encoded(), self.key_field)?)?)
+        let key = encoded_field(record.encoded(), self.key_field)?;
+        let id = self.slots.find(key)?;
+        self.slots.at(id)
     }
 
     /// Returns the records of a key, with a version by which the results of two replicas can be compared.
     pub fn read(&self, key: &Term) -> Read {
         // A key without a slot either never existed, or was deleted at or before one of the two watermarks.
-        let decided = self.slots.get(key).and_then(Slot::version).or_else(|| self.purged_through.clone());
+        let decided = self.slots.get(key).and_then(Slot::version).or_else(|| self.purged_through().cloned());
         Read { records: self.records_of(key), version: decided.max(self.floor.clone()) }
     }
 
@@ -466,11 +493,8 @@ impl Store {
     /// # Errors
     /// The same as for [`Store::get_by_match`].
     pub fn match_object(&self, pattern: &RecordPattern) -> Result<Vec<Record>, PatternError> {
-        Ok(self
-            .candidates(pattern)?
-            .map(|(record, _)| record)
-            .filter(|record| pattern.fits(record))
-            .collect())
+        let candidates = self.candidates(pattern)?.map(|(record, _)| record);
+        Ok(candidates.filter(|record| pattern.fits(record)).collect())
     }
 
     /// Returns the records that have the pattern's arity and its exact fields, without decoding any. A
@@ -485,8 +509,8 @@ impl Store {
             None => (None, Some(self.slots.values())),
         };
         let arity = pattern.arity();
-        let exact = |field| Some((field, ScratchBuffer::of(&pattern.exact(field)?)));
-        let exact: Vec<_> = (0..arity).filter_map(exact).collect();
+        let encode_if_exact = |field| Some((field, ScratchBuffer::of(&pattern.exact(field)?)));
+        let exact: Vec<_> = (0..arity).filter_map(encode_if_exact).collect();
         let records = one.into_iter().chain(all.into_iter().flatten()).flat_map(Slot::live);
         Ok(records.filter(move |(record, _)| {
             record.len() == arity
@@ -517,6 +541,35 @@ impl Store {
         Ok(Removal { write, removed })
     }
 
+    /// Returns the keys with `prefix` that may have changed since the store applied `since`, or `None` if it cannot tell.
+    /// The store records their changes from now on.
+    #[cfg_attr(not(feature = "history"), allow(dead_code, reason = "only histories ask for changes"))]
+    pub(crate) fn changed_keys(
+        &mut self,
+        prefix: &'static [u8],
+        since: Option<&Version>,
+    ) -> Option<impl Iterator<Item = &[u8]> + use<'_>> {
+        let applied = self.position.applied()?;
+        if self.journal.as_ref().is_none_or(|journal| journal.prefix() != prefix) {
+            self.journal = Some(Box::new(Journal::new(prefix, applied.seq)));
+        }
+        let since = since?;
+        if since.epoch != applied.epoch || since.seq > applied.seq {
+            return None;
+        }
+        self.journal.as_ref()?.changed_since(since.seq)
+    }
+
+    /// Returns the time at which to call [`Store::expire`]. No record expires earlier.
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        self.deadlines.next()
+    }
+
+    /// Returns the number of records that applied writes have removed from this store.
+    pub(crate) fn removals(&self) -> u64 {
+        self.removals
+    }
+
     // Writes.
 
     /// Opens an epoch that continues from `base`, the last write before it. Reopening the current epoch with
@@ -526,36 +579,17 @@ impl Store {
     /// Returns an [`EpochError`], and leaves the store unchanged, unless the epoch is newer than both the
     /// open epoch and `base`, and `base` is the last applied write.
     pub fn open_epoch(&mut self, epoch: &Epoch, base: Option<&Version>) -> Result<(), EpochError> {
-        if let Some(current) = self.epoch() {
-            if current == epoch && self.lineage.base() == base {
-                return Ok(());
-            }
-            if epoch <= current {
-                return Err(EpochError::Stale { current: current.clone() });
-            }
+        let is_new = self.position.open_epoch(epoch, base)?;
+        if is_new {
+            self.journal = None;
         }
-        if let Some(base) = base.filter(|base| base.epoch >= *epoch) {
-            return Err(EpochError::Unsound { base: base.clone() });
-        }
-        match self.applied.as_ref().cmp(&base) {
-            std::cmp::Ordering::Less => Err(EpochError::Behind),
-            std::cmp::Ordering::Greater => Err(EpochError::Ahead),
-            std::cmp::Ordering::Equal => {
-                self.lineage.push(epoch.clone(), base.cloned());
-                self.journal = None;
-                Ok(())
-            }
-        }
+        Ok(())
     }
 
     /// Returns the version that the next write must have, or `None` if no epoch is open.
     pub fn next_version(&self) -> Option<Version> {
         let epoch = self.epoch()?.clone();
-        Some(Version { epoch, seq: self.next_seq() })
-    }
-
-    fn next_seq(&self) -> u64 {
-        self.applied.as_ref().map_or(0, |applied| applied.seq).saturating_add(1)
+        Some(Version { epoch, seq: self.position.next_seq() })
     }
 
     /// Applies the next write of the open epoch. The age of its tombstones is measured from `now`.
@@ -564,30 +598,216 @@ impl Store {
     /// Returns an [`ApplyError`], and leaves the store unchanged, if the write belongs to another epoch,
     /// follows a gap, or contains an invalid term or a record without a key.
     pub fn apply(&mut self, write: &Write, version: &Version, now: Duration) -> Result<Step, ApplyError> {
-        match self.epoch() {
-            Some(current) if version.epoch < *current => {
-                let (given, current) = (version.epoch.clone(), current.clone());
-                return Err(ApplyError::StaleEpoch { given, current });
-            }
-            Some(current) if version.epoch == *current => {}
-            _ => return Err(ApplyError::UnknownEpoch { given: version.epoch.clone() }),
-        }
-        let expected = self.next_seq();
-        if version.seq < expected {
+        if self.position.order_of(version)? == Order::AlreadyApplied {
             return Ok(Step::Duplicate);
         }
-        if version.seq > expected {
-            return Err(ApplyError::Gap { expected, given: version.seq });
-        }
         self.check(write)?;
-        match &mut self.applied {
-            Some(applied) if applied.epoch == version.epoch => applied.seq = version.seq,
-            applied => *applied = Some(version.clone()),
-        }
+        self.position.advance(version);
         let removed = self.execute(write, version, now);
         self.removals += removed;
         self.expire(now);
         Ok(Step::Applied { removed })
+    }
+
+    // Tombstones.
+
+    /// Purges the tombstones that are at least `ttl` old and that every owner has, and returns their number.
+    ///
+    /// `all_have` is the last write that all owners have applied. Tombstones are visited in arrival order, up
+    /// to the first that is not yet due. At most `max` queue entries are removed, which bounds the duration
+    /// of a call.
+    pub fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
+        self.purge_older(now, TombstoneLifetime::fixed(ttl), all_have, max)
+    }
+
+    /// Like [`Store::purge`], with a lifetime that can depend on the size of the tombstones.
+    pub(crate) fn purge_older(
+        &mut self,
+        now: Duration,
+        lifetime: TombstoneLifetime,
+        all_have: &Version,
+        max: usize,
+    ) -> usize {
+        let mut purged = 0;
+        let mut stale = 0;
+        // Each entry is visited at most once, although the spared ones return to the queue.
+        for _ in 0..self.purge_queue.len() {
+            if purged + stale >= max {
+                break;
+            }
+            let ttl = lifetime.ttl_at(self.ledger.tombstone_bytes());
+            match self.purge_queue.pop_due(&self.slots, now, ttl, all_have) {
+                None => break,
+                Some(Popped::Stale) => stale += 1,
+                Some(Popped::Due(queued)) if self.is_spared(&queued) => self.purge_queue.requeue(queued, now),
+                Some(Popped::Due(queued)) => {
+                    self.purge_one(queued);
+                    purged += 1;
+                }
+            }
+        }
+        self.purge_queue.shrink();
+        self.compact();
+        purged
+    }
+
+    fn is_spared(&self, queued: &QueuedTombstone) -> bool {
+        self.spared.as_ref().is_some_and(|spared| queued.is_spared_by(spared, &self.slots))
+    }
+
+    /// Returns the bytes that tombstones may keep, if they take more. They get at most `max / divisor` of a partition
+    /// of `max` bytes, and nothing that the records need after growing by `growth`.
+    pub(crate) fn exceeded_tombstone_budget(&self, max: u64, divisor: u64, growth: u64) -> Option<u64> {
+        let needed_by_records = self.ledger.record_bytes().saturating_add(growth);
+        let budget = max.saturating_sub(needed_by_records).min(max / divisor);
+        if self.ledger.tombstone_bytes() > budget { Some(budget) } else { None }
+    }
+
+    /// Purges the oldest tombstones that every owner has, whatever their age, until the rest fit in `budget` bytes.
+    pub(crate) fn purge_down_to(&mut self, budget: u64, all_have: &Version) {
+        while self.ledger.tombstone_bytes() > budget {
+            let Some(queued) = self.purge_queue.pop_oldest(&self.slots, all_have) else { break };
+            self.purge_one(queued);
+        }
+        self.purge_queue.shrink();
+        self.compact();
+    }
+
+    /// Purges the tombstones of this store's own evictions that every owner has, and spares all others.
+    pub(crate) fn purge_evictions(&mut self, all_have: &Version) {
+        while let Some(queued) = self.purge_queue.pop_eviction(&self.slots, all_have) {
+            self.purge_one(queued);
+        }
+        self.compact();
+    }
+
+    /// Returns `true` if [`Store::purge_evictions`] has spared tombstones.
+    pub(crate) fn spares_tombstones(&self) -> bool {
+        self.purge_queue.has_skipped()
+    }
+
+    fn purge_one(&mut self, queued: QueuedTombstone) {
+        // Hashed first, because the purge may remove the key's slot.
+        let key =
+            if self.remembers_purges() { Some(KeyHash::of(self.slots.key(queued.slot()))) } else { None };
+        let Some(tombstone) = queued.purge(&mut self.slots, &mut self.ledger) else { return };
+        if let Some(key) = key {
+            self.purged.record_key(key, &tombstone.version, self.ledger.records(), &mut self.epochs);
+        }
+        self.purged.raise_to(tombstone.version);
+        // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own version is lower.
+        self.purged.raise_to(tombstone.arrived.version());
+    }
+
+    /// Remembers the keys of purged tombstones during the `absence` of nodes, or forgets them for `None`.
+    pub(crate) fn remember_purges(&mut self, absence: Option<u64>) {
+        match absence {
+            Some(absence) => self.purged.remember_keys(absence),
+            None => self.purged.forget_keys(),
+        }
+    }
+
+    pub(crate) fn remembers_purges(&self) -> bool {
+        self.purged.remembers_keys()
+    }
+
+    /// Returns `true` if every delete after `common` still has its tombstone or is remembered.
+    pub(crate) fn knows_deletes_after(&self, common: Option<&Version>) -> bool {
+        self.purged.knows_deletes_after(common)
+    }
+
+    /// Starts, continues or ends keeping the tombstones of the records that the other side of a split may still have.
+    pub(crate) fn spare_deletes(&mut self, spares: bool) {
+        if !spares {
+            self.spared = None;
+        } else if self.spared.is_none() {
+            self.spared = self.applied().map(|shared| Box::new(Spared::new(shared.clone())));
+        }
+    }
+
+    pub(crate) fn spares_deletes(&self) -> bool {
+        self.spared.is_some()
+    }
+
+    // Memory and eviction.
+
+    /// Estimates the heap memory of the records, tombstones and indexes, in bytes.
+    pub(crate) fn heap_bytes(&self) -> u64 {
+        let costs = HeapCosts::of(self.table);
+        let policy = self.policy.as_deref().map_or(0, Policy::heap_bytes);
+        let indexes = self.slots.heap_bytes() + self.deadlines.heap_bytes() + policy;
+        costs.all_records(&self.ledger)
+            + self.slots.len() as u64 * costs.per_key()
+            + self.tombstone_heap_bytes()
+            + self.purged.heap_bytes()
+            + self.spared.as_deref().map_or(0, Spared::heap_bytes)
+            + self.journal.as_deref().map_or(0, Journal::heap_bytes)
+            + indexes as u64
+    }
+
+    /// Returns the part of [`Store::heap_bytes`] that the records would take by themselves.
+    pub(crate) fn record_heap_bytes(&self) -> u64 {
+        let costs = HeapCosts::of(self.table);
+        let keys = self.len().min(self.slots.len() as u64);
+        let per_key = SLOT_BYTES as u64 + costs.per_key();
+        costs.all_records(&self.ledger) + keys * per_key
+    }
+
+    /// Returns the number of records to evict, so that [`Store::record_heap_bytes`] is about `floor`.
+    pub(crate) fn records_above(&self, floor: u64) -> u64 {
+        let bytes = self.record_heap_bytes();
+        let each = bytes.checked_div(self.len()).unwrap_or(0).max(1);
+        bytes.saturating_sub(floor).div_ceil(each)
+    }
+
+    /// Returns the part of [`Store::heap_bytes`] that purging all tombstones certainly frees.
+    pub(crate) fn tombstone_heap_bytes(&self) -> u64 {
+        HeapCosts::of(self.table).all_tombstones(&self.ledger) + self.purge_queue.heap_bytes() as u64
+    }
+
+    /// Returns the bytes that evicting a record frees on average, or `None` if there are no records.
+    pub(crate) fn mean_record_bytes(&self) -> Option<u64> {
+        HeapCosts::of(self.table).mean_record(&self.ledger)
+    }
+
+    /// Chooses keys whose records take at least `bytes`, or fewer if the store has very few records. The primary evicts
+    /// them with an ordinary delete, so that all replicas stay equal.
+    pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
+        let policy = self.policy.get_or_insert_with(|| Box::new(Policy::tracking(&self.slots)));
+        policy.plan(bytes, &self.slots, &self.ledger, HeapCosts::of(self.table))
+    }
+
+    /// Marks the next write as an eviction, whose tombstones need not wait for their lifetime.
+    pub(crate) fn expect_eviction(&mut self) {
+        self.purge_queue.expect_eviction(self.position.next_seq());
+        // Without the journal, its readers read all their keys again. That counts as a use, and protects these keys from
+        // later evictions.
+        self.journal = None;
+    }
+
+    /// Returns the keys whose use has changed since they were last returned: about `max_bytes` of them, and at least one.
+    pub(crate) fn take_uses(&mut self, max_bytes: usize) -> Vec<KeyUse> {
+        match &mut self.policy {
+            Some(policy) => policy.take_uses(&self.slots, max_bytes),
+            None => Vec::new(),
+        }
+    }
+
+    /// Makes [`Store::take_uses`] return every key in use again.
+    pub(crate) fn repeat_uses(&self) {
+        if let Some(policy) = &self.policy {
+            policy.repeat_reports();
+        }
+    }
+
+    /// Adopts the uses that another replica has reported, for the keys that this one has.
+    pub(crate) fn adopt_uses(&mut self, uses: &[KeyUse], is_primary: bool) {
+        let policy = self.policy.get_or_insert_with(|| Box::new(Policy::tracking(&self.slots)));
+        for (key, mark) in uses {
+            if let Some(id) = self.slots.find_term(key) {
+                policy.adopt_mark(id, *mark, is_primary);
+            }
+        }
     }
 
     /// Checks that the counters and the indexes match the contents, that no slot is empty or holds a version
@@ -600,7 +820,9 @@ impl Store {
         self.slots.check()?;
         for slot in self.slots.values() {
             slot.count(&mut ledger);
-            slot.bag().map_or(Ok(()), |bag| bag.check(self.key_field, self.table))?;
+            if let Some(bag) = slot.bag() {
+                bag.check(self.key_field, self.table)?;
+            }
             if self.floor.as_ref().is_some_and(|floor| slot.reaches_down_to(floor)) {
                 let key = slot.decode_key(self.key_field);
                 return Err(format!("key {key} has a version at or below the low watermark"));
@@ -609,8 +831,8 @@ impl Store {
         if ledger != self.ledger {
             return Err(format!("recount {ledger:?} differs from the running totals {:?}", self.ledger));
         }
-        if !self.lineage.is_sound() {
-            return Err(format!("malformed lineage: {:?}", self.lineage));
+        if !self.lineage().is_sound() {
+            return Err(format!("malformed lineage: {:?}", self.lineage()));
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::Entry;
 use super::ledger::Ledger;
-use super::slot::{Change, Positioned};
+use super::slot::{Change, Outcome, PositionInKey};
 use crate::cache::config::Table;
 use crate::cache::term::{Deadline, Record, encoded_field};
 use crate::cache::version::Version;
@@ -50,7 +50,9 @@ impl Instances {
     /// Removes the instances up to and including `version`, and returns their number.
     fn remove_through(&mut self, record: &Record, version: &Version, ledger: &mut Ledger) -> u64 {
         let removed = self.live.partition_point(|(held, _)| held <= version);
-        self.live.drain(..removed).for_each(|_| ledger.remove_record(record.encoded_len()));
+        for _ in self.live.drain(..removed) {
+            ledger.remove_record(record.encoded_len());
+        }
         removed as u64
     }
 
@@ -63,8 +65,11 @@ impl Instances {
     }
 }
 
+/// Sets or removes a tombstone whose key or record has `len` bytes, and reports that to `ledger`.
 fn set_tombstone(tombstone: &mut Option<Version>, version: Option<Version>, len: usize, ledger: &mut Ledger) {
-    version.iter().for_each(|_| ledger.add_tombstone(len));
+    if version.is_some() {
+        ledger.add_tombstone(len);
+    }
     if std::mem::replace(tombstone, version).is_some() {
         ledger.remove_tombstone(len);
     }
@@ -122,54 +127,79 @@ impl Bag {
     }
 
     /// Returns the records and their tombstones as entries, skipping those that sort before `from`.
-    pub(super) fn entries<'a>(&'a self, from: Option<&'a Record>) -> impl Iterator<Item = Positioned<'a>> {
+    pub(super) fn entries<'a>(
+        &'a self,
+        from: Option<&'a Record>,
+    ) -> impl Iterator<Item = (PositionInKey<'a>, Entry)> {
         let start = from.map_or(Bound::Unbounded, Bound::Included);
         self.records.range::<Record, _>((start, Bound::Unbounded)).flat_map(|(record, instances)| {
             let deleted = instances.tombstone.clone();
             let deleted = deleted.map(|version| Entry::DeletedRecord { record: record.clone(), version });
             let live = instances.live.iter().map(move |(version, deadline)| {
                 let entry = Entry::Put { record: copy(record, *deadline), version: version.clone() };
-                (Some(record), Some(version), entry)
+                (PositionInKey { record: Some(record), version: Some(version) }, entry)
             });
-            deleted.map(|entry| (Some(record), None, entry)).into_iter().chain(live)
+            let before_instances = PositionInKey { record: Some(record), version: None };
+            deleted.map(|entry| (before_instances, entry)).into_iter().chain(live)
         })
     }
 
-    /// Implements [`Slot::outcome`](super::slot::Slot::outcome) for a bag.
-    pub(super) fn outcome(&self, entry: &Entry, table: Table) -> Option<Option<&Version>> {
-        let given = entry.version();
-        let tombstone = self.tombstone.as_ref().filter(|tombstone| *tombstone >= given);
+    /// Predicts the effect of absorbing `entry`.
+    pub(super) fn outcome(&self, entry: &Entry, table: Table) -> Outcome {
         match entry {
-            Entry::DeletedAll { .. } => None,
-            Entry::DeletedKey { .. } => tombstone.map(|_| None),
-            Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => {
-                let deleted = self.tombstone(Some(record)).filter(|deleted| *deleted >= given);
-                let instances = self.records.get(record);
-                let latest = instances.and_then(Instances::latest);
-                let superseded = match table {
-                    Table::DuplicateBag => instances.is_some_and(|of| of.position(given).is_ok()),
-                    _ => latest >= Some(given),
-                };
-                match entry {
-                    // A tombstone with the put's own version marks its expiry, which is no conflict.
-                    Entry::Put { .. } => match tombstone.max(deleted) {
-                        Some(by) => Some(Some(by).filter(|by| *by != given)),
-                        None => superseded.then_some(None),
-                    },
-                    // A later put of the record overrides this delete.
-                    _ if table != Table::DuplicateBag && latest > Some(given) => Some(latest),
-                    _ => tombstone.or(deleted).map(|_| None),
-                }
+            Entry::Put { record, version } => self.outcome_of_put(record, version, table),
+            Entry::DeletedRecord { record, version } => self.outcome_of_delete(record, version, table),
+            Entry::DeletedKey { version, .. } if self.tombstone.as_ref() >= Some(version) => {
+                Outcome::Redundant
             }
+            Entry::DeletedKey { .. } | Entry::DeletedAll { .. } => Outcome::Changes,
         }
+    }
+
+    fn outcome_of_put(&self, record: &Record, version: &Version, table: Table) -> Outcome {
+        match self.latest_delete(record) {
+            Some(deleted) if deleted > version => return Outcome::LosesTo(deleted.clone()),
+            // A tombstone with the put's own version marks its expiry, which is no conflict.
+            Some(deleted) if deleted == version => return Outcome::Redundant,
+            Some(_) | None => {}
+        }
+        let Some(instances) = self.records.get(record) else { return Outcome::Changes };
+        let is_known = if table == Table::DuplicateBag {
+            instances.position(version).is_ok()
+        } else {
+            instances.latest() >= Some(version)
+        };
+        if is_known { Outcome::Redundant } else { Outcome::Changes }
+    }
+
+    fn outcome_of_delete(&self, record: &Record, version: &Version, table: Table) -> Outcome {
+        // A later put of the record overrides the delete. In a `DuplicateBag`, the delete still removes older instances.
+        if table != Table::DuplicateBag
+            && let Some(put) = self.records.get(record).and_then(Instances::latest)
+            && put > version
+        {
+            return Outcome::LosesTo(put.clone());
+        }
+        if self.latest_delete(record) >= Some(version) { Outcome::Redundant } else { Outcome::Changes }
+    }
+
+    /// Returns the higher of the tombstones that cover `record`: its own, and that of the whole key.
+    fn latest_delete(&self, record: &Record) -> Option<&Version> {
+        self.tombstone.as_ref().max(self.tombstone(Some(record)))
     }
 
     /// Adds the bag's contents to `ledger`, for a recount.
     pub(super) fn count(&self, ledger: &mut Ledger) {
-        self.tombstone.iter().for_each(|_| ledger.add_tombstone(self.key.len()));
+        if self.tombstone.is_some() {
+            ledger.add_tombstone(self.key.len());
+        }
         for (record, instances) in &self.records {
-            instances.live.iter().for_each(|_| ledger.add_record(record.encoded_len()));
-            instances.tombstone.iter().for_each(|_| ledger.add_tombstone(record.encoded_len()));
+            for _ in &instances.live {
+                ledger.add_record(record.encoded_len());
+            }
+            if instances.tombstone.is_some() {
+                ledger.add_tombstone(record.encoded_len());
+            }
         }
     }
 
@@ -206,7 +236,7 @@ impl Bag {
         table: Table,
         ledger: &mut Ledger,
     ) -> Change {
-        if self.tombstone.as_ref().max(self.tombstone(Some(record))) >= Some(version) {
+        if self.latest_delete(record) >= Some(version) {
             return Change::NONE;
         }
         let instances = self.records.entry(copy(record, Deadline::NEVER)).or_default();
@@ -244,7 +274,7 @@ impl Bag {
         table: Table,
         ledger: &mut Ledger,
     ) -> Change {
-        if self.tombstone.as_ref().max(self.tombstone(Some(record))) >= Some(version) {
+        if self.latest_delete(record) >= Some(version) {
             return Change::NONE;
         }
         let instances = self.records.entry(copy(record, Deadline::NEVER)).or_default();
@@ -286,7 +316,9 @@ impl Bag {
         let mut tombstone = None;
         for (version, _) in instances.live.extract_if(.., |(_, deadline)| deadline.has_passed(now)) {
             ledger.remove_record(record.encoded_len());
-            tombstone = Some(version).filter(|_| table == Table::Bag);
+            if table == Table::Bag {
+                tombstone = Some(version);
+            }
         }
         if tombstone.is_some() {
             instances.set_tombstone(record, tombstone.clone(), ledger);

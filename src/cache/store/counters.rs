@@ -22,18 +22,20 @@ impl Store {
 
     /// Returns the marks that result from incrementing `record`, which is its key's record or the initial one.
     pub(crate) fn marks_after_increment(&self, record: &Record) -> Marks {
-        if self.slot_of(record).is_some()
+        let may_have_been_written = self.slot_of(record).is_some()
             || self.floor.is_some()
-            || self.purged_delete(record, None).is_some()
-        {
+            || self.purged_delete(record, None).is_some();
+        if may_have_been_written {
             return Marks::new(false, self.marks_of(record).counters());
         }
         let zeros = self.counter_fields().filter(|(field, _)| record.get(*field) == Some(&Term::Int(0)));
         Marks::new(false, zeros.map(|(_, bit)| bit).sum())
     }
 
-    /// Removes the records to which this replica's counters must be added from another replica's `entries`, and the
-    /// marks of the others. Returns each sum, with the conflict that a later offer of its entry would seem to be.
+    /// Takes each record that this replica's counters must be added to out of another replica's `entries`, and clears the
+    /// counter marks of the remaining records.
+    ///
+    /// Returns each sum, paired with the conflict that would be reported by mistake if its entry were offered again.
     pub(crate) fn add_counters(&self, entries: &mut Vec<Entry>) -> Vec<(Record, Loser)> {
         let mut sums = Vec::new();
         entries.retain_mut(|entry| {
@@ -49,7 +51,7 @@ impl Store {
 
     /// Returns this replica's record with its marked fields added to those of `theirs`, which has this `version`.
     fn sum(&self, theirs: &Record, version: &Version) -> Option<Record> {
-        let (first_epoch, base) = self.lineage.entries().first()?;
+        let (first_epoch, base) = self.lineage().entries().first()?;
         let counters = self.marks_of(theirs).counters();
         if counters == 0 || base.is_some() || version.epoch >= *first_epoch {
             return None;
@@ -58,7 +60,9 @@ impl Store {
         let mut fields = ours.fields().to_vec();
         for (index, _) in self.counter_fields().filter(|(_, bit)| counters & bit != 0) {
             let field = fields.get_mut(index)?;
-            *field = Term::Int(field.as_int()?.checked_add(theirs.get(index)?.as_int()?)?);
+            let our_count = field.as_int()?;
+            let their_count = theirs.get(index)?.as_int()?;
+            *field = Term::Int(our_count.checked_add(their_count)?);
         }
         Some(Record::new(fields).with_deadline(ours.deadline()))
     }

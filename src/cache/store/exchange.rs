@@ -13,11 +13,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::slot::Slot;
+use super::position::LogPosition;
+use super::purged::PurgedDeletes;
+use super::slot::{Outcome, PositionInKey, Slot};
 use super::{Entry, Store, Write};
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
-use crate::cache::term::{Record, Term, TermError};
+use crate::cache::term::{Record, Term, TermError, encoded_field};
 use crate::cache::version::{Lineage, Version};
 
 /// An upper bound on the bytes that an entry's version and framing add to a chunk.
@@ -45,6 +47,12 @@ pub struct Cursor {
     key: Term,
     record: Option<Record>,
     version: Option<Version>,
+}
+
+impl Cursor {
+    fn position_in_key(&self) -> PositionInKey<'_> {
+        PositionInKey { record: self.record.as_ref(), version: self.version.as_ref() }
+    }
 }
 
 #[cfg(feature = "history")]
@@ -114,7 +122,7 @@ enum MergeEffect {
     /// The entry loses to the newer write with this version.
     Loses(Version),
     /// The entry takes effect and overrides these local writes.
-    Wins(Vec<OverriddenWrite>),
+    Wins(Vec<Loser>),
 }
 
 fn entry_len(entry: &Entry) -> usize {
@@ -132,10 +140,10 @@ impl Store {
     /// Returns the store's current position, with which a snapshot starts.
     pub fn snapshot_header(&self) -> SnapshotHeader {
         SnapshotHeader {
-            lineage: self.lineage.clone(),
-            applied: self.applied.clone(),
-            purged_through: self.purged_through.clone(),
-            records: self.ledger.records,
+            lineage: self.lineage().clone(),
+            applied: self.applied().cloned(),
+            purged_through: self.purged_through().cloned(),
+            records: self.len(),
             bytes: self.bytes(),
         }
     }
@@ -147,29 +155,36 @@ impl Store {
     pub fn chunk(&self, after: Option<&Cursor>, max_bytes: usize) -> Chunk {
         let mut entries = Vec::new();
         let mut bytes = 0;
-        let mut last: Option<(&Slot, Option<&Record>, Option<&Version>)> = None;
-        if let (None, Some(version)) = (after, &self.floor) {
+        let mut last: Option<(&Slot, PositionInKey<'_>)> = None;
+        if after.is_none()
+            && let Some(version) = &self.floor
+        {
             entries.push(Entry::DeletedAll { version: version.clone() });
             bytes += ENTRY_OVERHEAD;
         }
-        let resumed_slot = after.and_then(|cursor| self.slots.find_term(&cursor.key));
+        let cursor_slot = after.and_then(|cursor| self.slots.find_term(&cursor.key));
         for (id, slot) in self.slots.iter_from(after.map(|cursor| &cursor.key)) {
-            let resumed = after.filter(|_| resumed_slot == Some(id));
-            let given = resumed.map(|cursor| (cursor.record.as_ref(), cursor.version.as_ref()));
-            let from = resumed.and_then(|cursor| cursor.record.as_ref());
-            for (record, version, entry) in slot.entries(self.key_field, from) {
-                if given.is_some_and(|given| (record, version) <= given) {
+            // The previous chunk has ended within the cursor's key, at this position.
+            let sent = if cursor_slot == Some(id) { after.map(Cursor::position_in_key) } else { None };
+            let from = sent.and_then(|sent| sent.record);
+            for (position, entry) in slot.entries(self.key_field, from) {
+                if sent.is_some_and(|sent| position <= sent) {
                     continue;
                 }
                 let length = entry_len(&entry);
-                if let Some((slot, record, version)) = last.filter(|_| bytes + length > max_bytes) {
-                    let (record, version) = (record.cloned(), version.cloned());
-                    let next = Some(Cursor { key: slot.decode_key(self.key_field), record, version });
-                    return Chunk { entries, next };
+                if bytes + length > max_bytes
+                    && let Some((slot, position)) = last
+                {
+                    let cursor = Cursor {
+                        key: slot.decode_key(self.key_field),
+                        record: position.record.cloned(),
+                        version: position.version.cloned(),
+                    };
+                    return Chunk { entries, next: Some(cursor) };
                 }
                 bytes += length;
                 entries.push(entry);
-                last = Some((slot, record, version));
+                last = Some((slot, position));
             }
         }
         Chunk { entries, next: None }
@@ -184,17 +199,11 @@ impl Store {
     /// # Errors
     /// Returns [`CacheError::Term`] if the header's lineage is malformed or inconsistent with its `applied`.
     pub fn from_header(config: &CacheConfig, header: SnapshotHeader) -> Result<Self, CacheError> {
-        let epoch = header.lineage.epoch();
-        let reached = header.applied.as_ref().is_none_or(|applied| Some(&applied.epoch) <= epoch)
-            && header.lineage.base() <= header.applied.as_ref();
-        if !header.lineage.is_sound() || !reached {
+        let Some(position) = LogPosition::checked(header.lineage, header.applied) else {
             return Err(TermError::malformed("inconsistent snapshot header").into());
-        }
-        let mut store = Self::new(config);
-        store.lineage = header.lineage;
-        store.applied = header.applied;
-        store.purged_through = header.purged_through;
-        Ok(store)
+        };
+        let purged = PurgedDeletes::up_to(header.purged_through);
+        Ok(Self { position, purged, ..Self::new(config) })
     }
 
     /// Absorbs one chunk. The chunk must come from the replica whose header created this store.
@@ -214,9 +223,10 @@ impl Store {
 
     /// Decides how to reconcile this replica with the one that `theirs` describes.
     pub fn merge_plan(&self, theirs: &SnapshotHeader) -> MergePlan {
-        let (ours, there) = (self.applied.as_ref(), theirs.applied.as_ref());
-        let common = self.lineage.common(ours, &theirs.lineage, there);
-        let they_missed = self.purged_through.as_ref() > common.as_ref();
+        let our_last = self.applied();
+        let their_last = theirs.applied.as_ref();
+        let common = self.lineage().common(our_last, &theirs.lineage, their_last);
+        let they_missed = self.purged_through() > common.as_ref();
         let we_missed = theirs.purged_through.as_ref() > common.as_ref();
         match (they_missed, we_missed) {
             (false, false) => MergePlan::Merge { common },
@@ -224,7 +234,7 @@ impl Store {
             (false, true) => MergePlan::KeepTheirs { common },
             // Each side has missed purged deletes. Keep the side with the higher version, whose writes would
             // win a merge.
-            (true, true) if ours >= there => MergePlan::KeepOurs { common },
+            (true, true) if our_last >= their_last => MergePlan::KeepOurs { common },
             (true, true) => MergePlan::KeepTheirs { common },
         }
     }
@@ -242,10 +252,11 @@ impl Store {
         match plan {
             MergePlan::Merge { common } => self.plan_with_veto(common.as_ref(), entries, |_, _| None),
             MergePlan::KeepOurs { common } => {
-                self.plan_with_veto(common.as_ref(), entries, |_, _| self.applied.clone())
+                self.plan_with_veto(common.as_ref(), entries, |_, _| self.applied().cloned())
             }
             MergePlan::KeepTheirs { .. } => {
-                self.check_entries(entries).map(|()| (Write::Merge(Vec::new()), Vec::new()))
+                self.check_entries(entries)?;
+                Ok((Write::Merge(Vec::new()), Vec::new()))
             }
         }
     }
@@ -260,12 +271,12 @@ impl Store {
         ignore_purged: bool,
     ) -> Result<(Write, Vec<Loser>), CacheError> {
         // A lineage that has dropped its oldest epochs may have contained any write up to its first base.
-        let shared = common.max(theirs.lineage.entries().first().and_then(|(_, base)| base.as_ref()));
-        let is_ours = |write: &Version| {
-            Some(write) > shared && self.lineage.surely_contains(self.applied.as_ref(), write)
-        };
+        let their_first_base = theirs.lineage.entries().first().and_then(|(_, base)| base.as_ref());
+        let shared = common.max(their_first_base);
+        let is_ours = |write: &Version| Some(write) > shared && self.position.surely_contains(write);
         self.plan_with_veto(common, entries, |entry, overridden| {
-            // An entry that they have adopted from a third side may have overwritten ours in order.
+            // An entry that the other replica has adopted from a third side may be a later overwrite of this replica's
+            // write rather than a concurrent one, so only a higher version beats it.
             let is_theirs = theirs.lineage.surely_contains(theirs.applied.as_ref(), entry.version());
             let wins = |write: &Version| write >= entry.version() || (is_theirs && is_ours(write));
             let purged = match entry {
@@ -290,51 +301,63 @@ impl Store {
         // Only writes that one side has not seen can conflict. An entry adopted from a third side keeps its
         // version, which can be lower than `common`. It is unknown whether such an entry arrived before the
         // divergence, so it is reported too.
-        let may_conflict = |version: &Version| {
-            Some(version) > common || !self.lineage.surely_contains(self.applied.as_ref(), version)
-        };
-        let (mut taken, mut losers) = (Vec::new(), Vec::new());
+        let may_conflict =
+            |version: &Version| Some(version) > common || !self.position.surely_contains(version);
+        let mut taken = Vec::new();
+        let mut losers = Vec::new();
         for entry in entries {
-            match self.merge_effect(entry) {
-                MergeEffect::Redundant => {}
-                MergeEffect::Loses(by) if may_conflict(entry.version()) => losers.push(self.loser(entry, by)),
-                MergeEffect::Loses(_) => {}
-                MergeEffect::Wins(lost) => {
-                    let by = entry.version();
-                    let lost = lost.into_iter().map(|(key, record, version)| Loser {
-                        key,
-                        record,
-                        version,
-                        by: by.clone(),
-                    });
-                    let overridden: Vec<Loser> = self
-                        .overridden_deletes(entry)
-                        .chain(lost)
-                        .filter(|it| may_conflict(&it.version))
-                        .collect();
-                    match veto(entry, &overridden) {
-                        Some(by) => {
-                            losers.extend(may_conflict(entry.version()).then(|| self.loser(entry, by)))
-                        }
-                        None => {
-                            losers.extend(overridden);
-                            taken.push(entry.clone());
-                        }
-                    }
+            let winner = match self.merge_effect(entry) {
+                MergeEffect::Redundant => continue,
+                MergeEffect::Loses(winner) => winner,
+                MergeEffect::Wins(replaced) => {
+                    let mut overridden = self.overridden_deletes(entry);
+                    overridden.extend(replaced);
+                    overridden.retain(|loser| may_conflict(&loser.version));
+                    let Some(winner) = veto(entry, &overridden) else {
+                        losers.extend(overridden);
+                        taken.push(entry.clone());
+                        continue;
+                    };
+                    winner
                 }
+            };
+            if may_conflict(entry.version()) {
+                losers.push(self.loser(entry, winner));
             }
         }
         Ok((Write::Merge(taken), losers))
     }
 
+    /// Returns the version of a purged delete that may have removed `record`, unless its key was written since.
+    /// Without [complete knowledge](Store::knows_deletes_after), that is an upper bound.
+    pub(super) fn purged_delete(&self, record: &Record, common: Option<&Version>) -> Option<Version> {
+        let key = encoded_field(record.encoded(), self.key_field)?;
+        if self.table.is_set() && self.slots.find(key).is_some() {
+            return None;
+        }
+        if self.knows_deletes_after(common) { self.purged.delete_of(key) } else { self.applied().cloned() }
+    }
+
+    /// Describes `entry` as a write that has lost to the write with the version `by`.
     pub(super) fn loser(&self, entry: &Entry, by: Version) -> Loser {
-        let (key, record) = match entry {
-            Entry::Put { record, .. } => (record.get(self.key_field), Some(record)),
-            Entry::DeletedKey { key, .. } => (Some(key), None),
-            Entry::DeletedRecord { record, .. } => (record.get(self.key_field), None),
-            Entry::DeletedAll { .. } => (None, None),
+        let record = match entry {
+            Entry::Put { record, .. } => Some(record.clone()),
+            Entry::DeletedKey { .. } | Entry::DeletedRecord { .. } | Entry::DeletedAll { .. } => None,
         };
-        Loser { key: key.cloned(), record: record.cloned(), version: entry.version().clone(), by }
+        Loser { key: self.key_of(entry).cloned(), record, version: entry.version().clone(), by }
+    }
+
+    /// Returns the key of an entry, or `None` if it deletes everything.
+    fn key_of<'a>(&self, entry: &'a Entry) -> Option<&'a Term> {
+        match entry {
+            Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => record.get(self.key_field),
+            Entry::DeletedKey { key, .. } => Some(key),
+            Entry::DeletedAll { .. } => None,
+        }
+    }
+
+    fn slot_for(&self, entry: &Entry) -> Option<&Slot> {
+        self.slots.get(self.key_of(entry)?)
     }
 
     /// Returns the deletes that remain as tombstones but are overridden by a newer put: `entry` itself if it
@@ -342,36 +365,41 @@ impl Store {
     ///
     /// A set keeps either the record or the tombstone of a key, so [`Self::merge_effect`] covers its conflicts,
     /// and only a delete of everything shows up here.
-    fn overridden_deletes<'a>(&'a self, entry: &'a Entry) -> impl Iterator<Item = Loser> + 'a {
-        let version = entry.version();
-        let slot_of = |key: Option<&Term>| key.and_then(|key| self.slots.get(key));
-        let by = match entry {
-            Entry::Put { .. } => None,
-            Entry::DeletedKey { key, .. } => slot_of(Some(key)).and_then(|slot| latest(slot, None)),
+    fn overridden_deletes(&self, entry: &Entry) -> Vec<Loser> {
+        let latest_put = match entry {
+            Entry::Put { record, version } => return self.deletes_before(record, version),
+            Entry::DeletedKey { .. } => self.slot_for(entry).and_then(|slot| latest(slot, None)),
             Entry::DeletedRecord { record, .. } => {
-                slot_of(record.get(self.key_field)).and_then(|slot| latest(slot, Some(record)))
+                self.slot_for(entry).and_then(|slot| latest(slot, Some(record)))
             }
             Entry::DeletedAll { .. } => self.slots.values().filter_map(|slot| latest(slot, None)).max(),
         };
-        let theirs = by.filter(|by| by > version).map(|by| self.loser(entry, by));
-        let put = match entry {
-            Entry::Put { record, .. } => record.get(self.key_field).map(|key| (key, record)),
-            _ => None,
+        match latest_put {
+            Some(put) if put > *entry.version() => vec![self.loser(entry, put)],
+            Some(_) | None => Vec::new(),
+        }
+    }
+
+    /// Returns the local deletes that cover `record`, and that are older than its put with the version `put`.
+    fn deletes_before(&self, record: &Record, put: &Version) -> Vec<Loser> {
+        let mut losers = Vec::new();
+        let Some(key) = record.get(self.key_field) else { return losers };
+        let mut add_if_older = |key: Option<&Term>, deleted: Option<&Version>| {
+            if let Some(deleted) = deleted.filter(|deleted| *deleted < put) {
+                losers.push(Loser {
+                    key: key.cloned(),
+                    record: None,
+                    version: deleted.clone(),
+                    by: put.clone(),
+                });
+            }
         };
-        let ours = put.into_iter().flat_map(move |(key, record)| {
-            let bag = self.slots.get(key).and_then(Slot::bag).into_iter();
-            let slot = bag.flat_map(move |bag| [bag.tombstone(None), bag.tombstone(Some(record))]).flatten();
-            let here = slot.map(move |gone| (Some(key), gone));
-            let all = self.floor.iter().map(|gone| (None, gone)).chain(here);
-            let before = all.filter(move |(_, gone)| *gone < version);
-            before.map(move |(key, gone)| Loser {
-                key: key.cloned(),
-                record: None,
-                version: gone.clone(),
-                by: version.clone(),
-            })
-        });
-        theirs.into_iter().chain(ours)
+        add_if_older(None, self.floor());
+        if let Some(bag) = self.slots.get(key).and_then(Slot::bag) {
+            add_if_older(Some(key), bag.tombstone(None));
+            add_if_older(Some(key), bag.tombstone(Some(record)));
+        }
+        losers
     }
 
     /// Predicts the effect of absorbing `entry`, including the local writes that it would override.
@@ -383,69 +411,56 @@ impl Store {
                 _ => MergeEffect::Redundant,
             };
         }
-        match entry {
-            Entry::DeletedAll { .. } => MergeEffect::Wins(
-                self.slots.values().flat_map(|slot| self.records_through(slot, version)).collect(),
-            ),
-            Entry::DeletedRecord { record, .. } if !self.table.is_set() => {
-                let slot = record.get(self.key_field).and_then(|key| self.slots.get(key));
-                let probe = self.probe(entry);
-                let instances = slot.into_iter().flat_map(|slot| self.records_through(slot, version));
-                probe.unwrap_or_else(|| {
-                    MergeEffect::Wins(instances.filter(|(_, r, _)| r.as_ref() == Some(record)).collect())
-                })
-            }
-            Entry::DeletedRecord { record, .. } => match record.get(self.key_field) {
-                Some(key) => {
-                    self.merge_effect(&Entry::DeletedKey { key: key.clone(), version: version.clone() })
-                }
-                None => MergeEffect::Redundant,
-            },
-            Entry::DeletedKey { key, .. } => {
-                let slot = self.slots.get(key);
-                let lost = slot.into_iter().flat_map(|slot| self.records_through(slot, version));
-                self.probe(entry).unwrap_or_else(|| MergeEffect::Wins(lost.collect()))
-            }
-            Entry::Put { record, .. } => self.probe(entry).unwrap_or_else(|| {
-                let slot = record.get(self.key_field).and_then(|key| self.slots.get(key));
-                MergeEffect::Wins(slot.and_then(|slot| self.replaced(slot, record)).into_iter().collect())
-            }),
+        if let Entry::DeletedAll { .. } = entry {
+            let removed = self.slots.values().flat_map(|slot| self.records_through(slot, version));
+            return MergeEffect::Wins(removed.collect());
+        }
+        let Some(slot) = self.slot_for(entry) else { return MergeEffect::Wins(Vec::new()) };
+        match slot.outcome(entry, self.table) {
+            Outcome::Redundant => MergeEffect::Redundant,
+            Outcome::LosesTo(winner) => MergeEffect::Loses(winner),
+            Outcome::Changes => MergeEffect::Wins(self.overridden_in(slot, entry)),
         }
     }
 
-    /// Returns the effect of an entry that is redundant or loses, or `None` if it would change its key's
-    /// slot.
-    fn probe(&self, entry: &Entry) -> Option<MergeEffect> {
-        let key = match entry {
-            Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => record.get(self.key_field)?,
-            Entry::DeletedKey { key, .. } => key,
-            Entry::DeletedAll { .. } => return None,
-        };
-        Some(
-            self.slots
-                .get(key)?
-                .outcome(entry, self.table)?
-                .map_or(MergeEffect::Redundant, MergeEffect::Loses),
-        )
+    /// Returns the writes in `slot` that `entry` replaces or removes when it takes effect.
+    fn overridden_in(&self, slot: &Slot, entry: &Entry) -> Vec<Loser> {
+        match entry {
+            Entry::Put { record, version } => self.replaced(slot, record, version).into_iter().collect(),
+            // In a set, the delete of a record removes its key, whatever record that holds.
+            Entry::DeletedRecord { record, version } if !self.table.is_set() => {
+                let is_instance = |loser: &Loser| loser.record.as_ref() == Some(record);
+                self.records_through(slot, version).filter(is_instance).collect()
+            }
+            Entry::DeletedRecord { version, .. }
+            | Entry::DeletedKey { version, .. }
+            | Entry::DeletedAll { version } => self.records_through(slot, version).collect(),
+        }
     }
 
-    /// Returns the slot's records up to and including `version`, which a delete at that version would remove.
-    fn records_through(&self, slot: &Slot, version: &Version) -> impl Iterator<Item = OverriddenWrite> {
-        let up_to = slot.live().filter(move |(_, held)| held <= version);
-        up_to.map(|(record, held)| (record.get(self.key_field).cloned(), Some(record), held))
+    /// Returns the slot's records up to and including the version `delete`, which a delete at that version would remove.
+    fn records_through(&self, slot: &Slot, delete: &Version) -> impl Iterator<Item = Loser> {
+        let removed = slot.live().filter(move |(_, version)| version <= delete);
+        removed.map(move |(record, version)| {
+            let key = record.get(self.key_field).cloned();
+            Loser { key, record: Some(record), version, by: delete.clone() }
+        })
     }
 
-    /// Returns the record or tombstone that putting `by` would replace in a set, unless that loses nothing.
-    fn replaced(&self, slot: &Slot, by: &Record) -> Option<OverriddenWrite> {
-        let (version, record) = (slot.stamp()?.version(), slot.record());
-        (!slot.has_effect_of(by)).then(|| (Some(slot.decode_key(self.key_field)), record, version))
+    /// Returns the record or tombstone that the put of `record` at the version `put` would replace in a set, unless that
+    /// loses nothing.
+    fn replaced(&self, slot: &Slot, record: &Record, put: &Version) -> Option<Loser> {
+        let stamp = slot.stamp()?;
+        if slot.has_effect_of(record) {
+            return None;
+        }
+        let key = slot.decode_key(self.key_field);
+        Some(Loser { key: Some(key), record: slot.record(), version: stamp.version(), by: put.clone() })
     }
 }
 
-/// The key, record and version of an overridden write, as in [`Loser`].
-type OverriddenWrite = (Option<Term>, Option<Record>, Version);
-
 /// Returns the highest live version of the record `of`, or of any record in the slot for `None`.
 fn latest(slot: &Slot, of: Option<&Record>) -> Option<Version> {
-    slot.live().filter(|(record, _)| of.is_none_or(|of| of == record)).map(|(_, version)| version).max()
+    let matching = slot.live().filter(|(record, _)| of.is_none_or(|of| of == record));
+    matching.map(|(_, version)| version).max()
 }

@@ -6,13 +6,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::Store;
-use super::index::SlotId;
+use super::index::{SlotId, Slots};
+use super::ledger::Ledger;
 use super::slot::Slot;
-use crate::cache::term::{Deadline, Record, encoded_field};
+use crate::cache::term::{Deadline, Record};
 
 /// The deadlines of a store's records, earliest first. An entry becomes stale if its record is replaced or
 /// deleted, so the slot decides whether a record is due.
@@ -35,19 +34,88 @@ impl Deadlines {
             + self.in_bag.capacity() * size_of::<(Deadline, Record)>()
     }
 
-    fn push_in_bag(&mut self, record: &Record) {
+    /// Returns the earliest deadline. A store is a set or a bag, so only one of the heaps is in use.
+    pub(super) fn next(&self) -> Option<Duration> {
+        earliest(&self.in_set).or_else(|| earliest(&self.in_bag))?.time()
+    }
+
+    /// Removes an entry of a set whose deadline has passed. The slot's record may have a later deadline by now.
+    #[inline]
+    pub(super) fn pop_due_in_set(&mut self, now: Duration) -> Option<SlotId> {
+        pop_due(&mut self.in_set, now)
+    }
+
+    /// Removes an entry of a bag whose deadline has passed.
+    #[inline]
+    pub(super) fn pop_due_in_bag(&mut self, now: Duration) -> Option<Record> {
+        pop_due(&mut self.in_bag, now)
+    }
+
+    /// Schedules the expiry of a set's record that has just been stored in the slot `id`.
+    pub(super) fn push_in_set(&mut self, id: SlotId, deadline: Deadline) {
+        // Grows by a quarter, because doubling would waste up to an entry per record.
+        if self.in_set.len() == self.in_set.capacity() {
+            self.in_set.reserve_exact(self.in_set.len() / 4 + 2);
+        }
+        self.in_set.push(Reverse((deadline, id)));
+    }
+
+    /// Puts back an entry that has just been removed, because a put has postponed its record's deadline.
+    pub(super) fn renew_in_set(&mut self, id: SlotId, deadline: Deadline) {
+        self.in_set.push(Reverse((deadline, id)));
+    }
+
+    /// Schedules the expiry of a record that has just been stored in a bag, if it has a deadline.
+    pub(super) fn push_in_bag(&mut self, record: &Record) {
         if record.expiry() != Deadline::NEVER {
-            self.in_bag.push(Reverse((
-                record.expiry(),
-                Record::from_parts(record.encoded().clone(), Deadline::NEVER),
-            )));
+            let undecoded = Record::from_parts(record.encoded().clone(), Deadline::NEVER);
+            self.in_bag.push(Reverse((record.expiry(), undecoded)));
         }
     }
+
+    /// Drops the stale entries if there are many. At this threshold, that costs constant amortized time.
+    #[inline]
+    pub(super) fn limit_stale(&mut self, slots: &Slots, ledger: &Ledger) {
+        let limit = (ledger.records() + ledger.tombstones()) * 3 / 2 + 16;
+        if self.len() as u64 > limit {
+            self.rebuild(slots);
+        }
+    }
+
+    /// Rebuilds the entries from the slots.
+    pub(super) fn rebuild(&mut self, slots: &Slots) {
+        let had_entries = self.len() > 0;
+        *self = Self::default();
+        if !had_entries {
+            return;
+        }
+        let mut in_set = Vec::new();
+        for (id, slot) in slots.iter_from(None) {
+            match slot {
+                Slot::Live { deadline: Deadline::NEVER, .. } | Slot::Deleted { .. } => {}
+                Slot::Live { deadline, .. } => in_set.push(Reverse((*deadline, id))),
+                Slot::Bag(_) => {
+                    for record in slot.records() {
+                        self.push_in_bag(&record);
+                    }
+                }
+            }
+        }
+        in_set.shrink_to_fit();
+        self.in_set = in_set.into();
+    }
+}
+
+fn earliest<T: Ord>(heap: &BinaryHeap<Reverse<(Deadline, T)>>) -> Option<Deadline> {
+    let Reverse((deadline, _)) = heap.peek()?;
+    Some(*deadline)
 }
 
 /// Removes the earliest entry if its deadline has passed.
 fn pop_due<T: Ord>(heap: &mut BinaryHeap<Reverse<(Deadline, T)>>, now: Duration) -> Option<T> {
-    heap.peek().filter(|Reverse((deadline, _))| deadline.has_passed(now))?;
+    if !earliest(heap)?.has_passed(now) {
+        return None;
+    }
     let Reverse((_, due)) = heap.pop()?;
     if heap.capacity() > 4 * heap.len() {
         heap.shrink_to_fit();
@@ -55,86 +123,11 @@ fn pop_due<T: Ord>(heap: &mut BinaryHeap<Reverse<(Deadline, T)>>, now: Duration)
     Some(due)
 }
 
-impl Store {
-    /// Returns the time at which to call [`Store::expire`]. No record expires earlier.
-    pub(crate) fn next_deadline(&self) -> Option<Duration> {
-        let in_set = self.deadlines.in_set.peek().map(|Reverse((deadline, _))| *deadline);
-        in_set.or_else(|| self.deadlines.in_bag.peek().map(|Reverse((deadline, _))| *deadline))?.time()
-    }
-
-    /// Removes the records whose deadline is not after `now`.
-    pub(crate) fn expire(&mut self, now: Duration) {
-        while let Some(id) = pop_due(&mut self.deadlines.in_set, now) {
-            let Some(Slot::Live { stamp, deadline, .. }) = self.slots.at(id) else { continue };
-            if deadline.has_passed(now) {
-                let key = Arc::<[u8]>::from(self.slots.key(id));
-                let stamp = stamp.clone();
-                self.note_change(&key);
-                self.replace(id, Slot::Deleted { key, stamp, serial: self.purge_queue.next_serial() });
-                self.queue_tombstone(id, None, now);
-            } else if *deadline != Deadline::NEVER {
-                self.deadlines.in_set.push(Reverse((*deadline, id)));
-            }
-        }
-        while let Some(record) = pop_due(&mut self.deadlines.in_bag, now) {
-            let key = encoded_field(record.encoded(), self.key_field);
-            let Some(id) = key.and_then(|key| self.slots.find(key)) else { continue };
-            let Some(Slot::Bag(bag)) = self.slots.at_mut(id) else { continue };
-            if let Some(version) = bag.expire(&record, now, self.table, &mut self.ledger) {
-                self.queue_tombstone(id, Some((version, Some(record))), now);
-            } else if bag.is_empty() {
-                self.slots.remove(id);
-            }
-        }
-        self.compact();
-    }
-
-    /// Schedules the expiry of a set's record that has just been stored in the slot `id`.
-    pub(super) fn schedule_in_set(&mut self, id: SlotId, deadline: Deadline) {
-        let in_set = &mut self.deadlines.in_set;
-        if in_set.len() == in_set.capacity() {
-            in_set.reserve_exact(in_set.len() / 4 + 2);
-        }
-        in_set.push(Reverse((deadline, id)));
-        self.drop_stale_deadlines();
-    }
-
-    /// Schedules the expiry of a record that has just been stored in a bag.
-    pub(super) fn schedule_in_bag(&mut self, record: &Record) {
-        self.deadlines.push_in_bag(record);
-        self.drop_stale_deadlines();
-    }
-
-    fn drop_stale_deadlines(&mut self) {
-        // Dropping the stale entries at this size costs constant amortized time.
-        if self.deadlines.len() as u64 > (self.ledger.records + self.ledger.tombstones) * 3 / 2 + 16 {
-            self.reschedule();
-        }
-    }
-
-    /// Rebuilds the deadlines from the slots.
-    pub(super) fn reschedule(&mut self) {
-        if std::mem::take(&mut self.deadlines).len() == 0 {
-            return;
-        }
-        let mut in_set = Vec::new();
-        for (id, slot) in self.slots.iter_from(None) {
-            match slot {
-                Slot::Live { deadline: Deadline::NEVER, .. } | Slot::Deleted { .. } => {}
-                Slot::Live { deadline, .. } => in_set.push(Reverse((*deadline, id))),
-                Slot::Bag(_) => slot.records().for_each(|record| self.deadlines.push_in_bag(&record)),
-            }
-        }
-        in_set.shrink_to_fit();
-        self.deadlines.in_set = in_set.into();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cache::CacheConfig;
-    use crate::cache::store::Write;
+    use crate::cache::store::{Store, Write};
     use crate::cache::version::Epoch;
 
     // Catches: an entry for each postponement; a postponed record that expires early or never.

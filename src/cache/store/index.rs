@@ -41,18 +41,33 @@ pub(super) struct Slots {
     unpacked: OnceLock<Vec<Unpacked>>,
 }
 
+/// A position in the ordered index.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Place {
+    leaf: usize,
+    /// The position within the leaf.
+    offset: usize,
+}
+
 /// The new ID of each slot after a compaction.
 pub(super) struct Renumbering(Vec<Option<SlotId>>);
 
 impl Renumbering {
     /// Updates `id`. Returns `false` if its slot no longer exists.
     pub(super) fn apply(&self, id: &mut SlotId) -> bool {
-        self.0.get(*id as usize).copied().flatten().map(|new| *id = new).is_some()
+        let Some(Some(new)) = self.0.get(*id as usize) else { return false };
+        *id = *new;
+        true
     }
 }
 
 fn key_in(slab: &[Option<Slot>], id: SlotId, key_field: usize) -> &[u8] {
     slab.get(id as usize).and_then(Option::as_ref).map_or(&[], |slot| slot.key(key_field))
+}
+
+/// Returns the function with which the hash index hashes its IDs again when it is resized.
+fn rehasher(slab: &[Option<Slot>], key_field: usize, seed: u64) -> impl Fn(&SlotId) -> u64 {
+    move |id| xxh3_64_with_seed(key_in(slab, *id, key_field), seed)
 }
 
 impl Slots {
@@ -64,7 +79,7 @@ impl Slots {
         self.by_hash.len()
     }
 
-    /// Estimates the heap memory of the slab and the indexes, without that to which the slots point.
+    /// Estimates the heap memory of the slab and the indexes, without the records and bags that the slots point to.
     pub(super) fn heap_bytes(&self) -> usize {
         self.slab.capacity() * SLOT_BYTES + self.free.capacity() * size_of::<SlotId>()
     }
@@ -76,6 +91,10 @@ impl Slots {
     /// Returns the encoded key of a slot.
     pub(super) fn key(&self, id: SlotId) -> &[u8] {
         key_in(&self.slab, id, self.key_field)
+    }
+
+    pub(super) fn decode_key(&self, slot: &Slot) -> Term {
+        slot.decode_key(self.key_field)
     }
 
     #[inline]
@@ -113,13 +132,14 @@ impl Slots {
         &'a self,
         from: Option<&Term>,
     ) -> impl Iterator<Item = (SlotId, &'a Slot)> + use<'a> {
-        self.iter_at(from.map_or((0, 0), |key| self.locate(ScratchBuffer::of(key).bytes())))
+        let start = from.map(|key| self.locate(ScratchBuffer::of(key).bytes()));
+        self.iter_at(start.unwrap_or_default())
     }
 
     /// Returns the slots in key order, starting at a result of [`Slots::locate`].
-    pub(super) fn iter_at(&self, (leaf, place): (usize, usize)) -> impl Iterator<Item = (SlotId, &Slot)> {
-        let first = self.by_key.get(leaf).and_then(|ids| ids.get(place..)).unwrap_or_default();
-        let later = self.by_key.get(leaf + 1..).unwrap_or_default();
+    pub(super) fn iter_at(&self, start: Place) -> impl Iterator<Item = (SlotId, &Slot)> {
+        let first = self.by_key.get(start.leaf).and_then(|ids| ids.get(start.offset..)).unwrap_or_default();
+        let later = self.by_key.get(start.leaf + 1..).unwrap_or_default();
         first.iter().chain(later.iter().flatten()).filter_map(|id| Some((*id, self.at(*id)?)))
     }
 
@@ -139,16 +159,19 @@ impl Slots {
     fn drop_unpacked(&mut self, id: SlotId) {
         if let Some(cells) = self.unpacked.get_mut() {
             cells.resize_with(self.slab.len(), Unpacked::new);
-            cells.get_mut(id as usize).map(Unpacked::take);
+            if let Some(cell) = cells.get_mut(id as usize) {
+                cell.take();
+            }
         }
     }
 
-    /// Returns the leaf, and the position in it, at which `key` is or belongs.
-    pub(super) fn locate(&self, key: &[u8]) -> (usize, usize) {
+    /// Returns the position in the ordered index at which `key` is or belongs.
+    pub(super) fn locate(&self, key: &[u8]) -> Place {
         let order = |id: &SlotId| compare_encoded(self.key_onwards(*id), key);
         let after = self.by_key.partition_point(|leaf| leaf.first().is_some_and(|id| order(id).is_le()));
         let leaf = after.saturating_sub(1);
-        (leaf, self.by_key.get(leaf).map_or(0, |ids| ids.partition_point(|id| order(id).is_lt())))
+        let offset = self.by_key.get(leaf).map_or(0, |ids| ids.partition_point(|id| order(id).is_lt()));
+        Place { leaf, offset }
     }
 
     /// Adds a slot whose key is absent. `version` is that of the write that creates it.
@@ -157,7 +180,8 @@ impl Slots {
             self.seed = version.epoch.counter.rotate_left(32) ^ version.epoch.primary.incarnation.get();
         }
         let key = slot.key(self.key_field);
-        let (hash, (leaf, place)) = (self.hash(key), self.locate(key));
+        let hash = self.hash(key);
+        let Place { leaf, offset } = self.locate(key);
         let id = self.free.pop().unwrap_or_else(|| {
             // Doubling would waste up to a slot per record.
             if self.slab.len() == self.slab.capacity() {
@@ -170,12 +194,11 @@ impl Slots {
             *cell = Some(slot);
         }
         self.drop_unpacked(id);
-        let (slab, key_field, seed) = (&self.slab, self.key_field, self.seed);
-        self.by_hash.insert_unique(hash, id, |id| xxh3_64_with_seed(key_in(slab, *id, key_field), seed));
+        self.by_hash.insert_unique(hash, id, rehasher(&self.slab, self.key_field, self.seed));
         match self.by_key.get_mut(leaf) {
             None => self.by_key.push(vec![id]),
             Some(ids) => {
-                ids.insert(place, id);
+                ids.insert(offset, id);
                 if ids.len() == LEAF_LEN {
                     let upper = ids.split_off(LEAF_LEN / 2);
                     self.by_key.insert(leaf + 1, upper);
@@ -189,17 +212,21 @@ impl Slots {
         if self.at(id).is_none() {
             return;
         }
-        let (hash, (leaf, place)) = (self.hash(self.key(id)), self.locate(self.key(id)));
+        let key = self.key(id);
+        let hash = self.hash(key);
+        let Place { leaf, offset } = self.locate(key);
         if let Ok(entry) = self.by_hash.find_entry(hash, |other| *other == id) {
             entry.remove();
         }
-        if let Some(ids) = self.by_key.get_mut(leaf).filter(|ids| ids.get(place) == Some(&id)) {
-            ids.remove(place);
+        if let Some(ids) = self.by_key.get_mut(leaf).filter(|ids| ids.get(offset) == Some(&id)) {
+            ids.remove(offset);
             if ids.is_empty() {
                 self.by_key.remove(leaf);
             }
         }
-        self.slab.get_mut(id as usize).map(Option::take);
+        if let Some(cell) = self.slab.get_mut(id as usize) {
+            *cell = None;
+        }
         self.drop_unpacked(id);
         self.free.push(id);
     }
@@ -214,7 +241,9 @@ impl Slots {
         }
         let exists = |id: &SlotId| self.slab.get(*id as usize).is_some_and(Option::is_some);
         self.by_hash.retain(|id| exists(id));
-        self.by_key.iter_mut().for_each(|ids| ids.retain(exists));
+        for ids in &mut self.by_key {
+            ids.retain(exists);
+        }
         self.by_key.retain(|ids| !ids.is_empty());
     }
 
@@ -236,14 +265,14 @@ impl Slots {
             renumbering.apply(id);
         }
         self.by_key = ordered.chunks(LEAF_LEN / 2).map(<[SlotId]>::to_vec).collect();
-        let (slab, key_field, seed) = (&self.slab, self.key_field, self.seed);
-        self.by_hash.shrink_to_fit(|id| xxh3_64_with_seed(key_in(slab, *id, key_field), seed));
+        self.by_hash.shrink_to_fit(rehasher(&self.slab, self.key_field, self.seed));
         Some(renumbering)
     }
 
     /// Checks that both indexes list exactly the slots of the slab, and that the keys ascend.
     pub(super) fn check(&self) -> Result<(), String> {
-        let (mut count, mut last) = (0, None);
+        let mut count = 0;
+        let mut last = None;
         for id in self.by_key.iter().flatten() {
             let key = self.key(*id);
             if last.replace(key).is_some_and(|last| compare_encoded(last, key).is_ge()) {

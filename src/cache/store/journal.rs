@@ -1,7 +1,8 @@
 //! The keys of a set that have changed recently, so that a reader of many keys need not compare them all.
 //!
-//! A journal covers the byte-string keys with one prefix. It starts with the first question about it, and ends with the
-//! epoch, an eviction or a delete of everything. Within an epoch, a sequence number names the same write on every node.
+//! A journal covers the byte-string keys with one prefix. It starts when a reader first asks for changes, and ends
+//! with the epoch, an eviction or a delete of everything. Within an epoch, a sequence number names the same write on every
+//! node.
 //!
 //! Invariant: each covered key whose record was put, deleted or expired at or after the sequence number `first` has an
 //! entry with the number of its last change.
@@ -10,9 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Store;
 use crate::cache::term::split_byte_string;
-use crate::cache::version::Version;
 
 /// Above this size, a journal forgets the older half of its keys.
 const MAX_BYTES: usize = 32 << 10;
@@ -22,6 +21,7 @@ const ENTRY_BYTES: usize = 56;
 #[derive(Clone, Debug)]
 pub(super) struct Journal {
     prefix: &'static [u8],
+    /// The lowest sequence number from which on the journal is complete.
     first: u64,
     /// The last applied sequence number at the last change of each key.
     changed: BTreeMap<Box<[u8]>, u64>,
@@ -29,11 +29,32 @@ pub(super) struct Journal {
 }
 
 impl Journal {
+    /// Starts a journal in a store whose last applied write has the sequence number `first`.
+    pub(super) fn new(prefix: &'static [u8], first: u64) -> Self {
+        Self { prefix, first, changed: BTreeMap::new(), bytes: 0 }
+    }
+
+    pub(super) fn prefix(&self) -> &[u8] {
+        self.prefix
+    }
+
+    /// Returns the keys that may have changed since the write `since`, or `None` if the journal does not reach back to it.
+    pub(super) fn changed_since(&self, since: u64) -> Option<impl Iterator<Item = &[u8]>> {
+        if since < self.first {
+            return None;
+        }
+        // An expiry has the number of the write before it, so the changes at `since` count too.
+        let changed = self.changed.iter().filter(move |(_, seq)| **seq >= since);
+        Some(changed.map(|(key, _)| &**key))
+    }
+
     pub(super) fn heap_bytes(&self) -> u64 {
         self.bytes as u64
     }
 
-    fn record(&mut self, key: &[u8], seq: u64) {
+    /// Records a change of a key's record, while `seq` is the last applied sequence number.
+    pub(super) fn record(&mut self, encoded_key: &[u8], seq: u64) {
+        let Some((key, _)) = split_byte_string(encoded_key) else { return };
         if !key.starts_with(self.prefix) {
             return;
         }
@@ -58,43 +79,13 @@ impl Journal {
     }
 }
 
-impl Store {
-    /// Returns the keys with `prefix` that may have changed since the store applied `since`, or `None` if it cannot tell.
-    /// The store records their changes from now on.
-    pub(crate) fn changed_keys(
-        &mut self,
-        prefix: &'static [u8],
-        since: Option<&Version>,
-    ) -> Option<impl Iterator<Item = &[u8]> + use<'_>> {
-        let applied = self.applied.as_ref()?;
-        self.journal.take_if(|journal| journal.prefix != prefix);
-        let start = || Box::new(Journal { prefix, first: applied.seq, changed: BTreeMap::new(), bytes: 0 });
-        let journal = self.journal.get_or_insert_with(start);
-        let since = since.filter(|since| since.epoch == applied.epoch)?.seq;
-        // An expiry has the number of the write before it, so the changes at `since` count too.
-        let changed = journal.changed.iter().filter(move |(_, seq)| **seq >= since);
-        (journal.first..=applied.seq).contains(&since).then_some(changed.map(|(key, _)| &**key))
-    }
-
-    /// Must follow each change to the record of a set's encoded `key`.
-    #[inline]
-    pub(super) fn note_change(&mut self, key: &[u8]) {
-        if let Some(journal) = &mut self.journal
-            && let Some(applied) = &self.applied
-            && let Some((key, _)) = split_byte_string(key)
-        {
-            journal.record(key, applied.seq);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::cache::store::Write;
-    use crate::cache::version::Epoch;
+    use crate::cache::store::{Store, Write};
+    use crate::cache::version::{Epoch, Version};
     use crate::cache::{CacheConfig, Record, Term};
     use crate::golden::peer;
 

@@ -34,10 +34,29 @@ impl Digest {
 /// Running totals of the records and tombstones in a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ledger {
-    pub(super) records: u64,
-    pub(super) bytes: u64,
-    pub(super) tombstones: u64,
-    pub(super) tombstone_bytes: u64,
+    records: u64,
+    /// The accounted size of the records.
+    bytes: u64,
+    tombstones: u64,
+    tombstone_bytes: u64,
+}
+
+impl Ledger {
+    pub(super) fn records(&self) -> u64 {
+        self.records
+    }
+
+    pub(super) fn record_bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn tombstones(&self) -> u64 {
+        self.tombstones
+    }
+
+    pub(super) fn tombstone_bytes(&self) -> u64 {
+        self.tombstone_bytes
+    }
 }
 
 /// Each method takes the length of the encoded record, or of the encoded key for a key's tombstone.

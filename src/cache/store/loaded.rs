@@ -17,8 +17,7 @@ impl Store {
             }
             Slot::Deleted { .. } | Slot::Bag(_) => false,
         };
-        let slots = self.slots.iter_from(None).map(|(_, slot)| slot);
-        slots.filter(is_new).map(|slot| slot.decode_key(self.key_field)).collect()
+        self.slots.values().filter(is_new).map(|slot| slot.decode_key(self.key_field)).collect()
     }
 
     /// Turns the loaded records among another replica's entries into deletes of their keys.

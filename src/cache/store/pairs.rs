@@ -26,18 +26,23 @@ impl Store {
     pub(crate) fn pairs_with_prefix(&self, prefix: &[u8]) -> impl Iterator<Item = Pair<'_>> {
         let mut encoded = ScratchBuffer::new();
         write_byte_string(prefix, &mut encoded);
-        let slots = self.slots.iter_at(self.slots.locate(encoded.bytes())).take_while(|(_, slot)| {
-            split_byte_string(slot.key_onwards(self.key_field))
-                .is_some_and(|(key, _)| key.starts_with(prefix))
-        });
+        let has_prefix = |slot: &Slot| {
+            let key = split_byte_string(slot.key_onwards(self.key_field));
+            key.is_some_and(|(key, _)| key.starts_with(prefix))
+        };
+        let start = self.slots.locate(encoded.bytes());
+        let slots = self.slots.iter_at(start).take_while(move |(_, slot)| has_prefix(slot));
         slots.filter_map(|(id, slot)| {
-            self.as_pair(slot).inspect(|_| self.policy.iter().for_each(|policy| policy.record_use(id)))
+            let pair = self.as_pair(slot)?;
+            self.record_use(id);
+            Some(pair)
         })
     }
 
     fn as_pair<'a>(&self, slot: &'a Slot) -> Option<Pair<'a>> {
         let Slot::Live { deadline, .. } = slot else { return None };
         let (key, rest) = split_byte_string(slot.key_onwards(self.key_field))?;
-        Some(Pair { key, value: split_byte_string(rest)?.0, deadline: deadline.time() })
+        let (value, _) = split_byte_string(rest)?;
+        Some(Pair { key, value, deadline: deadline.time() })
     }
 }

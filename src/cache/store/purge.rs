@@ -3,18 +3,22 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::Store;
 use super::index::{Renumbering, SlotId, Slots};
+use super::ledger::Ledger;
 use super::slot::Slot;
+use super::spared::Spared;
 use super::stamp::Stamp;
 use crate::cache::config::CacheConfig;
 use crate::cache::term::Record;
 use crate::cache::version::Version;
 
-/// A tombstone in a bag: its version, and its record unless it covers the whole key.
-pub(super) type BagTombstone = (Version, Option<Record>);
+/// Identifies a tombstone in a bag.
+#[derive(Clone, Debug)]
+pub(super) struct BagTombstone {
+    pub(super) version: Version,
+    /// `None` if the tombstone covers the whole key.
+    pub(super) record: Option<Record>,
+}
 
 /// The arrival time of an eviction's tombstone, whose age does not matter.
 const EVICTED: u64 = u64::MAX;
@@ -24,7 +28,7 @@ pub(crate) const TOMBSTONE_DIVISOR: u64 = 8;
 
 /// The bytes of tombstones that a cache keeps for `tombstone_ttl` although no owner needs them, over all partitions.
 const SPARE_BYTES: u64 = 2 << 20;
-/// Further ones are kept for `tombstone_ttl` divided by this.
+/// Tombstones beyond that size are kept for `tombstone_ttl` divided by this.
 const SURPLUS_TTL_DIVISOR: u32 = 20;
 
 /// How long a store keeps the tombstones that all owners have.
@@ -51,14 +55,15 @@ impl TombstoneLifetime {
         }
     }
 
-    fn ttl_at(self, tombstone_bytes: u64) -> Duration {
+    /// Returns the lifetime in a store whose tombstones take `tombstone_bytes`.
+    pub(super) fn ttl_at(self, tombstone_bytes: u64) -> Duration {
         if tombstone_bytes > self.spare_bytes { self.surplus_ttl } else { self.ttl }
     }
 }
 
 /// An entry of the purge queue. It becomes stale if its tombstone is overwritten.
 #[derive(Clone, Debug)]
-struct QueuedTombstone {
+pub(super) struct QueuedTombstone {
     /// The time at which this store received the tombstone, or [`EVICTED`].
     since_nanos: u64,
     /// The log position at which the tombstone arrived. Every owner that has applied it has the tombstone. It
@@ -70,16 +75,78 @@ struct QueuedTombstone {
     in_bag: Option<Box<BagTombstone>>,
 }
 
+/// A tombstone that has been removed from its slot.
+pub(super) struct PurgedTombstone {
+    /// The version of the delete.
+    pub(super) version: Version,
+    /// The log position at which the tombstone had arrived.
+    pub(super) arrived: Stamp,
+}
+
 impl QueuedTombstone {
+    pub(super) fn slot(&self) -> SlotId {
+        self.slot
+    }
+
+    fn is_eviction(&self) -> bool {
+        self.since_nanos == EVICTED
+    }
+
+    /// Returns `true` if the slot still has this tombstone.
     fn is_held(&self, slots: &Slots) -> bool {
         match (slots.at(self.slot), self.in_bag.as_deref()) {
             (Some(Slot::Deleted { serial, .. }), _) => *serial == self.serial,
-            (Some(Slot::Bag(bag)), Some((version, record))) => {
-                bag.tombstone(record.as_ref()) == Some(version)
+            (Some(Slot::Bag(bag)), Some(in_bag)) => {
+                bag.tombstone(in_bag.record.as_ref()) == Some(&in_bag.version)
             }
             _ => false,
         }
     }
+
+    /// Returns `true` if the tombstone has outlived `ttl`, and every owner has it.
+    fn is_due(&self, now: Duration, ttl: Duration, all_have: &Version) -> bool {
+        let age = now.saturating_sub(Duration::from_nanos(self.since_nanos));
+        let is_old = self.is_eviction() || age >= ttl;
+        is_old && self.arrived <= *all_have
+    }
+
+    /// Returns `true` if a minority must keep the tombstone for the merge.
+    pub(super) fn is_spared_by(&self, spared: &Spared, slots: &Slots) -> bool {
+        if self.is_eviction() {
+            return false;
+        }
+        let record = self.in_bag.as_ref().and_then(|in_bag| in_bag.record.as_ref());
+        match record {
+            Some(record) => spared.covers(&self.arrived, record.encoded()),
+            None => spared.covers(&self.arrived, slots.key(self.slot)),
+        }
+    }
+
+    /// Removes the tombstone from its slot, which must still have it. A slot that becomes empty is removed too.
+    pub(super) fn purge(self, slots: &mut Slots, ledger: &mut Ledger) -> Option<PurgedTombstone> {
+        let (version, is_empty) = match (slots.at_mut(self.slot)?, self.in_bag) {
+            (Slot::Bag(bag), Some(in_bag)) => {
+                bag.purge(in_bag.record.as_ref(), ledger);
+                (in_bag.version, bag.is_empty())
+            }
+            (slot, _) => {
+                let version = slot.version()?;
+                slot.discount(ledger);
+                (version, true)
+            }
+        };
+        if is_empty {
+            slots.remove(self.slot);
+        }
+        Some(PurgedTombstone { version, arrived: self.arrived })
+    }
+}
+
+/// An entry that [`PurgeQueue::pop_due`] has removed.
+pub(super) enum Popped {
+    /// Its tombstone had been overwritten.
+    Stale,
+    Due(QueuedTombstone),
 }
 
 /// The tombstones of a store in arrival order.
@@ -89,12 +156,11 @@ pub(super) struct PurgeQueue {
     next_serial: u32,
     /// The sequence number of the latest write that evicts keys.
     eviction_seq: u64,
-    /// A number of leading entries that are known to be no evictions.
-    spared: usize,
+    /// The number of leading entries that [`PurgeQueue::pop_eviction`] has passed over, because they are no evictions.
+    skipped: usize,
 }
 
 impl PurgeQueue {
-    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.queue.len()
     }
@@ -113,172 +179,116 @@ impl PurgeQueue {
         self.shrink();
     }
 
-    /// Must be called after entries other than evictions have been removed.
-    fn shrink(&mut self) {
-        self.spared = 0;
+    /// Returns `true` if [`PurgeQueue::pop_eviction`] has passed over tombstones of ordinary deletes.
+    pub(super) fn has_skipped(&self) -> bool {
+        self.skipped > 0
+    }
+
+    /// Marks the write with the sequence number `seq` as an eviction.
+    pub(super) fn expect_eviction(&mut self, seq: u64) {
+        self.eviction_seq = seq;
+    }
+
+    /// Adds a new tombstone, which has `arrived` at that log position.
+    pub(super) fn push(&mut self, slot: SlotId, in_bag: Option<BagTombstone>, arrived: Stamp, now: Duration) {
+        let since_nanos = if arrived.seq() == self.eviction_seq { EVICTED } else { nanos(now) };
+        let in_bag = in_bag.map(Box::new);
+        // Grows by a quarter, because doubling would waste up to an entry per tombstone.
+        if self.queue.len() == self.queue.capacity() {
+            self.queue.reserve_exact(self.queue.len() / 4 + 2);
+        }
+        self.queue.push_back(QueuedTombstone {
+            since_nanos,
+            arrived,
+            slot,
+            serial: self.next_serial,
+            in_bag,
+        });
+        self.next_serial = self.next_serial.wrapping_add(1);
+    }
+
+    /// Puts a tombstone that is due back at the end, where it waits for another lifetime.
+    pub(super) fn requeue(&mut self, queued: QueuedTombstone, now: Duration) {
+        self.queue.push_back(QueuedTombstone { since_nanos: nanos(now), ..queued });
+    }
+
+    /// Drops the stale entries if there are many. A key that is repeatedly put and deleted leaves them. Compacting at
+    /// twice the number of `tombstones` bounds the queue at constant amortized cost.
+    pub(super) fn limit_stale(&mut self, slots: &Slots, tombstones: u64) {
+        if self.queue.len() as u64 > 2 * tombstones + 16 {
+            self.queue.retain(|queued| queued.is_held(slots));
+            self.shrink();
+        }
+    }
+
+    /// Removes the first entry if it is stale, or if its tombstone has outlived `ttl` and every owner has it. `all_have` is
+    /// the last write that all owners have applied. Call [`PurgeQueue::shrink`] after the last removal.
+    pub(super) fn pop_due(
+        &mut self,
+        slots: &Slots,
+        now: Duration,
+        ttl: Duration,
+        all_have: &Version,
+    ) -> Option<Popped> {
+        let first = self.queue.front()?;
+        if !first.is_held(slots) {
+            self.queue.pop_front();
+            return Some(Popped::Stale);
+        }
+        if !first.is_due(now, ttl, all_have) {
+            return None;
+        }
+        self.queue.pop_front().map(Popped::Due)
+    }
+
+    /// Removes the oldest tombstone whatever its age, if every owner has it. Call [`PurgeQueue::shrink`] after the last
+    /// removal.
+    pub(super) fn pop_oldest(&mut self, slots: &Slots, all_have: &Version) -> Option<QueuedTombstone> {
+        while !self.queue.front()?.is_held(slots) {
+            self.queue.pop_front();
+        }
+        if self.queue.front()?.arrived > *all_have {
+            return None;
+        }
+        self.queue.pop_front()
+    }
+
+    /// Removes the oldest tombstone of an eviction, if every owner has it.
+    pub(super) fn pop_eviction(&mut self, slots: &Slots, all_have: &Version) -> Option<QueuedTombstone> {
+        loop {
+            let next = self.queue.get(self.skipped)?;
+            if next.arrived > *all_have {
+                return None;
+            }
+            if !next.is_eviction() {
+                self.skipped += 1;
+                continue;
+            }
+            let queued = self.queue.remove(self.skipped)?;
+            if queued.is_held(slots) {
+                return Some(queued);
+            }
+        }
+    }
+
+    /// Frees unused memory. It must follow the removal of entries other than evictions, which outdates `skipped`.
+    pub(super) fn shrink(&mut self) {
+        self.skipped = 0;
         if self.queue.capacity() > 4 * self.queue.len() {
             self.queue.shrink_to_fit();
         }
     }
 }
 
-impl Store {
-    /// Adds a new tombstone to the purge queue.
-    pub(super) fn queue_tombstone(&mut self, slot: SlotId, in_bag: Option<BagTombstone>, now: Duration) {
-        let own = || self.slots.at(slot)?.version();
-        let Some(arrived) = self.applied.clone().or_else(own) else { return };
-        let evicted = arrived.seq == self.purge_queue.eviction_seq;
-        let (arrived, in_bag) = (self.epochs.stamp(&arrived), in_bag.map(Box::new));
-        let since_nanos = u64::try_from(now.as_nanos()).ok().filter(|_| !evicted).unwrap_or(EVICTED);
-        let PurgeQueue { queue, next_serial, .. } = &mut self.purge_queue;
-        if queue.len() == queue.capacity() {
-            queue.reserve_exact(queue.len() / 4 + 2);
-        }
-        queue.push_back(QueuedTombstone { since_nanos, arrived, slot, serial: *next_serial, in_bag });
-        *next_serial = next_serial.wrapping_add(1);
-        // A key that is repeatedly put and deleted leaves stale queue entries. Compacting at twice the number
-        // of tombstones bounds the queue at constant amortized cost.
-        if queue.len() as u64 > 2 * self.ledger.tombstones + 16 {
-            queue.retain(|queued| queued.is_held(&self.slots));
-            self.purge_queue.shrink();
-        }
-    }
-
-    /// Purges the tombstones that are at least `ttl` old and that every owner has, and returns their number.
-    ///
-    /// `all_have` is the last write that all owners have applied. Tombstones are visited in arrival order, up
-    /// to the first that is not yet due. At most `max` queue entries are removed, which bounds the duration
-    /// of a call.
-    pub fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
-        self.purge_older(now, TombstoneLifetime::fixed(ttl), all_have, max)
-    }
-
-    /// Like [`Store::purge`], with a lifetime that can depend on the size of the tombstones.
-    pub(crate) fn purge_older(
-        &mut self,
-        now: Duration,
-        lifetime: TombstoneLifetime,
-        all_have: &Version,
-        max: usize,
-    ) -> usize {
-        let (mut purged, mut removed) = (0, 0);
-        for _ in 0..self.purge_queue.queue.len() {
-            let Some(queued) = self.purge_queue.queue.front().filter(|_| removed < max) else { break };
-            let held = queued.is_held(&self.slots);
-            let since = Duration::from_nanos(queued.since_nanos);
-            let ttl = lifetime.ttl_at(self.ledger.tombstone_bytes);
-            let is_old = queued.since_nanos == EVICTED || now.saturating_sub(since) >= ttl;
-            let due = is_old && queued.arrived <= *all_have;
-            if held && !due {
-                break;
-            }
-            let Some(queued) = self.purge_queue.queue.pop_front() else { break };
-            if held && self.is_spared(&queued) {
-                let since_nanos = u64::try_from(now.as_nanos()).unwrap_or(EVICTED);
-                self.purge_queue.queue.push_back(QueuedTombstone { since_nanos, ..queued });
-                continue;
-            }
-            removed += 1;
-            if held {
-                self.purge_one(queued);
-                purged += 1;
-            }
-        }
-        self.purge_queue.shrink();
-        self.compact();
-        purged
-    }
-
-    fn is_spared(&self, queued: &QueuedTombstone) -> bool {
-        let Some(spared) = self.spared.as_ref().filter(|_| queued.since_nanos != EVICTED) else {
-            return false;
-        };
-        let record = queued.in_bag.as_ref().and_then(|in_bag| in_bag.1.as_ref());
-        spared.covers(&queued.arrived, record.map_or(self.slots.key(queued.slot), |record| record.encoded()))
-    }
-
-    /// Returns the bytes that tombstones may keep, if they take more. They get at most `max / divisor` of a partition
-    /// of `max` bytes, and nothing that the records need after growing by `growth`.
-    pub(crate) fn exceeded_tombstone_budget(&self, max: u64, divisor: u64, growth: u64) -> Option<u64> {
-        let budget = max.saturating_sub(self.ledger.bytes.saturating_add(growth)).min(max / divisor);
-        (self.ledger.tombstone_bytes > budget).then_some(budget)
-    }
-
-    /// Purges the oldest tombstones that every owner has, whatever their age, until the rest fit in `budget` bytes.
-    pub(crate) fn purge_down_to(&mut self, budget: u64, all_have: &Version) {
-        while self.ledger.tombstone_bytes > budget {
-            let Some(queued) = self.purge_queue.queue.pop_front() else { break };
-            if !queued.is_held(&self.slots) {
-                continue;
-            }
-            if queued.arrived > *all_have {
-                self.purge_queue.queue.push_front(queued);
-                break;
-            }
-            self.purge_one(queued);
-        }
-        self.purge_queue.shrink();
-        self.compact();
-    }
-
-    /// Marks the next write as an eviction.
-    pub(crate) fn expect_eviction(&mut self) {
-        self.purge_queue.eviction_seq = self.next_seq();
-        // The readers that follow keys then read them all again, which protects those keys from later evictions.
-        self.journal = None;
-    }
-
-    /// Purges the tombstones of this store's own evictions that every owner has, and spares all others.
-    pub(crate) fn purge_evictions(&mut self, all_have: &Version) {
-        loop {
-            let PurgeQueue { queue, spared, .. } = &mut self.purge_queue;
-            let Some(next) = queue.get(*spared).filter(|queued| queued.arrived <= *all_have) else { break };
-            if next.since_nanos != EVICTED {
-                *spared += 1;
-            } else if let Some(queued) = queue.remove(*spared).filter(|queued| queued.is_held(&self.slots)) {
-                self.purge_one(queued);
-            }
-        }
-        self.compact();
-    }
-
-    /// Returns `true` if [`Store::purge_evictions`] has spared tombstones.
-    pub(crate) fn spares_tombstones(&self) -> bool {
-        self.purge_queue.spared > 0
-    }
-
-    fn purge_one(&mut self, queued: QueuedTombstone) {
-        // Not the index's hash, whose seed changes when the store has been empty.
-        let key_hash = self.remembers_purges().then(|| xxh3_64(self.slots.key(queued.slot)));
-        let Some(slot) = self.slots.at_mut(queued.slot) else { return };
-        let (version, is_empty) = match (slot, queued.in_bag.map(|in_bag| *in_bag)) {
-            (Slot::Bag(bag), Some((version, record))) => {
-                bag.purge(record.as_ref(), &mut self.ledger);
-                (Some(version), bag.is_empty())
-            }
-            (slot, _) => {
-                slot.discount(&mut self.ledger);
-                (slot.version(), true)
-            }
-        };
-        if is_empty {
-            self.slots.remove(queued.slot);
-        }
-        key_hash
-            .zip(version.as_ref())
-            .into_iter()
-            .for_each(|(hash, version)| self.record_purge(hash, version));
-        // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own version is
-        // lower.
-        self.purged_through = self.purged_through.take().max(version).max(Some(queued.arrived.version()));
-    }
+fn nanos(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cache::Term;
-    use crate::cache::store::Write;
+    use crate::cache::store::{Store, Write};
     use crate::cache::version::Epoch;
 
     /// Returns the most tombstones in one of the default partitions, while it deletes two keys a second.

@@ -1,14 +1,12 @@
-//! A compact record of the deletes whose tombstones were purged while a node was missing.
+//! The deletes whose tombstones a store has purged: a high watermark, and their keys while a node is missing.
 //!
-//! A merge needs it to tell a key that is new on the other side from one that this side has deleted.
+//! A merge needs the keys to tell a key that is new on the other side from one that this side has deleted.
 
 use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Store;
-use super::stamp::Stamp;
-use crate::cache::term::{Record, encoded_field};
+use super::stamp::{Epochs, Stamp};
 use crate::cache::version::Version;
 
 /// The number of keys that a store remembers, unless it has more records than that.
@@ -16,63 +14,99 @@ const MIN_KEYS: u64 = 1024;
 /// The estimated heap memory per key, in bytes.
 const KEY_BYTES: u64 = 40;
 
+/// Identifies an encoded key. It is not the index's hash, whose seed changes when the store has been empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct KeyHash(u64);
+
+impl KeyHash {
+    pub(super) fn of(key: &[u8]) -> Self {
+        Self(xxh3_64(key))
+    }
+}
+
 #[derive(Clone, Debug)]
-pub(super) struct PurgedKeys {
-    /// The argument of [`Store::remember_purges`] at the last start.
+struct Remembered {
+    /// Identifies the period in which nodes are missing.
     absence: u64,
-    /// The store's `purged_through` at that time.
+    /// The watermark at the start. The keys of earlier purges are unknown.
     since: Option<Version>,
-    /// The latest delete of each key, by the key's hash. `None` once there were too many.
-    keys: Option<BTreeMap<u64, Stamp>>,
+    /// The latest purged delete of each key. `None` once there were too many.
+    keys: Option<BTreeMap<KeyHash, Stamp>>,
 }
 
-impl PurgedKeys {
+/// See the [module documentation](self).
+#[derive(Clone, Debug, Default)]
+pub(super) struct PurgedDeletes {
+    /// The version up to which tombstones may have been purged.
+    through: Option<Version>,
+    /// `None` unless a merge may be due.
+    remembered: Option<Box<Remembered>>,
+}
+
+impl PurgedDeletes {
+    /// Starts from the watermark of the replica that sends a snapshot.
+    pub(super) fn up_to(through: Option<Version>) -> Self {
+        Self { through, remembered: None }
+    }
+
+    pub(super) fn through(&self) -> Option<&Version> {
+        self.through.as_ref()
+    }
+
     pub(super) fn heap_bytes(&self) -> u64 {
-        self.keys.as_ref().map_or(0, |keys| keys.len() as u64 * KEY_BYTES)
-    }
-}
-
-impl Store {
-    /// Starts or, for `None`, ends the record. One that has overflowed starts again when `absence` changes.
-    pub(crate) fn remember_purges(&mut self, absence: Option<u64>) {
-        self.purged_keys.take_if(|it| absence.is_none_or(|now| now != it.absence && it.keys.is_none()));
-        if let Some(absence) = absence {
-            let new =
-                || PurgedKeys { absence, since: self.purged_through.clone(), keys: Some(BTreeMap::new()) };
-            self.purged_keys.get_or_insert_with(|| Box::new(new())).absence = absence;
-        }
+        self.keys().map_or(0, |keys| keys.len() as u64 * KEY_BYTES)
     }
 
-    pub(crate) fn remembers_purges(&self) -> bool {
-        self.purged_keys.is_some()
+    pub(super) fn remembers_keys(&self) -> bool {
+        self.remembered.is_some()
     }
 
-    pub(super) fn record_purge(&mut self, key_hash: u64, version: &Version) {
-        let Some(PurgedKeys { keys: remembered, .. }) = self.purged_keys.as_deref_mut() else { return };
-        remembered.take_if(|keys| keys.len() as u64 >= self.ledger.records.max(MIN_KEYS));
-        if let Some(keys) =
-            remembered.as_mut().filter(|keys| keys.get(&key_hash).is_none_or(|held| held < version))
-        {
-            keys.insert(key_hash, self.epochs.stamp(version));
-        }
+    fn keys(&self) -> Option<&BTreeMap<KeyHash, Stamp>> {
+        self.remembered.as_ref()?.keys.as_ref()
     }
 
     /// Returns `true` if every delete after `common` still has its tombstone or is remembered.
-    pub(crate) fn knows_deletes_after(&self, common: Option<&Version>) -> bool {
-        let covers = |it: &PurgedKeys| it.keys.is_some() && it.since.as_ref() <= common;
-        self.purged_through.as_ref() <= common || self.purged_keys.as_deref().is_some_and(covers)
+    pub(super) fn knows_deletes_after(&self, common: Option<&Version>) -> bool {
+        let covers =
+            |remembered: &Remembered| remembered.keys.is_some() && remembered.since.as_ref() <= common;
+        self.through() <= common || self.remembered.as_deref().is_some_and(covers)
     }
 
-    /// Returns the version of a purged delete that may have removed `record`, unless its key was written since.
-    /// Without [complete knowledge](Store::knows_deletes_after), that is an upper bound.
-    pub(super) fn purged_delete(&self, record: &Record, common: Option<&Version>) -> Option<Version> {
-        let key = encoded_field(record.encoded(), self.key_field)?;
-        if self.table.is_set() && self.slots.find(key).is_some() {
-            return None;
+    /// Returns the version of the latest remembered delete of an encoded key.
+    pub(super) fn delete_of(&self, key: &[u8]) -> Option<Version> {
+        self.keys()?.get(&KeyHash::of(key)).map(Stamp::version)
+    }
+
+    /// Starts or continues to remember keys. After an overflow, it starts again only when `absence` changes.
+    pub(super) fn remember_keys(&mut self, absence: u64) {
+        match &mut self.remembered {
+            Some(remembered) if remembered.keys.is_some() || remembered.absence == absence => {
+                remembered.absence = absence;
+            }
+            Some(_) | None => {
+                let empty = Remembered { absence, since: self.through.clone(), keys: Some(BTreeMap::new()) };
+                self.remembered = Some(Box::new(empty));
+            }
         }
-        match self.knows_deletes_after(common) {
-            true => self.purged_keys.as_ref()?.keys.as_ref()?.get(&xxh3_64(key)).map(Stamp::version),
-            false => self.applied.clone(),
+    }
+
+    pub(super) fn forget_keys(&mut self) {
+        self.remembered = None;
+    }
+
+    /// Remembers the delete of a key, in a store that has this many `records`.
+    pub(super) fn record_key(&mut self, key: KeyHash, version: &Version, records: u64, epochs: &mut Epochs) {
+        let Some(remembered) = &mut self.remembered else { return };
+        let Some(keys) = &mut remembered.keys else { return };
+        if keys.len() as u64 >= records.max(MIN_KEYS) {
+            remembered.keys = None;
+        } else if keys.get(&key).is_none_or(|held| held < version) {
+            keys.insert(key, epochs.stamp(version));
         }
+    }
+
+    /// Raises the watermark to at least `version`.
+    pub(super) fn raise_to(&mut self, version: Version) {
+        self.through = self.through.take().max(Some(version));
     }
 }

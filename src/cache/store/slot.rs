@@ -38,9 +38,23 @@ pub(super) enum Slot {
     Bag(Box<Bag>),
 }
 
-/// An entry with its position within its key, as a record and a version. Positions strictly ascend, so a
-/// snapshot cursor can resume in the middle of a key.
-pub(super) type Positioned<'a> = (Option<&'a Record>, Option<&'a Version>, Entry);
+/// The position of an entry within its key. Positions strictly ascend, so a snapshot cursor can resume in the middle of
+/// a key.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PositionInKey<'a> {
+    /// `None` for a set's entry, and for the tombstone of a whole key.
+    pub(super) record: Option<&'a Record>,
+    /// `None` unless the entry is an instance of a record in a bag.
+    pub(super) version: Option<&'a Version>,
+}
+
+/// The predicted effect of absorbing an entry into a slot.
+pub(super) enum Outcome {
+    Changes,
+    Redundant,
+    /// The entry conflicts with the newer write that has this version.
+    LosesTo(Version),
+}
 
 impl Slot {
     /// Returns the encoded key.
@@ -132,28 +146,28 @@ impl Slot {
             || self.bag().is_some_and(|bag| bag.versions().any(|held| held <= version))
     }
 
-    /// Returns `true` if a concurrent write of `record` loses nothing to this slot. Counters that are equal still lack
-    /// each other's increments.
+    /// Returns `true` if a concurrent write of `record` loses nothing to this slot. That never holds for counters:
+    /// even if they are equal, each lacks the other's increments.
     pub(super) fn has_effect_of(&self, record: &Record) -> bool {
         matches!(self, Slot::Live { marks, .. } if marks.counters() == 0)
             && self.record().as_ref() == Some(record)
     }
 
-    /// Predicts the effect of absorbing `entry`:
-    /// * `None`: the entry would change the slot.
-    /// * `Some(None)`: the entry is redundant.
-    /// * `Some(Some(version))`: the entry conflicts with the newer write `version` and loses.
-    pub(super) fn outcome(&self, entry: &Entry, table: Table) -> Option<Option<Version>> {
-        if let Slot::Bag(bag) = self {
-            return bag.outcome(entry, table).map(|by| by.cloned());
-        }
+    /// Predicts the effect of absorbing `entry`.
+    pub(super) fn outcome(&self, entry: &Entry, table: Table) -> Outcome {
+        let stamp = match self {
+            Slot::Live { stamp, .. } | Slot::Deleted { stamp, .. } => stamp,
+            Slot::Bag(bag) => return bag.outcome(entry, table),
+        };
         let given = entry.version();
-        let stamp = self.stamp().filter(|stamp| *stamp >= given)?;
-        let same = match entry {
+        if stamp < given {
+            return Outcome::Changes;
+        }
+        let has_same_effect = match entry {
             Entry::Put { record, .. } => self.has_effect_of(record),
             _ => matches!(self, Slot::Deleted { .. }),
         };
-        Some((!same && stamp != given).then(|| stamp.version()))
+        if has_same_effect || stamp == given { Outcome::Redundant } else { Outcome::LosesTo(stamp.version()) }
     }
 
     /// Returns the slot's contents as entries, skipping the records of a bag that sort before `from`.
@@ -161,7 +175,7 @@ impl Slot {
         &'a self,
         key_field: usize,
         from: Option<&'a Record>,
-    ) -> impl Iterator<Item = Positioned<'a>> {
+    ) -> impl Iterator<Item = (PositionInKey<'a>, Entry)> {
         let deleted = |version| Entry::DeletedKey { key: self.decode_key(key_field), version };
         let first = match self {
             Slot::Live { marks, .. } => self.live().next().map(|(mut record, version)| {
@@ -172,7 +186,7 @@ impl Slot {
             Slot::Bag(bag) => bag.tombstone(None).cloned().map(deleted),
         };
         let bag = self.bag().into_iter().flat_map(move |bag| bag.entries(from));
-        first.map(|entry| (None, None, entry)).into_iter().chain(bag)
+        first.map(|entry| (PositionInKey::default(), entry)).into_iter().chain(bag)
     }
 
     /// Adds the slot's contents to `ledger`.

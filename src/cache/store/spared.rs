@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Store;
 use super::slot::Slot;
 use super::stamp::Stamp;
 use crate::cache::term::Record;
@@ -17,6 +16,7 @@ use crate::cache::version::Version;
 /// The estimated heap memory per hash, in bytes.
 const HASH_BYTES: u64 = 16;
 
+/// Decides which tombstones are kept. See the [module documentation](self).
 #[derive(Clone, Debug)]
 pub(super) struct Spared {
     /// The last write that the other side may have.
@@ -26,6 +26,10 @@ pub(super) struct Spared {
 }
 
 impl Spared {
+    pub(super) fn new(shared: Version) -> Self {
+        Self { shared, overwritten: BTreeSet::new() }
+    }
+
     pub(super) fn heap_bytes(&self) -> u64 {
         self.overwritten.len() as u64 * HASH_BYTES
     }
@@ -34,34 +38,25 @@ impl Spared {
     pub(super) fn covers(&self, arrived: &Stamp, encoded: &[u8]) -> bool {
         *arrived <= self.shared || self.overwritten.contains(&xxh3_64(encoded))
     }
-}
 
-impl Store {
-    /// Starts, continues or ends the sparing of tombstones.
-    pub(crate) fn spare_deletes(&mut self, spares: bool) {
-        self.spared.take_if(|_| !spares);
-        if spares && self.spared.is_none() {
-            let new = |shared| Box::new(Spared { shared, overwritten: BTreeSet::new() });
-            self.spared = self.applied.clone().map(new);
+    /// Must precede a write to the encoded `key`, or to one `record` of it. `slot` is the key's current state.
+    pub(super) fn note_overwrite(&mut self, slot: &Slot, key: &[u8], record: Option<&Record>) {
+        if !self.is_shared(slot, record) {
+            return;
+        }
+        self.overwritten.insert(xxh3_64(key));
+        if slot.bag().is_some()
+            && let Some(record) = record
+        {
+            self.overwritten.insert(xxh3_64(record.encoded()));
         }
     }
 
-    pub(crate) fn spares_deletes(&self) -> bool {
-        self.spared.is_some()
-    }
-
-    /// Must precede a write to `key`, or to one `record` of it.
-    #[inline]
-    pub(super) fn note_overwrite(&mut self, key: &[u8], record: Option<&Record>) {
-        let Some(Spared { shared, overwritten }) = self.spared.as_deref_mut() else { return };
-        let is_shared = match (self.slots.find(key).and_then(|id| self.slots.at(id)), record) {
-            (Some(Slot::Bag(bag)), Some(record)) => bag.oldest(record).is_some_and(|held| held <= shared),
-            (Some(Slot::Bag(bag)), None) => bag.versions().any(|held| held <= shared),
-            (slot, _) => slot.and_then(Slot::stamp).is_some_and(|held| *held <= *shared),
-        };
-        if is_shared {
-            overwritten.insert(xxh3_64(key));
-            overwritten.extend(record.filter(|_| !self.table.is_set()).map(|it| xxh3_64(it.encoded())));
+    /// Returns `true` if the other side may have some of the state that a write to `slot`, or to its `record`, replaces.
+    fn is_shared(&self, slot: &Slot, record: Option<&Record>) -> bool {
+        match (slot, record) {
+            (Slot::Bag(bag), Some(record)) => bag.oldest(record).is_some_and(|held| *held <= self.shared),
+            (slot, _) => slot.reaches_down_to(&self.shared),
         }
     }
 }

@@ -14,6 +14,10 @@ pub(super) struct Stamp {
 }
 
 impl Stamp {
+    pub(super) fn seq(&self) -> u64 {
+        self.seq
+    }
+
     pub(super) fn version(&self) -> Version {
         Version::new(Epoch::clone(&self.epoch), self.seq)
     }
@@ -37,13 +41,20 @@ pub(super) struct Epochs(BTreeSet<Arc<Epoch>>);
 
 impl Epochs {
     pub(super) fn stamp(&mut self, version: &Version) -> Stamp {
+        // Nearly all writes belong to the latest epoch, which needs no search.
         let latest = self.0.last().filter(|latest| ***latest == version.epoch);
-        let epoch = latest.or_else(|| self.0.get(&version.epoch)).cloned().unwrap_or_else(|| {
-            self.0.retain(|epoch| Arc::strong_count(epoch) > 1);
-            let epoch = Arc::new(version.epoch.clone());
-            self.0.insert(epoch.clone());
-            epoch
-        });
+        let epoch = match latest.or_else(|| self.0.get(&version.epoch)) {
+            Some(known) => known.clone(),
+            None => self.intern(&version.epoch),
+        };
         Stamp { epoch, seq: version.seq }
+    }
+
+    /// Adds an epoch, and drops the ones that no stamp uses any more.
+    fn intern(&mut self, epoch: &Epoch) -> Arc<Epoch> {
+        self.0.retain(|known| Arc::strong_count(known) > 1);
+        let epoch = Arc::new(epoch.clone());
+        self.0.insert(epoch.clone());
+        epoch
     }
 }
