@@ -37,8 +37,9 @@ impl<V> IdMap<V> {
 
     pub(super) fn remove(&mut self, id: u64) -> Option<V> {
         let value = self.0.remove(&id)?;
-        if self.0.capacity() > 8 * self.0.len().max(KEPT) {
-            self.0.shrink_to(2 * self.0.len().max(KEPT));
+        let needed = self.0.len().max(KEPT);
+        if self.0.capacity() > 8 * needed {
+            self.0.shrink_to(2 * needed);
         }
         Some(value)
     }

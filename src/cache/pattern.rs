@@ -199,7 +199,9 @@ impl Pattern {
             Pattern::Exact(term) => term.check_within(levels)?,
             Pattern::List(inner) | Pattern::Tuple(inner) => {
                 let levels = deeper(levels)?;
-                inner.iter().try_for_each(|pattern| pattern.measure(levels, size))?;
+                for pattern in inner {
+                    pattern.measure(levels, size)?;
+                }
             }
             Pattern::Map(inner) => {
                 let levels = deeper(levels)?;
@@ -386,7 +388,9 @@ impl RecordPattern {
     pub fn new(fields: impl IntoIterator<Item = Pattern>) -> Result<Self, PatternError> {
         let fields: Vec<Pattern> = fields.into_iter().collect();
         let mut size = PatternSize::default();
-        fields.iter().try_for_each(|field| field.measure(MAX_TERM_DEPTH - 1, &mut size))?;
+        for field in &fields {
+            field.measure(MAX_TERM_DEPTH - 1, &mut size)?;
+        }
         let given = size.variables.len();
         if given > MAX_PATTERN_VARIABLES {
             return Err(PatternError::TooManyVariables { given, max: MAX_PATTERN_VARIABLES });
