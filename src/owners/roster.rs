@@ -364,7 +364,7 @@ impl Roster {
         member.tenancy = tenancy;
         member.voting = if ballot.is_some() { Voting::Ballots } else { Voting::Nominations };
 
-        self.handle_reported_ends(std::mem::take(&mut departures.ended), now);
+        self.handle_reported_ends(&departures.ended, now);
         self.update_members(now);
         // Without agreement for now: the vote must not count the sender as agreeing before it has the sender's ballot.
         self.observe(false, now);
@@ -374,12 +374,13 @@ impl Roster {
         true
     }
 
-    /// Handles the nodes that a member reports to have shut down, as far as this node has met them.
-    fn handle_reported_ends(&mut self, ended: Vec<Peer>, now: Duration) {
+    /// Handles the nodes that a member reports to have shut down, as far as this node has met them. The majority vote
+    /// records the others with the member's ballot, and passes them on to a node that still counts their votes.
+    fn handle_reported_ends(&mut self, ended: &[Peer], now: Duration) {
         let missing = self.missing();
         for peer in ended {
-            if self.members.contains_key(&peer) || missing.contains(&peer) {
-                self.stable.handle_goodbye(&peer, now);
+            if self.members.contains_key(peer) || missing.contains(peer) {
+                self.stable.handle_goodbye(peer, now);
             }
         }
     }

@@ -392,6 +392,25 @@ async fn a_node_that_is_cut_off_as_it_begins_to_serve_owns_nothing() {
     }
 }
 
+// Catches: a vote that an ended node keeps, because no node that saw its goodbye is left when the split heals.
+#[tokio::test(start_paused = true)]
+async fn a_split_heals_after_the_witnesses_of_a_shutdown_have_been_replaced() {
+    let mut world = World::new(config().require_majority(true), &["a", "b", "c"]).await;
+    for other in ["a", "c", "z"] {
+        world.network.cut("b", other);
+    }
+    sleep(4 * SECOND).await;
+    world.node("a").shutdown().await;
+    world.join("z", Duration::ZERO).await;
+    sleep(2 * SECOND).await;
+    world.node("c").shutdown().await;
+    world.network.heal_all();
+    for partition in 0..PARTITIONS {
+        call(&world.node("z"), partition, "x").await.unwrap();
+    }
+    assert_eq!(world.overlaps(), 0);
+}
+
 // Catches: a joining node that blocks every claim while a link to a node that only calls is down.
 #[tokio::test(start_paused = true)]
 async fn a_node_joins_while_a_caller_lacks_a_link() {
