@@ -84,7 +84,7 @@ fn every_routing_mutation_is_caught() {
     println!(
         "PartialAckCompletes is not counted: see model::the_model_detects_reordering_and_early_receipts"
     );
-    println!("ResendOvertakes and LateBroadcastDelivered are not counted: see node::relay::storm");
+    println!("ResendOvertakes and LateBroadcastDelivered are not counted: see node::relay::tests::storm");
     let elsewhere = [
         Mutation::NoSecondLook,
         Mutation::PartialAckCompletes,
