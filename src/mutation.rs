@@ -83,7 +83,9 @@ pub(crate) use {mutations, rules};
 
 /// Returns an array that starts with the mutations of `list`, and their number.
 pub(crate) const fn select<M: Copy, const N: usize>(declared: [(M, u8); N], list: u8) -> ([M; N], usize) {
-    let (mut selected, mut count, mut index) = ([declared[0].0; N], 0, 0);
+    let mut selected = [declared[0].0; N];
+    let mut count = 0;
+    let mut index = 0;
     while index < N {
         if declared[index].1 == list {
             selected[count] = declared[index].0;

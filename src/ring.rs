@@ -204,10 +204,8 @@ impl Ring {
             if owners.len() == wanted {
                 break;
             }
-            let (Some(seen), Some(node)) = (seen.get_mut(index as usize), self.nodes.get(index as usize))
-            else {
-                continue;
-            };
+            let Some(seen) = seen.get_mut(index as usize) else { continue };
+            let Some(node) = self.nodes.get(index as usize) else { continue };
             if !std::mem::replace(seen, true) {
                 owners.push(node);
             }

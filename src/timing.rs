@@ -13,9 +13,8 @@ pub(crate) fn earliest(a: Option<Duration>, b: Option<Duration>) -> Option<Durat
 /// Returns the wait after `failures` consecutive failures: none after zero, `base` after one, then doubling up
 /// to `cap`.
 pub(crate) fn exponential(base: Duration, cap: Duration, failures: u32) -> Duration {
-    failures
-        .checked_sub(1)
-        .map_or(Duration::ZERO, |doublings| base.saturating_mul(1 << doublings.min(30)).min(cap))
+    let Some(doublings) = failures.checked_sub(1) else { return Duration::ZERO };
+    base.saturating_mul(1 << doublings.min(30)).min(cap)
 }
 
 /// The backoff between the dials of one peer: none at first, then from 10 ms, doubling up to 1 s. The default
@@ -40,7 +39,9 @@ impl Backoff {
     /// Like [`Self::fail`], but returns between 75% and 100% of the wait, so that the dials of many nodes do
     /// not coincide.
     pub(crate) fn fail_with_jitter(&mut self, random: u64) -> Duration {
-        self.fail().mul_f64(0.75 + (random >> 11) as f64 / (1_u64 << 53) as f64 / 4.0)
+        // The top 53 bits fill the mantissa of a fraction from 0 to below 1.
+        let fraction = (random >> 11) as f64 / (1_u64 << 53) as f64;
+        self.fail().mul_f64(0.75 + fraction / 4.0)
     }
 }
 

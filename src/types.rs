@@ -249,7 +249,8 @@ impl Peer {
         Self { node, incarnation }
     }
 
-    /// Returns a clone whose reference count no other thread updates.
+    /// Returns a clone that uses this thread's own allocation of the name, so that threads do not contend for one
+    /// reference count.
     pub(crate) fn clone_for_thread(&self) -> Self {
         Self { node: intern::clone_for_thread(&self.node), incarnation: self.incarnation }
     }

@@ -23,7 +23,7 @@ use super::NameError;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Group(Name);
 
-/// A visitor of several sorted runs of groups. It reads each run only as far as it needs.
+/// A callback that is given several sorted sequences of groups, one per call. It may stop reading a sequence early.
 pub(crate) type VisitGroups<'a> = dyn FnMut(&mut dyn Iterator<Item = &Group>) + 'a;
 
 /// The longest name that is stored inline. A `Group` then takes 24 bytes.
@@ -62,7 +62,8 @@ impl Group {
 
 impl<T: AsRef<[u8]> + ?Sized> From<&T> for Group {
     fn from(name: &T) -> Self {
-        let (name, mut bytes) = (name.as_ref(), [0; MAX_INLINE]);
+        let name = name.as_ref();
+        let mut bytes = [0; MAX_INLINE];
         let Some(start) = bytes.get_mut(..name.len()) else { return Self(Name::Shared(name.into())) };
         start.copy_from_slice(name);
         Self(Name::Inline { len: name.len() as u8, bytes })

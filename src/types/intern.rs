@@ -23,7 +23,9 @@ fn slot_of(name: &[u8]) -> usize {
 /// Returns the cached id with this name, if there is one. That saves validating the bytes.
 pub(crate) fn known_node_id(name: &[u8]) -> Option<NodeId> {
     let find = |known: &RefCell<[Option<NodeId>; SLOTS]>| {
-        known.try_borrow().ok()?.get(slot_of(name))?.as_ref().filter(|node| node.as_bytes() == name).cloned()
+        let known = known.try_borrow().ok()?;
+        let cached = known.get(slot_of(name))?.as_ref()?;
+        if cached.as_bytes() == name { Some(cached.clone()) } else { None }
     };
     CACHE.try_with(find).ok()?
 }

@@ -1,13 +1,14 @@
-//! A map by node name for the tables that every frame looks its peer up in.
+//! A map by node name with a fast lookup, for the tables that are consulted for every frame.
 
 use std::hash::{Hash, Hasher};
 
 use super::NodeId;
 
-/// The hints for each entry. Few names then share one.
+/// The number of hint slots per entry. It is high so that few names collide in one slot.
 const HINTS_PER_ENTRY: usize = 32;
 
-/// A vector sorted by name, which seldom needs its binary search. Insertion and removal take linear time.
+/// A vector sorted by name. A lookup first tries the position that a hash table of hints suggests, and falls back to
+/// a binary search. Insertion and removal take linear time.
 #[derive(Clone)]
 pub(crate) struct NodeMap<T> {
     entries: Vec<(NodeId, T)>,
@@ -18,8 +19,8 @@ pub(crate) struct NodeMap<T> {
 impl<T> NodeMap<T> {
     #[inline]
     fn position(&self, node: &NodeId) -> Option<usize> {
-        let hint =
-            usize::from(*self.hints.get(node.cached_hash() as usize & self.hints.len().wrapping_sub(1))?);
+        let slot = node.cached_hash() as usize & self.hints.len().wrapping_sub(1);
+        let hint = usize::from(*self.hints.get(slot)?);
         match self.entries.get(hint) {
             Some((name, _)) if name == node => Some(hint),
             Some(_) | None => self.search(node).ok(),
@@ -35,10 +36,10 @@ impl<T> NodeMap<T> {
         let len = (HINTS_PER_ENTRY * self.entries.len()).next_power_of_two();
         self.hints.resize(len, 0);
         for (at, (name, _)) in (0..=u16::MAX).zip(&self.entries) {
-            self.hints
-                .get_mut(name.cached_hash() as usize & (len - 1))
-                .into_iter()
-                .for_each(|hint| *hint = at);
+            let slot = name.cached_hash() as usize & (len - 1);
+            if let Some(hint) = self.hints.get_mut(slot) {
+                *hint = at;
+            }
         }
     }
 
@@ -55,11 +56,12 @@ impl<T> NodeMap<T> {
 
     /// Adds an entry, or replaces the value of the one with this name.
     pub(crate) fn insert(&mut self, node: NodeId, value: T) {
-        if let Some(there) = self.get_mut(&node) {
-            *there = value;
+        if let Some(existing) = self.get_mut(&node) {
+            *existing = value;
             return;
         }
-        self.entries.insert(self.search(&node).unwrap_or_else(|at| at), (node, value));
+        let (Ok(at) | Err(at)) = self.search(&node);
+        self.entries.insert(at, (node, value));
         self.renew_hints();
     }
 

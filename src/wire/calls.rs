@@ -7,15 +7,15 @@
 //! that the caller has abandoned.
 //!
 //! Calls never use the data lane, whose frames are numbered for acknowledgement. Small calls use the control
-//! lane and large ones the bulk lane, so two calls may be reordered. The application's always use the bulk lane.
+//! lane and large ones the bulk lane, so two calls may be reordered. The application's requests always use the
+//! bulk lane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::Lane;
-use crate::types::Peer;
+use crate::types::{Lane, Peer};
 
 /// The limit on open calls to one peer and, separately, on that peer's requests being served.
 pub(crate) const MAX_OPEN: usize = 4096;
@@ -120,9 +120,11 @@ struct OpenCall<T> {
 /// `T` is the caller's completion handle (the waiter). Each waiter is returned once, or dropped with the table.
 #[derive(Debug)]
 pub(crate) struct Calls<T> {
+    /// The number of the latest call.
     last: u64,
     open: BTreeMap<u64, OpenCall<T>>,
     deadlines: BTreeSet<(Duration, u64)>,
+    /// The number of open calls to each peer that count towards [`MAX_OPEN`].
     open_to: BTreeMap<Peer, usize>,
 }
 
@@ -151,8 +153,8 @@ impl<T> Calls<T> {
         Ok(self.insert(to, waiter, timeout, true, now))
     }
 
-    /// Opens one of the application's calls. Its handler has a budget of its own, so that slow handlers cannot use up
-    /// the calls that the scope needs.
+    /// Opens a call for one of the application's requests, which does not count towards [`MAX_OPEN`]. Each handler has
+    /// a separate limit, so that a slow handler cannot block the library's own calls.
     pub(crate) fn begin_unlimited(&mut self, to: &Peer, waiter: T, timeout: Duration, now: Duration) -> u64 {
         self.insert(to, waiter, timeout, false, now)
     }
@@ -167,7 +169,9 @@ impl<T> Calls<T> {
 
     /// Handles a response or refusal. Returns `None` if the call has ended or was made to another peer.
     pub(crate) fn handle_end(&mut self, from: &Peer, call: u64) -> Option<T> {
-        self.open.get(&call).filter(|open| open.to == *from)?;
+        if self.open.get(&call)?.to != *from {
+            return None;
+        }
         self.end(call)
     }
 
@@ -183,7 +187,11 @@ impl<T> Calls<T> {
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer) -> Vec<T> {
         let calls: Vec<u64> =
             self.open.iter().filter(|(_, open)| open.to == *peer).map(|(call, _)| *call).collect();
-        calls.into_iter().filter_map(|call| self.end(call)).collect()
+        let mut ended = Vec::new();
+        for call in calls {
+            ended.extend(self.end(call));
+        }
+        ended
     }
 
     /// Ends the calls whose deadline is at or before `now`.
@@ -206,6 +214,7 @@ impl<T> Calls<T> {
     }
 }
 
+/// Decrements the count of `peer`, and removes the entry at zero.
 fn release(counts: &mut BTreeMap<Peer, usize>, peer: &Peer) {
     if let Some(count) = counts.get_mut(peer) {
         *count = count.saturating_sub(1);

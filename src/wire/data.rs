@@ -37,8 +37,8 @@ pub(super) fn write(message: &DataMessage<impl Borrow<Cast>>, to: &mut Vec<u8>) 
     }
 }
 
-fn write_cast(cast: &Cast, to: &mut Vec<u8>) {
-    let Cast { hop, id, floor, group, except, at_most_once, headers, lengths, turns } = cast;
+fn write_cast(broadcast: &Cast, to: &mut Vec<u8>) {
+    let Cast { hop, id, floor, group, except, at_most_once, headers, lengths, turns } = broadcast;
     write_varint(*hop, to);
     write_peer(&id.origin, to);
     write_varint(id.seq, to);
@@ -86,7 +86,9 @@ pub(super) fn write_varint(number: u64, to: &mut Vec<u8>) {
 
 /// Writes up to eight bytes at once, because incarnations and hashes take that many or more.
 fn write_long_varint(number: u64, to: &mut Vec<u8>) {
+    /// The continuation bit of each byte.
     const MORE: u64 = 0x8080_8080_8080_8080;
+    // Spread the low 56 bits over eight bytes of seven bits each, by halving the fields three times.
     let halves = (number & 0x0fff_ffff) | (number & 0x00ff_ffff_f000_0000) << 4;
     let quarters = (halves & 0x0000_3fff_0000_3fff) | (halves & 0x0fff_c000_0fff_c000) << 2;
     let groups = (quarters & 0x007f_007f_007f_007f) | (quarters & 0x3f80_3f80_3f80_3f80) << 1;
@@ -94,6 +96,7 @@ fn write_long_varint(number: u64, to: &mut Vec<u8>) {
         to.extend_from_slice(&(groups | MORE).to_le_bytes());
         return write_varint(number >> 56, to);
     }
+    // The last byte in use gets no continuation bit, and the bytes after it are removed again.
     let unused = groups.leading_zeros() / 8;
     to.extend_from_slice(&(groups | MORE >> 8 >> (8 * unused)).to_le_bytes());
     to.truncate(to.len() - unused as usize);
@@ -134,7 +137,8 @@ fn read_cast(rest: &mut &[u8]) -> Result<Cast, WireError> {
         })?,
         lengths: read_list(rest, |rest| Ok(read_varint_bits::<{ u32::BITS }>(rest)? as u32))?,
         turns: read_list(rest, |rest| {
-            let (place, seq) = (read_varint_bits::<{ u32::BITS }>(rest)? as u32, read_varint(rest)?);
+            let place = read_varint_bits::<{ u32::BITS }>(rest)? as u32;
+            let seq = read_varint(rest)?;
             Ok(Turn { place, seq, group: Group::from(read_bytes(rest)?) })
         })?,
     })
@@ -156,8 +160,8 @@ fn read_list<T>(
 
 fn read_peer(rest: &mut &[u8]) -> Result<Peer, WireError> {
     let name = read_bytes(rest)?;
-    let new = || intern_node_id(std::str::from_utf8(name).ok()?).ok();
-    let node = known_node_id(name).or_else(new).ok_or(WireError::Malformed)?;
+    let intern = || intern_node_id(std::str::from_utf8(name).ok()?).ok();
+    let node = known_node_id(name).or_else(intern).ok_or(WireError::Malformed)?;
     let incarnation = Incarnation::new(read_varint(rest)?).ok_or(WireError::Malformed)?;
     Ok(Peer::new(node, incarnation))
 }
@@ -198,7 +202,8 @@ pub(super) fn read_varint(rest: &mut &[u8]) -> Result<u64, WireError> {
 
 /// Reads a varint whose value must fit in `BITS` bits.
 fn read_varint_bits<const BITS: u32>(rest: &mut &[u8]) -> Result<u64, WireError> {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     let mut bytes = rest.iter();
     while shift < BITS {
         let Some(&byte) = bytes.next() else { return Err(WireError::Truncated) };

@@ -1,5 +1,7 @@
-//! A hand-written codec for the usual [`Progress`], which produces the same bytes as postcard. Half of all frames carry
-//! one. It covers the routing results that list nothing, and leaves all others to postcard.
+//! A hand-written codec for the common form of [`Progress`], which produces the same bytes as postcard.
+//!
+//! Half of all frames carry a `Progress`, so its speed matters. In the *common form*, every routing result is
+//! `Targeted`, counts fewer than 128 nodes and has empty lists. The caller uses postcard for any other message.
 
 use super::data::{read_varint, write_varint};
 use crate::node::message::{Progress, Routed, RoutedOutcome};
@@ -9,25 +11,30 @@ const KIND: u8 = 15;
 /// The variant index of [`RoutedOutcome::Targeted`].
 const TARGETED: u8 = 0;
 
-/// Appends the encoding of the message. Returns `None`, and leaves a part of it, if it is unusual.
+/// Appends the encoding of `progress`. Returns `None` if it is not in the common form; the caller must then discard
+/// the bytes that were appended.
 pub(super) fn write(progress: &Progress, to: &mut Vec<u8>) -> Option<()> {
     to.push(KIND);
     write_varint(progress.hop, to);
     write_varint(progress.routed.len() as u64, to);
     for Routed { seq, outcome } in &progress.routed {
         let RoutedOutcome::Targeted { nodes: nodes @ ..0x80, turns, failed } = outcome else { return None };
-        (turns.is_empty() && failed.is_empty()).then_some(())?;
+        if !turns.is_empty() || !failed.is_empty() {
+            return None;
+        }
         write_varint(*seq, to);
         to.extend_from_slice(&[TARGETED, *nodes as u8, 0, 0]);
     }
     Some(())
 }
 
-/// Returns `None` for an unusual message, and for any other.
+/// Decodes a `Progress` in the common form. Returns `None` for any other message, valid or not.
 #[inline]
 pub(super) fn read(message: &[u8]) -> Option<Progress> {
     let mut rest = message.strip_prefix(&[KIND])?;
-    let (hop, count, mut routed) = (read_varint(&mut rest).ok()?, read_varint(&mut rest).ok()?, Vec::new());
+    let hop = read_varint(&mut rest).ok()?;
+    let count = read_varint(&mut rest).ok()?;
+    let mut routed = Vec::new();
     for _ in 0..count {
         let seq = read_varint(&mut rest).ok()?;
         let (&[TARGETED, nodes @ ..0x80, 0, 0], tail) = rest.split_first_chunk()? else { return None };
@@ -35,7 +42,7 @@ pub(super) fn read(message: &[u8]) -> Option<Progress> {
         routed.push(Routed { seq, outcome });
         rest = tail;
     }
-    rest.is_empty().then_some(Progress { hop, routed })
+    if rest.is_empty() { Some(Progress { hop, routed }) } else { None }
 }
 
 #[cfg(test)]
