@@ -13,8 +13,9 @@ use serde::Deserialize;
 use super::message::Cast;
 use crate::types::MemberId;
 
-/// One entry of a table.
+/// The exclusion and the headers of one broadcast: an entry of the table.
 pub(crate) struct Annotation<'a> {
+    /// The index of the broadcast in its batch.
     place: usize,
     pub(crate) except: Option<MemberId>,
     header_count: usize,
@@ -23,9 +24,10 @@ pub(crate) struct Annotation<'a> {
     encoded: &'a [u8],
 }
 
+/// Decodes one value from the front of `rest`, and advances `rest` past it.
 fn take<'a, T: Deserialize<'a>>(rest: &mut &'a [u8]) -> Option<T> {
-    let value;
-    (value, *rest) = postcard::take_from_bytes(rest).ok()?;
+    let (value, tail) = postcard::take_from_bytes(rest).ok()?;
+    *rest = tail;
     Some(value)
 }
 
@@ -45,9 +47,12 @@ impl<'a> Annotation<'a> {
     }
 
     pub(crate) fn headers(&self) -> Vec<(String, Bytes)> {
-        let (mut rest, mut headers) = (self.headers, Vec::with_capacity(self.header_count));
-        let encoded = (0..self.header_count).map_while(|_| take::<(&str, &[u8])>(&mut rest));
-        headers.extend(encoded.map(|(name, value)| (name.to_owned(), Bytes::copy_from_slice(value))));
+        let mut rest = self.headers;
+        let mut headers = Vec::with_capacity(self.header_count);
+        for _ in 0..self.header_count {
+            let Some((name, value)) = take::<(&str, &[u8])>(&mut rest) else { break };
+            headers.push((name.to_owned(), Bytes::copy_from_slice(value)));
+        }
         headers
     }
 
@@ -85,18 +90,19 @@ impl Cast {
         }
     }
 
-    /// Returns the entry of each broadcast in turn, without end.
+    /// Yields the entry of each broadcast in order, or `None` for a broadcast without one. The iterator is infinite.
     pub(crate) fn annotations(&self) -> impl Iterator<Item = Option<Annotation<'_>>> {
         let mut table = self.annotation_table().unwrap_or_default();
         (0..).map(move |place: usize| {
-            table.first().filter(|first| usize::from(**first) == place)?;
-            Annotation::take(&mut table)
+            let next_place = usize::from(*table.first()?);
+            if next_place == place { Annotation::take(&mut table) } else { None }
         })
     }
 
     /// True unless this is an annotated batch whose table is malformed.
     pub(super) fn has_valid_annotations(&self) -> bool {
-        let (mut table, mut next) = (self.annotation_table().unwrap_or_default(), 0);
+        let mut table = self.annotation_table().unwrap_or_default();
+        let mut next = 0;
         while let Some(entry) = Annotation::take(&mut table) {
             if !(next..self.lengths.len()).contains(&entry.place) {
                 return false;

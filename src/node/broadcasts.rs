@@ -24,8 +24,8 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.end_congestion_control());
     }
 
-    /// Returns the round trip of the longest link while it has no queue, as of the last timer tick. Only the links that
-    /// have carried this node's broadcasts count.
+    /// Returns the longest round-trip time of any link, excluding queueing delay, as of the last timer tick. Only the
+    /// links that have carried this node's broadcasts count.
     pub(crate) fn longest_round_trip(&self) -> Time {
         self.relay.with(|relay| relay.longest_round_trip())
     }
@@ -36,45 +36,47 @@ impl<M: Clone> Node<M> {
     }
 
     /// Starts a broadcast, or returns the cause of its refusal.
-    pub(crate) fn try_broadcast(&self, cast: &NewCast, wire: &mut impl Wire) -> Attempt {
-        self.begin_broadcast(cast, true, wire, |_| {})
+    pub(crate) fn try_broadcast(&self, broadcast: &NewCast, wire: &mut impl Wire) -> Attempt {
+        self.begin_broadcast(broadcast, true, wire, |_| {})
     }
 
     /// Like [`Node::try_broadcast`], and passes the relay to `then` before it is unlocked.
     ///
-    /// With `look_ahead`, the lookups are made before the lock is taken. A caller that streams leaves them to the
-    /// relay, which needs none to extend a batch.
+    /// With `look_ahead`, the group's destination is looked up before the relay is locked, which shortens the time
+    /// under the lock. A caller that sends many broadcasts in a row passes `false`, because the relay needs no lookup
+    /// to extend a batch.
     fn begin_broadcast(
         &self,
-        cast: &NewCast,
+        broadcast: &NewCast,
         look_ahead: bool,
         wire: &mut impl Wire,
         then: impl FnOnce(&mut Relay),
     ) -> Attempt {
         let begin = |known: Option<&Destination<'_>>| {
             self.relay.with(|relay| {
-                let attempt = relay.try_broadcast(cast, known, self, wire);
+                let attempt = relay.try_broadcast(broadcast, known, self, wire);
                 then(relay);
                 attempt
             })
         };
-        if !look_ahead || cast.at_most_once {
+        if !look_ahead || broadcast.at_most_once {
             return begin(None);
         }
         self.with_published(|published| {
-            begin(Some(&Destination::look_up(cast.group.as_bytes(), published, self)))
+            let destination = Destination::look_up(broadcast.group.as_bytes(), published, self);
+            begin(Some(&destination))
         })
     }
 
     /// Like [`Node::try_broadcast`], and appends its effects to `actions`.
     pub(crate) fn start_broadcast(
         &self,
-        cast: &NewCast,
+        broadcast: &NewCast,
         look_ahead: bool,
         wire: &mut impl Wire,
         actions: &mut Actions,
     ) -> Attempt {
-        self.begin_broadcast(cast, look_ahead, wire, |relay| relay.take_actions(actions))
+        self.begin_broadcast(broadcast, look_ahead, wire, |relay| relay.take_actions(actions))
     }
 
     /// Sends the broadcasts that were held for batching. Call it in response to [`Effect::Release`](super::Effect).
@@ -134,8 +136,12 @@ impl<M: Clone> Node<M> {
     }
 
     /// Visits this node's open batches that `peer` may lack. `visit` must not call the node.
-    pub(crate) fn for_each_unconfirmed(&self, peer: &Peer, visit: impl FnMut(&Cast)) {
-        self.relay.with(|relay| relay.unconfirmed_by(peer).for_each(visit));
+    pub(crate) fn for_each_unconfirmed(&self, peer: &Peer, mut visit: impl FnMut(&Cast)) {
+        self.relay.with(|relay| {
+            for batch in relay.unconfirmed_by(peer) {
+                visit(batch);
+            }
+        });
     }
 
     /// Returns the relay's drop counters.
@@ -146,10 +152,14 @@ impl<M: Clone> Node<M> {
 
 // Receiving.
 impl<M: Clone> Node<M> {
-    /// Records what `peer` understands. A driver that announces the capabilities must call this in each session.
+    /// Records the optional protocol features that `peer` supports. A driver that announces the capabilities must call this in each session.
     pub(crate) fn handle_features(&self, peer: &Peer, features: Features, wire: &mut impl Wire) {
         if features.repeated_digests {
-            self.coordinator.with(|it| it.record(peer).map(|record| record.repeats.enable()));
+            self.coordinator.with(|coordinator| {
+                if let Some(record) = coordinator.record(peer) {
+                    record.digests.enable_summaries();
+                }
+            });
         }
         self.relay.with(|relay| relay.handle_features(peer, features, wire));
     }
@@ -167,16 +177,18 @@ impl<M: Clone> Node<M> {
     ) -> Option<Received> {
         let mut arrival = Arrival::new(from, message, body);
         self.look_up(&mut arrival);
-        self.receive(&mut arrival, wire, now).then_some(arrival.frame)
+        let is_accepted = self.receive(&mut arrival, wire, now);
+        if is_accepted { Some(arrival.frame) } else { None }
     }
 
-    /// The first half of [`Node::receive_frame`], which takes no node-wide lock.
+    /// The first half of [`Node::receive_frame`]: looks the frame up in the routing table. Takes no node-wide lock.
     #[inline]
     pub(crate) fn look_up(&self, arrival: &mut Arrival) {
         arrival.look_up(&self.me, self);
     }
 
-    /// The second half of [`Node::receive_frame`], in place. Returns `false` if the frame must be ignored.
+    /// The second half of [`Node::receive_frame`]: forwards the frame and marks its duplicates in `arrival`. Returns
+    /// `false` if the caller must ignore the frame.
     pub(crate) fn receive(&self, arrival: &mut Arrival, wire: &mut impl Wire, now: Time) -> bool {
         self.relay.with(|relay| relay.receive(arrival, wire, now))
     }

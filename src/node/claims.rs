@@ -57,7 +57,7 @@ use crate::types::{Group, Peer};
 use super::effect::{JoinRefused, NodeEvent, Ticket};
 use super::hashing::{GroupKey, SeededState, reserve_one, shrink_queue, shrink_table};
 use super::held::HeldGroups;
-use super::members::{LocalMembers, Members};
+use super::members::{GroupMembers, LocalMembers};
 use super::outbox::groups_per_message;
 use super::published::Published;
 use super::rules::Mutation;
@@ -105,7 +105,7 @@ struct Entry<M> {
     /// True while the group is in the shard's `cooling` queue, which holds it at most once.
     cooling: bool,
     /// Non-empty if and only if the state is `Held`.
-    members: Members<M>,
+    members: GroupMembers<M>,
 }
 
 /// The parameters of a gather, shared by all shards: the published state before and after the commit.
@@ -142,17 +142,46 @@ pub(crate) struct Context<'a> {
     pub(crate) now: Time,
 }
 
+/// A claim that the node must send to `router`.
+#[derive(Debug)]
+pub(crate) struct OutgoingClaim {
+    pub(crate) router: Peer,
+    pub(crate) group: Group,
+    pub(crate) version: u64,
+}
+
+/// A batch of retractions that the node must send to `router`.
+#[derive(Debug)]
+pub(crate) struct OutgoingRetract {
+    pub(crate) router: Peer,
+    pub(crate) version: u64,
+    pub(crate) groups: Vec<Group>,
+}
+
 /// The output of a shard operation. The node queues the events under the shard lock and applies the rest
 /// after releasing it.
 #[derive(Debug, Default)]
 pub(crate) struct ShardOutput {
-    /// Claims to send, as `(router, group, version)`.
-    pub(crate) claims: Vec<(Peer, Group, u64)>,
-    /// Retraction batches to send, as `(router, version, groups)`.
-    pub(crate) retracts: Vec<(Peer, u64, Vec<Group>)>,
+    pub(crate) claims: Vec<OutgoingClaim>,
+    pub(crate) retracts: Vec<OutgoingRetract>,
     /// Pending joins that have completed or failed.
     pub(crate) joined: Vec<(Ticket, Result<(), JoinRefused>)>,
     pub(crate) events: Vec<NodeEvent>,
+}
+
+impl ShardOutput {
+    fn send_claim(&mut self, router: &Peer, group: &Group, version: u64) {
+        self.claims.push(OutgoingClaim { router: router.clone(), group: group.clone(), version });
+    }
+}
+
+/// The sizes of one claim shard.
+pub(crate) struct ClaimCounts {
+    /// Groups with at least one member.
+    pub(crate) held: usize,
+    /// Groups in any state but `Vacant`.
+    pub(crate) entries: usize,
+    pub(crate) members: usize,
 }
 
 /// The immediate result of a join.
@@ -253,9 +282,8 @@ impl<M: Clone> ClaimShard<M> {
         self.entries.get(group).is_some_and(|entry| entry.members.contains(number))
     }
 
-    /// Returns `(groups with members, entries, members)`.
-    pub(crate) fn counts(&self) -> (usize, usize, usize) {
-        (self.held.count(), self.entries.len(), self.members)
+    pub(crate) fn counts(&self) -> ClaimCounts {
+        ClaimCounts { held: self.held.count(), entries: self.entries.len(), members: self.members }
     }
 
     /// Total length of all collections, for leak checks.
@@ -356,14 +384,14 @@ impl<M: Clone> ClaimShard<M> {
             reserve_one(&mut self.entries);
             let router = ctx.published.router(group.as_bytes());
             let own = *router == ctx.published.me;
-            let mut entry = Entry { state: State::Held, epoch, cooling: false, members: Members::None };
+            let mut entry = Entry { state: State::Held, epoch, cooling: false, members: GroupMembers::None };
             if own || ctx.settings.rules.breaks(Mutation::AnswerBeforeAck) {
                 entry.members.insert(number, handle);
                 self.members += 1;
                 self.held.insert(&group);
                 output.events.push(NodeEvent::Occupied(group.clone()));
                 if !own {
-                    output.claims.push((router.clone(), group.clone(), ctx.versions.next()));
+                    output.send_claim(router, &group, ctx.versions.next());
                 }
                 self.entries.insert(group, entry);
                 return Admission::Joined;
@@ -372,7 +400,7 @@ impl<M: Clone> ClaimShard<M> {
             entry.state = claim(&group, router, deadline, waiters, ctx, output);
             self.deadlines.push_back((deadline, group.clone()));
             self.entries.insert(group, entry);
-            self.trim_queues();
+            self.trim_deadlines();
             return Admission::Waiting;
         };
         match &mut entry.state {
@@ -412,7 +440,7 @@ impl<M: Clone> ClaimShard<M> {
                 let waiters = vec![Waiter { ticket: ticket(), number, handle }];
                 entry.state = claim(&group, router, deadline, waiters, ctx, output);
                 self.deadlines.push_back((deadline, group));
-                self.trim_queues();
+                self.trim_deadlines();
                 Admission::Waiting
             }
         }
@@ -426,6 +454,8 @@ impl<M: Clone> ClaimShard<M> {
         Some(claiming.waiters.remove(at).handle)
     }
 
+    /// Removes a member and returns its handle. After the last member, the group enters its cooldown, or is removed
+    /// if this node is its router.
     pub(crate) fn leave(
         &mut self,
         group: &[u8],
@@ -465,8 +495,8 @@ impl<M: Clone> ClaimShard<M> {
         let State::Claiming(claiming) = &mut entry.state else { return };
         // An acknowledgement of an earlier claim, or from an earlier router, does not prove that the current
         // router has the row: a retraction may have followed it.
-        let other = claiming.version != version && !ctx.settings.rules.breaks(Mutation::StaleClaimAck);
-        if other || claiming.router != *from {
+        let is_stale = claiming.version != version && !ctx.settings.rules.breaks(Mutation::StaleClaimAck);
+        if is_stale || claiming.router != *from {
             return;
         }
         let waiters = std::mem::take(&mut claiming.waiters);
@@ -480,10 +510,11 @@ impl<M: Clone> ClaimShard<M> {
         for group in batch.groups {
             let Some((index, _, entry)) = self.entries.get_full(&group) else { continue };
             let done = matches!(entry.state, State::Flushing { version: v } if v == version);
-            let mutated = ctx.settings.rules.breaks(Mutation::StaleRetractAck);
             if done {
                 self.remove_at(index);
-            } else if mutated && matches!(entry.state, State::Held) {
+            } else if ctx.settings.rules.breaks(Mutation::StaleRetractAck)
+                && matches!(entry.state, State::Held)
+            {
                 self.members -= entry.members.len();
                 self.held.remove(&group);
                 self.remove_at(index);
@@ -567,7 +598,8 @@ impl<M: Clone> ClaimShard<M> {
     pub(crate) fn flush(&mut self, ctx: &Context<'_>, output: &mut ShardOutput) {
         let mut by_router: BTreeMap<Peer, Vec<Group>> = BTreeMap::new();
         for group in &self.retracting {
-            by_router.entry(ctx.published.router(group.as_bytes()).clone()).or_default().push(group.clone());
+            let router = ctx.published.router(group.as_bytes());
+            by_router.entry(router.clone()).or_default().push(group.clone());
         }
         for (router, groups) in by_router {
             if router == ctx.published.me {
@@ -593,7 +625,10 @@ impl<M: Clone> ClaimShard<M> {
     /// shard lock, so any later claim wins over the resulting tombstone.
     pub(crate) fn not_held(&self, group: &[u8], ctx: &Context<'_>) -> Option<u64> {
         let vacant = !self.entries.contains_key(group);
-        (vacant || ctx.settings.rules.breaks(Mutation::NotHeldWhileHeld)).then(|| ctx.versions.next())
+        if !vacant && !ctx.settings.rules.breaks(Mutation::NotHeldWhileHeld) {
+            return None;
+        }
+        Some(ctx.versions.next())
     }
 }
 
@@ -608,10 +643,15 @@ impl<M: Clone> ClaimShard<M> {
             }
         }
         let batch = RetractBatch { router: router.clone(), groups: groups.to_vec(), sent: ctx.now };
-        output.retracts.push((router.clone(), version, batch.groups.clone()));
+        output.retracts.push(OutgoingRetract {
+            router: router.clone(),
+            version,
+            groups: batch.groups.clone(),
+        });
         self.batches.insert(version, batch);
     }
 
+    /// Returns the groups of an unacknowledged batch to the retraction queue, unless they were joined again.
     fn requeue_retractions(&mut self, batch: RetractBatch) {
         for group in batch.groups {
             if let Some(entry) = self.entries.get_mut(&group)
@@ -646,6 +686,7 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
+    /// Fails the joins that wait for the group's claim, if its deadline has passed.
     fn time_out_claim(&mut self, group: &Group, ctx: &Context<'_>, output: &mut ShardOutput) {
         let Some(entry) = self.entries.get_mut(group) else { return };
         let State::Claiming(claiming) = &mut entry.state else { return };
@@ -734,7 +775,7 @@ impl<M: Clone> ClaimShard<M> {
                     // The earlier claim may have gone to a former router, or been lost with a link.
                     claiming.version = ctx.versions.next();
                     claiming.router = router.clone();
-                    output.claims.push((router.clone(), group.clone(), claiming.version));
+                    output.send_claim(router, group, claiming.version);
                 }
             }
         }
@@ -752,13 +793,13 @@ impl<M: Clone> ClaimShard<M> {
 
     /// Drops the deadlines of completed claims: from the front of the queue, where most of them are, and from
     /// the whole queue once they far outnumber the entries.
-    fn trim_queues(&mut self) {
+    fn trim_deadlines(&mut self) {
         let entries = &self.entries;
         let waits = |(at, group): &(Time, Group)| {
             let entry = entries.get(group);
             entry.is_some_and(|e| matches!(&e.state, State::Claiming(c) if c.deadline == *at))
         };
-        while self.deadlines.front().is_some_and(|token| !waits(token)) {
+        while self.deadlines.front().is_some_and(|deadline| !waits(deadline)) {
             self.deadlines.pop_front();
         }
         if self.deadlines.len() > 64 + 2 * self.entries.len() {
@@ -777,7 +818,7 @@ fn claim<M>(
     output: &mut ShardOutput,
 ) -> State<M> {
     let version = ctx.versions.next();
-    output.claims.push((router.clone(), group.clone(), version));
+    output.send_claim(router, group, version);
     State::Claiming(Box::new(Claiming { version, router: router.clone(), deadline, waiters }))
 }
 

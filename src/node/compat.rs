@@ -1,4 +1,5 @@
-//! The node's released entry points that the driver does not call. Each wraps one that it does.
+//! Methods of [`Node`] that earlier releases made public. The driver no longer calls them; they remain for
+//! compatibility, as wrappers around the code that it uses.
 
 use bytes::Bytes;
 

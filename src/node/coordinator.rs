@@ -49,24 +49,24 @@
 //! Outgoing messages are not queued. [`Coordinator::poll_transmit`] derives them from per-peer state, so a
 //! slow peer costs no extra memory and an obsolete message is never produced.
 
-mod heartbeats;
-
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::ring::{Ring, RingConfig};
-use crate::sync::Counter;
-use crate::types::Lane;
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::sync::{Cell, Counter};
+use crate::types::{Incarnation, Lane, NodeId, Peer};
 use crate::view::{Standing, View, ViewHash};
 
-use super::agreement::{Agreement, PeerRecord, Transfer};
+use super::agreement::{Agreement, PeerRecord};
 use super::claims::{GatherPlan, Gathered};
+use super::digest::Digest;
 use super::effect::{Effects, NodeEvent, Outgoing};
-use super::message::{DataKind, Message};
-use super::published::{Connected, Published, Status};
+use super::heartbeats::HeartbeatRotation;
+use super::message::{Bucket, DataKind, Message};
+use super::peers::ConnectedPeers;
+use super::published::{Published, Status};
 use super::rules::{Mutation, Rules};
+use super::transfer::{AckOutcome, ChunkLimits};
 use super::{Settings, Time};
 
 /// The prepare phase of a view change.
@@ -87,42 +87,42 @@ pub(super) struct Gather {
     pub(super) shard: usize,
 }
 
-/// Work that the node must perform after a coordinator step, before it releases the coordinator lock.
+/// Work that the node must perform after a coordinator step.
 #[derive(Default)]
 pub(super) struct FollowUp {
-    /// Set by a commit: the gather to start in every claim shard.
+    /// Set by a commit: the gather to start in every claim shard, before the coordinator lock is released.
     pub(super) gather: Option<Arc<GatherPlan>>,
+    /// Set if the step published a `Ready` state; the node then restarts the sweep.
+    pub(super) became_ready: bool,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Coordinator {
-    me: Peer,
+/// The part of the node's [`Settings`] that the coordinator reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Parameters {
     ring: RingConfig,
     rules: Rules,
     rpc_timeout: Time,
-    chunk_groups: usize,
-    chunk_bytes: usize,
-    beat_peers: usize,
-    /// The last peer in the previous heartbeat rotation; `None` until a rotation is needed.
-    last_heartbeat_peer: Option<NodeId>,
+    chunk_limits: ChunkLimits,
+}
+
+/// The state machine of the view protocol. See the [module documentation](self).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Coordinator {
+    me: Peer,
+    parameters: Parameters,
+    rotation: HeartbeatRotation,
     /// True once initial discovery has finished or the singleton timeout has expired.
     settled: bool,
     draining: bool,
     superseded: bool,
-    /// The connected peers, whether or not they are in the view yet.
-    pub(super) peers: BTreeMap<NodeId, PeerRecord>,
+    peers: ConnectedPeers,
     view: View,
     hash: ViewHash,
-    /// Number of other view members that agree with `hash`. Maintained incrementally, because most messages
-    /// recompute the status.
-    agreeing: usize,
-    /// True if the connections or their suspect flags have changed since they were last published.
-    connections_stale: bool,
     /// View members whose link broke since the last commit. They have lost our rows and any messages in
     /// flight, and need a snapshot.
     lost: BTreeSet<Peer>,
     round: Option<Round>,
-    pub(super) gather: Option<Gather>,
+    gather: Option<Gather>,
     /// Version of the current announcement.
     announced: u64,
     published: Published,
@@ -147,23 +147,22 @@ impl Coordinator {
             draining: false,
             superseded: false,
         };
+        let chunk_limits = ChunkLimits { groups: settings.chunk_groups, bytes: settings.chunk_bytes };
         Self {
             me,
-            ring,
-            rules: settings.rules,
-            rpc_timeout: settings.rpc_timeout,
-            chunk_groups: settings.chunk_groups,
-            chunk_bytes: settings.chunk_bytes,
-            beat_peers: settings.beat_peers.max(1),
-            last_heartbeat_peer: None,
+            parameters: Parameters {
+                ring,
+                rules: settings.rules,
+                rpc_timeout: settings.rpc_timeout,
+                chunk_limits,
+            },
+            rotation: HeartbeatRotation::new(settings.beat_peers),
             settled: false,
             draining: false,
             superseded: false,
-            peers: BTreeMap::new(),
+            peers: ConnectedPeers::default(),
             view,
             hash,
-            agreeing: 0,
-            connections_stale: false,
             lost: BTreeSet::new(),
             round: None,
             gather: None,
@@ -178,11 +177,25 @@ impl Coordinator {
 
     /// Returns the record of `peer` if this exact incarnation is connected.
     pub(super) fn record(&mut self, peer: &Peer) -> Option<&mut PeerRecord> {
-        self.peers.get_mut(&peer.node).filter(|record| record.peer == *peer)
+        self.peers.record(peer)
+    }
+
+    pub(super) fn peers(&self) -> &ConnectedPeers {
+        &self.peers
+    }
+
+    /// Returns the gather in progress.
+    pub(super) fn gather(&self) -> Option<&Gather> {
+        self.gather.as_ref()
+    }
+
+    /// True if no view change is in progress and the committed view has this hash.
+    pub(super) fn is_stable_in(&self, hash: ViewHash) -> bool {
+        self.is_stable() && self.hash == hash
     }
 
     /// True if neither a round nor a gather is in progress.
-    pub(super) fn is_stable(&self) -> bool {
+    fn is_stable(&self) -> bool {
         self.round.is_none() && self.gather.is_none()
     }
 
@@ -198,12 +211,7 @@ impl Coordinator {
         self.is_stable()
             && !self.superseded
             && (self.settled || self.view.len() > 1)
-            && self.agreeing + 1 == self.view.len()
-    }
-
-    /// True if the peer is in our view and has announced our view hash.
-    fn agrees(&self, record: &PeerRecord) -> bool {
-        record.member && record.agreement.is_with(self.hash)
+            && self.peers.agreeing() + 1 == self.view.len()
     }
 
     fn status(&self) -> Status {
@@ -221,22 +229,32 @@ impl Coordinator {
     ///
     /// A silent peer stalls the view change on every node. The nodes that only wait for it are not listed.
     pub(super) fn drain_waiting_for(&self) -> Vec<NodeId> {
-        if let Some(round) = self.round.as_ref().filter(|_| self.draining) {
+        if self.draining
+            && let Some(round) = &self.round
+        {
             return round.awaiting.iter().map(|peer| peer.node.clone()).collect();
         }
         let committed = self.is_stable() && self.view.standing(&self.me) == Some(Standing::Draining);
-        let owes = |record: &PeerRecord| !committed || record.has_transfer();
-        let knows = |record: &PeerRecord| record.agreement.is_with(self.hash) || record.has_announced_drain();
-        let unfinished = |record: &PeerRecord| owes(record) || !knows(record);
-        let stalled = self.peers.values().any(unfinished) && self.peers.values().any(|record| record.suspect);
-        let blocks =
-            |record: &&PeerRecord| if stalled { record.suspect || owes(record) } else { unfinished(record) };
-        self.peers.values().filter(blocks).map(|record| record.peer.node.clone()).collect()
+        let lacks_rows = |record: &PeerRecord| !committed || record.has_transfer();
+        let knows_of_drain =
+            |record: &PeerRecord| record.agreement.is_with(self.hash) || record.has_announced_drain();
+        let is_unfinished = |record: &PeerRecord| lacks_rows(record) || !knows_of_drain(record);
+        let is_stalled =
+            self.peers.iter().any(is_unfinished) && self.peers.iter().any(|record| record.suspect);
+        let mut waiting_for = Vec::new();
+        for record in self.peers.iter() {
+            let holds_up =
+                if is_stalled { record.suspect || lacks_rows(record) } else { is_unfinished(record) };
+            if holds_up {
+                waiting_for.push(record.peer.node.clone());
+            }
+        }
+        waiting_for
     }
 
     /// Checks the coordinator's invariants.
     pub(super) fn check(&self) -> Result<(), String> {
-        let connected: BTreeSet<&Peer> = self.peers.values().map(|r| &r.peer).chain([&self.me]).collect();
+        let connected: BTreeSet<&Peer> = self.peers.iter().map(|r| &r.peer).chain([&self.me]).collect();
         if self.round.is_none() && !self.superseded {
             let view: BTreeSet<&Peer> = self.view.peers().collect();
             if view != connected {
@@ -251,15 +269,9 @@ impl Coordinator {
                 return Err(format!("round {} is fully acknowledged but not committed", round.version));
             }
         }
-        let agreeing = self.peers.values().filter(|record| self.agrees(record)).count();
-        if agreeing != self.agreeing {
-            return Err(format!("{agreeing} members agree, but the cached count is {}", self.agreeing));
-        }
-        if let Some(record) = self.peers.values().find(|r| r.member != self.view.contains(&r.peer)) {
+        self.peers.check(self.hash)?;
+        if let Some(record) = self.peers.iter().find(|r| r.member != self.view.contains(&r.peer)) {
             return Err(format!("member flag of {} contradicts the view", record.peer));
-        }
-        if self.connections_stale {
-            return Err("connection change was not published".into());
         }
         if self.published.status != self.status() || self.published.hash != self.hash {
             return Err(format!(
@@ -269,8 +281,8 @@ impl Coordinator {
             ));
         }
         // A lost member has no transfer until the next commit creates its snapshot.
-        let settled = |r: &PeerRecord| r.member && !self.lost.contains(&r.peer) && !r.has_transfer();
-        if self.gather.is_some() && self.peers.values().any(settled) {
+        let lacks_transfer = |r: &PeerRecord| r.member && !self.lost.contains(&r.peer) && !r.has_transfer();
+        if self.gather.is_some() && self.peers.iter().any(lacks_transfer) {
             return Err("a view member has no transfer during a gather".into());
         }
         Ok(())
@@ -282,21 +294,17 @@ impl Coordinator {
     /// Registers a new connection. The caller must have removed any other incarnation of that node.
     pub(super) fn handle_peer_up(&mut self, peer: &Peer, slot: u32, step: &mut Step<'_>) {
         let record = PeerRecord::new(peer.clone(), slot, self.view.contains(peer));
-        let earlier = self.peers.insert(peer.node.clone(), record);
-        self.connections_stale = true;
-        self.agreeing -= usize::from(earlier.is_some_and(|record| self.agrees(&record)));
+        self.peers.insert(record, self.hash);
         step.effects.event(NodeEvent::PeerUp(peer.clone()));
         self.retarget(step);
     }
 
     pub(super) fn handle_peer_down(&mut self, peer: &Peer, step: &mut Step<'_>) {
-        if self.record(peer).is_none() {
+        if !self.peers.contains(peer) {
             return;
         }
-        let record = self.peers.remove(&peer.node);
-        self.connections_stale = true;
-        self.agreeing -= usize::from(record.is_some_and(|record| self.agrees(&record)));
-        if self.view.contains(peer) && !self.rules.breaks(Mutation::ForgetLost) {
+        self.peers.remove(&peer.node, self.hash);
+        if self.view.contains(peer) && !self.parameters.rules.breaks(Mutation::ForgetLost) {
             self.lost.insert(peer.clone());
         }
         step.effects.event(NodeEvent::PeerDown(peer.clone()));
@@ -305,29 +313,27 @@ impl Coordinator {
     }
 
     pub(super) fn handle_suspect(&mut self, peer: &Peer, suspect: bool, step: &mut Step<'_>) {
-        let Some(record) = self.record(peer) else { return };
-        if std::mem::replace(&mut record.suspect, suspect) == suspect {
+        if !self.peers.set_suspect(peer, suspect) {
             return;
         }
         step.effects.event(match suspect {
             true => NodeEvent::PeerSuspect(peer.clone()),
             false => NodeEvent::PeerResumed(peer.clone()),
         });
-        self.connections_stale = true;
         self.republish(step);
     }
 
+    /// Records that initial discovery has finished or timed out, so that the node accepts joins.
     pub(super) fn settle(&mut self, step: &mut Step<'_>) {
         if !std::mem::replace(&mut self.settled, true) {
             self.republish(step);
         }
     }
 
+    /// Starts this node's drain: tells all peers, and begins a view change.
     pub(super) fn drain(&mut self, step: &mut Step<'_>) {
         if !std::mem::replace(&mut self.draining, true) {
-            for record in self.peers.values() {
-                step.effects.transmit(&record.peer);
-            }
+            self.transmit_to_all(step);
             self.retarget(step);
         }
     }
@@ -341,29 +347,27 @@ impl Coordinator {
 
     /// Handles a peer's prepare message: revokes its agreement and schedules the acknowledgement.
     pub(super) fn handle_leaving(&mut self, from: &Peer, round: u64, step: &mut Step<'_>) {
-        let mutated = self.rules.breaks(Mutation::AckWithoutMark);
-        if !mutated {
-            self.note_agreement(from, Agreement::InTransition { since: round });
+        if !self.parameters.rules.breaks(Mutation::AckWithoutMark) {
+            self.peers.update_agreement(from, Agreement::InTransition { since: round }, self.hash);
         }
         let Some(record) = self.record(from) else { return };
-        record.leaving_ack = Some(record.leaving_ack.map_or(round, |earlier| earlier.max(round)));
-        if record.draining_sent {
-            record.round_after_drain.get_or_insert(round);
-        }
+        record.leaving.handle_leaving(round);
+        record.drain_notice.handle_leaving(round);
         // Publish before the acknowledgement can be polled. The peer may commit as soon as it receives it,
         // and by then no thread here may still see `Ready`.
         self.republish(step);
-        step.effects.transmit(from);
+        step.transmit(from);
     }
 
     pub(super) fn handle_leaving_ack(&mut self, from: &Peer, version: u64, step: &mut Step<'_>) {
-        let rules = self.rules;
+        let rules = self.parameters.rules;
         let Some(round) = &mut self.round else { return };
-        let ours = round.version == version || rules.breaks(Mutation::StaleLeavingAck);
-        if ours && round.awaiting.remove(from) {
-            if round.awaiting.is_empty() || rules.breaks(Mutation::CommitOnFirstAck) {
-                self.commit(step);
-            }
+        if round.version != version && !rules.breaks(Mutation::StaleLeavingAck) {
+            return;
+        }
+        let was_awaited = round.awaiting.remove(from);
+        if was_awaited && (round.awaiting.is_empty() || rules.breaks(Mutation::CommitOnFirstAck)) {
+            self.commit(step);
         }
     }
 
@@ -375,18 +379,58 @@ impl Coordinator {
         version: u64,
         step: &mut Step<'_>,
     ) {
-        self.note_agreement(from, Agreement::With { hash, version });
+        self.peers.update_agreement(from, Agreement::With { hash, version }, self.hash);
         self.republish(step);
     }
 
-    /// Updates a peer's agreement, if `newer` has a higher version, and keeps `agreeing` in step.
-    fn note_agreement(&mut self, from: &Peer, newer: Agreement) {
-        let hash = self.hash;
-        let Some(record) = self.record(from) else { return };
-        let before = record.member && record.agreement.is_with(hash);
-        record.agreement.update(newer);
-        let after = record.member && record.agreement.is_with(hash);
-        self.agreeing = self.agreeing + usize::from(after) - usize::from(before);
+    /// Treats a heartbeat as an announcement. Reports this node's view if the peer's keeps differing from it, and
+    /// requests a repair if the digests do.
+    pub(super) fn handle_heartbeat(
+        &mut self,
+        from: &Peer,
+        version: u64,
+        hash: ViewHash,
+        buckets: &[Bucket],
+        step: &mut Step<'_>,
+    ) {
+        let is_stable = self.is_stable();
+        self.peers.update_agreement(from, Agreement::With { hash, version }, self.hash);
+        let Some(record) = self.peers.record(from) else { return };
+        if is_stable && hash != self.hash {
+            let is_report_due = record.mismatch.count();
+            if is_report_due {
+                step.transmit(from);
+            }
+        } else {
+            record.mismatch.reset();
+        }
+        let in_same_view = is_stable && record.agreement.is_with(self.hash);
+        let needs_repair = record.digests.handle_heartbeat(buckets, in_same_view);
+        if needs_repair {
+            step.transmit(from);
+        }
+        self.republish(step);
+    }
+
+    /// Records the result of a digest scan and schedules heartbeats. `claim_digests` summarises our claims by
+    /// router; `table_digests` summarises our table by source slot.
+    pub(super) fn schedule_heartbeats(
+        &mut self,
+        claim_digests: &BTreeMap<NodeId, Digest>,
+        table_digests: &BTreeMap<u32, Digest>,
+        step: &mut Step<'_>,
+    ) {
+        // A node that is not `Ready` sends to all peers, because any of them may have missed its announcement.
+        let recipients = if self.is_ready() { self.rotation.next_recipients(&self.peers) } else { None };
+        for record in self.peers.iter_mut() {
+            let table_digest = table_digests.get(&record.slot).cloned().unwrap_or_default();
+            record.digests.record_table_digest(table_digest);
+            if recipients.as_ref().is_none_or(|recipients| recipients.contains(&record.peer.node)) {
+                let claim_digest = claim_digests.get(&record.peer.node).cloned().unwrap_or_default();
+                record.digests.schedule_heartbeat(claim_digest);
+                step.transmit(&record.peer);
+            }
+        }
     }
 
     pub(super) fn handle_data_ack(
@@ -397,20 +441,15 @@ impl Coordinator {
         complete: bool,
         step: &mut Step<'_>,
     ) {
-        let now = step.now;
         let Some(record) = self.record(from) else { return };
-        let Some(transfer) = &mut record.transfer else { return };
-        if transfer.round != round {
-            return;
-        }
-        transfer.acknowledge(chunks, now);
-        if complete && transfer.complete {
+        match record.outgoing.handle_ack(round, chunks, complete, step.now) {
+            AckOutcome::Ignored => return,
+            AckOutcome::Partial => {}
             // The last chunk served as the announcement of version `round`. If a later announcement was
             // withheld, it is sent now.
-            record.transfer = None;
-            record.announced = round;
+            AckOutcome::Finished => record.announced = round,
         }
-        step.effects.transmit(from);
+        step.transmit(from);
     }
 
     /// Diagnoses a lasting disagreement from a peer's view. Detects a later incarnation of this node, a node
@@ -429,7 +468,7 @@ impl Coordinator {
                     .event(NodeEvent::Partitioned { peer: from.node.clone(), missing: peer.node.clone() }),
                 Some(record) if record.peer.incarnation < peer.incarnation => {
                     record.superseded_by = Some(peer.clone());
-                    step.effects.transmit(&record.peer);
+                    step.transmit(&record.peer);
                 }
                 Some(_) => {}
             }
@@ -448,7 +487,7 @@ impl Coordinator {
 
     /// Retransmits `Leaving` messages and transfer chunks that have been unacknowledged for `rpc_timeout`.
     pub(super) fn handle_timeout(&mut self, step: &mut Step<'_>) {
-        let timeout = self.rpc_timeout;
+        let timeout = self.parameters.rpc_timeout;
         let mut retransmit: Vec<Peer> = Vec::new();
         if let Some(round) = self.round.as_mut().filter(|r| r.retry_at <= step.now) {
             round.retry_at = step.now.saturating_add(timeout);
@@ -456,15 +495,17 @@ impl Coordinator {
         }
         for peer in &retransmit {
             if let Some(record) = self.record(peer) {
-                record.leaving_sent = 0;
+                record.leaving.retransmit();
             }
         }
-        for record in self.peers.values_mut() {
-            if record.transfer.as_mut().is_some_and(|t| t.retry(step.now, timeout)) {
+        for record in self.peers.iter_mut() {
+            if record.outgoing.handle_timeout(step.now, timeout) {
                 retransmit.push(record.peer.clone());
             }
         }
-        retransmit.iter().for_each(|peer| step.effects.transmit(peer));
+        for peer in &retransmit {
+            step.transmit(peer);
+        }
     }
 }
 
@@ -473,12 +514,17 @@ impl Coordinator {
     /// The target view: this node and all connected peers, sorted by node.
     fn target(&self) -> impl Iterator<Item = (&Peer, Standing)> {
         let standing = |draining| if draining { Standing::Draining } else { Standing::Active };
-        let member = move |record: &'_ PeerRecord| standing(record.draining);
-        let (me, above) = (&self.me, (Bound::Excluded(&self.me.node), Bound::Unbounded));
-        let below = self.peers.range::<NodeId, _>(..&self.me.node).map(|(_, record)| record);
-        below.map(move |record| (&record.peer, member(record))).chain([(me, standing(self.draining))]).chain(
-            self.peers.range::<NodeId, _>(above).map(move |(_, record)| (&record.peer, member(record))),
-        )
+        let before =
+            self.peers.before(&self.me.node).map(move |record| (&record.peer, standing(record.draining)));
+        let after = self
+            .peers
+            .after(Some(&self.me.node))
+            .map(move |record| (&record.peer, standing(record.draining)));
+        before.chain([(&self.me, standing(self.draining))]).chain(after)
+    }
+
+    fn target_has_new_member(&self) -> bool {
+        self.target().any(|(peer, _)| !self.view.contains(peer))
     }
 
     /// Reacts to a change of the target view. Starts a new round, replacing any current one, or cancels the
@@ -486,30 +532,30 @@ impl Coordinator {
     fn retarget(&mut self, step: &mut Step<'_>) {
         let unchanged = self.view.len() == self.peers.len() + 1 && self.target().eq(self.view.iter());
         if unchanged && self.lost.is_empty() {
-            if self.round.take().is_some() && !self.rules.breaks(Mutation::QuietCancel) {
+            let cancelled = self.round.take();
+            if cancelled.is_some() && !self.parameters.rules.breaks(Mutation::QuietCancel) {
                 // Peers that acknowledged the round ignore announcements with a version below the round's.
                 self.announced = step.versions.next();
-                self.wake_members(step);
+                self.transmit_to_all(step);
             }
             return self.republish(step);
         }
-        let skips =
-            self.rules.breaks(Mutation::NoPrepareGrow) || self.rules.breaks(Mutation::NoPrepareShrink);
-        let grows = skips && self.target().any(|(peer, _)| !self.view.contains(peer));
-        let skipped = if grows { Mutation::NoPrepareGrow } else { Mutation::NoPrepareShrink };
-        let awaiting: BTreeSet<Peer> = self
-            .view
-            .peers()
-            .filter(|peer| self.peers.get(&peer.node).is_some_and(|r| r.peer == **peer))
-            .filter(|_| !self.rules.breaks(skipped))
-            .cloned()
-            .collect();
-        awaiting.iter().for_each(|peer| step.effects.transmit(peer));
-        let retry_at = step.now.saturating_add(self.rpc_timeout);
-        let ready = awaiting.is_empty();
+        let mut awaiting: BTreeSet<Peer> =
+            self.view.peers().filter(|peer| self.peers.contains(peer)).cloned().collect();
+        if self.parameters.rules.breaks(Mutation::NoPrepareGrow) && self.target_has_new_member() {
+            awaiting.clear();
+        }
+        if self.parameters.rules.breaks(Mutation::NoPrepareShrink) && !self.target_has_new_member() {
+            awaiting.clear();
+        }
+        for peer in &awaiting {
+            step.transmit(peer);
+        }
+        let retry_at = step.now.saturating_add(self.parameters.rpc_timeout);
+        let can_commit = awaiting.is_empty();
         self.round = Some(Round { awaiting, version: step.versions.next(), retry_at });
         self.republish(step);
-        if ready {
+        if can_commit {
             self.commit(step);
         }
     }
@@ -523,7 +569,7 @@ impl Coordinator {
         let old = Arc::new(self.published.clone());
         let members: Vec<_> = self.target().map(|(peer, standing)| (peer.clone(), standing)).collect();
         self.view = View::of_sorted(members.into_iter());
-        self.hash = hash_of(&self.view, &self.ring, self.rules);
+        self.hash = hash_of(&self.view, &self.parameters.ring, self.parameters.rules);
         // Drawn before any shard starts the gather. Claims and retractions issued from then on have higher
         // versions, so they win over the transfer in any arrival order.
         let version = step.versions.next();
@@ -531,7 +577,7 @@ impl Coordinator {
         let lost = std::mem::take(&mut self.lost);
         self.published.view = self.view.clone();
         self.published.hash = self.hash;
-        self.published.ring = Ring::of(self.view.ring_nodes(), self.ring);
+        self.published.ring = Ring::of(self.view.ring_nodes(), self.parameters.ring);
         self.published.routers = self
             .published
             .ring
@@ -540,23 +586,25 @@ impl Coordinator {
             .map(|node| self.view.peer_of(node).unwrap_or(&self.me).clone())
             .collect();
 
-        let cut = self.gather.is_some();
-        for record in self.peers.values_mut() {
+        let interrupts_gather = self.gather.is_some();
+        for record in self.peers.iter_mut() {
             // A delta is valid only if the peer is known to have all our rows of the old view. A new member,
             // a lost one, or one with an unfinished transfer gets a snapshot.
-            let replaces_unfinished =
-                record.has_transfer() && !(cut && self.rules.breaks(Mutation::GatherCut));
-            let needs_snapshot = !std::mem::replace(&mut record.member, true)
-                || lost.contains(&record.peer)
-                || replaces_unfinished;
-            let needs_snapshot = needs_snapshot && !self.rules.breaks(Mutation::DeltaAlways);
+            let mut replaces_unfinished = record.has_transfer();
+            if interrupts_gather && self.parameters.rules.breaks(Mutation::GatherCut) {
+                replaces_unfinished = false;
+            }
+            let mut needs_snapshot = !record.member || lost.contains(&record.peer) || replaces_unfinished;
+            if self.parameters.rules.breaks(Mutation::DeltaAlways) {
+                needs_snapshot = false;
+            }
             let kind = if needs_snapshot { DataKind::Snapshot } else { DataKind::Delta };
-            record.transfer = Some(Box::new(Transfer::new(version, kind, replaces_unfinished, step.now)));
-            record.repair = None;
+            record.member = true;
+            record.outgoing.begin(version, kind, replaces_unfinished, step.now);
         }
-        self.agreeing = self.peers.values().filter(|record| self.agrees(record)).count();
+        self.peers.recount_agreeing(self.hash);
         self.published.status = Status::Rebalancing;
-        self.publish_connections();
+        self.peers.publish_into(&mut self.published);
         let needs_snapshot =
             self.published.ring.nodes().iter().map(|node| self.gets_snapshot(node)).collect();
         let plan = Arc::new(GatherPlan { old, new: Arc::new(self.published.clone()), needs_snapshot });
@@ -570,10 +618,7 @@ impl Coordinator {
 
     /// True if `node` is to receive a snapshot rather than a delta.
     fn gets_snapshot(&self, node: &NodeId) -> bool {
-        self.peers
-            .get(node)
-            .and_then(|record| record.transfer.as_ref())
-            .is_some_and(|transfer| transfer.kind == DataKind::Snapshot)
+        self.peers.get(node).is_some_and(|record| record.outgoing.is_snapshot())
     }
 
     /// Appends the groups from one gather step to their routers' transfers. `found` is `None` after the last
@@ -589,74 +634,54 @@ impl Coordinator {
             return;
         };
         let Some(Gathered { groups, done }) = found else { return self.end_gather(step) };
-        gather.shard += usize::from(done);
+        if done {
+            gather.shard += 1;
+        }
         let nodes = plan.new.ring.nodes();
         for (index, group) in groups {
-            let record = nodes.get(index).and_then(|node| self.peers.get_mut(node));
-            if let Some((transfer, peer)) = record.and_then(|r| Some((r.transfer.as_mut()?, &r.peer))) {
-                transfer.groups.push_back(group);
-                if transfer.can_send(self.chunk_groups) {
-                    step.effects.transmit(peer);
-                }
+            let Some(record) = nodes.get(index).and_then(|node| self.peers.get_mut(node)) else { continue };
+            let can_send = record.outgoing.push(group, self.parameters.chunk_limits);
+            if can_send {
+                step.transmit(&record.peer);
             }
         }
     }
 
-    /// Finishes the gather. An empty transfer is dropped in favour of a plain announcement, unless it
-    /// replaces an unfinished one that the peer may have applied in part.
+    /// Finishes the gather, so that the last chunks and the announcements can be sent.
     fn end_gather(&mut self, step: &mut Step<'_>) {
         self.gather = None;
-        for record in self.peers.values_mut() {
-            let Some(transfer) = &mut record.transfer else { continue };
-            transfer.complete = true;
-            if transfer.len() == 0 && !transfer.replaces_unfinished {
-                record.transfer = None;
-            }
+        for record in self.peers.iter_mut() {
+            record.outgoing.end_gather();
         }
-        self.wake_members(step);
+        self.transmit_to_all(step);
         self.republish(step);
     }
 
-    fn wake_members(&self, step: &mut Step<'_>) {
-        for record in self.peers.values() {
-            step.effects.transmit(&record.peer);
+    fn transmit_to_all(&self, step: &mut Step<'_>) {
+        for record in self.peers.iter() {
+            step.transmit(&record.peer);
         }
     }
 
     /// Recomputes the published state and stores it if it has changed.
     fn republish(&mut self, step: &mut Step<'_>) {
-        let before = (self.published.status, self.published.settled, self.published.draining);
-        self.published.status = self.status();
+        let status = self.status();
+        let flags_changed = self.published.status != status
+            || self.published.settled != self.settled
+            || self.published.draining != self.draining
+            || self.published.superseded != self.superseded;
+        self.published.status = status;
         self.published.settled = self.settled;
         self.published.draining = self.draining;
-        let superseded = std::mem::replace(&mut self.published.superseded, self.superseded);
-        let connections = self.publish_connections();
-        let after = (self.published.status, self.published.settled, self.published.draining);
-        if connections || before != after || superseded != self.superseded {
+        self.published.superseded = self.superseded;
+        let connections_changed = self.peers.publish_into(&mut self.published);
+        if flags_changed || connections_changed {
             step.publish(&self.published);
-            if after.0 == Status::Ready {
+            if status == Status::Ready {
                 step.effects.work();
-                step.became_ready = true;
+                step.follow_up.became_ready = true;
             }
         }
-    }
-
-    /// Refreshes the connection lists in `self.published`, without storing it. Returns `true` if they were
-    /// stale.
-    fn publish_connections(&mut self) -> bool {
-        if !std::mem::take(&mut self.connections_stale) {
-            return false;
-        }
-        let now: Vec<Connected> = self
-            .peers
-            .values()
-            .map(|r| Connected { slot: r.slot, peer: r.peer.clone(), suspect: r.suspect })
-            .collect();
-        let mut slots: Vec<(u32, u32)> = now.iter().zip(0u32..).map(|(c, index)| (c.slot, index)).collect();
-        slots.sort_unstable();
-        self.published.connected = now.into();
-        self.published.slots = slots.into();
-        true
     }
 }
 
@@ -672,93 +697,88 @@ impl Coordinator {
         Some(Outgoing { lane, message })
     }
 
+    /// Returns the most urgent control message that `to` is owed.
     fn poll_control(&mut self, to: &Peer) -> Option<Message> {
-        let leaving = self.round.as_ref().filter(|r| r.awaiting.contains(to)).map(|r| r.version);
-        let (stable, announced, hash, draining) =
-            (self.is_stable(), self.announced, self.hash, self.draining);
-        let mutated = self.rules.breaks(Mutation::AnnounceOwed);
-        let view = &self.view;
-        let record = self.peers.get_mut(&to.node).filter(|record| record.peer == *to)?;
+        let is_stable = self.is_stable();
+        let record = self.peers.record(to)?;
         if let Some(by) = record.superseded_by.take() {
             return Some(Message::Superseded { by });
         }
-        if draining && !std::mem::replace(&mut record.draining_sent, true) {
-            // This node is not in the peer's view yet, so it may have no part in the round that adds it.
-            record.round_after_drain = (record.agreement == Agreement::Unknown).then_some(0);
+        if self.draining && record.drain_notice.poll_send(record.agreement) {
             return Some(Message::Draining);
         }
-        if let Some(round) = record.leaving_ack.take() {
+        if let Some(round) = record.leaving.poll_ack() {
             return Some(Message::LeavingAck { round });
         }
-        if let Some(round) = leaving.filter(|round| *round != record.leaving_sent) {
-            record.leaving_sent = round;
-            return Some(Message::Leaving { round });
+        if let Some(round) = &self.round
+            && round.awaiting.contains(to)
+            && record.leaving.poll_leaving(round.version)
+        {
+            return Some(Message::Leaving { round: round.version });
         }
-        if let Some((round, chunks, complete)) = record.data_ack.take() {
-            return Some(Message::DataAck { round, chunks, complete });
+        if let Some(ack) = record.incoming.poll_ack() {
+            return Some(ack);
         }
-        let may_announce = stable && record.member && (mutated || !record.has_transfer());
-        if may_announce && record.announced != announced {
-            record.announced = announced;
-            return Some(Message::Announce { version: announced, hash });
+        // An announcement certifies that the peer has all our rows, and a heartbeat repeats it.
+        let has_our_rows = !record.has_transfer() || self.parameters.rules.breaks(Mutation::AnnounceOwed);
+        if is_stable && record.member && has_our_rows {
+            let version = self.announced;
+            if record.announced != version {
+                record.announced = version;
+                return Some(Message::Announce { version, hash: self.hash });
+            }
+            if let Some(digest) = record.digests.poll_heartbeat() {
+                return Some(Message::Heartbeat {
+                    version,
+                    hash: self.hash,
+                    draining: self.draining,
+                    digest,
+                });
+            }
         }
-        if record.heartbeat.is_some() && may_announce {
-            let digest = record.repeats.encode(&record.heartbeat.take().unwrap_or_default());
-            return Some(Message::Heartbeat { version: announced, hash, draining, digest });
+        if record.mismatch.poll_report() {
+            return Some(Message::Members { view: self.view.clone() });
         }
-        if std::mem::take(&mut record.members_due) {
-            return Some(Message::Members { view: view.clone() });
-        }
-        if let Some(buckets) = record.repair_request.take() {
-            return Some(Message::RepairRequest { hash, buckets });
-        }
-        None
+        let buckets = record.digests.poll_repair_request()?;
+        Some(Message::RepairRequest { hash: self.hash, buckets })
     }
 
     fn poll_bulk(&mut self, to: &Peer, now: Time) -> Option<Message> {
-        let (limit, bytes, hash) = (self.chunk_groups, self.chunk_bytes, self.hash);
-        let record = self.record(to)?;
-        if let Some(transfer) = &mut record.transfer
-            && let Some(chunk) = transfer.next_chunk(limit, bytes, now)
-        {
-            return Some(Message::Data {
-                round: transfer.round,
-                kind: transfer.kind.clone(),
-                index: chunk.index,
-                last: chunk.last.then_some(hash),
-                groups: chunk.groups,
-            });
-        }
-        let repair = record.repair.as_mut()?;
-        let chunk = repair.next_chunk(limit, bytes, now)?;
-        // Repairs are not acknowledged. If one is lost, later heartbeats find the difference again.
-        repair.acknowledge(chunk.index.saturating_add(1), now);
-        let (round, kind) = (repair.round, repair.kind.clone());
-        if chunk.last {
-            record.repair = None;
-        }
-        Some(Message::Data {
-            round,
-            kind,
-            index: chunk.index,
-            last: chunk.last.then_some(hash),
-            groups: chunk.groups,
-        })
+        let record = self.peers.record(to)?;
+        record.outgoing.poll(self.parameters.chunk_limits, self.hash, now)
     }
 }
 
 /// The inputs and outputs of one coordinator step.
 pub(super) struct Step<'a> {
-    pub(super) now: Time,
-    pub(super) versions: &'a Counter,
-    pub(super) effects: &'a mut Effects,
-    pub(super) cell: &'a crate::sync::Cell<Published>,
-    pub(super) follow_up: FollowUp,
-    /// Set if the step published a `Ready` state; the node then restarts the sweep.
-    pub(super) became_ready: bool,
+    now: Time,
+    versions: &'a Counter,
+    effects: &'a mut Effects,
+    cell: &'a Cell<Published>,
+    follow_up: FollowUp,
 }
 
-impl Step<'_> {
+impl<'a> Step<'a> {
+    pub(super) fn new(
+        now: Time,
+        versions: &'a Counter,
+        effects: &'a mut Effects,
+        cell: &'a Cell<Published>,
+    ) -> Self {
+        Self { now, versions, effects, cell, follow_up: FollowUp::default() }
+    }
+
+    /// Asks the driver to poll the messages for `peer`.
+    pub(super) fn transmit(&mut self, peer: &Peer) {
+        self.effects.transmit(peer);
+    }
+
+    /// Ends the step, and returns the work that remains for the node.
+    pub(super) fn finish(self) -> FollowUp {
+        self.follow_up
+    }
+
+    /// Makes `published` visible to all threads.
     fn publish(&mut self, published: &Published) {
         self.cell.store(published.clone());
         self.effects.changed();

@@ -17,20 +17,31 @@ use crate::types::Group;
 
 use super::message::Bucket;
 
-/// Maps each non-empty bucket to its group count and the XOR of its group hashes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Digest(BTreeMap<u8, (u32, u64)>);
+/// The summary of the groups in one bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Checksum {
+    count: u32,
+    /// The XOR of the groups' hashes.
+    xor: u64,
+}
 
-/// Returns the group's bucket (the top 8 bits of its stable hash) and the hash itself.
-pub(crate) fn bucket_of(group: &Group) -> (u8, u64) {
-    let hash = key_hash(group.as_bytes());
-    ((hash >> 56) as u8, hash)
+/// Maps each non-empty bucket to the checksum of its groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Digest(BTreeMap<u8, Checksum>);
+
+/// Returns the group's bucket: the top 8 bits of its stable hash.
+pub(crate) fn bucket_of(group: &Group) -> u8 {
+    bucket_of_hash(key_hash(group.as_bytes()))
+}
+
+fn bucket_of_hash(hash: u64) -> u8 {
+    (hash >> 56) as u8
 }
 
 impl Digest {
     pub(crate) fn add(&mut self, group: &Group) {
-        let (index, hash) = bucket_of(group);
-        let (count, xor) = self.0.entry(index).or_default();
+        let hash = key_hash(group.as_bytes());
+        let Checksum { count, xor } = self.0.entry(bucket_of_hash(hash)).or_default();
         *count = count.wrapping_add(1);
         *xor ^= hash;
     }
@@ -38,41 +49,48 @@ impl Digest {
     fn to_buckets(&self) -> Vec<Bucket> {
         self.0
             .iter()
-            .map(|(index, (count, xor))| Bucket { index: *index, count: *count, xor: *xor })
+            .map(|(index, Checksum { count, xor })| Bucket { index: *index, count: *count, xor: *xor })
             .collect()
     }
 
-    /// Returns the XOR of all hashes, in a bucket that no digest has.
+    /// Condenses the digest into one bucket with the XOR of all hashes. Its count is 0, which no real bucket has, so a
+    /// receiver can tell the two apart.
     fn summary(&self) -> Bucket {
-        Bucket { index: 0, count: 0, xor: self.0.values().fold(0, |all, (_, xor)| all ^ xor) }
+        Bucket { index: 0, count: 0, xor: self.0.values().fold(0, |all, checksum| all ^ checksum.xor) }
     }
 
-    /// Reads the digest of a heartbeat, given that of the sender's `previous` one.
+    /// Decodes the digest of a heartbeat. If `buckets` is the summary of the sender's `previous` digest, returns that.
     pub(crate) fn from_heartbeat(buckets: &[Bucket], previous: Option<&Self>) -> Self {
-        let repeated = previous.filter(|previous| buckets == [previous.summary()]);
-        repeated
-            .cloned()
-            .unwrap_or_else(|| Self(buckets.iter().map(|b| (b.index, (b.count, b.xor))).collect()))
+        if let Some(previous) = previous
+            && buckets == [previous.summary()]
+        {
+            return previous.clone();
+        }
+        let entry = |bucket: &Bucket| (bucket.index, Checksum { count: bucket.count, xor: bucket.xor });
+        Self(buckets.iter().map(entry).collect())
     }
 
-    fn get(&self, index: u8) -> (u32, u64) {
+    fn get(&self, index: u8) -> Checksum {
         self.0.get(&index).copied().unwrap_or_default()
     }
 
     /// Returns the buckets that differ although neither side has changed. Each argument is
     /// `[previous, current]`.
     pub(crate) fn stable_differences(theirs: [&Digest; 2], ours: [&Digest; 2]) -> Vec<u8> {
-        (0..=u8::MAX)
-            .filter(|index| {
-                let (theirs_before, theirs_now) = (theirs[0].get(*index), theirs[1].get(*index));
-                let (ours_before, ours_now) = (ours[0].get(*index), ours[1].get(*index));
-                theirs_now != ours_now && theirs_before == theirs_now && ours_before == ours_now
-            })
-            .collect()
+        let [theirs_before, theirs_now] = theirs;
+        let [ours_before, ours_now] = ours;
+        let differs_stably = |&index: &u8| {
+            let their_bucket = theirs_now.get(index);
+            let our_bucket = ours_now.get(index);
+            their_bucket != our_bucket
+                && theirs_before.get(index) == their_bucket
+                && ours_before.get(index) == our_bucket
+        };
+        (0..=u8::MAX).filter(differs_stably).collect()
     }
 }
 
-/// What one peer knows of this node's digest.
+/// Remembers the digest that one peer was last sent, so that an unchanged digest can be sent as its summary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Repeats {
     /// True if the peer reads summaries.
@@ -93,9 +111,13 @@ impl Repeats {
 
     /// Returns the buckets of the next heartbeat.
     pub(crate) fn encode(&mut self, digest: &Digest) -> Vec<Bucket> {
-        let summary = (self.enabled && !digest.0.is_empty()).then(|| digest.summary());
-        let previous = std::mem::replace(&mut self.sent, summary);
-        summary.filter(|_| previous == summary).map_or_else(|| digest.to_buckets(), |summary| vec![summary])
+        if !self.enabled || digest.0.is_empty() {
+            self.sent = None;
+            return digest.to_buckets();
+        }
+        let summary = digest.summary();
+        let previous = self.sent.replace(summary);
+        if previous == Some(summary) { vec![summary] } else { digest.to_buckets() }
     }
 }
 
@@ -139,7 +161,7 @@ mod tests {
     #[test]
     fn only_stable_differences_are_reported() {
         let (one, two) = (digest(&["a"]), digest(&["a", "b"]));
-        let (index, _) = bucket_of(&Group::from("b"));
+        let index = bucket_of(&Group::from("b"));
         assert_eq!(Digest::stable_differences([&two, &two], [&one, &one]), [index]);
         assert!(Digest::stable_differences([&one, &two], [&one, &one]).is_empty(), "theirs just changed");
         assert!(Digest::stable_differences([&two, &two], [&two, &one]).is_empty(), "ours just changed");

@@ -6,8 +6,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::types::Lane;
-use crate::types::{Group, NodeId, Peer};
+use crate::types::{Group, Lane, NodeId, Peer};
 
 use super::hashing::shrink_queue;
 use super::message::Message;
@@ -125,7 +124,7 @@ pub(crate) struct Effects {
     work: bool,
     events: VecDeque<NodeEvent>,
     /// Number of events dropped on overflow since the driver last took this count.
-    pub(crate) events_lost: u64,
+    events_lost: u64,
 }
 
 impl Effects {
@@ -143,6 +142,7 @@ impl Effects {
         }
     }
 
+    /// Withdraws the request to transmit to a peer that has disconnected.
     pub(crate) fn forget(&mut self, peer: &Peer) {
         self.transmit.remove(peer);
     }
@@ -173,6 +173,11 @@ impl Effects {
         !self.events.is_empty()
     }
 
+    /// Returns the number of events dropped on overflow, and resets it.
+    pub(crate) fn take_events_lost(&mut self) -> u64 {
+        std::mem::take(&mut self.events_lost)
+    }
+
     pub(crate) fn poll_event(&mut self) -> Option<NodeEvent> {
         self.events.pop_front()
     }
@@ -191,6 +196,9 @@ impl Effects {
         {
             return Some(Effect::Transmit(peer));
         }
-        std::mem::take(&mut self.work).then_some(Effect::Work)
+        if std::mem::take(&mut self.work) {
+            return Some(Effect::Work);
+        }
+        None
     }
 }

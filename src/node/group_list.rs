@@ -10,9 +10,12 @@ use super::message::Cast;
 use super::relay::{Audience, NewCast};
 use crate::types::{Group, MemberId, Peer};
 
+/// The number of the excluded member that marks a [fence](NewCast::fence). No real member has it.
+const FENCE_MEMBER: u64 = u64::MAX;
+
 type Headers = [(String, Bytes)];
 
-/// Returns the name that stands for a list.
+/// Returns the empty group name, which marks a broadcast to several groups.
 pub(crate) fn list_name() -> Group {
     Group::from("")
 }
@@ -23,7 +26,7 @@ pub(crate) fn is_list(group: &Group) -> bool {
     group.as_bytes().is_empty()
 }
 
-/// Encodes the value of the header.
+/// Encodes `groups` as the value of the broadcast's first header.
 pub(crate) fn encode(groups: &[Group]) -> Bytes {
     let mut list = Vec::new();
     for group in groups {
@@ -35,15 +38,22 @@ pub(crate) fn encode(groups: &[Group]) -> Bytes {
 
 /// Removes the first name from `list`. Leaves it unchanged if that is malformed.
 fn take<'a>(list: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (name, rest) = postcard::take_from_bytes::<&[u8]>(list).ok().filter(|(name, _)| !name.is_empty())?;
+    let (name, rest) = postcard::take_from_bytes::<&[u8]>(list).ok()?;
+    if name.is_empty() {
+        return None;
+    }
     *list = rest;
     Some(name)
 }
 
 /// Returns the groups and the application's headers, given all headers of a broadcast with a list.
 pub(crate) fn split(headers: &Headers) -> (impl Iterator<Item = Group>, &Headers) {
-    let (mut list, rest) = headers.split_first().map_or((&[][..], headers), |((_, list), rest)| (list, rest));
-    (std::iter::from_fn(move || take(&mut list).map(Group::from)), rest)
+    let (mut list, rest): (&[u8], &Headers) = match headers.split_first() {
+        Some(((_, list), rest)) => (list, rest),
+        None => (&[], headers),
+    };
+    let groups = std::iter::from_fn(move || take(&mut list).map(Group::from));
+    (groups, rest)
 }
 
 impl NewCast {
@@ -54,10 +64,11 @@ impl NewCast {
         self
     }
 
-    /// Returns a broadcast that reaches nobody, on the path from the origin. Once it has its receipt, a flood cannot
-    /// overtake the group's earlier broadcasts.
+    /// Returns a *fence*: an empty broadcast to `group` that no member receives. It is ordered behind this origin's
+    /// earlier broadcasts to the group, so a flood that starts after its receipt cannot overtake them.
     pub(crate) fn fence(me: &Peer, group: Group) -> Self {
-        let (except, audience) = (Some(MemberId::new(me.clone(), u64::MAX)), Audience::Node(me.clone()));
+        let except = Some(MemberId::new(me.clone(), FENCE_MEMBER));
+        let audience = Audience::Node(me.clone());
         Self {
             group,
             body: Bytes::new(),
@@ -70,7 +81,8 @@ impl NewCast {
     }
 
     pub(crate) fn is_fence(&self) -> bool {
-        self.audience != Audience::Group && self.except.as_ref().is_some_and(|it| it.number == u64::MAX)
+        self.audience != Audience::Group
+            && self.except.as_ref().is_some_and(|member| member.number == FENCE_MEMBER)
     }
 }
 
@@ -83,17 +95,27 @@ impl Cast {
 
     /// True unless this is a broadcast to several groups whose list is malformed.
     pub(super) fn has_valid_list(&self) -> bool {
-        let Some((_, list)) = self.headers.first().filter(|_| self.has_list()) else { return true };
+        let Some((_, list)) = self.headers.first() else { return true };
+        if !self.has_list() {
+            return true;
+        }
         let mut list = &list[..];
         while take(&mut list).is_some() {}
         list.is_empty()
     }
 
-    /// Returns the number and the group of each broadcast, or the one number with each group of a list.
+    /// Yields the sequence number and the group of each broadcast. A broadcast to several groups is yielded once per
+    /// group, always with the same number.
     pub(crate) fn numbered_groups(&self) -> impl Iterator<Item = (u64, Group)> {
-        let listed = self.has_list().then(|| split(&self.headers).0.map(|group| (self.id.seq, group)));
-        let own = self.items().filter(|_| !self.has_list()).map(|(seq, group)| (seq, group.clone()));
-        listed.into_iter().flatten().chain(own)
+        let mut listed = None;
+        let mut batched = None;
+        if self.has_list() {
+            let (groups, _) = split(&self.headers);
+            listed = Some(groups.map(|group| (self.id.seq, group)));
+        } else {
+            batched = Some(self.items().map(|(seq, group)| (seq, group.clone())));
+        }
+        listed.into_iter().flatten().chain(batched.into_iter().flatten())
     }
 }
 

@@ -53,7 +53,8 @@ impl HeldGroups {
         }
     }
 
-    /// Returns the groups after the name `after`, in order. Reads `all` of them only if there is no index.
+    /// Returns the groups after the name `after`, in order. `all` must yield every group with members, and is read
+    /// only to build a missing index.
     pub(super) fn sorted_after<'a>(
         &mut self,
         after: &[u8],
@@ -66,6 +67,7 @@ impl HeldGroups {
         index.sorted.range::<[u8], _>((Bound::Excluded(after), Bound::Unbounded))
     }
 
+    /// Frees the index once it has been unused for [`IDLE_TIME`].
     pub(super) fn handle_timeout(&mut self, now: Time) {
         self.index.take_if(|index| now.saturating_sub(index.last_used) >= IDLE_TIME);
     }

@@ -2,10 +2,10 @@
 
 use super::claims::ShardOutput;
 use super::effect::Effects;
+use super::incoming::ReceivedChunk;
 use super::message::Message;
-use super::outbox::Outbox;
 use super::relay::Wire;
-use super::{Node, Time, maintenance, rebalance};
+use super::{Node, Time};
 use crate::types::Peer;
 
 impl<M: Clone> Node<M> {
@@ -19,7 +19,9 @@ impl<M: Clone> Node<M> {
     /// A connected earlier incarnation of the peer is treated as down. The call is ignored if the same or a
     /// later incarnation is already connected.
     pub fn handle_peer_up(&self, peer: Peer, wire: &mut impl Wire, now: Time) {
-        let earlier = self.coordinator.with(|c| c.peers.get(&peer.node).map(|record| record.peer.clone()));
+        let earlier = self
+            .coordinator
+            .with(|coordinator| coordinator.peers().get(&peer.node).map(|record| record.peer.clone()));
         match earlier {
             Some(earlier) if earlier.incarnation >= peer.incarnation => return,
             Some(earlier) => self.handle_peer_down(&earlier, wire, now),
@@ -35,7 +37,7 @@ impl<M: Clone> Node<M> {
         let slot = u32::try_from(self.slots.next()).unwrap_or(u32::MAX);
         self.step(now, |coordinator, step| {
             // The outbox must exist before a claim can be routed to the peer.
-            self.outboxes.with(|all| all.insert(peer.node.clone(), Outbox::new(peer.clone(), slot)));
+            self.outboxes.with(|outboxes| outboxes.open(&peer, slot));
             coordinator.handle_peer_up(&peer, slot, step);
         });
     }
@@ -60,11 +62,7 @@ impl<M: Clone> Node<M> {
             // One store publishes both the lost connection and the status, so a reader never sees `Ready`
             // together with a table that lacks this peer's rows.
             coordinator.handle_peer_down(peer, step);
-            self.outboxes.with(|all| {
-                if all.get(&peer.node).is_some_and(|outbox| outbox.peer == *peer) {
-                    all.remove(&peer.node);
-                }
-            });
+            self.outboxes.with(|outboxes| outboxes.close(peer));
         });
         self.relay.with(|relay| relay.remove_link(peer, wire));
     }
@@ -78,25 +76,29 @@ impl<M: Clone> Node<M> {
     /// [`Message::Members`] and [`Message::Superseded`].
     pub fn handle_message(&self, from: &Peer, message: Message, wire: &mut impl Wire, now: Time) {
         match message {
-            Message::Leaving { round } => self.step(now, |c, step| c.handle_leaving(from, round, step)),
+            Message::Leaving { round } => {
+                self.step(now, |coordinator, step| coordinator.handle_leaving(from, round, step))
+            }
             Message::LeavingAck { round } => {
-                self.step(now, |c, step| c.handle_leaving_ack(from, round, step));
+                self.step(now, |coordinator, step| coordinator.handle_leaving_ack(from, round, step));
             }
             Message::Announce { version, hash } => {
-                self.step(now, |c, step| c.handle_agreement(from, hash, version, step));
+                self.step(now, |coordinator, step| coordinator.handle_agreement(from, hash, version, step));
             }
-            Message::Heartbeat { version, hash, draining, digest } => self.step(now, |c, step| {
+            Message::Heartbeat { version, hash, draining, digest } => self.step(now, |coordinator, step| {
                 if draining {
-                    c.handle_draining(from, step);
+                    coordinator.handle_draining(from, step);
                 }
-                c.handle_heartbeat(from, version, hash, &digest, step);
+                coordinator.handle_heartbeat(from, version, hash, &digest, step);
             }),
-            Message::Draining => self.step(now, |c, step| c.handle_draining(from, step)),
+            Message::Draining => self.step(now, |coordinator, step| coordinator.handle_draining(from, step)),
             Message::Data { round, kind, index, last, groups } => {
-                self.handle_data(from, rebalance::Chunk { round, kind, index, last, groups }, now);
+                self.handle_data(from, ReceivedChunk { round, kind, index, last, groups }, now);
             }
             Message::DataAck { round, chunks, complete } => {
-                self.step(now, |c, step| c.handle_data_ack(from, round, chunks, complete, step));
+                self.step(now, |coordinator, step| {
+                    coordinator.handle_data_ack(from, round, chunks, complete, step)
+                });
             }
             Message::Claims { call, claims } => self.handle_claims(from, call, &claims, now),
             Message::ClaimsAck { calls } => self.handle_claims_ack(from, &calls, now),
@@ -110,8 +112,12 @@ impl<M: Clone> Node<M> {
                 }
             }
             Message::RepairRequest { hash, buckets } => self.handle_repair_request(from, hash, buckets),
-            Message::Members { view } => self.step(now, |c, step| c.handle_members(from, &view, step)),
-            Message::Superseded { by } => self.step(now, |c, step| c.supersede(&by, step)),
+            Message::Members { view } => {
+                self.step(now, |coordinator, step| coordinator.handle_members(from, &view, step))
+            }
+            Message::Superseded { by } => {
+                self.step(now, |coordinator, step| coordinator.supersede(&by, step))
+            }
             Message::Progress(progress) => {
                 self.relay.with(|relay| relay.handle_progress(from, progress, wire));
             }
@@ -122,23 +128,12 @@ impl<M: Clone> Node<M> {
     /// [`Settings::tick`](super::Settings::tick); it is cheap when no timer is due.
     pub fn handle_timeout(&self, wire: &mut impl Wire, now: Time) {
         let settings = &self.settings;
-        let (flush, heartbeat, sweep, alone) = self.maintenance.with(|maintenance| {
-            let sweep = maintenance::due(&mut maintenance.sweep_at, settings.sweep_interval, now);
-            let heartbeat = maintenance::due(&mut maintenance.heartbeat_at, settings.heartbeat_interval, now);
-            if sweep {
-                maintenance.restart_sweep();
-            }
-            if heartbeat {
-                maintenance.start_scan();
-            }
-            let flush = maintenance::due(&mut maintenance.flush_at, settings.flush_interval, now);
-            (flush, heartbeat, sweep, maintenance.singleton_at <= now)
-        });
-        if sweep || heartbeat {
+        let due = self.maintenance.with(|maintenance| maintenance.handle_timeout(settings, now));
+        if due.background_work {
             self.effects.with(Effects::work);
         }
         self.step(now, |coordinator, step| {
-            if alone {
+            if due.singleton {
                 coordinator.settle(step);
             }
             coordinator.handle_timeout(step);
@@ -149,19 +144,18 @@ impl<M: Clone> Node<M> {
                 let published = self.published.load();
                 let ctx = self.context(&published, now);
                 shard.handle_timeout(&ctx, &mut output);
-                if flush {
+                if due.flush {
                     shard.flush(&ctx, &mut output);
                 }
                 self.queue_events(&mut output);
             });
             self.apply_output(output);
         }
-        let woken: Vec<Peer> = self.outboxes.with(|all| {
-            all.values_mut().for_each(|outbox| outbox.handle_timeout(now, settings.rpc_timeout));
-            all.values().filter(|outbox| outbox.has_pending()).map(|outbox| outbox.peer.clone()).collect()
-        });
+        let pending = self.outboxes.with(|outboxes| outboxes.handle_timeout(now, settings.rpc_timeout));
         self.effects.with(|effects| {
-            woken.iter().for_each(|peer| effects.transmit(peer));
+            for peer in &pending {
+                effects.transmit(peer);
+            }
             effects.shrink();
         });
         self.relay.with(|relay| relay.handle_timeout(wire, now));

@@ -2,7 +2,6 @@
 //!
 //! Shards are locked one at a time, so no result is an atomic snapshot.
 
-use super::outbox::Outbox;
 use super::{Node, Time};
 use crate::types::{Group, NodeId, Peer, VisitGroups};
 
@@ -43,15 +42,15 @@ impl<M: Clone> Node<M> {
     pub fn counts(&self) -> Counts {
         let mut counts = Counts::default();
         for shard in &self.claims {
-            let (groups, claims, members) = shard.with(|shard| shard.counts());
-            counts.groups += groups;
-            counts.claims += claims;
-            counts.members += members;
+            let in_shard = shard.with(|shard| shard.counts());
+            counts.groups += in_shard.held;
+            counts.claims += in_shard.entries;
+            counts.members += in_shard.members;
         }
         for shard in &self.occupancy {
-            let (rows, tombstones) = shard.with(|shard| shard.counts());
-            counts.rows += rows;
-            counts.tombstones += tombstones;
+            let in_shard = shard.with(|shard| shard.counts());
+            counts.rows += in_shard.live;
+            counts.tombstones += in_shard.tombstones;
         }
         counts
     }
@@ -113,9 +112,9 @@ impl<M: Clone> Node<M> {
     /// Returns the total number of entries in the claim shards, routing table, outboxes and relay. Tests use
     /// it to detect leaks.
     pub fn footprint(&self) -> usize {
-        let claims: usize = self.claims.iter().map(|s| s.with(|s| s.footprint())).sum();
-        let rows: usize = self.occupancy.iter().map(|s| s.with(|s| s.len())).sum();
-        let outboxes: usize = self.outboxes.with(|all| all.values().map(Outbox::footprint).sum());
+        let claims: usize = self.claims.iter().map(|shard| shard.with(|shard| shard.footprint())).sum();
+        let rows: usize = self.occupancy.iter().map(|shard| shard.with(|shard| shard.len())).sum();
+        let outboxes: usize = self.outboxes.with(|outboxes| outboxes.footprint());
         claims + rows + outboxes + self.relay.with(|relay| relay.footprint())
     }
 

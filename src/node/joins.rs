@@ -1,6 +1,6 @@
 //! Group membership: joins and leaves on this node, and the claims and retractions that they cause at routers.
 
-use super::claims::{Admission, Context, ShardOutput};
+use super::claims::{Admission, Context, OutgoingClaim, OutgoingRetract, ShardOutput};
 use super::{JoinRefused, JoinStart, LocalMembers, Node, Published, Ticket, Time};
 use crate::types::{Group, Peer};
 
@@ -146,7 +146,11 @@ impl<M: Clone> Node<M> {
     /// order.
     pub(super) fn queue_events(&self, output: &mut ShardOutput) {
         if !output.events.is_empty() {
-            self.effects.with(|effects| output.events.drain(..).for_each(|event| effects.event(event)));
+            self.effects.with(|effects| {
+                for event in output.events.drain(..) {
+                    effects.event(event);
+                }
+            });
         }
     }
 
@@ -154,10 +158,10 @@ impl<M: Clone> Node<M> {
     pub(super) fn apply_output(&self, output: ShardOutput) {
         let ShardOutput { claims, retracts, joined, events } = output;
         debug_assert!(events.is_empty(), "events must be queued under the shard lock");
-        for (router, group, version) in claims {
+        for OutgoingClaim { router, group, version } in claims {
             self.to_outbox(&router, |outbox| outbox.claim(group, version));
         }
-        for (router, version, groups) in retracts {
+        for OutgoingRetract { router, version, groups } in retracts {
             let Some(shard) = groups.first().map(|group| self.shard_index(group.as_bytes())) else {
                 continue;
             };
@@ -165,7 +169,9 @@ impl<M: Clone> Node<M> {
         }
         if !joined.is_empty() {
             self.effects.with(|effects| {
-                joined.into_iter().for_each(|(ticket, result)| effects.joined(ticket, result));
+                for (ticket, result) in joined {
+                    effects.joined(ticket, result);
+                }
             });
         }
     }
@@ -189,10 +195,13 @@ impl<M: Clone> Node<M> {
         self.to_outbox(from, |outbox| outbox.acknowledge_retract(version));
     }
 
+    /// Returns the slot of the connection to this exact incarnation, which keys its rows in the routing table.
     pub(super) fn slot_of(&self, peer: &Peer) -> Option<u32> {
         self.published.read(|published| published.connection(peer).map(|c| c.slot))
     }
 
+    /// Writes a row of the routing table, or a tombstone if `present` is false. A write with an outdated version is
+    /// ignored.
     pub(super) fn write_row(&self, group: &Group, slot: u32, version: u64, present: bool, now: Time) {
         self.occupancy_shard(group.as_bytes()).with(|shard| shard.apply(group, slot, version, present, now));
     }

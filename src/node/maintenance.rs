@@ -1,4 +1,4 @@
-//! Timers and cursors of the periodic background work: table sweeps, digest scans and repair scans.
+//! The timers and the pending tasks of the periodic background work: table sweeps, digest scans and repair scans.
 //!
 //! Each task is an incremental scan that can be resumed after the shard lock was released. At most one sweep,
 //! one digest scan and one repair scan per peer are scheduled at a time. The `rebalance` module runs the
@@ -6,76 +6,35 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{NodeId, Peer};
-use crate::view::ViewHash;
-
 use super::Time;
-use super::digest::{Digest, bucket_of};
+use super::scans::{Cursor, DigestScan, RepairScan};
 use super::settings::Settings;
-use crate::types::Group;
+use crate::types::NodeId;
 
-/// The position of a scan over all shards. Entries of `shard` below index `at` are still to be visited.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Cursor {
-    pub(super) shard: usize,
-    pub(super) at: usize,
-}
-
-impl Cursor {
-    /// The end of the first shard. Each shard clamps the index to its length.
-    pub(super) const START: Cursor = Cursor { shard: 0, at: usize::MAX };
-
-    /// Moves to index `at`, or to the end of the next shard if `at` is 0.
-    pub(super) fn advance(&mut self, at: usize) {
-        if at == 0 {
-            *self = Cursor { shard: self.shard + 1, at: usize::MAX };
-        } else {
-            self.at = at;
-        }
-    }
-}
-
-/// A digest computation in progress: first over the claim shards, then over the routing table.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct DigestScan {
-    pub(super) claims_cursor: Cursor,
-    pub(super) rows_cursor: Cursor,
-    /// Digests of this node's claims, by router.
-    pub(super) claim_digests: BTreeMap<NodeId, Digest>,
-    /// Digests of this node's table rows, by source slot.
-    pub(super) table_digests: BTreeMap<u32, Digest>,
-}
-
-/// A scan that collects the claimed groups in the buckets that router `to` has requested.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct RepairScan {
-    pub(super) to: Peer,
-    /// The view of the request. The result is discarded if the view has changed.
-    pub(super) hash: ViewHash,
-    /// The version of the repair's rows.
-    pub(super) version: u64,
-    pub(super) buckets: Vec<u8>,
-    pub(super) cursor: Cursor,
-    pub(super) groups: Vec<Group>,
-}
-
-impl RepairScan {
-    pub(super) fn wants(&self, group: &Group) -> bool {
-        self.buckets.contains(&bucket_of(group).0)
-    }
+/// The result of [`Maintenance::handle_timeout`].
+pub(super) struct DueTimers {
+    /// The queued retractions must be sent.
+    pub(super) flush: bool,
+    /// A sweep or a digest scan was scheduled, so the driver must call [`Node::work`](super::Node::work).
+    pub(super) background_work: bool,
+    /// The node must stop waiting for discovery.
+    pub(super) singleton: bool,
 }
 
 /// The next due time of each timer, and the scans in progress.
+///
+/// A caller takes a task out, runs one step of it without the lock, and puts it back if more steps remain. Concurrent
+/// callers therefore never run the same step.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Maintenance {
-    pub(super) flush_at: Time,
-    pub(super) heartbeat_at: Time,
-    pub(super) sweep_at: Time,
+    flush_at: Time,
+    heartbeat_at: Time,
+    sweep_at: Time,
     /// When the node stops waiting for discovery.
-    pub(super) singleton_at: Time,
-    pub(super) sweep: Option<Cursor>,
-    pub(super) scan: Option<DigestScan>,
-    pub(super) repairs: BTreeMap<NodeId, RepairScan>,
+    singleton_at: Time,
+    sweep: Option<Cursor>,
+    scan: Option<DigestScan>,
+    repairs: BTreeMap<NodeId, RepairScan>,
 }
 
 impl Maintenance {
@@ -96,25 +55,57 @@ impl Maintenance {
         self.sweep = Some(Cursor::START);
     }
 
-    /// Starts a digest scan unless one is in progress.
-    pub(super) fn start_scan(&mut self) {
-        if self.scan.is_none() {
-            self.scan = Some(DigestScan {
-                claims_cursor: Cursor::START,
-                rows_cursor: Cursor::START,
-                claim_digests: BTreeMap::new(),
-                table_digests: BTreeMap::new(),
-            });
+    /// Rearms the expired timers, and schedules the sweep and the digest scan if they are due.
+    pub(super) fn handle_timeout(&mut self, settings: &Settings, now: Time) -> DueTimers {
+        let sweep = fire(&mut self.sweep_at, settings.sweep_interval, now);
+        if sweep {
+            self.restart_sweep();
         }
+        let heartbeat = fire(&mut self.heartbeat_at, settings.heartbeat_interval, now);
+        if heartbeat && self.scan.is_none() {
+            self.scan = Some(DigestScan::new());
+        }
+        let flush = fire(&mut self.flush_at, settings.flush_interval, now);
+        DueTimers { flush, background_work: sweep || heartbeat, singleton: self.singleton_at <= now }
     }
 
-    pub(super) fn idle(&self) -> bool {
+    /// Schedules a repair scan, unless one is already scheduled for the same router.
+    pub(super) fn start_repair(&mut self, repair: RepairScan) {
+        self.repairs.entry(repair.router().node.clone()).or_insert(repair);
+    }
+
+    pub(super) fn take_sweep(&mut self) -> Option<Cursor> {
+        self.sweep.take()
+    }
+
+    /// Puts an unfinished sweep back. A sweep that was restarted in the meantime takes precedence.
+    pub(super) fn resume_sweep(&mut self, cursor: Cursor) {
+        self.sweep.get_or_insert(cursor);
+    }
+
+    pub(super) fn take_repair(&mut self) -> Option<RepairScan> {
+        self.repairs.pop_first().map(|(_, repair)| repair)
+    }
+
+    pub(super) fn resume_repair(&mut self, repair: RepairScan) {
+        self.repairs.insert(repair.router().node.clone(), repair);
+    }
+
+    pub(super) fn take_digest_scan(&mut self) -> Option<DigestScan> {
+        self.scan.take()
+    }
+
+    pub(super) fn resume_digest_scan(&mut self, scan: DigestScan) {
+        self.scan = Some(scan);
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
         self.sweep.is_none() && self.scan.is_none() && self.repairs.is_empty()
     }
 }
 
 /// Returns `true` if the timer `at` has expired, and then rearms it for `now + interval`.
-pub(super) fn due(at: &mut Time, interval: Time, now: Time) -> bool {
+fn fire(at: &mut Time, interval: Time, now: Time) -> bool {
     if *at > now {
         return false;
     }

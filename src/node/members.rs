@@ -25,7 +25,7 @@ type Chunk<M> = Arc<Vec<MemberRef<M>>>;
 
 /// A set of members, sorted by number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Members<M> {
+pub(crate) enum GroupMembers<M> {
     /// A single member, stored inline because this is the common case.
     One(MemberRef<M>),
     /// One chunk of 2 to `CHUNK_LEN` members.
@@ -35,26 +35,26 @@ pub(crate) enum Members<M> {
     None,
 }
 
-impl<M: Clone> Members<M> {
+impl<M: Clone> GroupMembers<M> {
     pub(crate) fn is_empty(&self) -> bool {
-        matches!(self, Members::None)
+        matches!(self, GroupMembers::None)
     }
 
     pub(crate) fn len(&self) -> usize {
         match self {
-            Members::None => 0,
-            Members::One(_) => 1,
-            Members::Few(chunk) => chunk.len(),
-            Members::Many(chunks) => chunks.iter().map(|c| c.len()).sum(),
+            GroupMembers::None => 0,
+            GroupMembers::One(_) => 1,
+            GroupMembers::Few(chunk) => chunk.len(),
+            GroupMembers::Many(chunks) => chunks.iter().map(|c| c.len()).sum(),
         }
     }
 
     pub(crate) fn contains(&self, number: u64) -> bool {
         let chunk = match self {
-            Members::None => return false,
-            Members::One(one) => return one.number == number,
-            Members::Few(chunk) => chunk,
-            Members::Many(chunks) => match chunks.get(chunk_index(chunks, number)) {
+            GroupMembers::None => return false,
+            GroupMembers::One(one) => return one.number == number,
+            GroupMembers::Few(chunk) => chunk,
+            GroupMembers::Many(chunks) => match chunks.get(chunk_index(chunks, number)) {
                 Some(chunk) => chunk,
                 None => return false,
             },
@@ -66,32 +66,32 @@ impl<M: Clone> Members<M> {
     pub(crate) fn insert(&mut self, number: u64, handle: M) -> bool {
         let member = MemberRef { number, handle };
         match self {
-            Members::None => {
-                *self = Members::One(member);
+            GroupMembers::None => {
+                *self = GroupMembers::One(member);
                 true
             }
-            Members::One(one) => {
+            GroupMembers::One(one) => {
                 let mut both = vec![one.clone(), member];
                 match one.number.cmp(&number) {
                     Ordering::Less => {}
                     Ordering::Equal => return false,
                     Ordering::Greater => both.reverse(),
                 }
-                *self = Members::Few(Arc::new(both));
+                *self = GroupMembers::Few(Arc::new(both));
                 true
             }
-            Members::Few(chunk) => {
+            GroupMembers::Few(chunk) => {
                 if !insert_into(chunk, member) {
                     return false;
                 }
                 if chunk.len() > CHUNK_LEN {
                     let mut chunks = vec![chunk.clone()];
                     split(&mut chunks, 0);
-                    *self = Members::Many(Arc::new(chunks));
+                    *self = GroupMembers::Many(Arc::new(chunks));
                 }
                 true
             }
-            Members::Many(chunks) => {
+            GroupMembers::Many(chunks) => {
                 let chunks = Arc::make_mut(chunks);
                 let at = chunk_index(chunks, number).min(chunks.len().saturating_sub(1));
                 let Some(chunk) = chunks.get_mut(at) else { return false };
@@ -109,20 +109,20 @@ impl<M: Clone> Members<M> {
     /// Removes a member and returns its handle.
     pub(crate) fn remove(&mut self, number: u64) -> Option<M> {
         match self {
-            Members::None => None,
-            Members::One(one) if one.number != number => None,
-            Members::One(_) => match std::mem::replace(self, Members::None) {
-                Members::One(one) => Some(one.handle),
+            GroupMembers::None => None,
+            GroupMembers::One(one) if one.number != number => None,
+            GroupMembers::One(_) => match std::mem::replace(self, GroupMembers::None) {
+                GroupMembers::One(one) => Some(one.handle),
                 _ => None,
             },
-            Members::Few(chunk) => {
+            GroupMembers::Few(chunk) => {
                 let handle = remove_from(chunk, number)?;
                 if let [only] = chunk.as_slice() {
-                    *self = Members::One(only.clone());
+                    *self = GroupMembers::One(only.clone());
                 }
                 Some(handle)
             }
-            Members::Many(chunks) => {
+            GroupMembers::Many(chunks) => {
                 let chunks = Arc::make_mut(chunks);
                 let at = chunk_index(chunks, number);
                 let chunk = chunks.get_mut(at)?;
@@ -132,8 +132,8 @@ impl<M: Clone> Members<M> {
                 }
                 if let [only] = chunks.as_slice() {
                     *self = match only.as_slice() {
-                        [one] => Members::One(one.clone()),
-                        _ => Members::Few(only.clone()),
+                        [one] => GroupMembers::One(one.clone()),
+                        _ => GroupMembers::Few(only.clone()),
                     };
                 }
                 Some(handle)
@@ -174,16 +174,16 @@ fn split<M: Clone>(chunks: &mut Vec<Chunk<M>>, at: usize) {
 
 /// A snapshot of one group's local members. Later joins and leaves do not affect it.
 #[derive(Clone, Debug)]
-pub struct LocalMembers<M>(Members<M>);
+pub struct LocalMembers<M>(GroupMembers<M>);
 
 impl<M: Clone> LocalMembers<M> {
-    pub(crate) fn new(members: Members<M>) -> Self {
+    pub(crate) fn new(members: GroupMembers<M>) -> Self {
         Self(members)
     }
 
     /// Returns an empty snapshot.
     pub fn none() -> Self {
-        Self(Members::None)
+        Self(GroupMembers::None)
     }
 
     /// Returns the number of members.
@@ -204,18 +204,18 @@ impl<M: Clone> LocalMembers<M> {
     /// Returns the member if there is exactly one.
     pub(crate) fn sole(&self) -> Option<&MemberRef<M>> {
         match &self.0 {
-            Members::One(one) => Some(one),
-            Members::None | Members::Few(_) | Members::Many(_) => None,
+            GroupMembers::One(one) => Some(one),
+            GroupMembers::None | GroupMembers::Few(_) | GroupMembers::Many(_) => None,
         }
     }
 
     /// Iterates over the members as contiguous slices, in the same order. A slice may be empty.
     pub(crate) fn slices(&self) -> impl Iterator<Item = &[MemberRef<M>]> {
         let (few, many): (&[MemberRef<M>], &[Chunk<M>]) = match &self.0 {
-            Members::None => (&[], &[]),
-            Members::One(one) => (std::slice::from_ref(one), &[]),
-            Members::Few(chunk) => (chunk, &[]),
-            Members::Many(chunks) => (&[], chunks),
+            GroupMembers::None => (&[], &[]),
+            GroupMembers::One(one) => (std::slice::from_ref(one), &[]),
+            GroupMembers::Few(chunk) => (chunk, &[]),
+            GroupMembers::Many(chunks) => (&[], chunks),
         };
         std::iter::once(few).chain(many.iter().map(|chunk| chunk.as_slice()))
     }
@@ -230,7 +230,7 @@ mod tests {
     proptest! {
         #[test]
         fn members_equal_an_ordered_map(steps in prop::collection::vec((any::<bool>(), 0u64..600), 0..1500)) {
-            let mut members = Members::None;
+            let mut members = GroupMembers::None;
             let mut truth = std::collections::BTreeMap::new();
             for (add, number) in steps {
                 let before = LocalMembers::new(members.clone());
@@ -254,11 +254,11 @@ mod tests {
 
     #[test]
     fn a_large_group_that_grows_in_order_fills_its_chunks() {
-        let mut members = Members::None;
+        let mut members = GroupMembers::None;
         for number in 0..1000 {
             members.insert(number, ());
         }
-        let Members::Many(chunks) = &members else { panic!("1000 members need chunks") };
+        let GroupMembers::Many(chunks) = &members else { panic!("1000 members need chunks") };
         assert_eq!(chunks.len(), 1000usize.div_ceil(CHUNK_LEN));
     }
 }

@@ -366,10 +366,13 @@ impl Cast {
 
     /// Iterates over the sequence number and group of each broadcast.
     pub fn items(&self) -> impl Iterator<Item = (u64, &Group)> {
-        let (mut next, mut group, mut turns) = (self.id.seq, &self.group, self.turns.iter().peekable());
+        let mut next = self.id.seq;
+        let mut group = &self.group;
+        let mut turns = self.turns.iter().peekable();
         (0..self.lengths.len().max(1)).map(move |place| {
             if let Some(turn) = turns.next_if(|turn| turn.place as usize <= place) {
-                (next, group) = (turn.seq, &turn.group);
+                next = turn.seq;
+                group = &turn.group;
             }
             let seq = next;
             // Only a faulty peer can reach `u64::MAX`; saturate instead of panicking.
@@ -388,16 +391,26 @@ impl Cast {
             .map(|((start, group), end)| (start..end, group))
     }
 
-    /// Iterates over the segments that have one of `places`: their indices, first sequence number and group. The others
-    /// take no time, which matters for a batch of many groups that completes in many steps.
+    /// Iterates over the segments that contain one of `places`: their indices, first sequence number and group. Other
+    /// segments are skipped by binary search, which matters for a batch of many groups that completes in steps.
     pub(crate) fn segments_at(&self, places: Places) -> impl Iterator<Item = (Range<usize>, u64, &Group)> {
-        let (count, mut end, mut turns) = (self.lengths.len().max(1), 0, self.turns.as_slice());
+        let count = self.lengths.len().max(1);
+        // The end of the last segment that was yielded, and the turns from there on.
+        let mut end = 0;
+        let mut turns = self.turns.as_slice();
         std::iter::from_fn(move || {
-            let place = (end < count).then(|| places.first_from(end))?.filter(|place| *place < count)?;
+            if end >= count {
+                return None;
+            }
+            let place = places.first_from(end)?;
+            if place >= count {
+                return None;
+            }
             // Turns have distinct places from `end` on, which bounds the search.
             let near = turns.get(..=place - end).unwrap_or(turns);
-            let passed;
-            (passed, turns) = turns.split_at(near.partition_point(|turn| turn.place as usize <= place));
+            let passed_count = near.partition_point(|turn| turn.place as usize <= place);
+            let (passed, remaining) = turns.split_at(passed_count);
+            turns = remaining;
             end = turns.first().map_or(count, |turn| turn.place as usize);
             Some(match passed.last() {
                 Some(turn) => (turn.place as usize..end, turn.seq, &turn.group),
@@ -414,7 +427,8 @@ impl Cast {
 
     /// Iterates over the sequence number, group and payload of each broadcast, without copying `body`.
     pub fn payloads(&self, body: &Bytes) -> impl Iterator<Item = (u64, &Group, Bytes)> {
-        let (single, mut rest) = (self.lengths.is_empty(), body.clone());
+        let single = self.lengths.is_empty();
+        let mut rest = body.clone();
         self.items().enumerate().map(move |(place, (seq, group))| {
             // The decoder has already validated the lengths against the body.
             let length = self.lengths.get(place).map_or(0, |length| *length as usize);
@@ -428,13 +442,15 @@ impl Cast {
     pub fn push(&mut self, seq: u64, group: &Group, length: u32) {
         let place = self.lengths.len();
         if place == 0 {
-            (self.id.seq, self.group) = (seq, group.clone());
+            self.id.seq = seq;
+            self.group = group.clone();
         }
-        let (from, before, same) = match self.turns.last() {
+        let (segment_seq, segment_start, segment_group) = match self.turns.last() {
             Some(turn) => (turn.seq, turn.place as usize, &turn.group),
             None => (self.id.seq, 0, &self.group),
         };
-        if from.saturating_add((place - before) as u64) != seq || same != group {
+        let consecutive_seq = segment_seq.saturating_add((place - segment_start) as u64);
+        if seq != consecutive_seq || group != segment_group {
             let place = u32::try_from(place).unwrap_or(u32::MAX);
             self.turns.push(Turn { place, seq, group: group.clone() });
         }
@@ -447,7 +463,8 @@ impl Cast {
         self.part(body, (0..self.lengths.len()).filter(|place| wanted(*place)).collect())
     }
 
-    /// Like [`Cast::only`]. Takes little time for the broadcasts that are left out, unless they have annotations.
+    /// Like [`Cast::only`], for the indices in `places`. It skips the other broadcasts cheaply, unless the batch has
+    /// a table of exclusions and headers, which must be decoded entry by entry.
     pub(crate) fn part(&self, body: &Bytes, places: Places) -> Option<(Self, Bytes)> {
         let places = places & Places::range(0..self.lengths.len());
         if places.is_empty() {
@@ -469,9 +486,9 @@ impl Cast {
         for (segment, first_seq, group) in self.segments_at(places) {
             for place in segment.clone().filter(|place| places.contains(*place)) {
                 let length = *self.lengths.get(place)?;
-                let payload;
                 rest = rest.get(self.payload_bytes(next_place..place)..).unwrap_or_default();
-                (payload, rest) = rest.split_at(rest.len().min(length as usize));
+                let (payload, tail) = rest.split_at(rest.len().min(length as usize));
+                rest = tail;
                 next_place = place + 1;
                 part.push(first_seq.saturating_add((place - segment.start) as u64), group, length);
                 payloads.extend_from_slice(payload);
@@ -480,6 +497,7 @@ impl Cast {
         Some((part, payloads.into()))
     }
 
+    /// Returns the total length of the payloads at these indices.
     fn payload_bytes(&self, places: Range<usize>) -> usize {
         self.lengths.get(places).unwrap_or_default().iter().map(|length| *length as usize).sum()
     }
@@ -491,9 +509,8 @@ impl Cast {
         }
         let annotations = (0..self.lengths.len()).zip(self.annotations());
         let mut table = Vec::new();
-        for (place_in_part, (_, annotation)) in
-            annotations.filter(|(place, _)| places.contains(*place)).enumerate()
-        {
+        let selected = annotations.filter(|(place, _)| places.contains(*place));
+        for (place_in_part, (_, annotation)) in selected.enumerate() {
             if let Some(annotation) = annotation {
                 annotation.copy_to(&mut table, place_in_part);
             }

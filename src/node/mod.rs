@@ -60,16 +60,14 @@ mod compat;
 mod coordinator;
 mod digest;
 mod effect;
-#[cfg(test)]
-mod golden;
 pub(crate) mod group_list;
 pub(crate) mod hashing;
+mod heartbeats;
 mod held;
+mod incoming;
 mod inputs;
 mod inspect;
 mod invariants;
-#[cfg(test)]
-mod isolation_tests;
 mod joins;
 mod maintenance;
 mod members;
@@ -77,29 +75,32 @@ pub mod message;
 mod occupancy;
 mod outbox;
 mod outputs;
+mod peers;
 mod places;
 mod published;
 mod rebalance;
 pub mod relay;
 mod routing;
 mod rules;
+mod scans;
 mod settings;
+mod sweep;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::sync::{Cell, Counter, Lock};
-use crate::types::{NodeId, Peer};
+use crate::types::Peer;
 
 use claims::ClaimShard;
-use coordinator::{Coordinator, FollowUp, Step};
+use coordinator::{Coordinator, Step};
 use effect::Effects;
 use hashing::{GroupKey, SeededState};
 use maintenance::Maintenance;
 use occupancy::OccupancyShard;
-use outbox::Outbox;
+use outbox::{Outbox, Outboxes};
 use relay::Relay;
 
 pub use effect::{Effect, JoinRefused, JoinStart, NodeEvent, Outgoing, Ticket};
@@ -140,7 +141,7 @@ pub struct Node<M> {
     /// This node's table as a router, sharded like `claims`.
     occupancy: Box<[Lock<OccupancyShard>]>,
     relay: Lock<Relay>,
-    outboxes: Lock<BTreeMap<NodeId, Outbox>>,
+    outboxes: Lock<Outboxes>,
     effects: Lock<Effects>,
 }
 
@@ -162,7 +163,7 @@ impl<M: Clone> Node<M> {
             coordinator: Lock::new(coordinator),
             claims: (0..count).map(|_| Lock::new(ClaimShard::new(hasher))).collect(),
             occupancy: (0..count).map(|_| Lock::new(OccupancyShard::new(hasher, settings.rules))).collect(),
-            outboxes: Lock::new(BTreeMap::new()),
+            outboxes: Lock::new(Outboxes::default()),
             effects: Lock::new(Effects::default()),
             gathering: Lock::new(()),
             settings: Arc::new(settings),
@@ -201,7 +202,8 @@ impl<M: Clone> Node<M> {
     }
 
     fn shard_index(&self, group: &[u8]) -> usize {
-        self.locate(group).1
+        let (_, shard) = self.locate(group);
+        shard
     }
 
     fn claim_shard(&self, group: &[u8]) -> &Lock<ClaimShard<M>> {
@@ -226,24 +228,17 @@ impl<M: Clone> Node<M> {
     /// coordinator lock is released, so the shards see commits in order.
     fn step<R>(&self, now: Time, act: impl FnOnce(&mut Coordinator, &mut Step<'_>) -> R) -> R {
         let (result, became_ready) = self.coordinator.with(|coordinator| {
-            let (result, follow_up, became_ready) = self.effects.with(|effects| {
-                let mut step = Step {
-                    now,
-                    versions: &self.versions,
-                    effects,
-                    cell: &self.published,
-                    follow_up: FollowUp::default(),
-                    became_ready: false,
-                };
+            let (result, follow_up) = self.effects.with(|effects| {
+                let mut step = Step::new(now, &self.versions, effects, &self.published);
                 let result = act(coordinator, &mut step);
-                (result, step.follow_up, step.became_ready)
+                (result, step.finish())
             });
             if let Some(plan) = follow_up.gather {
                 for shard in &self.claims {
                     shard.with(|shard| shard.begin_gather(plan.clone()));
                 }
             }
-            (result, became_ready)
+            (result, follow_up.became_ready)
         });
         if became_ready {
             self.maintenance.with(Maintenance::restart_sweep);
@@ -254,12 +249,10 @@ impl<M: Clone> Node<M> {
 
     /// Updates the outbox of `peer` and requests a transmit if it has output. No-op unless this exact
     /// incarnation is connected.
-    fn to_outbox(&self, peer: &Peer, give: impl FnOnce(&mut Outbox)) {
-        let wake = self.outboxes.with(|all| {
-            let Some(outbox) = all.get_mut(&peer.node).filter(|outbox| outbox.peer == *peer) else {
-                return false;
-            };
-            give(outbox);
+    fn to_outbox(&self, peer: &Peer, update: impl FnOnce(&mut Outbox)) {
+        let wake = self.outboxes.with(|outboxes| {
+            let Some(outbox) = outboxes.get_mut(peer) else { return false };
+            update(outbox);
             outbox.has_pending()
         });
         if wake {

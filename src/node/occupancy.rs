@@ -61,6 +61,14 @@ pub(crate) enum SweepAction {
     Drop,
 }
 
+/// The numbers of rows in a shard.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RowCounts {
+    pub(crate) live: usize,
+    pub(crate) tombstones: usize,
+}
+
+/// The rows of the groups that hash to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct OccupancyShard {
     rows: IndexMap<Group, SmallVec<[Row; 1]>, SeededState>,
@@ -102,10 +110,9 @@ impl OccupancyShard {
         self.rows.len()
     }
 
-    /// Returns `(live rows, tombstones)`.
-    pub(crate) fn counts(&self) -> (usize, usize) {
+    pub(crate) fn counts(&self) -> RowCounts {
         let all: usize = self.counts.values().sum();
-        (self.present, all.saturating_sub(self.present))
+        RowCounts { live: self.present, tombstones: all.saturating_sub(self.present) }
     }
 
     /// True if the shard has a row or tombstone for this slot.
@@ -184,17 +191,16 @@ impl OccupancyShard {
             }
             at -= 1;
             let Some((group, rows)) = self.rows.get_index_mut(at) else { continue };
-            let (counts, present) = (&mut self.counts, &mut self.present);
             rows.retain(|row| match classify(group, *row) {
                 SweepAction::Keep => true,
                 SweepAction::Tombstone => {
-                    *present -= usize::from(row.present());
+                    self.present -= usize::from(row.present());
                     *row = Row::new(row.slot, row.version(), false, now);
                     true
                 }
                 SweepAction::Drop => {
-                    *present -= usize::from(row.present());
-                    decrement_count(counts, row.slot);
+                    self.present -= usize::from(row.present());
+                    decrement_count(&mut self.counts, row.slot);
                     false
                 }
             });
@@ -216,7 +222,9 @@ impl OccupancyShard {
         let from = from.min(self.rows.len());
         let to = from.saturating_sub(limit);
         for (group, rows) in self.rows.get_range(to..from).into_iter().flatten() {
-            rows.iter().for_each(|row| visit(group, *row));
+            for row in rows {
+                visit(group, *row);
+            }
         }
         to
     }
@@ -301,7 +309,7 @@ mod tests {
         assert_eq!(shard.read(key("a")).count(), 0);
         assert_eq!(shard.read(key("b")).count(), 1);
         assert_eq!(shard.read(key("c")).count(), 1);
-        assert_eq!(shard.counts(), (2, 1));
+        assert_eq!(shard.counts(), RowCounts { live: 2, tombstones: 1 });
     }
 
     proptest! {

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::types::{Group, Peer};
+use crate::types::{Group, NodeId, Peer};
 
 use super::Time;
 use super::hashing::shrink_queue;
@@ -35,11 +35,67 @@ struct Call {
     sent: Time,
 }
 
+/// An unsent batch of retractions.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct QueuedRetract {
+    version: u64,
+    /// The index of the claim shard that issued the batch, and that must get its acknowledgement.
+    shard: usize,
+    groups: Vec<Group>,
+}
+
+/// An unacknowledged batch of retractions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct SentRetract {
+    shard: usize,
+    sent: Time,
+}
+
+/// The outboxes of all connected peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Outboxes(BTreeMap<NodeId, Outbox>);
+
+impl Outboxes {
+    /// Creates an empty outbox for a new connection.
+    pub(crate) fn open(&mut self, peer: &Peer, slot: u32) {
+        self.0.insert(peer.node.clone(), Outbox::new(peer.clone(), slot));
+    }
+
+    /// Drops the outbox of this exact incarnation, with its queued messages.
+    pub(crate) fn close(&mut self, peer: &Peer) {
+        if self.get_mut(peer).is_some() {
+            self.0.remove(&peer.node);
+        }
+    }
+
+    /// Returns the outbox of `peer` if this exact incarnation is connected.
+    pub(crate) fn get_mut(&mut self, peer: &Peer) -> Option<&mut Outbox> {
+        self.0.get_mut(&peer.node).filter(|outbox| outbox.peer == *peer)
+    }
+
+    /// Schedules the retransmissions that are due, and returns the peers with messages to send.
+    pub(crate) fn handle_timeout(&mut self, now: Time, timeout: Time) -> Vec<Peer> {
+        let mut pending = Vec::new();
+        for outbox in self.0.values_mut() {
+            outbox.handle_timeout(now, timeout);
+            if outbox.has_pending() {
+                pending.push(outbox.peer.clone());
+            }
+        }
+        pending
+    }
+
+    /// Total length of all queues, for leak checks.
+    pub(crate) fn footprint(&self) -> usize {
+        self.0.values().map(Outbox::footprint).sum()
+    }
+}
+
 /// The queues for one connected peer.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Outbox {
-    pub(crate) peer: Peer,
-    pub(crate) slot: u32,
+    peer: Peer,
+    slot: u32,
     /// Unsent claims, as `(group, version)`.
     claims: VecDeque<(Group, u64)>,
     /// Unacknowledged `Claims` messages, by request id.
@@ -48,10 +104,9 @@ pub(crate) struct Outbox {
     retransmit: VecDeque<u64>,
     next_call: u64,
     claim_acks: Vec<u64>,
-    /// Unsent retraction batches, as `(version, shard, groups)`.
-    retracts: VecDeque<(u64, usize, Vec<Group>)>,
-    /// Unacknowledged retraction batches: version to `(shard, send time)`.
-    retracts_in_flight: BTreeMap<u64, (usize, Time)>,
+    retracts: VecDeque<QueuedRetract>,
+    /// Unacknowledged retraction batches, by version.
+    retracts_in_flight: BTreeMap<u64, SentRetract>,
     retract_acks: Vec<u64>,
     not_held: VecDeque<(Group, u64)>,
 }
@@ -103,7 +158,7 @@ impl Outbox {
     }
 
     pub(crate) fn retract(&mut self, version: u64, shard: usize, groups: Vec<Group>) {
-        self.retracts.push_back((version, shard, groups));
+        self.retracts.push_back(QueuedRetract { version, shard, groups });
     }
 
     pub(crate) fn acknowledge_claims(&mut self, call: u64) {
@@ -140,7 +195,7 @@ impl Outbox {
 
     /// Completes a retraction batch and returns the index of its claim shard.
     pub(crate) fn retract_acknowledged(&mut self, version: u64) -> Option<usize> {
-        self.retracts_in_flight.remove(&version).map(|(shard, _)| shard)
+        self.retracts_in_flight.remove(&version).map(|batch| batch.shard)
     }
 
     /// Schedules the retransmission of calls that have been unacknowledged for `timeout`.
@@ -154,7 +209,8 @@ impl Outbox {
             }
         }
         // Only free the window slot: the claim shard reissues an expired batch under a new version.
-        self.retracts_in_flight.retain(|_, (_, sent)| sent.saturating_add(timeout) > now || now <= *sent);
+        self.retracts_in_flight
+            .retain(|_, batch| batch.sent.saturating_add(timeout) > now || now <= batch.sent);
         shrink_queue(&mut self.claims);
         shrink_queue(&mut self.retracts);
         shrink_queue(&mut self.not_held);
@@ -189,9 +245,9 @@ impl Outbox {
             return Some(Message::Claims { call, claims });
         }
         if self.retracts_in_flight.len() < RETRACTS_IN_FLIGHT
-            && let Some((version, shard, groups)) = self.retracts.pop_front()
+            && let Some(QueuedRetract { version, shard, groups }) = self.retracts.pop_front()
         {
-            self.retracts_in_flight.insert(version, (shard, now));
+            self.retracts_in_flight.insert(version, SentRetract { shard, sent: now });
             return Some(Message::Retract { version, groups });
         }
         if !self.not_held.is_empty() {
@@ -213,11 +269,15 @@ pub(super) fn groups_per_message<'a>(
     bytes: usize,
 ) -> usize {
     let mut size = 0usize;
-    let fits = |group: &&Group| {
+    let mut count = 0;
+    for group in groups.take(max) {
         size = size.saturating_add(group.as_bytes().len() + NAME_OVERHEAD_BYTES);
-        size <= bytes
-    };
-    groups.take(max).take_while(fits).count().max(1)
+        if size > bytes {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
 }
 
 /// Tests of message splitting.

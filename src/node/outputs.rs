@@ -7,10 +7,11 @@ use super::relay::{Confirmed, Relay};
 use super::{Effect, Node, NodeEvent, Time};
 use crate::types::{Group, Lane, Peer};
 
-/// An [`Effect`], in some cases with more detail.
+/// The crate's own form of an [`Effect`], with details that the released enum cannot carry.
 #[derive(Debug)]
 pub(crate) enum Action {
     Effect(Effect),
+    /// An [`Effect::Settled`], with the further contents of the receipt.
     Receipt(Confirmed),
     /// An [`Effect::Transmit`] for acknowledgements of broadcasts, which a caller is waiting for.
     Acknowledge(Peer),
@@ -56,13 +57,15 @@ impl<M: Clone> Node<M> {
         events
     }
 
-    /// Takes the pending events, and the number dropped on overflow since the last call.
+    /// Takes the number of events dropped on overflow since the last call, and the pending events.
     ///
     /// Separate from [`Node::poll_actions`] because events are the only effects whose order must be preserved
     /// across threads.
     pub(crate) fn poll_events(&self) -> (u64, SmallVec<[NodeEvent; 2]>) {
         self.effects.with(|effects| {
-            (std::mem::take(&mut effects.events_lost), std::iter::from_fn(|| effects.poll_event()).collect())
+            let lost = effects.take_events_lost();
+            let events = std::iter::from_fn(|| effects.poll_event()).collect();
+            (lost, events)
         })
     }
 
@@ -71,7 +74,10 @@ impl<M: Clone> Node<M> {
     pub(crate) fn take_actions(&self) -> Actions {
         let mut actions = Actions::new();
         if self.poll_actions(&mut actions) {
-            actions.extend(self.poll_events().1.into_iter().map(|it| Action::Effect(Effect::Event(it))));
+            let (_lost, events) = self.poll_events();
+            for event in events {
+                actions.push(Action::Effect(Effect::Event(event)));
+            }
         }
         actions
     }
@@ -100,7 +106,8 @@ impl<M: Clone> Node<M> {
         poll_relay: impl FnOnce(&mut Relay) -> Option<T>,
         wrap: impl FnOnce(Message) -> T,
     ) -> Option<T> {
-        if let Some(outgoing) = self.coordinator.with(|c| c.poll_transmit(to, lane, now)) {
+        if let Some(outgoing) = self.coordinator.with(|coordinator| coordinator.poll_transmit(to, lane, now))
+        {
             return Some(wrap(outgoing.message));
         }
         if lane != Lane::Control {
@@ -109,11 +116,8 @@ impl<M: Clone> Node<M> {
         if let Some(acks) = self.relay.with(poll_relay) {
             return Some(acks);
         }
-        let message = self.outboxes.with(|all| {
-            all.get_mut(&to.node)
-                .filter(|outbox| outbox.peer == *to)
-                .and_then(|outbox| outbox.poll(now, self.settings.chunk_bytes))
-        });
+        let message =
+            self.outboxes.with(|outboxes| outboxes.get_mut(to)?.poll(now, self.settings.chunk_bytes));
         message.map(wrap)
     }
 }

@@ -37,6 +37,7 @@ impl Places {
         Self::below(range.end) - Self::below(range.start)
     }
 
+    /// Returns the set of the indices below `end`.
     fn below(end: usize) -> Self {
         Self(std::array::from_fn(|word| match end.saturating_sub(word * WORD_BITS) {
             bits @ 0..WORD_BITS => (1 << bits) - 1,
@@ -64,6 +65,7 @@ impl Places {
     /// Returns the number of members.
     pub fn len(&self) -> usize {
         let [a, b, c, d] = self.0;
+        // Most frames hold one broadcast, for which no bits need to be counted.
         if (a >> 1) | b | c | d == 0 {
             return a as usize;
         }
@@ -102,7 +104,9 @@ impl Places {
 impl FromIterator<usize> for Places {
     fn from_iter<I: IntoIterator<Item = usize>>(iter: I) -> Self {
         let mut places = Self::NONE;
-        iter.into_iter().for_each(|place| places.insert(place));
+        for place in iter {
+            places.insert(place);
+        }
         places
     }
 }
@@ -110,7 +114,8 @@ impl FromIterator<usize> for Places {
 impl BitOr for Places {
     type Output = Self;
     fn bitor(self, other: Self) -> Self {
-        let ([a, b, c, d], [e, f, g, h]) = (self.0, other.0);
+        let [a, b, c, d] = self.0;
+        let [e, f, g, h] = other.0;
         Self([a | e, b | f, c | g, d | h])
     }
 }
@@ -118,7 +123,8 @@ impl BitOr for Places {
 impl BitAnd for Places {
     type Output = Self;
     fn bitand(self, other: Self) -> Self {
-        let ([a, b, c, d], [e, f, g, h]) = (self.0, other.0);
+        let [a, b, c, d] = self.0;
+        let [e, f, g, h] = other.0;
         Self([a & e, b & f, c & g, d & h])
     }
 }
@@ -126,7 +132,8 @@ impl BitAnd for Places {
 impl Sub for Places {
     type Output = Self;
     fn sub(self, other: Self) -> Self {
-        let ([a, b, c, d], [e, f, g, h]) = (self.0, other.0);
+        let [a, b, c, d] = self.0;
+        let [e, f, g, h] = other.0;
         Self([a & !e, b & !f, c & !g, d & !h])
     }
 }

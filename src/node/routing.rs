@@ -64,8 +64,9 @@ impl<M: Clone> World for Node<M> {
     }
 
     fn has_targets(&self, group: &[u8], sender: ViewHash, expected: &[Peer]) -> bool {
-        let (mut expected, mut same) = (expected.iter(), true);
-        // A vector of `()` does not allocate.
+        let mut expected = expected.iter();
+        let mut same = true;
+        // The closure returns `()`, so the vector that `decide` collects does not allocate.
         let decided = self.decide(group, sender, |peer| same &= expected.next() == Some(peer));
         decided.is_ok() && same && expected.next().is_none()
     }
@@ -105,11 +106,9 @@ impl<M: Clone> Node<M> {
     /// # Errors
     /// [`Flood`] under the same conditions as [`Node::targets`].
     pub fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood> {
-        self.decide(
-            group,
-            sender,
-            |peer| if *peer == self.me { peer.clone_for_thread() } else { peer.clone() },
-        )
+        // All threads clone this node's own name, and would contend for one reference count.
+        let clone = |peer: &Peer| if *peer == self.me { peer.clone_for_thread() } else { peer.clone() };
+        self.decide(group, sender, clone)
     }
 
     fn may_decide(&self, published: &Published, sender: ViewHash) -> bool {

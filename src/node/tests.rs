@@ -1,6 +1,9 @@
 //! Tests of whole nodes on an in-order network: one straightforward scenario per protocol rule. The simulator
 //! and the model checker explore the other interleavings.
 
+mod golden;
+mod isolation;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use super::message::Cast;
@@ -8,8 +11,7 @@ use super::message::{DataMessage, Message};
 use super::relay::{Begun, NewCast, Wire};
 use super::*;
 use crate::config::Config;
-use crate::types::Group;
-use crate::types::Incarnation;
+use crate::types::{Group, Incarnation, NodeId};
 
 /// Data-lane frames in flight, as `(from, to, header, body)`. While `busy` is set, every send is refused.
 #[derive(Default)]

@@ -3,13 +3,12 @@
 use bytes::Bytes;
 use serde_json::json;
 
-use super::digest::{Digest, Repeats};
-use super::group_list;
-use super::message::{Cast, DataMessage, Message};
-use super::relay::{Audience, NewCast};
 use crate::golden::{check_frames, from_json, peer};
-use crate::transport::Lane;
-use crate::types::{BroadcastId, Group};
+use crate::node::digest::{Digest, Repeats};
+use crate::node::group_list;
+use crate::node::message::{Cast, DataMessage, Message};
+use crate::node::relay::{Audience, NewCast};
+use crate::types::{BroadcastId, Group, Lane};
 use crate::wire::Incoming;
 
 #[test]

@@ -6,10 +6,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::message::{Cast, DataMessage, Message};
-use super::relay::{Audience, Begun, Blocker, Confirmed, FrameId, NewCast, Places, Sent, Wire};
-use super::{Action, Actions, Effect, Node, Outbound, Settings, Status, Ticket, Time};
 use crate::config::Config;
+use crate::node::message::{Cast, DataMessage, Message};
+use crate::node::relay::{Audience, Begun, Blocker, Confirmed, FrameId, NewCast, Places, Sent, Wire};
+use crate::node::{Action, Actions, Effect, Node, Outbound, Settings, Status, Ticket, Time};
 use crate::types::{Group, Incarnation, Lane, NodeId, Peer};
 
 const A: usize = 0;
