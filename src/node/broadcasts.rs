@@ -152,7 +152,8 @@ impl<M: Clone> Node<M> {
 
 // Receiving.
 impl<M: Clone> Node<M> {
-    /// Records the optional protocol features that `peer` supports. A driver that announces the capabilities must call this in each session.
+    /// Records the optional protocol features that `peer` supports. A driver that announces the capabilities must
+    /// call this in each session.
     pub(crate) fn handle_features(&self, peer: &Peer, features: Features, wire: &mut impl Wire) {
         if features.repeated_digests {
             self.coordinator.with(|coordinator| {

@@ -11,7 +11,7 @@ use crate::types::{Group, Lane, Peer};
 #[derive(Debug)]
 pub(crate) enum Action {
     Effect(Effect),
-    /// An [`Effect::Settled`], with the further contents of the receipt.
+    /// An [`Effect::Settled`], with the peers that the broadcast skipped.
     Receipt(Confirmed),
     /// An [`Effect::Transmit`] for acknowledgements of broadcasts, which a caller is waiting for.
     Acknowledge(Peer),

@@ -59,8 +59,8 @@ pub(crate) enum Capability {
     RepeatedDigests = 19,
     /// The node accepts a gap report with sequence numbers, and discounts the broadcasts that it has delivered.
     NumberedGaps = 20,
-    /// The node exchanges ballots, so that the voters follow the majority while a node is absent. On the majority's side
-    /// of a split, its caches skip far ahead in epoch numbers, so that a minority cannot catch up.
+    /// The node exchanges ballots, so that the voters follow the majority while a node is absent. After a split, the
+    /// majority's caches skip so far ahead in epoch numbers that no other side catches up, even after its own splits.
     VoterTerms = 21,
     /// The node accepts requests with a timeout. Its services answer probes, and queue all calls within a caller's budget.
     Deadlines = 22,
