@@ -1,15 +1,15 @@
-//! The handshake: admits a connection, and begins or resumes a session on it. The [parent module](super)
-//! shows the message flow.
+//! The life of a connection: the handshake admits it and begins or resumes a session on it, and closing detaches it
+//! again. The [parent module](super) shows the message flow.
 
 use super::packet::{ControlMessage, Hello, PerLane};
 use super::raw::{Phase, RawConnection};
-use super::{DownReason, Effect, LinkMutation, Links, RawId, Refusal};
-use crate::transport::Terms;
+use super::session::Session;
+use super::{DownReason, Effect, LinkMutation, Links, RawId, Refusal, Time};
 use crate::types::Incarnation;
 
 impl Links {
     pub(super) fn on_control(&mut self, raw: RawId, message: ControlMessage) {
-        let Some(state) = self.raws.get(&raw) else { return };
+        let Some(state) = self.raws.get(raw) else { return };
         let phase = state.phase;
         if phase == Phase::Live {
             self.on_live_control(raw, message);
@@ -27,7 +27,7 @@ impl Links {
             (_, ControlMessage::Refused(refusal)) => self.on_refused(raw, refusal),
             (Phase::Ready, ControlMessage::Ask) => self.on_ask(raw),
             (Phase::Probing { token, of, .. }, ControlMessage::Ask) => {
-                self.set_phase(raw, Phase::Probing { token, of, asked: true });
+                self.raws.set_phase(raw, Phase::Probing { token, of, asked: true });
             }
             (Phase::Asked, ControlMessage::Propose { session, received }) => {
                 self.on_propose(raw, session, received);
@@ -40,7 +40,7 @@ impl Links {
                 self.on_confirmed(raw, session);
             }
             (_, ControlMessage::Ping { token, .. }) if phase != Phase::Greeting => {
-                self.queue_pong(raw, token);
+                self.raws.queue_pong(raw, token);
             }
             (_, ControlMessage::Pong { token }) => self.on_pong(raw, token),
             (_, ControlMessage::Down) => self.abort_raw(raw),
@@ -49,76 +49,42 @@ impl Links {
     }
 
     fn on_hello(&mut self, raw: RawId, hello: Hello) {
-        if let Some(refusal) = self.mismatch(&hello.terms, hello.max_frame) {
-            if let Some(state) = self.raws.get_mut(&raw) {
+        if let Some(refusal) = self.identity.mismatch(&hello.terms, hello.max_frame) {
+            if let Some(state) = self.raws.get_mut(raw) {
                 state.peer = Some(hello.peer);
             }
             self.refuse(raw, refusal);
             return;
         }
         let Hello { peer, settled, .. } = hello;
-        let authenticated = self.raws.get(&raw).and_then(|state| state.authenticated.as_ref());
+        let authenticated = self.raws.get(raw).and_then(|state| state.authenticated.as_ref());
         if let Some(expected) = authenticated.filter(|authenticated| **authenticated != peer.node) {
             if self.warnings.first_occurrence(Some(expected), "impostor") {
-                tracing::warn!(me = %self.me, %expected, node = %peer.node, "peer claimed another name");
+                tracing::warn!(me = %self.identity.me(), %expected, node = %peer.node, "peer claimed another name");
             }
             self.stats.impostors += 1;
             self.abort_raw(raw);
             return;
         }
-        if peer.node == self.me.node {
+        if peer.node == self.identity.me().node {
             self.on_own_name(raw, peer.incarnation);
             return;
         }
-        if let Some(state) = self.raws.get_mut(&raw) {
+        if let Some(state) = self.raws.get_mut(raw) {
             state.peer = Some(peer);
             state.settled = settled;
         }
         self.admit(raw, false);
     }
 
-    pub(super) fn max_frame(&self) -> u64 {
-        u64::try_from(self.config.max_frame).unwrap_or(u64::MAX)
-    }
-
-    /// Returns the first mismatch between the peer's parameters and the local ones.
-    fn mismatch(&self, terms: &Terms, max_frame: u64) -> Option<Refusal> {
-        let ours = &self.terms;
-        if terms.protocol != ours.protocol {
-            return Some(Refusal::Protocol { theirs: terms.protocol, ours: ours.protocol });
-        }
-        if terms.scope != ours.scope {
-            return Some(Refusal::Scope { theirs: terms.scope.clone(), ours: ours.scope.clone() });
-        }
-        if terms.vnodes != ours.vnodes {
-            return Some(Refusal::Vnodes { theirs: terms.vnodes, ours: ours.vnodes });
-        }
-        if max_frame != self.max_frame() {
-            return Some(Refusal::MaxFrame { theirs: max_frame, ours: self.max_frame() });
-        }
-        None
-    }
-
     /// Describes a refusal from this node's side. Either end may be the one that refused.
     pub(crate) fn describe(&self, refusal: &Refusal) -> String {
-        fn differs<T: PartialEq + std::fmt::Debug>(option: &str, own: &T, both: [&T; 2]) -> String {
-            let other = if both[0] == own { both[1] } else { both[0] };
-            format!("{option} mismatch: this node has {own:?}, the peer {other:?}")
-        }
-        match refusal {
-            Refusal::Scope { theirs, ours } => differs("scope", &self.terms.scope, [theirs, ours]),
-            Refusal::Vnodes { theirs, ours } => differs("`vnodes`", &self.terms.vnodes, [theirs, ours]),
-            Refusal::MaxFrame { theirs, ours } => differs("`max_frame`", &self.max_frame(), [theirs, ours]),
-            Refusal::Protocol { .. }
-            | Refusal::LinkVersion { .. }
-            | Refusal::Superseded { .. }
-            | Refusal::Known { .. } => refusal.to_string(),
-        }
+        self.identity.describe(refusal)
     }
 
     /// Handles a `Hello` that carries the local node's own name. The higher incarnation keeps the name.
     fn on_own_name(&mut self, raw: RawId, theirs: Incarnation) {
-        let ours = self.me.incarnation;
+        let ours = self.identity.me().incarnation;
         match theirs.cmp(&ours) {
             std::cmp::Ordering::Less => self.refuse(raw, Refusal::Superseded { theirs, live: ours }),
             // This node has dialled itself.
@@ -133,15 +99,15 @@ impl Links {
     /// Decides whether `raw` may become the connection of its name, by the rules under "Two nodes with the
     /// same name" in the [parent module](super). `asked` is true if the leader has already sent `Ask` on it.
     fn admit(&mut self, raw: RawId, asked: bool) {
-        let Some(RawConnection { peer: Some(peer), settled, .. }) = self.raws.get(&raw) else { return };
+        let Some(RawConnection { peer: Some(peer), settled, .. }) = self.raws.get(raw) else { return };
         let peer = peer.clone();
         let settled = *settled;
-        let leader = self.me.node < peer.node;
+        let leader = self.identity.me().node < peer.node;
         let in_session = self.sessions.get(&peer.node).map(|session| session.peer.incarnation);
         let current = self.selection.current(&peer.node).filter(|current| *current != raw);
         // The incarnation that holds the name already, by a session or by a handshake in progress.
         let rival = in_session.or_else(|| {
-            let current = self.raws.get(&current?)?;
+            let current = self.raws.get(current?)?;
             current.peer.as_ref().map(|peer| peer.incarnation)
         });
         let claimed = peer.incarnation;
@@ -175,19 +141,19 @@ impl Links {
             }
         }
         if !settled
-            && let Some(&known) = self.known.get(&peer.node)
+            && let Some(known) = self.known.get(&peer.node)
             && claimed <= known
         {
             self.refuse(raw, Refusal::Known { theirs: claimed, incarnation: known });
             return;
         }
-        self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
+        self.set_raw_timer(raw, Some(self.timers.now() + self.config.handshake_timeout));
         if leader {
             self.selection.select(peer.node.clone(), raw);
-            self.set_phase(raw, Phase::Asked);
-            self.send_control(raw, &ControlMessage::Ask);
+            self.raws.set_phase(raw, Phase::Asked);
+            self.raws.send_control(raw, &ControlMessage::Ask);
         } else {
-            self.set_phase(raw, Phase::Ready);
+            self.raws.set_phase(raw, Phase::Ready);
             if asked {
                 self.on_ask(raw);
             }
@@ -199,9 +165,9 @@ impl Links {
     /// At most one connection per name is parked. A later one closes the earlier one and inherits its token
     /// and deadline, so a stream of connections can neither multiply the pings nor extend the wait.
     fn probe(&mut self, raw: RawId, current: RawId, asked: bool) {
-        let Some(node) = self.peer_of(raw).map(|peer| peer.node) else { return };
+        let Some(node) = self.raws.peer_of(raw).map(|peer| peer.node) else { return };
         let earlier = self.selection.park(node, raw).filter(|earlier| *earlier != raw);
-        let inherited = earlier.and_then(|earlier| match self.raws.get(&earlier) {
+        let inherited = earlier.and_then(|earlier| match self.raws.get(earlier) {
             Some(RawConnection { phase: Phase::Probing { token, of, .. }, timer: Some(at), .. })
                 if *of == current =>
             {
@@ -217,22 +183,22 @@ impl Links {
             None => {
                 self.last_token += 1;
                 let sent = self.session_on(current).map_or([0; 3], |session| session.sent());
-                self.send_control(current, &ControlMessage::Ping { token: self.last_token, sent });
-                (self.last_token, self.now + self.config.suspect_after)
+                self.raws.send_control(current, &ControlMessage::Ping { token: self.last_token, sent });
+                (self.last_token, self.timers.now() + self.config.suspect_after)
             }
         };
-        self.set_phase(raw, Phase::Probing { token, of: current, asked });
+        self.raws.set_phase(raw, Phase::Probing { token, of: current, asked });
         self.set_raw_timer(raw, Some(until));
     }
 
     /// Handles a ping reply. If it answers the probe or a later ping, the existing connection is alive and
     /// the parked one is closed.
     pub(super) fn on_pong(&mut self, current: RawId, answered: u64) {
-        let Some(node) = self.peer_of(current).map(|peer| peer.node) else { return };
+        let Some(node) = self.raws.peer_of(current).map(|peer| peer.node) else { return };
         let Some(raw) = self.selection.parked(&node) else { return };
         let Some(RawConnection {
             phase: Phase::Probing { token, of, .. }, peer: Some(peer), settled, ..
-        }) = self.raws.get(&raw)
+        }) = self.raws.get(raw)
         else {
             return;
         };
@@ -246,7 +212,7 @@ impl Links {
             // Almost always one process that opened two connections while it started, so emit no effect. A
             // different process that chose the same incarnation still learns of it from `Refused`.
             Some(live) if !settled && theirs == live => {
-                self.send_control(raw, &ControlMessage::Refused(Refusal::Superseded { theirs, live }));
+                self.raws.send_control(raw, &ControlMessage::Refused(Refusal::Superseded { theirs, live }));
                 self.close(raw);
             }
             Some(live) if theirs < live || !settled => self.refuse(raw, Refusal::Superseded { theirs, live }),
@@ -258,16 +224,16 @@ impl Links {
     pub(super) fn readmit(&mut self) {
         while let Some(node) = self.selection.pop_vacant() {
             let Some(raw) = self.selection.unpark(&node) else { continue };
-            if let Some(Phase::Probing { asked, .. }) = self.raws.get(&raw).map(|state| state.phase) {
+            if let Some(Phase::Probing { asked, .. }) = self.raws.get(raw).map(|state| state.phase) {
                 self.admit(raw, asked);
             }
         }
     }
 
     fn on_ask(&mut self, raw: RawId) {
-        let Some(peer) = self.peer_of(raw) else { return };
+        let Some(peer) = self.raws.peer_of(raw) else { return };
         // Each step gets the full timeout, so that the handshake completes on a slow network.
-        self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
+        self.set_raw_timer(raw, Some(self.timers.now() + self.config.handshake_timeout));
         if let Some(current) = self.selection.current(&peer.node)
             && current != raw
         {
@@ -276,34 +242,34 @@ impl Links {
         self.selection.select(peer.node.clone(), raw);
         let held = self.sessions.get(&peer.node).filter(|session| session.peer == peer);
         let (session, received) = held.map_or((None, [0; 3]), |session| (Some(session.id), session.received));
-        self.set_phase(raw, Phase::Proposed { session });
-        self.send_control(raw, &ControlMessage::Propose { session, received });
+        self.raws.set_phase(raw, Phase::Proposed { session });
+        self.raws.send_control(raw, &ControlMessage::Propose { session, received });
     }
 
     fn on_propose(&mut self, raw: RawId, proposed: Option<u64>, received: PerLane) {
-        let Some(peer) = self.peer_of(raw) else { return };
-        self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
+        let Some(peer) = self.raws.peer_of(raw) else { return };
+        self.set_raw_timer(raw, Some(self.timers.now() + self.config.handshake_timeout));
         let held = self.sessions.get(&peer.node).map(|session| session.id);
         if held.is_some() && held == proposed {
             if self.resume(raw, &peer, received) {
                 let received = self.session_on(raw).map_or([0; 3], |session| session.received);
-                self.send_control(raw, &ControlMessage::Resume { received });
+                self.raws.send_control(raw, &ControlMessage::Resume { received });
             }
             return;
         }
         self.down(&peer.node, DownReason::Forgotten);
         self.last_session += 1;
         let session = self.last_session;
-        self.set_phase(raw, Phase::Offered { session });
-        self.send_control(raw, &ControlMessage::Fresh { session });
+        self.raws.set_phase(raw, Phase::Offered { session });
+        self.raws.send_control(raw, &ControlMessage::Fresh { session });
     }
 
     fn on_resume(&mut self, raw: RawId, proposed: Option<u64>, received: PerLane) {
-        let Some(peer) = self.peer_of(raw) else { return };
+        let Some(peer) = self.raws.peer_of(raw) else { return };
         let held = self.sessions.get(&peer.node).map(|session| session.id);
         if held.is_none() || held != proposed {
             // The session ended while `Resume` was in flight. The leader must end it too.
-            self.send_control(raw, &ControlMessage::Down);
+            self.raws.send_control(raw, &ControlMessage::Down);
             self.close(raw);
             return;
         }
@@ -311,7 +277,7 @@ impl Links {
     }
 
     fn on_fresh(&mut self, raw: RawId, session: u64) {
-        let Some(peer) = self.peer_of(raw) else { return };
+        let Some(peer) = self.raws.peer_of(raw) else { return };
         let mut unacked = Vec::new();
         if self.rules.breaks(LinkMutation::QueueOutlives)
             && let Some(earlier) = self.sessions.get(&peer.node)
@@ -326,7 +292,7 @@ impl Links {
     }
 
     fn on_confirmed(&mut self, raw: RawId, session: u64) {
-        let Some(peer) = self.peer_of(raw) else { return };
+        let Some(peer) = self.raws.peer_of(raw) else { return };
         self.up(raw, &peer, session);
         if let Some(session) = self.session_on(raw) {
             session.confirmed = true;
@@ -334,19 +300,20 @@ impl Links {
     }
 
     fn on_refused(&mut self, raw: RawId, refusal: Refusal) {
-        let node = self.name_of(raw);
+        let node = self.raws.name_of(raw);
         match refusal {
-            Refusal::Known { incarnation, .. } if !self.settled => {
-                self.me.incarnation = self.me.incarnation.max(incarnation).next();
+            Refusal::Known { incarnation, .. } if !self.identity.is_settled() => {
+                self.identity.raise_above(incarnation);
                 self.effects.push(Effect::Reborn);
                 // Every open connection has announced the old incarnation.
-                let all: Vec<RawId> = self.raws.keys().copied().collect();
-                for raw in all {
+                for raw in self.raws.ids() {
                     self.abort_raw(raw);
                 }
                 return;
             }
-            Refusal::Superseded { live, .. } if live == self.me.incarnation && self.settled => {
+            Refusal::Superseded { live, .. }
+                if live == self.identity.me().incarnation && self.identity.is_settled() =>
+            {
                 // The live node is this very process, seen on another connection that may have closed since.
                 // This happens when two nodes dial each other simultaneously.
                 self.abort_raw(raw);
@@ -365,9 +332,92 @@ impl Links {
     }
 
     pub(super) fn refuse(&mut self, raw: RawId, refusal: Refusal) {
-        let node = self.name_of(raw);
-        self.send_control(raw, &ControlMessage::Refused(refusal.clone()));
+        let node = self.raws.name_of(raw);
+        self.raws.send_control(raw, &ControlMessage::Refused(refusal.clone()));
         self.effects.push(Effect::Refused { raw, node, refusal });
         self.close(raw);
+    }
+}
+
+// The timers of connections, and their closing.
+impl Links {
+    /// Returns the session that `raw` carries.
+    pub(super) fn session_on(&mut self, raw: RawId) -> Option<&mut Session> {
+        let node = &self.raws.get(raw)?.peer.as_ref()?.node;
+        self.sessions.get_mut(node).filter(|session| session.raw == Some(raw))
+    }
+
+    /// Returns `true` if `raw` is the selected connection of its name.
+    fn is_current(&self, raw: RawId) -> bool {
+        self.raws.peer_of(raw).is_some_and(|peer| self.selection.current(&peer.node) == Some(raw))
+    }
+
+    /// Sets or cancels the deadline of the connection's handshake step or probe.
+    pub(super) fn set_raw_timer(&mut self, raw: RawId, at: Option<Time>) {
+        let Some(state) = self.raws.get_mut(raw) else { return };
+        self.timers.set_raw(raw, state, at);
+    }
+
+    pub(super) fn on_raw_timer(&mut self, raw: RawId) {
+        let Some(state) = self.raws.get_mut(raw) else { return };
+        state.timer = None;
+        match (state.phase, state.peer.clone()) {
+            (Phase::Probing { of, .. }, Some(peer)) => {
+                // The probe was not answered. Closing the probed connection admits the parked one.
+                if self.selection.current(&peer.node) == Some(of) {
+                    self.abort_raw(of);
+                }
+                self.selection.mark_vacant(peer.node);
+            }
+            (_, _) => self.abort_raw(raw),
+        }
+    }
+
+    /// Counts a packet that is not valid in the connection's phase, and closes the connection.
+    pub(super) fn unexpected(&mut self, raw: RawId) {
+        self.stats.unexpected += 1;
+        self.abort_raw(raw);
+    }
+
+    /// Closes a connection and discards its queued packets. Its session waits for a new connection.
+    pub(super) fn abort_raw(&mut self, raw: RawId) {
+        self.raws.discard_output(raw);
+        self.close(raw);
+    }
+
+    /// Closes a connection once its queued packets are written.
+    pub(super) fn close(&mut self, raw: RawId) {
+        self.raws.set_phase(raw, Phase::Closing);
+        self.set_raw_timer(raw, None);
+        if let Some(state) = self.raws.get_mut(raw) {
+            state.pong = None;
+        }
+        self.release(raw);
+        self.raws.mark_dirty(raw);
+    }
+
+    /// Detaches the connection from its name and from its session, which becomes suspect.
+    pub(super) fn release(&mut self, raw: RawId) {
+        let resume_by = self.timers.resume_deadline(&self.config);
+        let Some(peer) = self.raws.peer_of(raw) else { return };
+        // A parked connection is admitted later, by `readmit`. It may be admitted and lost in turn, and handling
+        // that here would recurse.
+        self.selection.release(&peer.node, raw);
+        let Some(session) = self.sessions.get_mut(&peer.node).filter(|session| session.raw == Some(raw))
+        else {
+            return;
+        };
+        session.detach(resume_by);
+        if !session.suspect {
+            session.suspect = true;
+            self.effects.push(Effect::Suspect(session.peer.clone()));
+        }
+        self.arm_session(&peer.node);
+    }
+
+    /// Removes all state of a connection that has closed.
+    pub(super) fn forget(&mut self, raw: RawId) {
+        self.set_raw_timer(raw, None);
+        self.raws.remove(raw);
     }
 }

@@ -1,49 +1,33 @@
 //! Sessions as [`Links`] runs them: their start and end, the packets of a live connection, and their timers.
 
-use std::collections::BTreeSet;
-
 use super::chunks::Chunk;
 use super::liveness::Due;
 use super::packet::{ControlMessage, LEAVING_TOKEN, PerLane};
 use super::raw::Phase;
 use super::session::{Accepted, Session};
-use super::{DownReason, Effect, LinkConfig, LinkMutation, Links, RawId, Time, Timer, session};
+use super::{DownReason, Effect, LinkMutation, Links, RawId, session};
 use crate::types::{NodeId, Peer};
-
-/// The limit on names whose highest incarnation is remembered. Names with a session are never evicted.
-const KNOWN_NAMES: usize = 16_384;
 
 impl Links {
     pub(super) fn up(&mut self, raw: RawId, peer: &Peer, id: u64) {
-        self.settled = true;
-        self.remember(peer);
-        let session = Session::new(peer.clone(), id, raw, self.now, self.rules);
+        self.identity.settle();
+        self.known.remember(peer, |node| self.sessions.get(node).is_some());
+        let session = Session::new(peer.clone(), id, raw, self.timers.now(), self.rules);
         self.sessions.insert(session);
-        self.set_phase(raw, Phase::Live);
+        self.raws.set_phase(raw, Phase::Live);
         self.set_raw_timer(raw, None);
         self.effects.push(Effect::Up(peer.clone()));
-        self.send_control(raw, &ControlMessage::Up { session: id });
+        self.raws.send_control(raw, &ControlMessage::Up { session: id });
         self.arm_session(&peer.node);
-    }
-
-    fn remember(&mut self, peer: &Peer) {
-        let known = self.known.entry(peer.node.clone()).or_insert(peer.incarnation);
-        *known = (*known).max(peer.incarnation);
-        if self.known.len() > KNOWN_NAMES {
-            let idle = self.known.keys().find(|node| self.sessions.get(node).is_none()).cloned();
-            if let Some(idle) = idle {
-                self.known.remove(&idle);
-            }
-        }
     }
 
     /// Resumes the session on `raw` and returns `true`. Ends the session and returns `false` if `received` is
     /// impossible.
     pub(super) fn resume(&mut self, raw: RawId, peer: &Peer, received: PerLane) -> bool {
-        let now = self.now;
+        let now = self.timers.now();
         let Some(session) = self.sessions.get_mut(&peer.node) else { return false };
         if session.resume(raw, received, now).is_err() {
-            self.send_control(raw, &ControlMessage::Down);
+            self.raws.send_control(raw, &ControlMessage::Down);
             self.close(raw);
             self.down(&peer.node, DownReason::Broken);
             return false;
@@ -55,15 +39,15 @@ impl Links {
         if std::mem::take(&mut session.wants_capacity) {
             self.effects.push(Effect::Room(peer.clone()));
         }
-        self.set_phase(raw, Phase::Live);
+        self.raws.set_phase(raw, Phase::Live);
         self.set_raw_timer(raw, None);
         self.arm_session(&peer.node);
-        self.dirty.insert(raw);
+        self.raws.mark_dirty(raw);
         true
     }
 
     pub(super) fn on_live_control(&mut self, raw: RawId, message: ControlMessage) {
-        let now = self.now;
+        let now = self.timers.now();
         let Some(session) = self.session_on(raw) else { return };
         session.record_received(now);
         self.clear_suspicion_if_idle(raw);
@@ -80,7 +64,7 @@ impl Links {
                 if sent != [0; 3] {
                     session.pending_ack.get_or_insert_default();
                 }
-                self.queue_pong(raw, token);
+                self.raws.queue_pong(raw, token);
                 if lost {
                     self.stats.gaps += 1;
                     self.abort_raw(raw);
@@ -89,7 +73,7 @@ impl Links {
             ControlMessage::Pong { token } => self.on_pong(raw, token),
             ControlMessage::Up { session: id } if !session.confirmed && session.id == id => {
                 session.confirmed = true;
-                self.dirty.insert(raw);
+                self.raws.mark_dirty(raw);
             }
             ControlMessage::Down => {
                 let reason = if session.leaving { DownReason::Left } else { DownReason::Goodbye };
@@ -108,7 +92,7 @@ impl Links {
     }
 
     fn on_ack(&mut self, raw: RawId, received: PerLane) {
-        let now = self.now;
+        let now = self.timers.now();
         let Some(session) = self.session_on(raw) else { return };
         match session.acknowledge(received, now) {
             Ok(progress) => {
@@ -129,8 +113,8 @@ impl Links {
 
     pub(super) fn on_chunk(&mut self, raw: RawId, number: u64, chunk: Chunk) {
         let max_frame = self.config.max_frame;
-        let now = self.now;
-        let Some(state) = self.raws.get(&raw).filter(|state| state.phase == Phase::Live) else {
+        let now = self.timers.now();
+        let Some(state) = self.raws.get(raw).filter(|state| state.phase == Phase::Live) else {
             self.unexpected(raw);
             return;
         };
@@ -149,7 +133,7 @@ impl Links {
         if is_accepted {
             // This differs from `number` only for a duplicate that `GivesTwice` has let through.
             let highest = number.max(session.received[lane]);
-            let accepted = session.accept_chunk(highest, chunk, max_frame, self.ack_timer.delay());
+            let accepted = session.accept_chunk(highest, chunk, max_frame, self.timers.acks().delay());
             let Ok(Accepted { frame, is_urgent }) = accepted else {
                 // A retransmission would be too long as well, so a reconnect cannot help.
                 let node = session.peer.node.clone();
@@ -170,7 +154,7 @@ impl Links {
             // Acknowledge again, in case the sender missed the first acknowledgement.
             session.pending_ack.get_or_insert_default();
             self.stats.duplicates += 1;
-            self.dirty.insert(raw);
+            self.raws.mark_dirty(raw);
         } else {
             self.stats.gaps += 1;
             self.abort_raw(raw);
@@ -197,15 +181,13 @@ impl Links {
     /// Ends the session with `node`, if there is one, and closes its connection.
     pub(super) fn down(&mut self, node: &NodeId, reason: DownReason) {
         let Some(session) = self.sessions.remove(node) else { return };
-        if let Some(at) = session.armed {
-            self.timers.remove(&(at, Timer::Session(node.clone())));
-        }
+        self.timers.cancel_session(&session);
         if reason == DownReason::Stalled {
             self.stats.stalled += 1;
         }
         if reason == DownReason::Broken && self.warnings.first_occurrence(Some(node), "broken") {
             tracing::warn!(
-                me = %self.me, peer = %session.peer, %reason,
+                me = %self.identity.me(), peer = %session.peer, %reason,
                 "link closed after a protocol violation; repeats are logged at debug level"
             );
         }
@@ -214,7 +196,7 @@ impl Links {
             self.effects.push(Effect::Down(session.peer, reason));
         }
         if let Some(raw) = session.raw {
-            self.send_control(raw, &ControlMessage::Down);
+            self.raws.send_control(raw, &ControlMessage::Down);
             self.close(raw);
         }
     }
@@ -228,7 +210,7 @@ impl Links {
     }
 
     pub(super) fn on_session_timer(&mut self, node: &NodeId) {
-        let now = self.now;
+        let now = self.timers.now();
         let Some(session) = self.sessions.get_mut(node) else { return };
         session.armed = None;
         let due = session.due(&self.config, now);
@@ -252,29 +234,16 @@ impl Links {
         self.last_token += 1;
         let token = self.last_token;
         let Some(session) = self.sessions.get_mut(node) else { return };
-        session.pinged(self.now);
+        session.pinged(self.timers.now());
         let sent = session.sent();
         if let Some(raw) = session.raw {
-            self.send_control(raw, &ControlMessage::Ping { token, sent });
+            self.raws.send_control(raw, &ControlMessage::Ping { token, sent });
         }
     }
 
     pub(super) fn arm_session(&mut self, node: &NodeId) {
         if let Some(session) = self.sessions.get_mut(node) {
-            arm(&mut self.timers, &self.config, session);
+            self.timers.arm_session(session, &self.config);
         }
     }
-}
-
-/// Arms the session's timer, unless it is already armed for an earlier time. A timer that fires early finds
-/// nothing due and is re-armed, which is cheaper than moving it on every packet.
-pub(super) fn arm(timers: &mut BTreeSet<(Time, Timer)>, config: &LinkConfig, session: &mut Session) {
-    let Some(deadline) = session.deadline(config) else { return };
-    if session.armed.is_some_and(|armed| armed <= deadline) {
-        return;
-    }
-    if let Some(armed) = session.armed.replace(deadline) {
-        timers.remove(&(armed, Timer::Session(session.peer.node.clone())));
-    }
-    timers.insert((deadline, Timer::Session(session.peer.node.clone())));
 }

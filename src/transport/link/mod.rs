@@ -112,40 +112,42 @@ mod dirty;
 mod effect;
 mod effect_queue;
 mod handshake;
+mod identity;
+mod known;
 mod live;
 mod liveness;
 mod log_once;
-mod output;
 pub(crate) mod packet;
 mod raw;
 mod rules;
 mod selection;
 mod session;
 mod shared;
+mod timers;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::BytesMut;
 
 use crate::sync::modelled::MutexGuard;
 use crate::transport::{Frame, SendError, Terms};
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::types::{NodeId, Peer};
 #[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]
 use ack::AckDelay;
-use ack::AckTimer;
-use dirty::Dirty;
 use effect_queue::EffectQueue;
-use live::arm;
+use identity::Identity;
+use known::KnownIncarnations;
 use log_once::LogOnce;
-use packet::{ControlMessage, Decoded, Hello, LINK_VERSION, PacketError};
-use raw::{Phase, RawConnection};
+use packet::{ControlMessage, Decoded, LINK_VERSION, PacketError};
+use raw::{Phase, RawConnections};
 use selection::Selection;
 use session::{Accepted, FastPath, Session};
 use shared::Sessions;
+use timers::{Timer, Timers};
 
 pub use config::LinkConfig;
 pub use effect::{DownReason, Effect, LinkStats, Output, Refusal};
@@ -162,12 +164,6 @@ pub type Time = Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RawId(pub u64);
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Timer {
-    Raw(RawId),
-    Session(NodeId),
-}
-
 /// The link-layer state machine of one node: all its connections and sessions.
 ///
 /// The methods fall into getters, inputs (`handle_*`), commands and outputs (`poll_*`). See the [module
@@ -175,24 +171,15 @@ enum Timer {
 #[derive(Debug)]
 #[cfg_attr(feature = "testing", derive(Clone))]
 pub struct Links {
-    me: Peer,
-    /// True once the incarnation in `me` can no longer change.
-    settled: bool,
+    identity: Identity,
     stopped: bool,
-    terms: Terms,
     config: LinkConfig,
-    ack_timer: AckTimer,
-    /// How long a session without a connection outlasts `reconnect_grace`.
-    redial_margin: Duration,
     rules: LinkRules,
-    now: Time,
-    raws: BTreeMap<RawId, RawConnection>,
+    timers: Timers,
+    raws: RawConnections,
     selection: Selection,
     sessions: Sessions,
-    /// The highest incarnation that has had a session, per name.
-    known: BTreeMap<NodeId, Incarnation>,
-    timers: BTreeSet<(Time, Timer)>,
-    dirty: Dirty,
+    known: KnownIncarnations,
     effects: EffectQueue,
     /// The buffer from which the heads of outgoing packets are allocated.
     scratch: BytesMut,
@@ -210,22 +197,17 @@ impl Links {
     ///
     /// The incarnation of `me` may be raised until the first session begins or [`Links::settle`] is called.
     pub fn new(me: Peer, terms: Terms, config: LinkConfig) -> Self {
+        let config = config.bounded();
         Self {
-            me,
-            settled: false,
+            identity: Identity::new(me, terms, config.max_frame),
             stopped: false,
-            terms,
-            config: config.bounded(),
-            ack_timer: AckTimer::default(),
-            redial_margin: Duration::ZERO,
+            config,
             rules: LinkRules::all(),
-            now: Time::ZERO,
-            raws: BTreeMap::new(),
+            timers: Timers::default(),
+            raws: RawConnections::default(),
             selection: Selection::default(),
             sessions: Sessions::default(),
-            known: BTreeMap::new(),
-            timers: BTreeSet::new(),
-            dirty: Dirty::default(),
+            known: KnownIncarnations::default(),
             effects: EffectQueue::default(),
             scratch: BytesMut::new(),
             last_session: 0,
@@ -238,14 +220,14 @@ impl Links {
     /// Lets acknowledgements wait for other output, for a network on which each write is costly.
     #[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]
     pub(crate) fn delay_acks(&mut self) {
-        self.ack_timer.set_delay(AckDelay::within(&self.config));
+        self.timers.acks_mut().set_delay(AckDelay::within(&self.config));
     }
 
     /// Keeps sessions past `reconnect_grace` for one more dial and its handshake, on a network that notices the end
     /// of an outage only by dialling every `interval`. Otherwise an outage just below the grace would end them.
     pub(crate) fn allow_last_dial(&mut self, interval: Duration) {
         let handshake = self.config.resume_interval();
-        self.redial_margin = interval.min(self.config.reconnect_grace) + handshake;
+        self.timers.set_redial_margin(interval.min(self.config.reconnect_grace) + handshake);
     }
 
     /// Installs a mutation, for mutation testing.
@@ -262,7 +244,7 @@ impl Links {
 
     /// Returns the local node's name and current incarnation.
     pub fn me(&self) -> &Peer {
-        &self.me
+        self.identity.me()
     }
 
     /// Returns the counters accumulated since creation.
@@ -297,15 +279,13 @@ impl Links {
 
     /// Returns all connections on which `node` has identified itself.
     pub(crate) fn connections_of(&self, node: &NodeId) -> impl Iterator<Item = RawId> {
-        let leads_there =
-            move |state: &RawConnection| state.peer.as_ref().is_some_and(|peer| peer.node == *node);
-        self.raws.iter().filter(move |(_, state)| leads_there(state)).map(|(raw, _)| *raw)
+        self.raws.of_node(node)
     }
 
     /// Returns `true` if the connection is unknown, or is only waiting for [`Links::poll_output`] to return
     /// [`Output::Close`].
     pub fn is_closing(&self, raw: RawId) -> bool {
-        self.raws.get(&raw).is_none_or(|state| state.phase == Phase::Closing)
+        self.raws.get(raw).is_none_or(|state| state.phase == Phase::Closing)
     }
 
     /// Returns `true` if both ends have confirmed the session with `node`, so that frames can be written.
@@ -328,21 +308,16 @@ impl Links {
 impl Links {
     /// Registers a new raw connection, dialled by either end, and begins its handshake.
     pub fn handle_opened(&mut self, raw: RawId, now: Time) {
-        self.tick(now);
-        self.raws.insert(raw, RawConnection::default());
+        self.timers.advance(now);
+        self.raws.open(raw);
         if self.stopped {
-            self.set_phase(raw, Phase::Closing);
-            self.dirty.insert(raw);
+            self.raws.set_phase(raw, Phase::Closing);
+            self.raws.mark_dirty(raw);
             return;
         }
-        let hello = Hello {
-            terms: self.terms.clone(),
-            peer: self.me.clone(),
-            settled: self.settled,
-            max_frame: self.max_frame(),
-        };
-        self.send_control(raw, &ControlMessage::Hello(hello));
-        self.set_raw_timer(raw, Some(self.now + self.config.handshake_timeout));
+        let hello = self.identity.hello();
+        self.raws.send_control(raw, &ControlMessage::Hello(hello));
+        self.set_raw_timer(raw, Some(self.timers.now() + self.config.handshake_timeout));
     }
 
     /// Registers a connection whose remote end has been authenticated as `node`.
@@ -350,14 +325,14 @@ impl Links {
     /// Like [`Links::handle_opened`], but a `Hello` with any other name closes the connection.
     pub fn handle_opened_as(&mut self, raw: RawId, node: NodeId, now: Time) {
         self.handle_opened(raw, now);
-        if let Some(state) = self.raws.get_mut(&raw) {
+        if let Some(state) = self.raws.get_mut(raw) {
             state.authenticated = Some(node);
         }
     }
 
     /// Processes a packet received on `raw`. Packets on unknown or closing connections are ignored.
     pub fn handle_packet(&mut self, raw: RawId, packet: Packet, now: Time) {
-        self.tick(now);
+        self.timers.advance(now);
         self.on_packet(raw, packet);
         if self.selection.has_vacancy() {
             self.readmit();
@@ -365,7 +340,7 @@ impl Links {
     }
 
     fn on_packet(&mut self, raw: RawId, packet: Packet) {
-        let Some(state) = self.raws.get(&raw).filter(|state| state.phase != Phase::Closing) else { return };
+        let Some(state) = self.raws.get(raw).filter(|state| state.phase != Phase::Closing) else { return };
         let session = match &state.peer {
             Some(peer) if state.phase == Phase::Live => self.sessions.get_mut(&peer.node),
             Some(_) | None => None,
@@ -373,12 +348,12 @@ impl Links {
         let Some(session) = session.filter(|session| session.raw == Some(raw)) else {
             return self.on_any_packet(raw, packet);
         };
-        match session.try_fast_path(packet, &self.config, self.ack_timer.delay(), self.now) {
+        match session.try_fast_path(packet, &self.config, self.timers.acks().delay(), self.timers.now()) {
             FastPath::Chunk(Accepted { frame, is_urgent }) => {
                 if let Some(frame) = frame {
                     self.effects.push(Effect::Frame(session.peer.clone(), frame));
                 }
-                self.schedule_ack(raw, is_urgent, self.now);
+                self.schedule_ack(raw, is_urgent, self.timers.now());
             }
             FastPath::Acknowledgement => {}
             FastPath::Declined(packet) => self.on_any_packet(raw, packet),
@@ -389,9 +364,9 @@ impl Links {
     /// the timer for delayed acknowledgements.
     pub(crate) fn schedule_ack(&mut self, raw: RawId, urgent: bool, now: Time) {
         if urgent {
-            self.dirty.insert(raw);
+            self.raws.mark_dirty(raw);
         } else {
-            self.ack_timer.arm(now);
+            self.timers.acks_mut().arm(now);
         }
     }
 
@@ -420,14 +395,14 @@ impl Links {
     fn log(&mut self, raw: RawId, cause: &'static str, error: PacketError) {
         let node = self.session_on(raw).map(|session| session.peer.node.clone());
         if self.warnings.first_occurrence(node.as_ref(), cause) {
-            let peer = self.peer_of(raw);
-            tracing::warn!(me = %self.me, peer = ?peer, %error, "invalid packet; repeats are only counted");
+            let peer = self.raws.peer_of(raw);
+            tracing::warn!(me = %self.identity.me(), peer = ?peer, %error, "invalid packet; repeats are only counted");
         }
     }
 
     /// Processes the loss of a raw connection. Unknown connections are ignored.
     pub fn handle_closed(&mut self, raw: RawId, now: Time) {
-        self.tick(now);
+        self.timers.advance(now);
         self.release(raw);
         self.forget(raw);
         self.readmit();
@@ -435,19 +410,19 @@ impl Links {
 
     /// Fires the timers that are due. Call this whenever `now` has reached [`Links::poll_timeout`].
     pub fn handle_timeout(&mut self, now: Time) {
-        self.tick(now);
-        if self.ack_timer.fire(self.now) {
+        self.timers.advance(now);
+        let now = self.timers.now();
+        if self.timers.acks_mut().fire(now) {
             // Sessions with unwritten chunks are included. A reader postpones the writes that it causes until the
             // router's callback returns, and that callback may be stuck.
             let owing = self.sessions.values_mut().filter(|session| session.has_output());
             for raw in owing.filter_map(|session| session.raw) {
-                self.dirty.insert(raw);
+                self.raws.mark_dirty(raw);
                 // More chunks are likely to arrive, and they need not wake the driver if the timer is armed.
-                self.ack_timer.arm_in_advance(self.now);
+                self.timers.acks_mut().arm_in_advance(now);
             }
         }
-        while let Some((_, timer)) = self.timers.first().filter(|(at, _)| *at <= self.now).cloned() {
-            self.timers.pop_first();
+        while let Some(timer) = self.timers.pop_due() {
             match timer {
                 Timer::Raw(raw) => self.on_raw_timer(raw),
                 Timer::Session(node) => self.on_session_timer(&node),
@@ -458,11 +433,7 @@ impl Links {
 
     /// Fixes the local incarnation. Call this before exposing it outside the state machine.
     pub fn settle(&mut self) {
-        self.settled = true;
-    }
-
-    fn tick(&mut self, now: Time) {
-        self.now = self.now.max(now);
+        self.identity.settle();
     }
 }
 
@@ -477,7 +448,7 @@ impl Links {
     /// * [`SendError::TooLarge`] if the frame exceeds [`LinkConfig::max_frame`].
     /// * [`SendError::Busy`] if the queue is full. [`Effect::Room`] signals when to retry.
     pub fn try_send(&mut self, to: &Peer, frame: Frame, now: Time) -> Result<(), SendError> {
-        self.tick(now);
+        self.timers.advance(now);
         self.try_send_at(to, frame, || now)
     }
 
@@ -500,7 +471,7 @@ impl Links {
 
     /// Ends the session with `peer`, if there is one, and discards its queued frames.
     pub fn disconnect(&mut self, peer: &Peer, now: Time) {
-        self.tick(now);
+        self.timers.advance(now);
         if self.is_up(peer) {
             self.down(&peer.node, DownReason::Goodbye);
             self.readmit();
@@ -512,10 +483,10 @@ impl Links {
     /// Pending effects are discarded and no new ones follow. Keep writing until every connection has returned
     /// [`Output::Close`].
     pub fn shutdown(&mut self, now: Time) {
-        self.tick(now);
+        self.timers.advance(now);
         self.stopped = true;
         for session in std::mem::take(&mut self.sessions).values_mut() {
-            let Some(raw) = session.raw.and_then(|raw| self.raws.get_mut(&raw)) else { continue };
+            let Some(raw) = session.raw.and_then(|raw| self.raws.get_mut(raw)) else { continue };
             if let Some(ack) = session.take_ack() {
                 raw.out.push_back(ack);
             }
@@ -530,13 +501,107 @@ impl Links {
             }
             raw.out.push_back(packet::encode_control(&ControlMessage::Down));
         }
-        for (id, raw) in &mut self.raws {
-            raw.phase = Phase::Closing;
-            self.dirty.insert(*id);
-        }
-        self.timers.clear();
-        self.ack_timer.cancel();
+        self.raws.close_all();
+        self.timers.cancel_all();
         self.selection.clear();
         self.effects.clear();
+    }
+}
+
+// Outputs.
+impl Links {
+    pub(crate) fn has_effects(&self) -> bool {
+        !self.effects.is_empty()
+    }
+
+    /// Returns `true` if [`Links::poll_dirty`] would return a connection.
+    pub(crate) fn has_output(&self) -> bool {
+        self.raws.has_dirty()
+    }
+
+    /// Takes the next effect. All effects taken earlier must have been carried out.
+    pub fn poll_effect(&mut self) -> Option<Effect> {
+        let effect = self.effects.pop()?;
+        if let Effect::Up(peer) = &effect {
+            self.mark_reported(peer);
+        }
+        Some(effect)
+    }
+
+    /// Takes a batch of effects. All effects taken earlier must have been carried out.
+    ///
+    /// Call this until it returns an empty batch. An [`Effect::Up`] is always the first of its batch, so the
+    /// effects that precede it have been carried out when its session starts to accept frames.
+    pub fn take_effects(&mut self) -> VecDeque<Effect> {
+        if !self.effects.has_up() {
+            return self.effects.take_all();
+        }
+        let taken = self.effects.take_until_next_up();
+        if let Some(Effect::Up(peer)) = taken.front() {
+            self.mark_reported(peer);
+        }
+        taken
+    }
+
+    /// Lets the session accept frames, now that the driver has taken its `Up`. If another `Up` for the name
+    /// is still queued, the present session belongs to that one and has to wait for it.
+    fn mark_reported(&mut self, peer: &Peer) {
+        if self.effects.has_up_of(&peer.node) {
+            return;
+        }
+        if let Some(session) = self.sessions.get_mut(&peer.node)
+            && session.peer == *peer
+        {
+            session.reported = true;
+        }
+    }
+
+    /// Takes a connection that may have output. It is returned once, so call [`Links::poll_output`] on it
+    /// until that yields no more packets.
+    pub fn poll_dirty(&mut self) -> Option<RawId> {
+        self.raws.pop_dirty()
+    }
+
+    /// Returns the next action on `raw`. Carry out all effects first.
+    ///
+    /// Pass `frames: false` while the connection's write buffer is full. The session's frames are then held
+    /// back, but control messages are still returned: they are few and must not be delayed.
+    pub fn poll_output(&mut self, raw: RawId, frames: bool) -> Output {
+        let Some(state) = self.raws.get_mut(raw) else { return Output::Idle };
+        if let Some(packet) = state.out.pop_front() {
+            return Output::Packet(packet);
+        }
+        if let Some(token) = state.pong.take() {
+            return Output::Packet(packet::encode_control(&ControlMessage::Pong { token }));
+        }
+        match state.phase {
+            Phase::Closing => {
+                self.forget(raw);
+                Output::Close
+            }
+            Phase::Live => self.poll_session(raw, frames).map_or(Output::Idle, Output::Packet),
+            Phase::Greeting
+            | Phase::Probing { .. }
+            | Phase::Ready
+            | Phase::Asked
+            | Phase::Proposed { .. }
+            | Phase::Offered { .. } => Output::Idle,
+        }
+    }
+
+    /// Returns when [`Links::handle_timeout`] must be called next, or `None` if no timer is set.
+    pub fn poll_timeout(&self) -> Option<Time> {
+        self.timers.next_due()
+    }
+
+    fn poll_session(&mut self, raw: RawId, frames: bool) -> Option<Packet> {
+        let node = &self.raws.get(raw)?.peer.as_ref()?.node;
+        let session = self.sessions.get_mut(node).filter(|session| session.raw == Some(raw))?;
+        let ack = session.take_ack();
+        if ack.is_some() || !frames || !session.confirmed {
+            return ack;
+        }
+        let (number, chunk) = session.next_chunk()?;
+        Some(packet::encode_chunk(number, chunk, &mut self.scratch))
     }
 }

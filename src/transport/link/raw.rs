@@ -1,10 +1,10 @@
-//! Raw connections: their phase, their queued control messages, their timer and their closing.
+//! Raw connections: their phase, their queued control messages, and which of them have output.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
+use super::dirty::Dirty;
 use super::packet::ControlMessage;
-use super::session::Session;
-use super::{Effect, Links, Packet, RawId, Time, Timer, packet};
+use super::{Packet, RawId, Time, packet};
 use crate::types::{NodeId, Peer};
 
 /// The handshake phase of a connection. The parent module shows the transitions.
@@ -50,29 +50,60 @@ pub(super) struct RawConnection {
     pub(super) timer: Option<Time>,
 }
 
-impl Links {
+/// All raw connections of a node, and the set of those that may have output.
+#[derive(Debug, Default)]
+#[cfg_attr(feature = "testing", derive(Clone))]
+pub(super) struct RawConnections {
+    states: BTreeMap<RawId, RawConnection>,
+    dirty: Dirty,
+}
+
+impl RawConnections {
+    #[inline]
+    pub(super) fn get(&self, raw: RawId) -> Option<&RawConnection> {
+        self.states.get(&raw)
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, raw: RawId) -> Option<&mut RawConnection> {
+        self.states.get_mut(&raw)
+    }
+
+    pub(super) fn ids(&self) -> Vec<RawId> {
+        self.states.keys().copied().collect()
+    }
+
+    /// Returns the identity from the `Hello` that arrived on `raw`.
     pub(super) fn peer_of(&self, raw: RawId) -> Option<Peer> {
-        self.raws.get(&raw)?.peer.clone()
+        self.states.get(&raw)?.peer.clone()
     }
 
     /// Returns the remote name from authentication or, without that, from the `Hello`.
     pub(super) fn name_of(&self, raw: RawId) -> Option<NodeId> {
-        let state = self.raws.get(&raw)?;
+        let state = self.states.get(&raw)?;
         state.authenticated.clone().or_else(|| state.peer.as_ref().map(|peer| peer.node.clone()))
     }
 
-    /// Returns the session that `raw` carries.
-    pub(super) fn session_on(&mut self, raw: RawId) -> Option<&mut Session> {
-        let node = &self.raws.get(&raw)?.peer.as_ref()?.node;
-        self.sessions.get_mut(node).filter(|session| session.raw == Some(raw))
+    /// Returns all connections on which `node` has identified itself.
+    pub(super) fn of_node(&self, node: &NodeId) -> impl Iterator<Item = RawId> {
+        let leads_there =
+            move |state: &RawConnection| state.peer.as_ref().is_some_and(|peer| peer.node == *node);
+        self.states.iter().filter(move |(_, state)| leads_there(state)).map(|(raw, _)| *raw)
     }
 
-    pub(super) fn is_current(&self, raw: RawId) -> bool {
-        self.peer_of(raw).is_some_and(|peer| self.selection.current(&peer.node) == Some(raw))
+    /// Adds a connection that waits for the peer's `Hello`.
+    pub(super) fn open(&mut self, raw: RawId) {
+        self.states.insert(raw, RawConnection::default());
     }
 
+    pub(super) fn remove(&mut self, raw: RawId) {
+        self.states.remove(&raw);
+        self.dirty.remove(raw);
+    }
+
+    /// Queues a control message. No-op if the connection is closing.
     pub(super) fn send_control(&mut self, raw: RawId, message: &ControlMessage) {
-        if let Some(state) = self.raws.get_mut(&raw)
+        if let Some(state) = self.states.get_mut(&raw)
             && state.phase != Phase::Closing
         {
             state.out.push_back(packet::encode_control(message));
@@ -80,8 +111,9 @@ impl Links {
         }
     }
 
+    /// Queues the reply to a ping, in place of any unwritten earlier reply. No-op if the connection is closing.
     pub(super) fn queue_pong(&mut self, raw: RawId, token: u64) {
-        if let Some(state) = self.raws.get_mut(&raw)
+        if let Some(state) = self.states.get_mut(&raw)
             && state.phase != Phase::Closing
         {
             state.pong = Some(token);
@@ -90,84 +122,47 @@ impl Links {
     }
 
     pub(super) fn set_phase(&mut self, raw: RawId, phase: Phase) {
-        if let Some(state) = self.raws.get_mut(&raw) {
+        if let Some(state) = self.states.get_mut(&raw) {
             state.phase = phase;
         }
     }
 
-    pub(super) fn set_raw_timer(&mut self, raw: RawId, at: Option<Time>) {
-        let Some(state) = self.raws.get_mut(&raw) else { return };
-        if let Some(old) = std::mem::replace(&mut state.timer, at) {
-            self.timers.remove(&(old, Timer::Raw(raw)));
-        }
-        if let Some(at) = at {
-            self.timers.insert((at, Timer::Raw(raw)));
-        }
-    }
-
-    pub(super) fn on_raw_timer(&mut self, raw: RawId) {
-        let Some(state) = self.raws.get_mut(&raw) else { return };
-        state.timer = None;
-        match (state.phase, state.peer.clone()) {
-            (Phase::Probing { of, .. }, Some(peer)) => {
-                // The probe was not answered. Closing the probed connection admits the parked one.
-                if self.selection.current(&peer.node) == Some(of) {
-                    self.abort_raw(of);
-                }
-                self.selection.mark_vacant(peer.node);
-            }
-            (_, _) => self.abort_raw(raw),
-        }
-    }
-
-    pub(super) fn unexpected(&mut self, raw: RawId) {
-        self.stats.unexpected += 1;
-        self.abort_raw(raw);
-    }
-
-    /// Closes a connection and discards its queued packets. Its session waits for a new connection.
-    pub(super) fn abort_raw(&mut self, raw: RawId) {
-        if let Some(state) = self.raws.get_mut(&raw)
+    /// Discards the queued packets, unless the connection is already closing and must still write them.
+    pub(super) fn discard_output(&mut self, raw: RawId) {
+        if let Some(state) = self.get_mut(raw)
             && state.phase != Phase::Closing
         {
             state.out.clear();
         }
-        self.close(raw);
     }
 
-    /// Closes a connection once its queued packets are written.
-    pub(super) fn close(&mut self, raw: RawId) {
-        self.set_phase(raw, Phase::Closing);
-        self.set_raw_timer(raw, None);
-        if let Some(state) = self.raws.get_mut(&raw) {
-            state.pong = None;
+    /// Makes every connection close once its queued packets are written.
+    pub(super) fn close_all(&mut self) {
+        for (raw, state) in &mut self.states {
+            state.phase = Phase::Closing;
+            self.dirty.insert(*raw);
         }
-        self.release(raw);
+    }
+
+    /// Records that `raw` may have output, so that the driver polls it.
+    #[inline]
+    pub(super) fn mark_dirty(&mut self, raw: RawId) {
         self.dirty.insert(raw);
     }
 
-    /// Detaches the connection from its name and from its session, which becomes suspect.
-    pub(super) fn release(&mut self, raw: RawId) {
-        let resume_by = self.now + self.config.reconnect_grace + self.redial_margin;
-        let Some(peer) = self.peer_of(raw) else { return };
-        // A parked connection is admitted later, by `readmit`. It may be admitted and lost in turn, and handling
-        // that here would recurse.
-        self.selection.release(&peer.node, raw);
-        let Some(session) = self.sessions.get_mut(&peer.node).filter(|session| session.raw == Some(raw))
-        else {
-            return;
-        };
-        session.detach(resume_by);
-        if !session.suspect {
-            session.suspect = true;
-            self.effects.push(Effect::Suspect(session.peer.clone()));
-        }
-        self.arm_session(&peer.node);
+    #[inline]
+    pub(super) fn has_dirty(&self) -> bool {
+        !self.dirty.is_empty()
     }
 
-    pub(super) fn forget(&mut self, raw: RawId) {
-        self.set_raw_timer(raw, None);
-        self.raws.remove(&raw);
-        self.dirty.remove(raw);
+    /// Takes the lowest connection that may have output.
+    #[inline]
+    pub(super) fn pop_dirty(&mut self) -> Option<RawId> {
+        self.dirty.pop_first()
+    }
+
+    #[cfg(test)]
+    pub(super) fn all(&self) -> &BTreeMap<RawId, RawConnection> {
+        &self.states
     }
 }

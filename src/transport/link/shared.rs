@@ -8,7 +8,7 @@ use std::sync::PoisonError;
 use super::chunks::Chunk;
 use super::raw::Phase;
 use super::session::{Accepted, FastPath, Report, Session};
-use super::{Links, Packet, RawId, Time, arm, packet};
+use super::{Links, Packet, RawId, Time, packet};
 use crate::sync::modelled::{Mutex, MutexGuard};
 use crate::transport::{Frame, SendError};
 use crate::types::{NodeId, NodeMap, Peer};
@@ -118,7 +118,7 @@ impl Links {
     /// Locks the session that `raw` carries.
     #[inline]
     fn lock_session(&self, raw: RawId) -> Option<MutexGuard<'_, Session>> {
-        let peer = self.raws.get(&raw).filter(|state| state.phase == Phase::Live)?.peer.as_ref()?;
+        let peer = self.raws.get(raw).filter(|state| state.phase == Phase::Live)?.peer.as_ref()?;
         self.sessions.get(&peer.node).filter(|session| session.raw == Some(raw))
     }
 
@@ -140,7 +140,7 @@ impl Links {
         }
         // If frames are already outstanding, one more changes no deadline.
         let is_first = !session.outstanding();
-        let now = if is_first { self.now.max(clock()) } else { self.now };
+        let now = if is_first { self.timers.now().max(clock()) } else { self.timers.now() };
         session.push(frame, &self.config, now).map_err(SendError::Busy)?;
         Ok(Enqueued {
             raw: session.raw,
@@ -152,10 +152,10 @@ impl Links {
     pub(crate) fn handle_enqueued(&mut self, to: &Peer, enqueued: Enqueued) {
         let Some(session) = self.sessions.get_mut(&to.node) else { return };
         if let Some(raw) = session.raw {
-            self.dirty.insert(raw);
+            self.raws.mark_dirty(raw);
         }
         if enqueued.needs_timer {
-            arm(&mut self.timers, &self.config, session);
+            self.timers.arm_session(session, &self.config);
         }
     }
 
@@ -173,12 +173,12 @@ impl Links {
         now: Time,
     ) -> (Option<Arrived>, Option<Packet>) {
         let Some(mut session) = self.lock_session(raw) else { return (None, packets.next()) };
-        let now = self.now.max(now);
+        let now = self.timers.now().max(now);
         let mut has_chunk = false;
         let mut is_any_urgent = false;
         let mut declined = None;
         for packet in packets {
-            match session.try_fast_path(packet, &self.config, self.ack_timer.delay(), now) {
+            match session.try_fast_path(packet, &self.config, self.timers.acks().delay(), now) {
                 FastPath::Chunk(Accepted { frame, is_urgent }) => {
                     if let Some(frame) = frame {
                         frames.push(frame);
@@ -197,7 +197,7 @@ impl Links {
             return (None, declined);
         }
         session.report = Report::Running;
-        let needs_timer = self.ack_timer.due().is_none();
+        let needs_timer = self.timers.acks().due().is_none();
         let arrived = Arrived { peer: session.peer.clone(), is_urgent: is_any_urgent, needs_timer };
         (Some(arrived), declined)
     }
@@ -222,7 +222,7 @@ impl Links {
         into: &mut SessionOutput,
     ) -> bool {
         into.has_more = false;
-        let Some(state) = self.raws.get(&raw) else { return true };
+        let Some(state) = self.raws.get(raw) else { return true };
         if !state.out.is_empty() || state.pong.is_some() || state.phase == Phase::Closing {
             return false;
         }

@@ -5,10 +5,11 @@ mod handshake;
 mod random;
 mod sessions;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::*;
 use crate::transport::Lane;
+use crate::types::Incarnation;
 use bytes::Bytes;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
@@ -235,7 +236,7 @@ impl Links {
     /// Asserts the invariants that hold between any two calls.
     fn check(&self) {
         for (node, raw) in self.selection.all_current() {
-            let state = self.raws.get(raw).expect("a current connection exists");
+            let state = self.raws.all().get(raw).expect("a current connection exists");
             assert_eq!(state.peer.as_ref().map(|peer| &peer.node), Some(node));
             assert!(
                 !matches!(state.phase, Phase::Greeting | Phase::Closing | Phase::Probing { .. }),
@@ -243,20 +244,20 @@ impl Links {
             );
         }
         assert!(!self.selection.has_vacancy());
-        for (id, raw) in &self.raws {
+        for (id, raw) in self.raws.all() {
             if matches!(raw.phase, Phase::Probing { .. }) {
                 let node = &raw.peer.as_ref().expect("a probing connection has a peer").node;
                 assert_eq!(self.selection.parked(node), Some(*id), "at most one probing connection per name");
             }
         }
         for (node, raw) in self.selection.all_parked() {
-            let state = self.raws.get(raw).expect("a parked connection exists");
+            let state = self.raws.all().get(raw).expect("a parked connection exists");
             assert!(matches!(state.phase, Phase::Probing { .. }), "{node}: {state:?}");
         }
         for peer in self.sessions.peers() {
             let (node, session) = (&peer.node, self.session(peer).expect("a peer has its session"));
             if let Some(armed) = session.armed {
-                assert!(self.timers.contains(&(armed, Timer::Session(node.clone()))));
+                assert!(self.timers.deadlines().contains(&(armed, Timer::Session(node.clone()))));
             }
             if let Some(deadline) = session.deadline(&self.config) {
                 assert!(session.armed.is_some_and(|armed| armed <= deadline), "a timer must not be late");
@@ -266,16 +267,16 @@ impl Links {
                 continue;
             };
             assert_eq!(self.selection.current(node), Some(raw));
-            assert_eq!(self.raws.get(&raw).map(|raw| raw.phase), Some(Phase::Live));
+            assert_eq!(self.raws.all().get(&raw).map(|raw| raw.phase), Some(Phase::Live));
         }
-        for (id, raw) in &self.raws {
+        for (id, raw) in self.raws.all() {
             if raw.phase == Phase::Live {
                 let peer = raw.peer.as_ref().expect("a live connection has a peer");
                 assert_eq!(self.sessions.get(&peer.node).and_then(|session| session.raw), Some(*id));
             }
         }
         let armed = self.sessions.peers().filter_map(|peer| self.session(peer)?.armed).count()
-            + self.raws.values().filter(|raw| raw.timer.is_some()).count();
-        assert_eq!(armed, self.timers.len(), "no stale timers");
+            + self.raws.all().values().filter(|raw| raw.timer.is_some()).count();
+        assert_eq!(armed, self.timers.deadlines().len(), "no stale timers");
     }
 }

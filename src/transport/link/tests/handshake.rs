@@ -59,8 +59,8 @@ fn a_session_accepts_frames_only_after_it_is_reported_up() {
     assert_eq!(w.reported[0].last(), Some(&Report::Down(peer("b", 2))));
     let new = w.open(0, 1);
     // Exchange both `Hello`s, `Ask` and `Propose`, and stop before `Fresh` is delivered.
-    while !w.ends[0].raws[&RawId(new)].out.is_empty() || w.carry(new, 0) | w.carry(new, 1) {
-        if matches!(w.ends[0].raws[&RawId(new)].phase, Phase::Offered { .. }) {
+    while !w.ends[0].raws.all()[&RawId(new)].out.is_empty() || w.carry(new, 0) | w.carry(new, 1) {
+        if matches!(w.ends[0].raws.all()[&RawId(new)].phase, Phase::Offered { .. }) {
             break;
         }
     }
@@ -103,15 +103,16 @@ fn only_one_connection_per_name_is_parked() {
             a.check();
         }
     }
-    let waits = |a: &Links| a.raws.values().filter(|raw| matches!(raw.phase, Phase::Probing { .. })).count();
+    let waits =
+        |a: &Links| a.raws.all().values().filter(|raw| matches!(raw.phase, Phase::Probing { .. })).count();
     assert_eq!(waits(a), 1);
-    let pings = a.raws[&RawId(first)].out.len();
+    let pings = a.raws.all()[&RawId(first)].out.len();
     assert_eq!(pings, 1, "all connections share one probe");
     a.handle_timeout(w.now + LinkConfig::default().suspect_after);
     a.check();
     assert_eq!(waits(a), 0);
     assert_eq!(
-        a.raws[&RawId(999 + many)].phase,
+        a.raws.all()[&RawId(999 + many)].phase,
         Phase::Asked,
         "the probe timed out, so the last connection is admitted"
     );

@@ -96,8 +96,8 @@ fn reconnects_do_not_reset_the_stall_timer() {
         }
         raw = w.open(0, 1);
         // Complete the handshake, then drop the frame.
-        while !w.ends[0].raws.get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live)
-            || !w.ends[1].raws.get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live)
+        while !w.ends[0].raws.all().get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live)
+            || !w.ends[1].raws.all().get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live)
         {
             assert!(w.carry(raw, 0) | w.carry(raw, 1));
         }
@@ -123,7 +123,7 @@ fn hazard_14_a_break_within_the_grace_loses_nothing_also_if_it_is_longer_than_a_
     w.send(0, 1, Lane::Data, 2);
     w.pass(Duration::from_secs(12));
     let raw = w.open(0, 1);
-    while !w.ends[0].raws.get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live) {
+    while !w.ends[0].raws.all().get(&RawId(raw)).is_some_and(|state| state.phase == Phase::Live) {
         assert!(w.carry(raw, 0) | w.carry(raw, 1));
     }
     // Fire the timers before any frame is delivered.
