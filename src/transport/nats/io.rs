@@ -1,25 +1,22 @@
-//! The I/O of a NATS node: its subscriptions, its outbox, the state of its connection to NATS, and discovery.
+//! The I/O of a NATS node: drives discovery and the raw connections over its connection to the server.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::pin::Pin;
+mod traffic;
+
+use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use async_nats::connection::State;
-use async_nats::{Client, Message};
-use futures_sink::Sink;
 use tokio::time::Instant;
 
+use super::connection::{MIN_MESSAGE, PROBE};
 use super::directory::{Directory, DueDial};
-use super::envelope::{Envelope, PresenceKind};
-use super::failover::Failover;
-use super::outbox::Outbox;
-use super::output::Uplink;
+use super::envelope::{DATA_PREFIX, Envelope, PresenceKind};
+use super::opener::Opener;
+use super::output::{Turn, Writer};
 use super::recently_closed::RecentlyClosed;
-use super::subject::{InstanceId, Subjects};
-use super::subscriptions::Subscriptions;
+use super::server::ServerConnection;
+use super::subject::Subjects;
 use super::table::ConnectionTable;
 use super::{NatsLimits, Shared, within};
 use crate::transport::driver::{Event, Io};
@@ -31,34 +28,24 @@ const BATCH: usize = 256;
 /// The interval for polling the client's connection state, in case the client reports no events.
 const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The state of a running NATS node, which the link driver's task owns.
 pub(super) struct NatsIo {
-    pub(super) end: Arc<Shared>,
-    pub(super) client: Client,
-    pub(super) failover: Failover,
-    pub(super) subjects: Subjects,
-    pub(super) directory: Directory,
-    /// The prefix of the connections' reply subjects.
-    pub(super) reply_to: String,
-    pub(super) subscriptions: Subscriptions,
-    pub(super) arrived: VecDeque<Message>,
-    pub(super) limits: NatsLimits,
-    pub(super) ping_timeout: Duration,
-    pub(super) uplink: Uplink,
-    pub(super) longest_packet: usize,
-    /// The client's count of its connects at the last check. A change reveals a reconnect.
-    pub(super) connects: u64,
-    pub(super) connections: ConnectionTable,
-    pub(super) recently_closed: RecentlyClosed,
-    /// Reduced initial send windows, in bytes, for instances that dropped messages.
-    pub(super) slow: BTreeMap<InstanceId, u32>,
+    end: Arc<Shared>,
+    server: ServerConnection,
+    subjects: Subjects,
+    directory: Directory,
+    limits: NatsLimits,
+    opener: Opener,
+    writer: Writer,
+    connections: ConnectionTable,
+    recently_closed: RecentlyClosed,
     /// The buffer for the packets of one data message. Empty between messages.
-    pub(super) packets: Vec<Packet>,
-    pub(super) outbox: Outbox,
+    packets: Vec<Packet>,
     /// True once the node has announced its start with `Hello`.
-    pub(super) greeted: bool,
+    greeted: bool,
     /// True once the first round of discovery is complete.
-    pub(super) tried: bool,
-    pub(super) leaving: bool,
+    tried: bool,
+    leaving: bool,
 }
 
 impl Drop for NatsIo {
@@ -71,11 +58,11 @@ impl Io for NatsIo {
     fn read(&mut self) -> bool {
         self.connections.forget_closed();
         for _ in 0..BATCH {
-            let Some(message) = self.arrived.pop_front() else { break };
+            let Some(message) = self.server.pop_message() else { break };
             self.handle_message(&message);
         }
         self.check_connection();
-        !self.arrived.is_empty()
+        self.server.has_messages()
     }
 
     fn handle_linked(&mut self, node: &NodeId) {
@@ -113,9 +100,9 @@ impl Io for NatsIo {
         while let Some(DueDial { node, instance, dialer }) = self.directory.due(now) {
             self.end.stats().dials += 1;
             let from = self.directory.presence(PresenceKind::Beat, self.linked());
-            let window = self.initial_window(instance);
+            let window = self.opener.initial_window(instance);
             let [to, ..] = self.subjects.lanes(&node, instance);
-            self.publish(to, Envelope::Open { from, dialer, window }.encode());
+            self.writer.publish(to, Envelope::Open { from, dialer, window }.encode());
         }
         self.probe_unlinked(now);
         if self.directory.beat(now) {
@@ -139,7 +126,7 @@ impl Io for NatsIo {
             let Some(connection) = self.connections.get_mut(raw) else { continue };
             if let Some(credit) = connection.wire.credit() {
                 let [to, ..] = connection.subjects.clone();
-                self.publish(to, credit.encode());
+                self.writer.publish(to, credit.encode());
             }
         }
     }
@@ -150,9 +137,9 @@ impl Io for NatsIo {
 
     /// Sends queued messages and receives new ones. Ready if either made progress.
     fn poll_network(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let sent = self.push(context);
-        let received = self.arrived.is_empty() && self.subscriptions.receive(context, &mut self.arrived);
-        if self.failover.poll(context) || sent || received { Poll::Ready(()) } else { Poll::Pending }
+        let sent = self.server.send(self.writer.outbox_mut(), &self.end, context);
+        let received = self.server.poll_receive(context);
+        if self.server.poll_failover(context) || sent || received { Poll::Ready(()) } else { Poll::Pending }
     }
 
     fn leave(&mut self) {
@@ -168,7 +155,7 @@ impl Io for NatsIo {
             if !self.directory.online || self.end.driver.is_halted() {
                 return;
             }
-            if (self.connections.is_empty() && self.outbox.is_empty()) || Instant::now() >= until {
+            if (self.connections.is_empty() && self.writer.is_idle()) || Instant::now() >= until {
                 break;
             }
             if !more {
@@ -178,14 +165,13 @@ impl Io for NatsIo {
         self.announce(PresenceKind::Leaving);
         let flushed = within(self.limits.shutdown_timeout, async {
             std::future::poll_fn(|context| {
-                self.push(context);
-                if self.outbox.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+                self.server.send(self.writer.outbox_mut(), &self.end, context);
+                if self.writer.is_idle() { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
             // Wait until the server has dropped the subscriptions, so that the name is free when shutdown returns.
             let token = Envelope::Presence(self.directory.presence(PresenceKind::Leaving, 0)).encode();
-            self.subscriptions.close(&self.client, token).await;
-            self.client.flush().await.ok();
+            self.server.close(token).await;
         });
         if flushed.await.is_none() {
             tracing::warn!("timed out flushing the departure announcement to NATS");
@@ -194,12 +180,38 @@ impl Io for NatsIo {
 }
 
 impl NatsIo {
+    pub(super) fn new(
+        end: Arc<Shared>,
+        server: ServerConnection,
+        subjects: Subjects,
+        directory: Directory,
+        limits: NatsLimits,
+        opener: Opener,
+        writer: Writer,
+    ) -> Self {
+        Self {
+            end,
+            server,
+            subjects,
+            directory,
+            limits,
+            opener,
+            writer,
+            connections: ConnectionTable::default(),
+            recently_closed: RecentlyClosed::default(),
+            packets: Vec::new(),
+            greeted: false,
+            tried: false,
+            leaving: false,
+        }
+    }
+
     /// Returns the reason why start-up cannot complete, if any.
     fn start_failure(&self, now: Time) -> Option<&'static str> {
         if self.tried {
             return None;
         }
-        if self.subscriptions.is_closed() {
+        if self.server.is_closed() {
             return Some("the NATS client was closed during start-up");
         }
         if self.directory.start_timed_out(now) {
@@ -208,76 +220,24 @@ impl NatsIo {
         None
     }
 
-    /// Passes messages to the client until it is full, and returns whether the outbox shrank.
-    fn push(&mut self, context: &mut Context<'_>) -> bool {
-        let mut any = false;
-        while !self.outbox.is_empty() {
-            match Pin::new(&mut self.client).poll_ready(context) {
-                Poll::Pending => return any,
-                Poll::Ready(Err(_)) => {
-                    // The client is permanently closed.
-                    self.outbox.clear();
-                    return true;
-                }
-                Poll::Ready(Ok(())) => {}
-            }
-            let Some(message) = self.outbox.pop() else { return any };
-            let len = message.payload.len();
-            any = true;
-            match Pin::new(&mut self.client).start_send(message) {
-                Ok(()) => {
-                    self.end.stats().messages_out += 1;
-                    self.end.stats().bytes_out += len as u64;
-                }
-                // The server's payload limit has shrunk. The peer will detect the gap.
-                Err(_) => self.end.stats().errors += 1,
-            }
-        }
-        any
-    }
-
     /// Detects that the node can no longer receive, or can again.
     fn check_connection(&mut self) {
         let now = self.end.driver.now();
-        let replaced = self.fail_over(now);
-        let connects = self.client.statistics().connects.load(Ordering::Relaxed);
-        // A reconnect between two checks counts as a disconnect until the next one.
-        let reconnected = std::mem::replace(&mut self.connects, connects) != connects;
-        let missed = replaced || (reconnected && self.directory.online);
-        let connected =
-            self.client.connection_state() == State::Connected && !missed && !self.subscriptions.is_closed();
+        let connected = self.server.check_connected(self.directory.online, now);
         let was_connected = std::mem::replace(&mut self.end.stats().connected, connected);
         if was_connected && !connected {
             self.end.stats().disconnects += 1;
         }
         let denial = self.end.signals.denial.lock().take();
-        let probes = self.subscriptions.check(&self.client, connected, denial, now);
-        let outage = if self.subscriptions.is_closed() {
-            Some("the NATS client was closed")
-        } else if !connected {
-            Some("the connection to NATS was lost")
-        } else {
-            self.subscriptions.outage()
-        };
-        match outage.map(str::to_owned) {
+        let probes = self.server.check_subscriptions(connected, denial, now);
+        match self.server.outage(connected).map(str::to_owned) {
             Some(reason) if self.directory.online => self.go_offline(reason, now),
             None if !self.directory.online => self.go_online(now),
             Some(_) | None => {}
         }
         for (subject, probe) in probes {
-            self.publish(subject, probe);
+            self.writer.publish(subject, probe);
         }
-    }
-
-    /// Replaces the client if its server is silent and another connection is ready. Returns whether it did.
-    fn fail_over(&mut self, now: Time) -> bool {
-        if self.subscriptions.is_closed() {
-            return false;
-        }
-        let Some(client) = self.failover.check(&self.client, now) else { return false };
-        self.subscriptions.renew(&client);
-        self.client = client;
-        true
     }
 
     fn go_offline(&mut self, reason: String, now: Time) {
@@ -288,8 +248,7 @@ impl NatsIo {
             self.close(raw, false);
         }
         self.directory.handle_disconnect(now);
-        self.uplink.window.reset();
-        self.outbox.clear();
+        self.writer.reset();
     }
 
     fn go_online(&mut self, now: Time) {
@@ -303,10 +262,69 @@ impl NatsIo {
     /// Publishes this node's presence or departure to all nodes.
     fn announce(&mut self, kind: PresenceKind) {
         let presence = self.directory.presence(kind, self.linked());
-        self.publish(self.subjects.presence(), Envelope::Presence(presence).encode());
+        self.writer.publish(self.subjects.presence(), Envelope::Presence(presence).encode());
     }
 
-    pub(super) fn linked(&self) -> usize {
+    /// Returns the number of peers with a session.
+    fn linked(&self) -> usize {
         self.end.driver.links(|links| links.peers().count())
+    }
+}
+
+// Output of the connections.
+impl NatsIo {
+    /// Probes the connections whose handshake is incomplete. Each end then waits for the other's next
+    /// message, and a loss is detected only when a later message arrives.
+    fn probe_unlinked(&mut self, now: Time) {
+        while let Some(raw) = self.connections.pop_due_probe(now) {
+            let Some(connection) = self.connections.get_mut(raw) else { continue };
+            let node = &connection.wire.node;
+            if self.end.driver.links(|links| links.is_linked(node) && links.connection(node) == Some(raw)) {
+                continue;
+            }
+            let probe = connection.wire.probe_message();
+            let reply_to = connection.reply_to.clone();
+            let [to, ..] = connection.subjects.clone();
+            self.connections.schedule_probe(raw, now + PROBE);
+            self.writer.publish_with(to, Some(reply_to), probe);
+        }
+    }
+
+    /// Writes the output of all connections, one message of each in turn.
+    fn write_connections(&mut self) {
+        let now = self.end.driver.now();
+        let mut ready = self.connections.take_blocked();
+        self.end.driver.links(|links| {
+            while let Some(raw) = links.poll_dirty() {
+                ready.insert(raw);
+            }
+        });
+        let mut last = self.writer.last_turn();
+        loop {
+            let following = ready.range((Bound::Excluded(last), Bound::Unbounded)).next();
+            let Some(&raw) = following.or(ready.first()) else { break };
+            last = raw;
+            if !self.write_turn(raw, now) {
+                ready.remove(&raw);
+            }
+        }
+        self.writer.repeat_overdue_mark(now);
+    }
+
+    /// Writes about one message of a connection, and returns whether it can write another.
+    fn write_turn(&mut self, raw: RawId, now: Time) -> bool {
+        let Some(connection) = self.connections.get_mut(raw) else { return false };
+        let server_limit = self.server.max_payload().saturating_sub(DATA_PREFIX);
+        let message = self.limits.message.min(server_limit).max(MIN_MESSAGE);
+        let turn = self.writer.write_turn(connection, &self.end, message, self.leaving, now);
+        match turn {
+            Turn::Closed => {
+                self.send_close(raw);
+                self.forget(raw);
+            }
+            Turn::Blocked => self.connections.mark_blocked(raw),
+            Turn::More | Turn::Idle => {}
+        }
+        turn == Turn::More
     }
 }

@@ -5,9 +5,8 @@
 //! The node then subscribes to that subject and repeats the claim, so that of two nodes that start
 //! simultaneously at least one receives the other's claim.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::{Client, Message, StatusCode, Subject, Subscriber};
@@ -16,27 +15,22 @@ use futures_util::StreamExt;
 use tokio::time::Instant;
 
 use super::builder::Settings;
-use super::congestion::CongestionWindow;
 use super::directory::{Directory, DirectoryConfig};
 use super::envelope::{Envelope, Key, Presence, PresenceKind};
 use super::failover::Failover;
 use super::io::NatsIo;
-use super::outbox::Outbox;
-use super::output::Uplink;
-use super::recently_closed::RecentlyClosed;
+use super::opener::Opener;
+use super::output::Writer;
+use super::server::ServerConnection;
 use super::stats::Signals;
 use super::subject::{InstanceId, Subjects};
 use super::subscriptions::{Subscriptions, Topic};
-use super::table::ConnectionTable;
 use super::{Inner, Shared, connection, envelope, failed, within};
 use crate::transport::TransportError;
-use crate::transport::link::{RawId, Time};
 use crate::types::Incarnation;
 
 /// The limit on messages buffered during start-up. The excess is dropped; peers repeat it.
 const MAX_EARLY_MESSAGES: usize = 4096;
-/// An upper bound in bytes on the link layer's frame prefix and on its control packets.
-const PACKET_EXTRA: usize = 4096;
 
 impl Inner {
     /// Runs the start-up sequence. Discovery continues in the driver's task after this returns.
@@ -82,40 +76,17 @@ impl Inner {
         let timeout = link.ping_timeout.max(permissions.round_trip.saturating_mul(6));
         failover.watch(timeout, driver.now());
         let arrived = permissions.early;
-        let window = CongestionWindow::new(link.ping_timeout);
-        let uplink = Uplink { window, key, inbox: own.clone(), marked_at: Time::ZERO, turn: RawId(0) };
+        let writer = Writer::new(key, own.clone(), link.ping_timeout);
         let topics = [
             Topic { pattern: subjects.everything_for(node, instance), probe: own },
             Topic { pattern: subjects.name(node), probe: subjects.name(node) },
             Topic { pattern: subjects.presence(), probe: subjects.presence() },
         ];
         let subscriptions = Subscriptions::new([inbox, name, presence], topics, probe, timeout);
-        let reply_to = subjects.reply_prefix(node, instance);
-        let connects = client.statistics().connects.load(Ordering::Relaxed);
+        let opener = Opener::new(subjects.reply_prefix(node, instance), limits, link);
+        let server = ServerConnection::new(client, failover, subscriptions, arrived);
         end.stats().connected = true;
-        Ok(NatsIo {
-            end: end.clone(),
-            client,
-            failover,
-            subjects,
-            directory,
-            reply_to,
-            subscriptions,
-            arrived,
-            limits: limits.clone(),
-            ping_timeout: link.ping_timeout,
-            uplink,
-            longest_packet: link.max_frame.saturating_add(PACKET_EXTRA),
-            connects,
-            connections: ConnectionTable::default(),
-            recently_closed: RecentlyClosed::default(),
-            slow: BTreeMap::new(),
-            packets: Vec::new(),
-            outbox: Outbox::default(),
-            greeted: false,
-            leaving: false,
-            tried: false,
-        })
+        Ok(NatsIo::new(end.clone(), server, subjects, directory, limits.clone(), opener, writer))
     }
 
     /// Checks that no live node holds the name, then subscribes to its subject.

@@ -133,14 +133,15 @@ pub(crate) mod fuzz;
 mod greeting;
 mod io;
 mod join;
+mod opener;
 mod outbox;
 mod output;
 mod recently_closed;
+mod server;
 mod stats;
 mod subject;
 mod subscriptions;
 mod table;
-mod traffic;
 
 use std::fmt;
 use std::future::Future;

@@ -1,93 +1,122 @@
 //! Turns the link layer's output into NATS messages. Connections take turns, and their frames wait for the
 //! [congestion windows](super::congestion). Control messages wait for neither window.
 
-use std::ops::Bound;
+use std::time::Duration;
 
 use async_nats::Subject;
 use async_nats::message::OutboundMessage;
 use bytes::Bytes;
 
+use super::Shared;
 use super::congestion::CongestionWindow;
-use super::connection::{MIN_MESSAGE, PROBE, RawConnection};
-use super::envelope::{DATA_PREFIX, Envelope, Key};
-use super::io::NatsIo;
+use super::connection::{PROBE, RawConnection};
+use super::envelope::{Envelope, Key};
+use super::outbox::Outbox;
+use super::table::Connection;
 use crate::transport::Lane;
 use crate::transport::driver::WriterStep;
 use crate::transport::link::{Links, Output, RawId, Time};
 
 /// The line from this node to its server. Its marks are credit messages that the node sends to itself.
-pub(super) struct Uplink {
-    pub(super) window: CongestionWindow,
+struct Uplink {
+    window: CongestionWindow,
     /// The key of the marks, which no connection has.
-    pub(super) key: Key,
-    pub(super) inbox: Subject,
+    key: Key,
+    inbox: Subject,
     /// When the latest mark was published.
-    pub(super) marked_at: Time,
+    marked_at: Time,
     /// The connection that sent frames last.
-    pub(super) turn: RawId,
+    turn: RawId,
 }
 
-impl NatsIo {
-    pub(super) fn publish(&mut self, subject: Subject, payload: Bytes) {
-        self.publish_with(subject, None, payload);
+/// The state of a connection after [`Writer::write_turn`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// It can write another message now.
+    More,
+    /// It has written all its output.
+    Idle,
+    /// It must wait for a window or for space in the outbox.
+    Blocked,
+    /// The link layer has closed it, and its last output has been written.
+    Closed,
+}
+
+/// Queues a node's outgoing NATS messages, and paces its frames by the congestion window of the line to the server.
+pub(super) struct Writer {
+    outbox: Outbox,
+    uplink: Uplink,
+}
+
+impl Writer {
+    /// Creates a writer that measures the line to the server with marks, which it sends to its own subject `inbox`
+    /// under `mark_key`.
+    pub(super) fn new(mark_key: Key, inbox: Subject, ping_timeout: Duration) -> Self {
+        let window = CongestionWindow::new(ping_timeout);
+        let uplink = Uplink { window, key: mark_key, inbox, marked_at: Time::ZERO, turn: RawId(0) };
+        Self { outbox: Outbox::default(), uplink }
     }
 
-    fn publish_with(&mut self, subject: Subject, reply: Option<Subject>, payload: Bytes) {
-        self.outbox.push(OutboundMessage { subject, payload, reply, headers: None });
+    /// Returns `true` if the client has accepted every queued message.
+    pub(super) fn is_idle(&self) -> bool {
+        self.outbox.is_empty()
     }
 
-    /// Probes the connections whose handshake is incomplete. Each end then waits for the other's next
-    /// message, and a loss is detected only when a later message arrives.
-    pub(super) fn probe_unlinked(&mut self, now: Time) {
-        while let Some(raw) = self.connections.pop_due_probe(now) {
-            let Some(connection) = self.connections.get_mut(raw) else { continue };
-            let node = &connection.wire.node;
-            if self.end.driver.links(|links| links.is_linked(node) && links.connection(node) == Some(raw)) {
-                continue;
-            }
-            let probe = connection.wire.probe_message();
-            let reply_to = connection.reply_to.clone();
-            let [to, ..] = connection.subjects.clone();
-            self.connections.schedule_probe(raw, now + PROBE);
-            self.publish_with(to, Some(reply_to), probe);
-        }
+    /// Returns the connection that sent frames last. The next turn belongs to the one after it.
+    pub(super) fn last_turn(&self) -> RawId {
+        self.uplink.turn
     }
 
-    /// Writes the output of all connections, one message of each in turn.
-    pub(super) fn write_connections(&mut self) {
-        let now = self.end.driver.now();
-        let mut ready = self.connections.take_blocked();
-        self.end.driver.links(|links| {
-            while let Some(raw) = links.poll_dirty() {
-                ready.insert(raw);
-            }
-        });
-        let mut last = self.uplink.turn;
-        loop {
-            let following = ready.range((Bound::Excluded(last), Bound::Unbounded)).next();
-            let Some(&raw) = following.or(ready.first()) else { break };
-            last = raw;
-            if !self.write_turn(raw, now) {
-                ready.remove(&raw);
-            }
-        }
-        // Repeat an overdue mark. If NATS has dropped it, the uplink's window would stay full for ever.
+    /// Returns `true` if a credit message with this key is one of this node's own marks.
+    pub(super) fn is_mark(&self, key: Key) -> bool {
+        key == self.uplink.key
+    }
+
+    /// Returns the queued messages, for the client to take.
+    pub(super) fn outbox_mut(&mut self) -> &mut Outbox {
+        &mut self.outbox
+    }
+
+    /// Handles a mark that has come back, which shows that the server has received the bytes up to `position`.
+    pub(super) fn handle_mark(&mut self, position: u64, now: Time) {
+        self.uplink.window.handle_confirmed(position, now);
+    }
+
+    /// Discards the queued messages and restarts the window, after the connection to NATS was lost.
+    pub(super) fn reset(&mut self) {
+        self.uplink.window.reset();
+        self.outbox.clear();
+    }
+
+    /// Repeats an overdue mark. If NATS has dropped it, the uplink's window would stay full for ever.
+    pub(super) fn repeat_overdue_mark(&mut self, now: Time) {
         let Uplink { window, marked_at, .. } = &self.uplink;
         if window.capacity() == 0 && now >= *marked_at + window.min_round_trip() + PROBE {
             self.publish_mark(now);
         }
     }
 
-    /// Writes about one message of a connection, and returns whether it can write another.
-    fn write_turn(&mut self, raw: RawId, now: Time) -> bool {
-        let Some(connection) = self.connections.get_mut(raw) else { return false };
+    /// Queues a message, regardless of the windows.
+    pub(super) fn publish(&mut self, subject: Subject, payload: Bytes) {
+        self.publish_with(subject, None, payload);
+    }
+
+    pub(super) fn publish_with(&mut self, subject: Subject, reply: Option<Subject>, payload: Bytes) {
+        self.outbox.push(OutboundMessage { subject, payload, reply, headers: None });
+    }
+
+    /// Writes about one message of a connection, with at most `message` bytes of its stream.
+    pub(super) fn write_turn(
+        &mut self,
+        connection: &mut Connection,
+        end: &Shared,
+        message: usize,
+        leaving: bool,
+        now: Time,
+    ) -> Turn {
         if self.outbox.is_full() {
-            self.connections.mark_blocked(raw);
-            return false;
+            return Turn::Blocked;
         }
-        let message = self.limits.message.min(self.client.max_payload().saturating_sub(DATA_PREFIX));
-        let message = message.max(MIN_MESSAGE);
-        let leaving = self.leaving;
         // A departing node ignores the congestion windows: it has no session left to protect, and little time.
         let budget = |own: &CongestionWindow, shared: &CongestionWindow| {
             if leaving { message } else { message.min(own.next_len()).min(shared.next_len()) }
@@ -96,8 +125,8 @@ impl NatsIo {
         let wire = &mut connection.wire;
         let window = &mut connection.window;
         let allowed = budget(window, &uplink.window);
-        let (filled, packets) = self.end.driver.links(|links| fill(links, wire, message, allowed, leaving));
-        self.end.stats().packets_out += packets as u64;
+        let (filled, packets) = end.driver.links(|links| fill(links, wire, message, allowed, leaving));
+        end.stats().packets_out += packets as u64;
         let closed = filled == WriterStep::Closed;
         let has_frames = wire.has_frames();
         let more = !closed && wire.pending() >= allowed;
@@ -106,7 +135,7 @@ impl NatsIo {
         // Only frames are measured, because the credit for a control message may come much later.
         if has_frames && !messages.is_empty() && !leaving {
             let bytes = messages.iter().map(|(_, bytes)| bytes.len()).sum();
-            uplink.turn = raw;
+            uplink.turn = wire.raw;
             uplink.window.handle_sent(bytes);
             window.handle_sent(bytes);
             window.mark(wire.sent(), now);
@@ -120,23 +149,24 @@ impl NatsIo {
             probe = wire.probe(now);
         }
         let waits = wire.pending() > 0 || !wire.has_capacity(budget(window, &uplink.window));
-        let subjects = connection.subjects.clone();
-        let reply_to = connection.reply_to.clone();
         let probe = probe.map(|probe| (Lane::Control, probe));
         for (lane, bytes) in messages.into_iter().chain(probe) {
-            self.publish_with(subjects[lane.index()].clone(), Some(reply_to.clone()), bytes);
+            let subject = connection.subjects[lane.index()].clone();
+            self.publish_with(subject, Some(connection.reply_to.clone()), bytes);
         }
         if self.uplink.window.needs_mark() {
             self.uplink.window.mark(self.uplink.window.position(), now);
             self.publish_mark(now);
         }
         if closed {
-            self.send_close(raw);
-            self.forget(raw);
+            Turn::Closed
         } else if waits {
-            self.connections.mark_blocked(raw);
+            Turn::Blocked
+        } else if more {
+            Turn::More
+        } else {
+            Turn::Idle
         }
-        more && !waits
     }
 
     fn publish_mark(&mut self, now: Time) {

@@ -8,16 +8,14 @@
 use async_nats::{Message, StatusCode};
 use bytes::Bytes;
 
-use super::congestion::CongestionWindow;
-use super::connection::{BreakReason, PROBE, RawConnection};
-use super::directory::PendingDial;
-use super::envelope::{Envelope, Key, Presence, PresenceKind};
-use super::io::NatsIo;
-use super::subject::{InstanceId, connection_of_reply};
-use super::table::Connection;
+use super::NatsIo;
 use crate::transport::driver::Event;
 use crate::transport::link::RawId;
-use crate::types::NodeId;
+use crate::transport::nats::connection::{BreakReason, PROBE};
+use crate::transport::nats::directory::PendingDial;
+use crate::transport::nats::envelope::{Envelope, Key, Presence, PresenceKind};
+use crate::transport::nats::opener::Remote;
+use crate::transport::nats::subject::{InstanceId, connection_of_reply};
 
 // Input.
 impl NatsIo {
@@ -53,8 +51,8 @@ impl NatsIo {
             Envelope::Open { from, dialer, window } => self.on_open(from, dialer, window),
             Envelope::Accept { key, window } => self.on_accept(key, window),
             Envelope::Data { key, number, taken, segment } => self.on_data(key, number, taken, segment),
-            Envelope::Credit { key, taken } if key == self.uplink.key => {
-                self.uplink.window.handle_confirmed(taken, self.end.driver.now());
+            Envelope::Credit { key, taken } if self.writer.is_mark(key) => {
+                self.writer.handle_mark(taken, self.end.driver.now());
             }
             Envelope::Credit { key, taken } => {
                 if let Some(raw) = self.connections.id_of_key(key)
@@ -65,7 +63,9 @@ impl NatsIo {
             }
             Envelope::Close { key } => {
                 if let Some(raw) = self.connections.id_of_key(key) {
-                    self.slow_down(raw);
+                    if let Some(connection) = self.connections.get(raw) {
+                        self.opener.slow_down(&connection.wire);
+                    }
                     self.close(raw, false);
                 }
             }
@@ -86,7 +86,7 @@ impl NatsIo {
         if actions.answer {
             let answer = self.directory.presence(PresenceKind::Answer, self.linked());
             let [to, ..] = self.subjects.lanes(&presence.node, presence.instance);
-            self.publish(to, Envelope::Presence(answer).encode());
+            self.writer.publish(to, Envelope::Presence(answer).encode());
         }
     }
 
@@ -108,10 +108,11 @@ impl NatsIo {
         let [to, ..] = self.subjects.lanes(&claim.node, claim.instance);
         // A running node keeps its name. Of two starting nodes, the lower incarnation keeps it.
         if started || (me.incarnation, me.instance) < (claim.incarnation, claim.instance) {
-            self.publish(to, Envelope::Taken(me).encode());
+            self.writer.publish(to, Envelope::Taken(me).encode());
         } else {
             // Without a reply, the claimant would wait for all of its `claim_timeout`.
-            self.publish(to, Envelope::Presence(Presence { kind: PresenceKind::Leaving, ..me }).encode());
+            self.writer
+                .publish(to, Envelope::Presence(Presence { kind: PresenceKind::Leaving, ..me }).encode());
             self.end.driver.push(Event::Superseded(claim.incarnation));
         }
     }
@@ -149,9 +150,9 @@ impl NatsIo {
         }
         let key = Key { dialer, acceptor: self.directory.random() };
         let [to, ..] = self.subjects.lanes(&from.node, from.instance);
-        let ours = self.initial_window(from.instance);
-        self.publish(to, Envelope::Accept { key, window: ours }.encode());
-        self.open(key, (from.node, from.instance), from.epoch, window);
+        let ours = self.opener.initial_window(from.instance);
+        self.writer.publish(to, Envelope::Accept { key, window: ours }.encode());
+        self.open(key, Remote { node: from.node, instance: from.instance, epoch: from.epoch, window });
     }
 
     fn on_accept(&mut self, key: Key, window: u32) {
@@ -159,7 +160,7 @@ impl NatsIo {
             return;
         };
         if !self.leaving {
-            self.open(key, (node, instance), epoch, window);
+            self.open(key, Remote { node, instance, epoch, window });
         }
     }
 
@@ -192,16 +193,13 @@ impl NatsIo {
 
 // Connections.
 impl NatsIo {
-    fn open(&mut self, key: Key, (node, instance): (NodeId, InstanceId), epoch: u64, their_window: u32) {
+    /// Opens a raw connection and informs the link layer.
+    fn open(&mut self, key: Key, remote: Remote) {
         self.end.stats().opened += 1;
         let raw = self.connections.next_id();
-        let subjects = self.subjects.lanes(&node, instance);
-        let mut wire = RawConnection::new(raw, key, (node, instance), epoch, self.longest_packet);
-        wire.windows(self.initial_window(instance), self.max_window(), their_window);
-        self.directory.opened(instance);
-        let reply_to = format!("{}{}", self.reply_to, raw.0).into();
-        let window = CongestionWindow::new(self.ping_timeout);
-        self.connections.insert(Connection { wire, window, subjects, reply_to });
+        let subjects = self.subjects.lanes(&remote.node, remote.instance);
+        self.directory.opened(remote.instance);
+        self.connections.insert(self.opener.open(raw, key, remote, subjects));
         self.connections.schedule_probe(raw, self.end.driver.now() + PROBE);
         self.end.driver.feed(|links, now| links.handle_opened(raw, now));
     }
@@ -216,39 +214,19 @@ impl NatsIo {
         self.end.driver.feed(|links, now| links.handle_closed(raw, now));
     }
 
-    /// Shrinks the initial window of the next connection to this peer. The peer has closed the current one,
-    /// most likely because messages were dropped.
-    fn slow_down(&mut self, raw: RawId) {
-        let Some(connection) = self.connections.get(raw) else { return };
-        if self.slow.len() >= self.limits.peers {
-            self.slow.clear();
-        }
-        self.slow.insert(connection.wire.instance, connection.wire.reduced_window());
-    }
-
-    /// Returns the send window with which a connection to this instance begins, in bytes.
-    pub(super) fn initial_window(&self, instance: InstanceId) -> u32 {
-        self.slow.get(&instance).copied().unwrap_or(self.max_window())
-    }
-
-    /// Returns the size to which a send window may grow, in bytes.
-    fn max_window(&self) -> u32 {
-        u32::try_from(self.limits.window).unwrap_or(u32::MAX)
-    }
-
     /// Sends `Close`, and remembers the connection so that the message can be repeated.
     pub(super) fn send_close(&mut self, raw: RawId) {
         let Some(connection) = self.connections.get(raw) else { return };
         let key = connection.wire.key;
         let [to, ..] = connection.subjects.clone();
         self.recently_closed.insert(key, to.clone(), self.end.driver.now());
-        self.publish(to, Envelope::Close { key }.encode());
+        self.writer.publish(to, Envelope::Close { key }.encode());
     }
 
     /// Repeats `Close` after data arrived on a closed connection, since the peer may have missed it.
     fn repeat_close(&mut self, key: Key) {
         if let Some(to) = self.recently_closed.poll_repeat(key, self.end.driver.now()) {
-            self.publish(to, Envelope::Close { key }.encode());
+            self.writer.publish(to, Envelope::Close { key }.encode());
         }
     }
 
