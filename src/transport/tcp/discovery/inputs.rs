@@ -5,46 +5,37 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::exchange::{Ignored, Message};
-use super::{Address, AddressBook, MAX_REPORTED, Node, Outcome, ProbeSchedule, Time, exchange};
+use super::nodes::LinkUpdate;
+use super::probes::ProbeSchedule;
+use super::sources::Answer;
+use super::{Address, AddressBook, MAX_REPORTED, Outcome, Time, exchange, is_found};
 use crate::types::{NodeId, Peer};
 
 /// A node that answered a dial must link within this time, or its address is dialled again.
 pub(super) const LINK_WITHIN: Duration = Duration::from_secs(10);
+/// The longest backoff while a starting node retries its seeds.
+const RETRY_CAP: Duration = Duration::from_millis(200);
 
 impl AddressBook {
+    /// Sets whether the node is still waiting for its seeds, and so retries them quickly.
+    pub(crate) fn set_retrying(&mut self, retrying: bool) {
+        self.first_round.set_retrying(retrying);
+    }
+
     /// Handles the result of a lookup. An empty answer means that it failed.
     pub(crate) fn handle_resolved(&mut self, name: &str, answer: &[SocketAddr], now: Time) {
         self.tick(now);
-        let own = answer.iter().any(|address| Address::from(*address).canonical() == self.advertise);
+        let includes_own = answer.iter().any(|address| Address::from(*address).canonical() == self.advertise);
         let max_delay = self.max_delay();
-        let answer: BTreeSet<Address> =
+        let addresses: BTreeSet<Address> =
             answer.iter().filter_map(|address| self.dialable(*address)).take(MAX_REPORTED).collect();
-        let failed = answer.is_empty();
-        if failed {
+        if addresses.is_empty() {
             self.stats.failed_lookups += 1;
         }
-        let was_found = self.sources.iter().any(|source| source.name == name && self.is_found(source));
-        for source in self.sources.iter_mut().filter(|source| source.name == name && source.due.is_none()) {
-            source.tried = true;
-            source.own = own;
-            // a failed lookup keeps the previous addresses
-            if !failed {
-                source.shared |= was_found && source.addresses != answer;
-                source.addresses.clone_from(&answer);
-            }
-            // a seed's name backs off even after success, because `plan_lookups` looks it up only while no
-            // node behind it is linked
-            source.failures =
-                if failed || source.every.is_none() { source.failures.saturating_add(1) } else { 0 };
-            let delay = self.options.delay(source.failures, &mut self.random);
-            let delay = match (source.every, failed) {
-                (Some(every), false) => every,
-                (Some(every), true) => delay.min(every).min(max_delay),
-                (None, _) => delay.min(max_delay),
-            };
-            source.due = Some(self.now + delay);
-        }
-        for address in answer {
+        let answer = Answer { addresses, includes_own };
+        let is_found = |address: &Address| is_found(&self.entries, &self.nodes, address);
+        self.sources.handle_resolved(name, &answer, is_found, max_delay, &mut self.redial, self.now);
+        for address in answer.addresses {
             self.add(&address, None);
         }
         self.plan();
@@ -55,7 +46,7 @@ impl AddressBook {
         self.tick(now);
         let address = address.into().canonical();
         let was_live = self.entries.get(&address).is_some_and(|entry| self.leads_to_live_node(entry));
-        let is_alone = self.is_alone();
+        let is_alone = self.nodes.is_alone();
         let Some(entry) = self.entries.get_mut(&address).filter(|entry| entry.dialling) else { return };
         let was_probe = std::mem::take(&mut entry.probing);
         entry.dialling = false;
@@ -82,11 +73,10 @@ impl AddressBook {
                 entry.answered = true;
                 // The backoff takes effect only if no link follows. It keeps a node that authenticates and then
                 // refuses the link from being dialled in a tight loop.
-                if !was_probe || !self.is_linked(&node) {
+                if !was_probe || !self.nodes.is_linked(&node) {
                     self.back_off(&address);
                 }
-                let link_deadline = now.saturating_add(LINK_WITHIN);
-                self.nodes.entry(node).or_insert_with(|| Node { link_deadline, ..Node::default() });
+                self.nodes.expect_link(node, now.saturating_add(LINK_WITHIN));
             }
         }
         self.plan();
@@ -98,12 +88,12 @@ impl AddressBook {
         let Some(entry) = self.entries.get_mut(address) else { return };
         // A session that can resume is dialled at a short interval. If those dials counted as failures, the backoff
         // after the session's end would begin at its cap.
-        let is_resuming = entry.node.as_ref().is_some_and(|node| self.resuming.contains(node));
+        let is_resuming = entry.node.as_ref().is_some_and(|node| self.redial.is_resuming(node));
         if !is_resuming {
             entry.failures = entry.failures.saturating_add(1);
         }
-        entry.due = self.now + self.options.delay(entry.failures, &mut self.random).min(max_delay);
-        entry.resume_due = self.now + self.random.jitter(self.resume_interval);
+        entry.due = self.now + self.redial.backoff(entry.failures).min(max_delay);
+        entry.resume_due = self.now + self.redial.resume_wait();
     }
 
     /// Handles a link to `node`, which advertises `advertised`. May be called again for the same link.
@@ -114,24 +104,20 @@ impl AddressBook {
         }
         let advertised: Address = advertised.into();
         let peer_address = self.dialable(advertised.clone());
-        let known = self.nodes.entry(node.clone()).or_default();
-        let newly = known.linked.is_none();
-        known.linked.get_or_insert(self.now);
-        let moved = known.peer_address != peer_address;
-        known.peer_address.clone_from(&peer_address);
+        let LinkUpdate { is_new, has_moved } = self.nodes.handle_linked(node, peer_address.clone(), self.now);
         self.forget_stale_addresses(node, peer_address.as_ref());
         if let Some(peer_address) = peer_address.clone() {
             let entry = self.entries.entry(peer_address).or_default();
             entry.node = Some(node.clone());
             entry.tried = true;
         }
-        if newly {
+        if is_new {
             self.send_peer_list(node);
         }
-        if newly || moved {
+        if is_new || has_moved {
             self.link_changes.record(node.clone(), peer_address, self.now);
         }
-        if newly
+        if is_new
             && let Some(gossip) = &mut self.gossip
             && let Some(advertised) = advertised.socket()
         {
@@ -144,7 +130,7 @@ impl AddressBook {
     /// messages are not retransmitted.
     pub(crate) fn handle_reconnected(&mut self, node: &NodeId, now: Time) {
         self.tick(now);
-        if self.is_linked(node) {
+        if self.nodes.is_linked(node) {
             self.send_peer_list(node);
         }
     }
@@ -152,8 +138,7 @@ impl AddressBook {
     /// Records whether the session with `node` has lost its connection and can still resume.
     pub(crate) fn handle_resuming(&mut self, node: &NodeId, is_resuming: bool, now: Time) {
         self.tick(now);
-        let changed =
-            if is_resuming { self.resuming.insert(node.clone()) } else { self.resuming.remove(node) };
+        let changed = self.redial.set_resuming(node, is_resuming);
         if changed {
             self.plan();
         }
@@ -166,37 +151,32 @@ impl AddressBook {
         for address in gone.reported.values() {
             self.remove_report(address);
         }
-        if gone.linked.is_some() {
+        if gone.linked_at.is_some() {
             self.link_changes.record(node.clone(), None, self.now);
         }
         let lasted =
-            gone.linked.is_some_and(|since| self.now.saturating_sub(since) >= self.options.redial_cap);
+            gone.linked_at.is_some_and(|since| self.now.saturating_sub(since) >= self.options.redial_cap);
         for entry in self.entries.values_mut().filter(|entry| entry.node.as_ref() == Some(node)) {
             entry.answered = false;
             if lasted {
                 entry.failures = 0;
-                entry.due = self.now + self.random.up_to(self.options.redial_base);
-                entry.resume_due = entry.due.min(self.now + self.resume_interval);
+                entry.due = self.now + self.redial.short_wait();
+                entry.resume_due = entry.due.min(self.now + self.redial.resume_interval());
             } else {
                 // back off after a short-lived link, to avoid a tight reconnect loop
                 entry.failures = entry.failures.max(1);
-                entry.due = entry.due.max(self.now + self.options.delay(entry.failures, &mut self.random));
-                entry.resume_due = self.now + self.random.jitter(self.resume_interval);
+                entry.due = entry.due.max(self.now + self.redial.backoff(entry.failures));
+                entry.resume_due = self.now + self.redial.resume_wait();
             }
         }
-        if lasted && self.is_alone() {
+        if lasted && self.nodes.is_alone() {
             self.probes = ProbeSchedule::default();
             for entry in self.entries.values_mut().filter(|entry| entry.seed && !entry.own) {
                 entry.failures = 0;
-                entry.due = self.now + self.random.up_to(self.options.redial_base);
+                entry.due = self.now + self.redial.short_wait();
             }
         }
-        // seed names may resolve to different addresses by now
-        for source in self.sources.iter_mut().filter(|source| source.every.is_none()) {
-            source.failures = 0;
-            let soon = self.now + self.random.up_to(self.options.redial_base);
-            source.due = source.due.map(|due| due.min(soon));
-        }
+        self.sources.retry_seeds_soon(&mut self.redial, self.now);
         self.plan();
     }
 
@@ -211,7 +191,7 @@ impl AddressBook {
             }
             // a node's reports count only while it is linked
             Message::Notice(notice) => {
-                if self.is_linked(from) {
+                if self.nodes.is_linked(from) {
                     self.on_notice(from, notice);
                 }
                 Ok(())
@@ -258,13 +238,16 @@ impl AddressBook {
             for entry in self.entries.values_mut() {
                 entry.due = now;
             }
-            for source in &mut self.sources {
-                source.due = Some(now);
-            }
-        } else if self.wake.is_none_or(|wake| wake > self.now) {
+            self.sources.start(now);
+        } else if self.outputs.timeout().is_none_or(|wake| wake > self.now) {
             return;
         }
         self.plan();
+    }
+
+    /// Returns the limit on the delay before a dial or lookup is repeated.
+    fn max_delay(&self) -> Duration {
+        if self.first_round.is_retrying() { RETRY_CAP.max(self.options.redial_base) } else { Duration::MAX }
     }
 
     fn tick(&mut self, now: Time) {

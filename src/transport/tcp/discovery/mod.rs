@@ -45,17 +45,21 @@ mod gossip;
 mod inputs;
 mod link_changes;
 mod members;
+mod nodes;
 mod options;
+mod outputs;
 mod plan;
 mod probes;
 mod random;
+mod redial;
 mod reports;
-mod startup;
+mod sources;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,16 +74,17 @@ pub use gossip::GossipOptions;
 pub(crate) use gossip::GossipOptions;
 use link_changes::LinkChanges;
 pub use members::{MemberInfo, MemberState};
+use nodes::Nodes;
 pub use options::DiscoveryOptions;
 pub(crate) use options::Endpoint;
+use outputs::Outputs;
 use probes::ProbeSchedule;
 use random::Random;
+use redial::Redial;
+use sources::Sources;
 
 /// Monotonic time since an arbitrary fixed origin.
 pub(crate) type Time = Duration;
-
-/// Minimum interval between successful lookups of a DNS name.
-const MIN_DNS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of addresses taken from one DNS answer, and of nodes reported by one peer.
 const MAX_REPORTED: usize = 4096;
@@ -157,24 +162,6 @@ pub struct DiscoveryStats {
     pub unknown: u64,
 }
 
-/// A seed name or DNS name, with its lookup schedule and its latest addresses.
-#[derive(Debug, Default)]
-struct Source {
-    name: String,
-    /// The lookup interval; `None` for a seed.
-    every: Option<Duration>,
-    /// The time of the next lookup; `None` while one is in progress.
-    due: Option<Time>,
-    failures: u32,
-    /// Whether at least one lookup has finished, successfully or not.
-    tried: bool,
-    /// Whether the latest lookup returned the advertised address.
-    own: bool,
-    /// Whether the answer has changed while the previous one still led to a linked node.
-    shared: bool,
-    addresses: BTreeSet<Address>,
-}
-
 /// The dial state of one address.
 #[derive(Debug, Default)]
 struct Entry {
@@ -202,19 +189,12 @@ struct Entry {
     orphaned_since: Option<Time>,
 }
 
-/// A node that is linked, or that has answered a dial and is about to link.
-#[derive(Debug, Default)]
-struct Node {
-    /// The time at which the link came up.
-    linked: Option<Time>,
-    /// The deadline for the link to come up. Unused once it has.
-    link_deadline: Time,
-    /// The node's advertised address, if it can be dialled.
-    peer_address: Option<Address>,
-    /// Whether the node has sent its initial peer list.
-    sent_peer_list: bool,
-    /// The peers that the node currently reports.
-    reported: BTreeMap<NodeId, Address>,
+/// Returns whether a seed's name that resolves to `address` needs no retry: the address leads to a node that is linked
+/// or about to link, or to the local node while that has peers.
+fn is_found(entries: &BTreeMap<Address, Entry>, nodes: &Nodes, address: &Address) -> bool {
+    let Some(entry) = entries.get(address) else { return false };
+    let is_held = entry.node.as_ref().is_some_and(|node| nodes.is_linked_or_pending(node));
+    is_held || (entry.own && !nodes.is_alone())
 }
 
 /// The addresses that one node knows. See the [module documentation](self).
@@ -223,23 +203,18 @@ pub(crate) struct AddressBook {
     me: Peer,
     advertise: Address,
     options: DiscoveryOptions,
-    resume_interval: Duration,
-    random: Random,
+    redial: Redial,
     now: Time,
     first_round: FirstRound,
-    sources: Vec<Source>,
+    sources: Sources,
     entries: BTreeMap<Address, Entry>,
     probes: ProbeSchedule,
-    nodes: BTreeMap<NodeId, Node>,
-    /// The nodes whose session has lost its connection and can still resume.
-    resuming: BTreeSet<NodeId>,
+    nodes: Nodes,
     link_changes: LinkChanges,
     gossip: Option<Gossip>,
     /// The nodes that gossip considers alive or suspect. Each counts as one report of its address.
     alive: BTreeMap<NodeId, Address>,
-    members_changed: bool,
-    actions: VecDeque<Action>,
-    wake: Option<Time>,
+    outputs: Outputs,
     stats: DiscoveryStats,
 }
 
@@ -257,22 +232,18 @@ impl AddressBook {
         let mut book = Self {
             me,
             advertise,
+            redial: Redial::new(&options, resume_interval, random),
             options,
-            resume_interval,
-            random,
             now: Time::ZERO,
             first_round: FirstRound::default(),
-            sources: Vec::new(),
+            sources: Sources::default(),
             entries: BTreeMap::new(),
             probes: ProbeSchedule::default(),
-            nodes: BTreeMap::new(),
-            resuming: BTreeSet::new(),
+            nodes: Nodes::default(),
             link_changes: LinkChanges::default(),
             gossip,
             alive: BTreeMap::new(),
-            members_changed: false,
-            actions: VecDeque::new(),
-            wake: Some(Time::ZERO),
+            outputs: Outputs::new(),
             stats: DiscoveryStats::default(),
         };
         for seed in seeds {
@@ -308,31 +279,50 @@ impl AddressBook {
                 members.insert(node, MemberInfo { node: node.clone(), address: Some(address), state });
             }
         }
-        for (node, known) in self.nodes.iter().filter(|(_, known)| known.linked.is_some()) {
-            let address = known.peer_address.as_ref().and_then(Address::socket);
+        for (node, advertised) in self.nodes.linked() {
+            let address = advertised.and_then(Address::socket);
             let info = MemberInfo { node: node.clone(), address, state: MemberState::Linked };
             members.insert(node, info);
         }
         members.into_values().collect()
     }
 
-    fn is_linked(&self, node: &NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|known| known.linked.is_some())
+    /// Returns whether the first round has finished and, if the first link came after it, that peer's peers
+    /// have been tried too.
+    pub(crate) fn has_tried_all(&self) -> bool {
+        if !self.first_round.is_settled() {
+            return false;
+        }
+        !self.first_round.is_retrying() || self.nodes.is_empty() || self.all_tried()
     }
 
-    /// Whether the node is linked or about to link, so that it need not be dialled.
-    fn is_linked_or_pending(&self, node: &NodeId) -> bool {
-        self.nodes.contains_key(node)
+    /// Returns the known addresses other than this node's own, and the names that did not resolve.
+    pub(crate) fn other_addresses(&self) -> Vec<String> {
+        let others = self.entries.keys().filter(|address| !self.is_own(address));
+        others.map(Address::to_string).chain(self.sources.unresolved().map(str::to_owned)).collect()
+    }
+
+    /// Returns whether `address` leads to the local node. The IPv4 and the IPv6 loopback address count as one, because
+    /// `localhost` resolves to both and a node usually listens on only one of them.
+    fn is_own(&self, address: &Address) -> bool {
+        let own = |address: &Address| {
+            *address == self.advertise || self.entries.get(address).is_some_and(|entry| entry.own)
+        };
+        let port = address.socket().map_or(0, |address| address.port());
+        let localhost = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
+            .map(|ip| Address::from(SocketAddr::new(ip, port)));
+        own(address) || (localhost.contains(address) && localhost.iter().any(own))
+    }
+
+    /// Returns whether the last answer at this address came from the local node or from a linked one.
+    fn leads_to_live_node(&self, entry: &Entry) -> bool {
+        entry.own || entry.node.as_ref().is_some_and(|node| self.nodes.is_linked(node))
     }
 
     /// Returns the canonical form of `address`, unless it cannot be dialled or is the advertised one.
     fn dialable(&self, address: impl Into<Address>) -> Option<Address> {
         let address = address.into().canonical();
         if address.is_usable() && address != self.advertise { Some(address) } else { None }
-    }
-
-    fn is_alone(&self) -> bool {
-        self.nodes.values().all(|known| known.linked.is_none())
     }
 
     fn add_seed(&mut self, address: Address) {
@@ -345,12 +335,7 @@ impl AddressBook {
         match endpoint {
             Endpoint::Address(address) => self.add_seed(address.into()),
             Endpoint::Text(address) => self.add_seed(address),
-            Endpoint::Name(name) => {
-                if !self.sources.iter().any(|source| source.name == name && source.every == every) {
-                    let every = every.map(|every| every.max(MIN_DNS_INTERVAL));
-                    self.sources.push(Source { name, every, due: Some(Time::ZERO), ..Source::default() });
-                }
-            }
+            Endpoint::Name(name) => self.sources.add(name, every),
         }
     }
 }
@@ -358,16 +343,16 @@ impl AddressBook {
 // Outputs.
 impl AddressBook {
     pub(crate) fn poll_action(&mut self) -> Option<Action> {
-        self.actions.pop_front()
+        self.outputs.pop()
     }
 
     /// Returns whether [`AddressBook::members`] may have changed since the last call.
     pub(crate) fn poll_members_changed(&mut self) -> bool {
-        std::mem::take(&mut self.members_changed)
+        self.outputs.take_members_changed()
     }
 
     /// Returns the time at which to call [`AddressBook::handle_timeout`] next.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        self.wake
+        self.outputs.timeout()
     }
 }

@@ -1,4 +1,4 @@
-//! The options of discovery, its redial backoff, and the parsing and normalization of addresses.
+//! The options of discovery, and the parsing and normalization of addresses.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,9 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Address;
-use super::random::Random;
 use crate::config::{input, output};
-use crate::timing::exponential;
 
 /// The timeouts and limits of discovery. The defaults suit nodes on one local network.
 ///
@@ -86,11 +84,6 @@ impl DiscoveryOptions {
             return Err("max_addresses must not be zero".into());
         }
         Ok(())
-    }
-
-    /// Returns the backoff after `failures` consecutive failures: exponential and capped, with equal jitter.
-    pub(super) fn delay(&self, failures: u32, random: &mut Random) -> Duration {
-        random.jitter(exponential(self.redial_base, self.redial_cap, failures.max(1)))
     }
 }
 

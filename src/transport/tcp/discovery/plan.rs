@@ -1,9 +1,9 @@
-//! Planning, which runs after every input: it starts the lookups and dials that are due, expires addresses,
-//! and computes the next timeout.
+//! Planning, which runs after every input: it starts the lookups, dials and probes that are due, expires addresses,
+//! ends the first round, and computes the next timeout.
 
 use std::collections::BTreeSet;
 
-use super::{Action, Address, AddressBook, Entry, Target, Time};
+use super::{Action, Address, AddressBook, Entry, Target, Time, is_found};
 use crate::timing::earliest;
 use crate::types::NodeId;
 
@@ -36,17 +36,19 @@ impl AddressBook {
                 || entry.dialling
                 || entry.seed
                 || entry.reports > 0
-                || sources.iter().any(|source| source.addresses.contains(address))
+                || sources.contains(address)
         });
     }
 
     fn has_source(&self, address: &Address, entry: &Entry) -> bool {
         // a link keeps alive only the address that was dialled and the one that the node advertises
-        let node = entry.node.as_ref().and_then(|node| self.nodes.get(node));
+        let is_kept_by_link = |node: &NodeId| {
+            (entry.answered && self.nodes.is_linked_or_pending(node)) || self.nodes.advertises(node, address)
+        };
         entry.seed
             || entry.reports > 0
-            || node.is_some_and(|node| entry.answered || node.peer_address.as_ref() == Some(address))
-            || self.sources.iter().any(|source| source.addresses.contains(address))
+            || entry.node.as_ref().is_some_and(is_kept_by_link)
+            || self.sources.contains(address)
     }
 
     /// Removes addresses that have had no source for `forget_after`. Returns the time of the next expiry.
@@ -84,8 +86,7 @@ impl AddressBook {
         if !self.first_round.has_begun() {
             return;
         }
-        self.members_changed = true;
-        let mut wake = self.expire_pending_links();
+        let mut wake = self.nodes.expire_pending(self.now);
         wake = earliest(wake, self.plan_gossip());
         wake = earliest(wake, self.plan_lookups());
         wake = earliest(wake, self.plan_dials());
@@ -96,33 +97,12 @@ impl AddressBook {
         }
         wake = earliest(wake, self.link_changes.due());
         wake = earliest(wake, self.plan_startup());
-        self.wake = wake;
-    }
-
-    /// Gives up on nodes that answered a dial but did not link in time.
-    fn expire_pending_links(&mut self) -> Option<Time> {
-        self.nodes.retain(|_, node| node.linked.is_some() || node.link_deadline > self.now);
-        self.nodes.values().filter(|node| node.linked.is_none()).map(|node| node.link_deadline).min()
+        self.outputs.finish_planning(wake);
     }
 
     fn plan_lookups(&mut self) -> Option<Time> {
-        let mut next = None;
-        // A seed's name is not looked up while it leads to a node.
-        let asleep: Vec<bool> =
-            self.sources.iter().map(|source| source.every.is_none() && self.is_found(source)).collect();
-        for (source, asleep) in self.sources.iter_mut().zip(asleep) {
-            let Some(due) = source.due else { continue };
-            if asleep {
-                continue;
-            }
-            if due <= self.now {
-                source.due = None;
-                self.actions.push_back(Action::Resolve(source.name.clone()));
-            } else {
-                next = earliest(next, Some(due));
-            }
-        }
-        next
+        let is_found = |address: &Address| is_found(&self.entries, &self.nodes, address);
+        self.sources.start_due_lookups(is_found, &mut self.outputs, self.now)
     }
 
     fn plan_dials(&mut self) -> Option<Time> {
@@ -138,11 +118,11 @@ impl AddressBook {
         let mut next = None;
         let mut due: Vec<(Time, Address)> = Vec::new();
         for (address, entry) in &self.entries {
-            let held = entry.node.as_ref().is_some_and(|node| self.is_linked_or_pending(node));
+            let held = entry.node.as_ref().is_some_and(|node| self.nodes.is_linked_or_pending(node));
             if entry.dialling || held || entry.own {
                 continue;
             }
-            let is_resuming = entry.node.as_ref().is_some_and(|node| self.resuming.contains(node));
+            let is_resuming = entry.node.as_ref().is_some_and(|node| self.redial.is_resuming(node));
             let at = if is_resuming { entry.resume_due } else { entry.due };
             if at <= self.now {
                 due.push((at, address.clone()));
@@ -166,12 +146,96 @@ impl AddressBook {
             entry.dialling = true;
             free_slots -= 1;
             self.stats.dials += 1;
-            self.actions.push_back(Action::Dial(Target {
-                address,
-                node: entry.node.clone(),
-                is_probe: false,
-            }));
+            self.outputs.push(Action::Dial(Target { address, node: entry.node.clone(), is_probe: false }));
         }
         next
     }
+}
+
+// Probes; see the `probes` module.
+impl AddressBook {
+    /// Starts the probes that are due. Returns the time of the next round, if there is anything to probe.
+    fn plan_probes(&mut self) -> Option<Time> {
+        // The schedule pauses while a probe is in progress or no dial may start, so that a slow dial cannot use up
+        // the rounds. The result of that dial runs the planning again.
+        let is_probing = self.entries.values().any(|entry| entry.probing);
+        let dials = self.entries.values().filter(|entry| entry.dialling).count();
+        if is_probing || dials >= MAX_DIALS {
+            return None;
+        }
+        let addresses = self.addresses_to_probe();
+        let is_found = |address: &Address| is_found(&self.entries, &self.nodes, address);
+        let names = self.sources.to_probe(self.probes.probes_every_seed(), is_found);
+        if addresses.is_empty() && names.is_empty() {
+            return None;
+        }
+        let Some(round) = self.probes.poll(self.now, self.redial.random()) else { return self.probes.due() };
+        if let Some(address) = in_turn(&addresses, round)
+            && let Some(entry) = self.entries.get_mut(address)
+        {
+            entry.dialling = true;
+            entry.probing = true;
+            self.stats.dials += 1;
+            self.outputs.push(Action::Dial(Target { address: address.clone(), node: None, is_probe: true }));
+        }
+        if let Some(index) = in_turn(&names, round) {
+            self.sources.probe(*index, &mut self.outputs);
+        }
+        self.probes.due()
+    }
+
+    fn addresses_to_probe(&self) -> Vec<Address> {
+        let is_alone = self.nodes.is_alone();
+        let every_seed = self.probes.probes_every_seed();
+        let mut addresses = Vec::new();
+        for (address, entry) in &self.entries {
+            let is_advertised = entry.node.as_ref().is_some_and(|node| self.nodes.advertises(node, address));
+            if entry.dialling || is_advertised || !self.leads_to_live_node(entry) {
+                continue;
+            }
+            let is_configured = entry.seed || self.sources.contains(address);
+            if (is_configured && (every_seed || entry.shared)) || (entry.own && is_alone) {
+                addresses.push(address.clone());
+            }
+        }
+        addresses
+    }
+}
+
+// The first round.
+impl AddressBook {
+    /// Ends the first round if it is complete. Returns when that must be checked again.
+    fn plan_startup(&mut self) -> Option<Time> {
+        if !self.first_round.is_settled() {
+            let has_expired = self.first_round.poll_expired(self.now);
+            if has_expired || self.all_tried() {
+                let is_alone = self.nodes.is_alone();
+                self.first_round.settle(is_alone);
+                self.outputs.push(Action::Settled);
+            }
+        }
+        self.first_round.poll_timeout(self.now)
+    }
+
+    /// Returns whether every name and address has been tried, and every linked node has listed its peers.
+    pub(super) fn all_tried(&self) -> bool {
+        // an address that drops packets must not hold up a node that has found the cluster without it
+        let reached = self.first_round.is_grace_over(self.now);
+        // a load balancer may have picked this node by chance, while a cluster runs behind it
+        let is_alone = self.nodes.is_alone();
+        let is_doubtful = |entry: &Entry| is_alone && entry.own && (self.probes.is_early() || entry.probing);
+        let tried = |entry: &Entry| {
+            (entry.tried && !is_doubtful(entry))
+                || (reached && entry.reports == 0)
+                || entry.node.as_ref().is_some_and(|node| self.nodes.is_linked_or_pending(node))
+        };
+        (reached || self.sources.all_tried())
+            && self.entries.values().all(tried)
+            && self.nodes.all_listed_their_peers()
+    }
+}
+
+/// Returns the candidate whose turn it is in this round of probes.
+fn in_turn<T>(candidates: &[T], round: usize) -> Option<&T> {
+    candidates.get(round.checked_rem(candidates.len())?)
 }

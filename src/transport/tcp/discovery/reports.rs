@@ -4,18 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::exchange::{MAX_NOTICE_ENTRIES, MAX_TEXT_ENTRIES, Notice};
-use super::{Action, Address, AddressBook, MAX_REPORTED, MemberState, Time, exchange};
+use super::{Action, Address, AddressBook, Entry, MemberState, Time, exchange};
 use crate::types::NodeId;
 
 impl AddressBook {
     /// Sends the full peer list to `node`.
     pub(super) fn send_peer_list(&mut self, node: &NodeId) {
-        let all: Vec<(NodeId, Address)> = self
-            .nodes
-            .iter()
-            .filter(|(other, known)| *other != node && known.linked.is_some())
-            .filter_map(|(other, known)| Some((other.clone(), known.peer_address.clone()?)))
-            .collect();
+        let others = self.nodes.linked().filter(|(other, _)| *other != node);
+        let all: Vec<(NodeId, Address)> =
+            others.filter_map(|(other, address)| Some((other.clone(), address?.clone()))).collect();
         let mut chunks = all.chunks(self.notice_entries());
         let notice =
             Notice { first: true, linked: chunks.next().unwrap_or_default().to_vec(), gone: Vec::new() };
@@ -29,8 +26,7 @@ impl AddressBook {
     /// twice, which is harmless.
     pub(super) fn send_changes(&mut self) {
         let changes = self.link_changes.take();
-        let linked_nodes = self.nodes.iter().filter(|(_, known)| known.linked.is_some());
-        let linked: Vec<NodeId> = linked_nodes.map(|(node, _)| node.clone()).collect();
+        let linked: Vec<NodeId> = self.nodes.linked().map(|(node, _)| node.clone()).collect();
         for chunk in changes.chunks(self.notice_entries()) {
             for to in &linked {
                 let others = chunk.iter().filter(|(node, _)| node != to);
@@ -55,45 +51,28 @@ impl AddressBook {
 
     fn send_notice(&mut self, to: &NodeId, notice: &Notice) {
         if let Some(message) = notice.encode() {
-            self.actions.push_back(Action::Send(to.clone(), message));
+            self.outputs.push(Action::Send(to.clone(), message));
         }
     }
 
+    /// Applies a linked node's report of its peers to the addresses.
     pub(super) fn on_notice(&mut self, from: &NodeId, notice: Notice) {
-        let Some(reporter) = self.nodes.get_mut(from) else { return };
-        let mut withdrawn: Vec<Address> = Vec::new();
-        if notice.first {
-            reporter.sent_peer_list = true;
+        let is_full_list = notice.first;
+        let is_wanted = |node: &NodeId, address: &Address| {
+            *node != self.me.node && *address != self.advertise && address.is_usable()
+        };
+        let Some(changes) = self.nodes.handle_notice(from, notice, is_wanted) else { return };
+        if is_full_list {
             self.first_round.handle_peer_list(self.now);
-            withdrawn.extend(std::mem::take(&mut reporter.reported).into_values());
         }
-        for node in &notice.gone {
-            if let Some(address) = reporter.reported.remove(node) {
-                withdrawn.push(address);
-            }
-        }
-        let mut reported = Vec::new();
-        for (node, address) in notice.linked {
-            let address = address.canonical();
-            if node == self.me.node || address == self.advertise || !address.is_usable() {
-                continue;
-            }
-            if reporter.reported.len() >= MAX_REPORTED && !reporter.reported.contains_key(&node) {
-                self.stats.overflow += 1;
-                continue;
-            }
-            if let Some(previous) = reporter.reported.insert(node.clone(), address.clone()) {
-                withdrawn.push(previous);
-            }
-            reported.push((node, address));
-        }
-        for (node, address) in reported {
+        self.stats.overflow += changes.overflow;
+        for (node, address) in changes.added {
             let is_added = self.add_report(node.clone(), &address);
-            if !is_added && let Some(reporter) = self.nodes.get_mut(from) {
-                reporter.reported.remove(&node);
+            if !is_added {
+                self.nodes.discard_report(from, &node);
             }
         }
-        for address in withdrawn {
+        for address in changes.withdrawn {
             self.remove_report(&address);
         }
     }
@@ -103,13 +82,13 @@ impl AddressBook {
         // both nodes learn of each other at about the same time; the one whose connection would win the
         // tie-break dials first
         let tie_break_delay = if self.me.node < node { Duration::ZERO } else { self.options.redial_base };
-        let soon = self.now + tie_break_delay + self.random.up_to(self.options.redial_base);
+        let soon = self.now + tie_break_delay + self.redial.short_wait();
         let known = self.entries.contains_key(address);
         if !self.add(address, Some(soon)) {
             return false;
         }
         let occupied = self.entries.get(address).and_then(|entry| entry.node.clone());
-        let occupied = occupied.is_some_and(|occupant| self.is_linked_or_pending(&occupant));
+        let occupied = occupied.is_some_and(|occupant| self.nodes.is_linked_or_pending(&occupant));
         let Some(entry) = self.entries.get_mut(address) else { return false };
         entry.reports = entry.reports.saturating_add(1);
         if !occupied {
@@ -144,8 +123,8 @@ impl AddressBook {
         let output = gossip.take_output();
         for (to, data) in output.sends {
             // drop messages to unlinked nodes, so that their direct probes fail as they should
-            if self.is_linked(&to) {
-                self.actions.push_back(Action::Send(to, exchange::gossip(&data)));
+            if self.nodes.is_linked(&to) {
+                self.outputs.push(Action::Send(to, exchange::gossip(&data)));
             }
         }
         if output.changed {
@@ -178,15 +157,13 @@ impl AddressBook {
 
     /// Raises the backoff of a node that gossip has declared down, at the addresses that no peer reports.
     fn slow_down(&mut self, node: &NodeId) {
-        if self.is_linked_or_pending(node) || self.alive.contains_key(node) {
+        if self.nodes.is_linked_or_pending(node) || self.alive.contains_key(node) {
             return;
         }
-        let Self { entries, options, random, now, .. } = self;
-        for entry in
-            entries.values_mut().filter(|entry| entry.node.as_ref() == Some(node) && entry.reports == 0)
-        {
+        let is_unreported = |entry: &&mut Entry| entry.node.as_ref() == Some(node) && entry.reports == 0;
+        for entry in self.entries.values_mut().filter(is_unreported) {
             entry.failures = entry.failures.max(16);
-            entry.due = entry.due.max(*now + options.delay(entry.failures, random));
+            entry.due = entry.due.max(self.now + self.redial.backoff(entry.failures));
         }
     }
 }

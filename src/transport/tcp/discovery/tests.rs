@@ -9,6 +9,7 @@ mod golden;
 mod gossip;
 mod sim;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::exchange::{MAX_NOTICE_ENTRIES, Notice};
@@ -484,7 +485,7 @@ fn the_address_book_is_bounded_and_reports_overflow() {
     }
     assert_eq!(book.entries.len(), 10);
     assert_eq!(book.stats().overflow, 2000 - 9);
-    assert_eq!(book.nodes[&id("b")].reported.len(), 9, "reports without an entry are not kept");
+    assert_eq!(book.nodes.reported_by(&id("b")).len(), 9, "reports without an entry are not kept");
     book.handle_linked(&id("late"), host(7), ms(3));
     assert!(book.entries.contains_key(&host(7).into()), "a linked node always gets an entry");
 }
