@@ -201,7 +201,8 @@ impl<T> Clone for Cell<T> {
 
 impl<T: PartialEq> PartialEq for Cell<T> {
     fn eq(&self, other: &Self) -> bool {
-        let (a, b) = (self.load(), other.load());
+        let a = self.load();
+        let b = other.load();
         Arc::ptr_eq(&a, &b) || a == b
     }
 }

@@ -97,7 +97,11 @@ impl Extension for EventLog {
     fn view_changed(&self, driver: &Driver) {
         let mut state = self.0.lock();
         let ready_with = driver.node.with_published(|published| {
-            if driver.status_of(published) == Status::Ready { Some(published.view.len()) } else { None }
+            if driver.readiness.status_of(published) == Status::Ready {
+                Some(published.view.len())
+            } else {
+                None
+            }
         });
         if ready_with == state.ready_with {
             return;

@@ -11,8 +11,9 @@ use std::task::{Context, Poll};
 
 use tokio::sync::{Notify, oneshot};
 
-use super::fanout::{Deliveries, Local};
+use super::fanout::Local;
 use super::receipts::{Outcome, Receipts};
+use super::stats::Stats;
 use super::{Driver, reentry};
 use crate::delivery::{Admission, Message, Mode, OwnDelivery, Refusal};
 use crate::error::BroadcastError;
@@ -23,21 +24,22 @@ use crate::sync::Mutex;
 use crate::types::{BroadcastId, Group};
 
 /// The broadcasts of one scope that wait to start or for their receipts.
-#[derive(Default)]
 pub(super) struct Broadcasts {
     /// `None` once the scope has stopped.
     queue: Mutex<Option<Admission<Caller>>>,
     /// The length of the queue, which lets callers skip the lock while it is empty.
     queued: AtomicUsize,
-    pub(super) receipts: Receipts,
+    /// Wakes the delivery task, which starts the queued broadcasts.
+    delivery_task: Arc<Notify>,
+    receipts: Receipts,
     /// Wakes the task that sends the batches that the relay holds.
-    pub(super) release_due: Notify,
+    release_due: Notify,
     /// True once a [`Barrier`] exists.
-    pub(super) watched: AtomicBool,
+    watched: AtomicBool,
 }
 
 /// The caller of a queued broadcast.
-pub(super) enum Caller {
+enum Caller {
     Waiting(oneshot::Sender<Result<Started, BroadcastError>>),
     Detached,
     /// The broadcast is for this node's members only, and bypasses the relay.
@@ -56,17 +58,49 @@ enum NotStarted {
     Failed(BroadcastError),
 }
 
-/// Separates the broadcasts accepted so far from later ones. See [`Driver::unfinished_before`].
+/// Separates the broadcasts accepted so far from later ones. See [`Broadcasts::unfinished_before`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Barrier {
     queue_id: u64,
     /// The next ids of the relay and the fan-out, taken once all earlier broadcasts have started.
-    started: Option<(u64, u64)>,
+    started: Option<NextIds>,
+}
+
+/// The numbers that this node's next broadcast gets in the relay and in the fan-out.
+#[derive(Clone, Copy, Debug)]
+struct NextIds {
+    relay_seq: u64,
+    own_delivery: u64,
 }
 
 impl Broadcasts {
-    pub(super) fn new(settings: &Settings) -> Self {
-        Self { queue: Mutex::new(Some(Admission::new(settings))), ..Self::default() }
+    pub(super) fn new(settings: &Settings, delivery_task: Arc<Notify>) -> Self {
+        Self {
+            queue: Mutex::new(Some(Admission::new(settings))),
+            queued: AtomicUsize::new(0),
+            delivery_task,
+            receipts: Receipts::default(),
+            release_due: Notify::new(),
+            watched: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn receipts(&self) -> &Receipts {
+        &self.receipts
+    }
+
+    /// Wakes the task that waits in [`Broadcasts::release_requested`], and then sends the relay's held batches.
+    pub(super) fn request_release(&self) {
+        self.release_due.notify_one();
+    }
+
+    pub(super) fn release_requested(&self) -> impl Future<Output = ()> {
+        self.release_due.notified()
+    }
+
+    /// Returns `true` once a drain or a shutdown has taken a [`Barrier`].
+    pub(super) fn is_watched(&self) -> bool {
+        self.watched.load(Ordering::Relaxed)
     }
 
     pub(super) fn queued(&self) -> usize {
@@ -74,11 +108,7 @@ impl Broadcasts {
     }
 
     /// Accesses the queue, and wakes the delivery task if it then has work. Returns `None` if the scope has stopped.
-    pub(super) fn with<R>(
-        &self,
-        task: &Deliveries,
-        act: impl FnOnce(&mut Admission<Caller>) -> R,
-    ) -> Option<R> {
+    fn with_admission<R>(&self, act: impl FnOnce(&mut Admission<Caller>) -> R) -> Option<R> {
         let mut guard = self.queue.lock();
         let queue = guard.as_mut()?;
         let result = act(queue);
@@ -86,7 +116,7 @@ impl Broadcasts {
         let runnable = queue.is_runnable();
         drop(guard);
         if runnable {
-            task.wake.notify_one();
+            self.delivery_task.notify_one();
         }
         Some(result)
     }
@@ -96,7 +126,7 @@ impl Broadcasts {
     }
 }
 
-/// The result of [`Driver::begin_broadcast`].
+/// The result of [`Broadcasts::begin`].
 pub(super) enum Beginning {
     Started(Started),
     Queued(Queued),
@@ -120,40 +150,41 @@ impl Future for Queued {
 
 impl Drop for Queued {
     fn drop(&mut self) {
-        drop(self.driver.with_admission(|queue| queue.cancel(&self.group, self.id)));
+        drop(self.driver.broadcasts.with_admission(|queue| queue.cancel(&self.group, self.id)));
     }
 }
 
 // Calls.
-impl Driver {
+impl Broadcasts {
     /// Starts or queues a broadcast without waiting. Returns `false` if there is no capacity.
-    pub(crate) fn try_broadcast(self: &Arc<Self>, cast: NewCast) -> bool {
-        let accepted = if reentry::is_delivering() || self.broadcasts.has_queued(&cast.group) {
-            self.enqueue(cast, Caller::Detached, Mode::Detached).is_ok()
+    pub(super) fn try_broadcast(&self, driver: &Arc<Driver>, broadcast: NewCast) -> bool {
+        let accepted = if reentry::is_delivering() || self.has_queued(&broadcast.group) {
+            self.enqueue(driver, broadcast, Caller::Detached, Mode::Detached).is_ok()
         } else {
-            match self.start_broadcast(cast, Local::Detached, false) {
-                Err(NotStarted::Refused(cast, refusal)) if !refusal.is_pressure() => {
-                    self.enqueue(*cast, Caller::Detached, Mode::Paced).is_ok()
+            match Self::start(driver, broadcast, Local::Detached, false) {
+                Err(NotStarted::Refused(broadcast, refusal)) if !refusal.is_pressure() => {
+                    self.enqueue(driver, *broadcast, Caller::Detached, Mode::Paced).is_ok()
                 }
                 started => started.is_ok(),
             }
         };
-        self.stats.busy.add(u64::from(!accepted));
+        driver.stats.busy.add(u64::from(!accepted));
         accepted
     }
 
     /// Starts a broadcast when there is capacity, and waits for its receipt unless it is at-most-once.
-    pub(crate) async fn broadcast(
-        self: &Arc<Self>,
-        mut cast: NewCast,
+    pub(super) async fn broadcast(
+        &self,
+        driver: &Arc<Driver>,
+        mut broadcast: NewCast,
     ) -> Result<(BroadcastId, Option<Outcome>), BroadcastError> {
-        let receipt = (!cast.at_most_once).then(|| self.broadcasts.receipts.expect_one());
-        cast.ticket = receipt.as_ref().map(|receipt| receipt.ticket);
-        let started = match self.begin_broadcast(cast, true)? {
+        let receipt = if broadcast.at_most_once { None } else { Some(self.receipts.expect_one()) };
+        broadcast.ticket = receipt.as_ref().map(|receipt| receipt.ticket);
+        let started = match self.begin(driver, broadcast, true)? {
             Beginning::Started(started) => started,
             Beginning::Queued(queued) => queued.await?,
         };
-        if self.gaps.is_closed() {
+        if driver.gaps.is_closed() {
             return Err(BroadcastError::Interrupted);
         }
         for delivered in started.delivered {
@@ -171,98 +202,103 @@ impl Driver {
     }
 
     /// Delivers to this node's members only. Returns their number, or 0 if there is no capacity.
-    pub(crate) fn broadcast_local(self: &Arc<Self>, cast: NewCast) -> usize {
-        let members = self.node.local_members(cast.group.as_bytes());
+    pub(super) fn broadcast_local(&self, driver: &Arc<Driver>, broadcast: NewCast) -> usize {
+        let members = driver.node.local_members(broadcast.group.as_bytes());
         if reentry::is_delivering()
-            || !self.deliveries.accepts_own(&cast.group)
-            || self.must_follow(&cast.group)
+            || !driver.deliveries.accepts_own(&broadcast.group)
+            || self.must_follow(&broadcast.group)
         {
-            let accepted = self.enqueue(cast, Caller::Local, Mode::Detached).is_ok();
-            self.stats.busy.add(u64::from(!accepted));
+            let accepted = self.enqueue(driver, broadcast, Caller::Local, Mode::Detached).is_ok();
+            driver.stats.busy.add(u64::from(!accepted));
             return if accepted { members.len() } else { 0 };
         }
-        self.start_local(cast, Local::Unlimited);
+        Self::start_local(driver, broadcast, Local::Unlimited);
         members.len()
     }
 
     /// True if one of this node's broadcasts to `group` is queued or in flight, or if its members here are behind.
-    pub(crate) fn is_sending_to(&self, group: &Group) -> bool {
+    pub(super) fn is_sending_to(&self, driver: &Driver, group: &Group) -> bool {
         // In the order in which a broadcast passes them.
-        self.broadcasts.has_queued(group)
-            || self.node.is_sending_to(group)
-            || !self.deliveries.accepts_own(group)
+        self.has_queued(group) || driver.node.is_sending_to(group) || !driver.deliveries.accepts_own(group)
     }
 
     /// True if a local broadcast to `group` could overtake a queued one.
     fn must_follow(&self, group: &Group) -> bool {
         let is_local = |caller: &Caller| matches!(caller, Caller::Local);
-        self.broadcasts.queued() > 0
-            && self.with_admission(|queue| queue.any_in(group, is_local)) == Some(true)
+        self.queued() > 0 && self.with_admission(|queue| queue.any_in(group, is_local)) == Some(true)
     }
 
     /// Starts a broadcast of a caller that can wait, or queues it.
-    pub(super) fn begin_broadcast(
-        self: &Arc<Self>,
-        mut cast: NewCast,
+    pub(super) fn begin(
+        &self,
+        driver: &Arc<Driver>,
+        mut broadcast: NewCast,
         look_ahead: bool,
     ) -> Result<Beginning, BroadcastError> {
-        let group = &cast.group;
-        if !reentry::is_delivering() && !self.broadcasts.has_queued(group) && !self.should_yield_for(group) {
-            match self.start_broadcast(cast, Local::Awaited, look_ahead) {
+        let group = &broadcast.group;
+        if !reentry::is_delivering()
+            && !self.has_queued(group)
+            && !driver.deliveries.should_yield_for(driver, group)
+        {
+            match Self::start(driver, broadcast, Local::Awaited, look_ahead) {
                 Ok(started) => return Ok(Beginning::Started(started)),
                 Err(NotStarted::Failed(error)) => return Err(error),
                 Err(NotStarted::Refused(refused, refusal)) => {
-                    self.stats.busy.add(u64::from(refusal.is_pressure()));
-                    cast = *refused;
+                    driver.stats.busy.add(u64::from(refusal.is_pressure()));
+                    broadcast = *refused;
                 }
             }
         }
-        let ((reply, started), group) = (oneshot::channel(), cast.group.clone());
-        let id = self.enqueue(cast, Caller::Waiting(reply), Mode::Waiting)?;
-        Ok(Beginning::Queued(Queued { driver: self.clone(), group, id, started }))
+        let (reply, started) = oneshot::channel();
+        let group = broadcast.group.clone();
+        let id = self.enqueue(driver, broadcast, Caller::Waiting(reply), Mode::Waiting)?;
+        Ok(Beginning::Queued(Queued { driver: driver.clone(), group, id, started }))
     }
 
-    fn enqueue(self: &Arc<Self>, cast: NewCast, caller: Caller, mode: Mode) -> Result<u64, BroadcastError> {
+    fn enqueue(
+        &self,
+        driver: &Arc<Driver>,
+        broadcast: NewCast,
+        caller: Caller,
+        mode: Mode,
+    ) -> Result<u64, BroadcastError> {
         let mode = if reentry::is_delivering() { Mode::Deferred } else { mode };
-        let group = cast.group.clone();
-        let pushed = self.with_admission(|queue| queue.push(cast, caller, mode));
+        let group = broadcast.group.clone();
+        let pushed = self.with_admission(|queue| queue.push(broadcast, caller, mode));
         let id = pushed.ok_or(BroadcastError::Stopped)?.map_err(|_| BroadcastError::Busy)?;
         if mode == Mode::Deferred {
-            reentry::defer(self, group, id);
+            reentry::defer(driver, group, id);
         }
         Ok(id)
     }
 }
 
 // Starting.
-impl Driver {
-    fn with_admission<R>(&self, act: impl FnOnce(&mut Admission<Caller>) -> R) -> Option<R> {
-        self.broadcasts.with(&self.deliveries, act)
-    }
-
-    /// Passes a broadcast to the relay and to the local members.
-    fn start_broadcast(
-        &self,
-        mut cast: NewCast,
+impl Broadcasts {
+    /// Passes a broadcast to the relay and to the local members. For `look_ahead`, see
+    /// [`Node::start_broadcast`](crate::node::Node::start_broadcast).
+    fn start(
+        driver: &Driver,
+        mut broadcast: NewCast,
         terms: Local,
         look_ahead: bool,
     ) -> Result<Started, NotStarted> {
-        let for_here = !matches!(&cast.audience, Audience::Node(peer) if peer != self.node.me());
-        if for_here && !self.deliveries.accepts_own(&cast.group) {
-            return Err(NotStarted::Refused(Box::new(cast), Refusal::FanOut));
+        let for_here = !matches!(&broadcast.audience, Audience::Node(peer) if peer != driver.node.me());
+        if for_here && !driver.deliveries.accepts_own(&broadcast.group) {
+            return Err(NotStarted::Refused(Box::new(broadcast), Refusal::FanOut));
         }
         // Only this node delivers to its own members, so the other nodes need not know of the exclusion.
-        let is_fence = cast.is_fence();
-        let local_except = cast.except.take_if(|member| member.peer == *self.node.me() && !is_fence);
-        let attempt = self.pass_to_relay(&cast, look_ahead);
+        let is_fence = broadcast.is_fence();
+        let local_except = broadcast.except.take_if(|member| member.peer == *driver.node.me() && !is_fence);
+        let attempt = driver.pass_to_relay(&broadcast, look_ahead);
         let (id, deliver_here) = match attempt.begun {
             Begun::Sent { id, deliver_here } => (id, deliver_here),
-            Begun::Busy(mut cast) => {
-                cast.except = cast.except.or(local_except);
-                return Err(NotStarted::Refused(cast, Refusal::Relay(attempt.blocker)));
+            Begun::Busy(mut broadcast) => {
+                broadcast.except = broadcast.except.or(local_except);
+                return Err(NotStarted::Refused(broadcast, Refusal::Relay(attempt.blocker)));
             }
-            Begun::NoLink(cast) => {
-                return Err(NotStarted::Failed(match cast.audience {
+            Begun::NoLink(broadcast) => {
+                return Err(NotStarted::Failed(match broadcast.audience {
                     Audience::Node(peer) => BroadcastError::NoSuchNode { node: peer.node },
                     Audience::Group => BroadcastError::Busy,
                 }));
@@ -271,115 +307,132 @@ impl Driver {
         if is_fence {
             return Ok(Started { id, delivered: Vec::new() });
         }
-        self.stats.broadcasts.add(1);
-        if is_list(&cast.group) {
-            let message = Message::new(cast.group, cast.body, id.clone(), cast.headers);
-            let delivered =
-                self.deliver_own_list(OwnDelivery::new(&self.node, message, local_except.as_ref()));
+        driver.stats.broadcasts.add(1);
+        if is_list(&broadcast.group) {
+            let message = Message::new(broadcast.group, broadcast.body, id.clone(), broadcast.headers);
+            let delivery = OwnDelivery::new(&driver.node, message, local_except.as_ref());
+            let delivered = driver.deliveries.deliver_own_list(driver, delivery);
             return Ok(Started { id, delivered });
         }
-        let members = deliver_here.then(|| self.node.local_members(cast.group.as_bytes()));
-        let delivered = members.filter(|members| !members.is_empty()).and_then(|members| {
-            let message = Message::new(cast.group, cast.body, id.clone(), cast.headers);
-            self.deliver_own(&members, OwnDelivery::new(&self.node, message, local_except.as_ref()), terms)
-        });
+        let mut delivered = None;
+        if deliver_here {
+            let members = driver.node.local_members(broadcast.group.as_bytes());
+            if !members.is_empty() {
+                let message = Message::new(broadcast.group, broadcast.body, id.clone(), broadcast.headers);
+                let delivery = OwnDelivery::new(&driver.node, message, local_except.as_ref());
+                delivered = driver.deliveries.deliver_own(driver, &members, delivery, terms);
+            }
+        }
         Ok(Started { id, delivered: delivered.into_iter().collect() })
     }
 
-    fn start_local(&self, cast: NewCast, terms: Local) {
-        let members = self.node.local_members(cast.group.as_bytes());
+    /// Delivers a broadcast to the local members, without the relay.
+    fn start_local(driver: &Driver, broadcast: NewCast, terms: Local) {
+        let members = driver.node.local_members(broadcast.group.as_bytes());
         if !members.is_empty() {
             // The relay's numbers begin at 1.
-            let id = BroadcastId::new(self.node.me().clone(), 0);
-            let message = Message::new(cast.group, cast.body, id, cast.headers);
-            self.deliver_own(&members, OwnDelivery::new(&self.node, message, cast.except.as_ref()), terms);
+            let id = BroadcastId::new(driver.node.me().clone(), 0);
+            let message = Message::new(broadcast.group, broadcast.body, id, broadcast.headers);
+            let delivery = OwnDelivery::new(&driver.node, message, broadcast.except.as_ref());
+            driver.deliveries.deliver_own(driver, &members, delivery, terms);
         }
     }
 
     /// Releases a broadcast that a subscriber made, and starts one on this thread if `start` is set.
-    pub(super) fn release_broadcast(&self, group: &Group, id: u64, start: bool) {
-        self.attempt_next(|queue| {
+    pub(super) fn release(&self, driver: &Driver, group: &Group, id: u64, start: bool) {
+        self.attempt_next(driver, |queue| {
             queue.release(group, id);
             start
         });
     }
 
     /// Attempts the next queued broadcast. Returns `false` if there is none.
-    pub(super) fn start_queued(&self) -> bool {
-        self.broadcasts.queued() > 0 && self.attempt_next(|_| true)
+    pub(super) fn start_queued(&self, driver: &Driver) -> bool {
+        self.queued() > 0 && self.attempt_next(driver, |_| true)
     }
 
-    fn attempt_next(&self, prepare: impl FnOnce(&mut Admission<Caller>) -> bool) -> bool {
+    /// Runs `prepare` on the queue, and if it returns `true`, attempts the next broadcast. Returns `true` if it made an
+    /// attempt.
+    fn attempt_next(&self, driver: &Driver, prepare: impl FnOnce(&mut Admission<Caller>) -> bool) -> bool {
         let next = self.with_admission(|queue| if prepare(queue) { queue.take() } else { None });
-        let Some((entry, cast)) = next.flatten() else { return false };
-        let group = cast.group.clone();
-        let result = match self.contain("broadcast", || self.attempt(&entry.caller, cast)) {
+        let Some((entry, broadcast)) = next.flatten() else { return false };
+        let group = broadcast.group.clone();
+        let result = match driver.contain("broadcast", || Self::attempt(driver, &entry.caller, broadcast)) {
             Some(Ok(started)) => Ok(started),
             Some(Err(NotStarted::Failed(error))) => Err(error),
             None => Err(BroadcastError::Interrupted),
-            Some(Err(NotStarted::Refused(cast, refusal))) => {
-                self.with_admission(|queue| queue.refused(entry, *cast, refusal));
+            Some(Err(NotStarted::Refused(broadcast, refusal))) => {
+                self.with_admission(|queue| queue.refused(entry, *broadcast, refusal));
                 return true;
             }
         };
         // Before the caller is woken, so that its next broadcast need not queue.
         self.with_admission(|queue| queue.done(&group));
         if let Caller::Waiting(reply) = entry.caller {
-            self.contain("broadcast", || drop(reply.send(result)));
+            driver.contain("broadcast", || drop(reply.send(result)));
         }
         true
     }
 
-    fn attempt(&self, caller: &Caller, cast: NewCast) -> Result<Started, NotStarted> {
+    fn attempt(driver: &Driver, caller: &Caller, broadcast: NewCast) -> Result<Started, NotStarted> {
         match caller {
-            Caller::Waiting(reply) if reply.is_closed() || self.is_stopped() => {
+            Caller::Waiting(reply) if reply.is_closed() || driver.is_stopped() => {
                 Err(NotStarted::Failed(BroadcastError::Stopped))
             }
-            Caller::Waiting(_) => self.start_broadcast(cast, Local::Awaited, false),
-            Caller::Detached => self.start_broadcast(cast, Local::Detached, false),
-            Caller::Local if self.deliveries.accepts_own(&cast.group) => {
-                self.start_local(cast, Local::Detached);
-                Ok(Started { id: BroadcastId::new(self.node.me().clone(), 0), delivered: Vec::new() })
+            Caller::Waiting(_) => Self::start(driver, broadcast, Local::Awaited, false),
+            Caller::Detached => Self::start(driver, broadcast, Local::Detached, false),
+            Caller::Local if driver.deliveries.accepts_own(&broadcast.group) => {
+                Self::start_local(driver, broadcast, Local::Detached);
+                Ok(Started { id: BroadcastId::new(driver.node.me().clone(), 0), delivered: Vec::new() })
             }
-            Caller::Local => Err(NotStarted::Refused(Box::new(cast), Refusal::FanOut)),
+            Caller::Local => Err(NotStarted::Refused(Box::new(broadcast), Refusal::FanOut)),
         }
     }
 
     /// Retries the broadcasts that the relay has refused.
-    pub(super) fn retry_broadcasts(&self) {
+    pub(super) fn retry(&self) {
         // An entry that is queued after this check has not been attempted from the queue yet.
-        if self.broadcasts.queued() > 0 {
+        if self.queued() > 0 {
             self.with_admission(Admission::retry);
         }
     }
 
+    /// Retries the refused broadcasts to `group`.
+    pub(super) fn retry_group(&self, group: &Group) {
+        self.with_admission(|queue| queue.retry_group(group));
+    }
+
     /// Fails the broadcasts that have not started, and refuses further ones.
-    pub(super) fn close_admission(&self) {
-        let queue = self.broadcasts.queue.lock().take();
-        self.broadcasts.queued.store(0, Ordering::Release);
-        self.stats.broadcasts_discarded.add(queue.map_or(0, |queue| queue.len() as u64));
+    pub(super) fn close_admission(&self, stats: &Stats) {
+        let queue = self.queue.lock().take();
+        self.queued.store(0, Ordering::Release);
+        stats.broadcasts_discarded.add(queue.map_or(0, |queue| queue.len() as u64));
     }
 }
 
 // Draining.
-impl Driver {
+impl Broadcasts {
     /// Returns a barrier behind all broadcasts accepted so far. From now on, [`Driver::pulse`] reports their progress.
-    pub(crate) fn broadcast_barrier(&self) -> Barrier {
-        self.broadcasts.watched.store(true, Ordering::Relaxed);
+    pub(super) fn barrier(&self, driver: &Driver) -> Barrier {
+        self.watched.store(true, Ordering::Relaxed);
         let queue_id = self.with_admission(|queue| queue.next_id()).unwrap_or_default();
         let mut barrier = Barrier { queue_id, started: None };
-        self.unfinished_before(&mut barrier);
+        self.unfinished_before(driver, &mut barrier);
         barrier
     }
 
     /// Returns the number of broadcasts before `barrier` that are queued, unacknowledged or not yet delivered to
     /// the local members. It can include later ones that started before the last queued one.
-    pub(crate) fn unfinished_before(&self, barrier: &mut Barrier) -> usize {
+    pub(super) fn unfinished_before(&self, driver: &Driver, barrier: &mut Barrier) -> usize {
         let queued = self.with_admission(|queue| queue.count_before(barrier.queue_id)).unwrap_or_default();
-        let next_ids = || (self.node.next_seq(), self.deliveries.with(|queue| queue.next_own_id()));
-        let (seq, own_id) = barrier.started.unwrap_or_else(next_ids);
-        barrier.started = (queued == 0).then_some((seq, own_id));
-        // A broadcast can be both open and undelivered.
-        queued + self.node.open_before(seq).max(self.deliveries.with(|queue| queue.own_before(own_id)))
+        let next = barrier.started.unwrap_or_else(|| NextIds {
+            relay_seq: driver.node.next_seq(),
+            own_delivery: driver.deliveries.next_own_id(),
+        });
+        barrier.started = if queued == 0 { Some(next) } else { None };
+        let unacknowledged = driver.node.open_before(next.relay_seq);
+        let undelivered = driver.deliveries.own_before(next.own_delivery);
+        // A broadcast can be both unacknowledged and undelivered.
+        queued + unacknowledged.max(undelivered)
     }
 }

@@ -6,9 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::carrier::Carrier;
 use super::extension::Served;
+use super::out::Out;
 use super::session::Session;
-use super::{Driver, counting};
+use super::stats::Stats;
+use super::{Driver, capabilities, counting, groups};
 use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
@@ -35,7 +38,7 @@ pub(crate) enum CallError {
     TooLarge,
 }
 
-type Answer = Result<Bytes, CallError>;
+pub(super) type Answer = Result<Bytes, CallError>;
 type Table = calls::Calls<oneshot::Sender<Answer>>;
 
 /// The calls of one scope; `None` once it has stopped.
@@ -92,22 +95,11 @@ impl Drop for Entry<'_> {
 }
 
 // Calling.
-impl Driver {
-    /// Sends a request, and waits for the response while the peer makes progress every `idle_timeout`. If the
-    /// future is dropped, the peer may still execute the request.
-    pub(crate) async fn call(
+impl Calls {
+    /// See [`Driver::call_and_report`].
+    pub(super) async fn call(
         &self,
-        to: &Peer,
-        service: Service,
-        request: Bytes,
-        idle_timeout: Duration,
-    ) -> Answer {
-        self.call_and_report(to, service, request, idle_timeout, || {}).await
-    }
-
-    /// Like [`Driver::call`], and runs `on_sent` once no later request on the same lane can overtake this one.
-    pub(crate) async fn call_and_report(
-        &self,
+        driver: &Driver,
         to: &Peer,
         service: Service,
         request: Bytes,
@@ -115,15 +107,18 @@ impl Driver {
         on_sent: impl FnOnce(),
     ) -> Answer {
         let (waiter, answer) = oneshot::channel();
-        let begun = self.calls.with(|table| match service.is_request() {
-            true => Ok(table.begin_unlimited(to, waiter, idle_timeout, self.now())),
-            false => table.begin(to, waiter, idle_timeout, self.now()),
+        let begun = self.with(|table| {
+            if service.is_request() {
+                Ok(table.begin_unlimited(to, waiter, idle_timeout, driver.now()))
+            } else {
+                table.begin(to, waiter, idle_timeout, driver.now())
+            }
         });
         let call = begun.ok_or(CallError::Unreachable)?.map_err(|_| CallError::Busy)?;
-        let _entry = Entry { calls: &self.calls, call };
+        let _entry = Entry { calls: self, call };
         let message = CallMessage::Request { call, service: service as u8 };
         let sent = async {
-            if let Err(error) = self.send_call(to, &message, request).await {
+            if let Err(error) = send_request(driver, to, &message, request).await {
                 return error;
             }
             on_sent();
@@ -141,13 +136,14 @@ impl Driver {
     /// The caller drops the future when the session ends.
     pub(super) async fn call_until_answered(
         &self,
+        driver: &Driver,
         to: &Peer,
         service: Service,
         request: Bytes,
     ) -> Option<Bytes> {
         const RETRY_DELAY: Duration = Duration::from_secs(1);
         loop {
-            match self.call(to, service, request.clone(), self.config.rpc_timeout).await {
+            match self.call(driver, to, service, request.clone(), driver.config.rpc_timeout, || {}).await {
                 Ok(answer) => return Some(answer),
                 Err(CallError::Declined(Declined::Unknown)) => return None,
                 Err(error) => tracing::debug!(peer = %to, ?service, %error, "request failed; retrying"),
@@ -156,21 +152,51 @@ impl Driver {
         }
     }
 
-    async fn send_call(&self, to: &Peer, message: &CallMessage, body: Bytes) -> Result<(), CallError> {
-        let frame = call_frame(message, body).ok_or(CallError::TooLarge)?;
-        self.send(to, frame).await.map_err(|error| self.call_refused(error))
+    /// Handles a request or a response from a peer.
+    pub(super) fn handle_message(
+        &self,
+        driver: &Arc<Driver>,
+        from: &Peer,
+        message: CallMessage,
+        body: Bytes,
+    ) {
+        match message {
+            CallMessage::Request { call, service } => serve(driver, from, call, service, &body),
+            CallMessage::Answer { call } => self.finish(from, call, Ok(body)),
+            CallMessage::Declined { call, why } => self.finish(from, call, Err(CallError::Declined(why))),
+            CallMessage::Working { call } => {
+                self.with(|table| table.handle_working(from, call, driver.now()));
+            }
+        }
     }
 
-    /// Converts the transport's refusal of a call frame, and counts an oversized frame.
-    fn call_refused(&self, error: SendError) -> CallError {
-        match error {
-            SendError::TooLarge(_) => {
-                self.stats.frames_too_large.add(1);
-                CallError::TooLarge
-            }
-            SendError::NoLink(_) => CallError::Unreachable,
-            SendError::Busy(_) => CallError::Busy,
+    fn finish(&self, from: &Peer, call: u64, answer: Answer) {
+        if let Some(waiter) = self.with(|table| table.handle_end(from, call)).flatten() {
+            // The caller may have been cancelled.
+            let _ = waiter.send(answer);
         }
+    }
+}
+
+async fn send_request(
+    driver: &Driver,
+    to: &Peer,
+    message: &CallMessage,
+    body: Bytes,
+) -> Result<(), CallError> {
+    let frame = call_frame(message, body).ok_or(CallError::TooLarge)?;
+    driver.carrier.send(to, frame).await.map_err(|error| call_refused(&driver.stats, error))
+}
+
+/// Converts the transport's refusal of a call frame, and counts an oversized frame.
+fn call_refused(stats: &Stats, error: SendError) -> CallError {
+    match error {
+        SendError::TooLarge(_) => {
+            stats.frames_too_large.add(1);
+            CallError::TooLarge
+        }
+        SendError::NoLink(_) => CallError::Unreachable,
+        SendError::Busy(_) => CallError::Busy,
     }
 }
 
@@ -184,98 +210,83 @@ fn call_frame(message: &CallMessage, body: Bytes) -> Option<Frame> {
     wire::encode_call(message).map(|head| Frame::new(lane, head, body))
 }
 
-// Answering.
-impl Driver {
-    pub(super) fn call_message(self: &Arc<Self>, from: &Peer, message: CallMessage, body: Bytes) {
-        match message {
-            CallMessage::Request { call, service } => self.serve(from, call, service, &body),
-            CallMessage::Answer { call } => self.finish(from, call, Ok(body)),
-            CallMessage::Declined { call, why } => self.finish(from, call, Err(CallError::Declined(why))),
-            CallMessage::Working { call } => {
-                self.calls.with(|table| table.handle_working(from, call, self.now()));
+/// Passes a peer's request to its service, and sends the response unless a task does so later.
+fn serve(driver: &Arc<Driver>, from: &Peer, call: u64, service: u8, request: &Bytes) {
+    let Some(session) = driver.session(from) else { return };
+    let Some(permit) = session.try_begin_serving() else {
+        // The refusal is not queued, so that a peer above its limit cannot use more memory.
+        try_answer(driver, from, &CallMessage::Declined { call, why: Declined::Busy }, Bytes::new());
+        return;
+    };
+    let result = match Service::of(service) {
+        Some(Service::Members) => counting::serve(&driver.node, request).ok_or(Declined::Malformed),
+        Some(Service::Capabilities) => Ok(capabilities::serve(driver, &session, request)),
+        Some(Service::Gaps) => {
+            driver.gaps.serve_report(driver, from, request);
+            Ok(Bytes::new())
+        }
+        Some(Service::Departures) => driver.majority.serve_departures(driver, from, request),
+        Some(Service::Ballot) => driver.majority.serve_ballot(driver, from, request),
+        Some(Service::Groups) => groups::serve(driver, request),
+        Some(Service::Flood) => {
+            driver.node.handle_flood_request(from, &mut Out::new(driver));
+            Ok(Bytes::new())
+        }
+        Some(service @ (Service::Requests | Service::TimedRequests)) => {
+            let mut extensions = driver.extensions();
+            match extensions
+                .find_map(|extension| extension.serve_in_task(driver, &session, call, service, request))
+            {
+                Some(Served::Later) => return,
+                Some(Served::Now(result)) => result,
+                None => Err(Declined::Unknown),
             }
         }
-    }
-
-    fn finish(&self, from: &Peer, call: u64, answer: Answer) {
-        if let Some(waiter) = self.calls.with(|table| table.handle_end(from, call)).flatten() {
-            let _ = waiter.send(answer);
+        Some(service) => {
+            let result =
+                driver.extensions().find_map(|extension| extension.serve(driver, from, service, request));
+            result.unwrap_or(Err(Declined::Unknown))
         }
-    }
+        None => Err(Declined::Unknown),
+    };
+    let (message, body) = match result {
+        Ok(body) => (CallMessage::Answer { call }, body),
+        Err(why) => (CallMessage::Declined { call, why }, Bytes::new()),
+    };
+    answer(driver, session, permit, message, body);
+}
 
-    fn serve(self: &Arc<Self>, from: &Peer, call: u64, service: u8, request: &Bytes) {
-        let Some(session) = self.session(from) else { return };
-        let Ok(slot) = session.serving.clone().try_acquire_owned() else {
-            // The refusal is not queued, so that a peer above its limit cannot use more memory.
-            self.try_answer(from, &CallMessage::Declined { call, why: Declined::Busy }, Bytes::new());
-            return;
-        };
-        let answer = match Service::of(service) {
-            Some(Service::Members) => counting::serve(&self.node, request).ok_or(Declined::Malformed),
-            Some(Service::Capabilities) => Ok(self.serve_capabilities(&session, request)),
-            Some(Service::Gaps) => {
-                self.serve_gap_report(from, request);
-                Ok(Bytes::new())
-            }
-            Some(Service::Departures) => self.serve_departures(from, request),
-            Some(Service::Ballot) => self.serve_ballot(from, request),
-            Some(Service::Groups) => self.serve_groups(request),
-            Some(Service::Flood) => {
-                self.serve_flood_request(from);
-                Ok(Bytes::new())
-            }
-            Some(service @ (Service::Requests | Service::TimedRequests)) => {
-                match self
-                    .extensions()
-                    .find_map(|extension| extension.serve_in_task(self, &session, call, service, request))
-                {
-                    Some(Served::Later) => return,
-                    Some(Served::Now(answer)) => answer,
-                    None => Err(Declined::Unknown),
-                }
-            }
-            Some(service) => {
-                let answer =
-                    self.extensions().find_map(|extension| extension.serve(self, from, service, request));
-                answer.unwrap_or(Err(Declined::Unknown))
-            }
-            None => Err(Declined::Unknown),
-        };
-        let (message, body) = match answer {
-            Ok(body) => (CallMessage::Answer { call }, body),
-            Err(why) => (CallMessage::Declined { call, why }, Bytes::new()),
-        };
-        self.answer(session, slot, message, body);
+/// Sends a response, and holds `permit` until the transport has taken it. Spawns a task only if its queue is full.
+fn answer(
+    driver: &Arc<Driver>,
+    session: Arc<Session>,
+    permit: OwnedSemaphorePermit,
+    message: CallMessage,
+    body: Bytes,
+) {
+    if try_answer(driver, &session.peer, &message, body.clone()) {
+        return;
     }
+    let Some(frame) = call_frame(&message, body) else { return };
+    let task_driver = driver.clone();
+    driver.tasks.spawn_reply(async move {
+        session.send(&task_driver.carrier, frame).await;
+        drop(permit);
+    });
+}
 
-    /// Sends a response. Spawns a task only if the transport's queue is full.
-    fn answer(
-        self: &Arc<Self>,
-        session: Arc<Session>,
-        slot: OwnedSemaphorePermit,
-        message: CallMessage,
-        body: Bytes,
-    ) {
-        if self.try_answer(&session.peer, &message, body.clone()) {
-            return;
-        }
-        let (driver, Some(frame)) = (self.clone(), call_frame(&message, body)) else { return };
-        self.spawn_reply(async move {
-            session.send(&driver, frame).await;
-            drop(slot);
-        });
+/// Sends the response to a request that was served [later](Served::Later), unless its session has ended.
+pub(crate) async fn answer_from_task(carrier: &Carrier, session: &Session, call: u64, body: Bytes) {
+    if let Some(head) = wire::encode_call(&CallMessage::Answer { call }) {
+        session.send(carrier, Frame::new(Lane::Bulk, head, body)).await;
     }
+}
 
-    /// Sends the response to a request that was served [later](Served::Later), unless its session has ended.
-    pub(crate) async fn answer_from_task(&self, session: &Session, call: u64, body: Bytes) {
-        if let Some(head) = wire::encode_call(&CallMessage::Answer { call }) {
-            session.send(self, Frame::new(Lane::Bulk, head, body)).await;
-        }
-    }
-
-    /// Returns false if the transport's queue is full, and true if the frame was sent or never can be.
-    fn try_answer(&self, to: &Peer, message: &CallMessage, body: Bytes) -> bool {
-        let Some(frame) = call_frame(message, body) else { return true };
-        self.try_send(to, frame).map_err(|error| self.call_refused(error)) != Err(CallError::Busy)
+/// Returns false if the transport's queue is full, and true if the frame was sent or never can be.
+fn try_answer(driver: &Driver, to: &Peer, message: &CallMessage, body: Bytes) -> bool {
+    let Some(frame) = call_frame(message, body) else { return true };
+    match driver.carrier.try_send(to, frame) {
+        Ok(()) => true,
+        Err(error) => call_refused(&driver.stats, error) != CallError::Busy,
     }
 }

@@ -1,51 +1,82 @@
-//! Asks each peer for its capabilities, once per session, and compares its size limits. The rules are in `wire/capabilities.rs`.
+//! Asks each peer for its capabilities, once per session, and compares its size limits. The rules are in
+//! `wire/capabilities.rs`.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Driver;
 use super::session::Session;
-use crate::types::{NodeId, Peer};
+use super::{Driver, undecodable};
+use crate::config::Config;
+use crate::node::relay::Features;
+use crate::transport::Lane;
+use crate::types::Peer;
 use crate::wire::calls::Service;
-use crate::wire::capabilities::Capabilities;
+use crate::wire::capabilities::{Capabilities, Capability};
 use crate::wire::limits::SizeLimits;
 
-impl Driver {
-    /// Waits for the peer's answer, however long: a paused or overloaded peer must not be mistaken for an old one.
-    pub(super) async fn ask_capabilities(&self, peer: &Peer) -> Capabilities {
-        let answer = self.call_until_answered(peer, Service::Capabilities, self.size_limits().encode()).await;
-        answer.map(|answer| Capabilities::decode(&answer)).unwrap_or_default()
+/// The task that learns the peer's capabilities, and then sends the flood requests, which need one of them.
+pub(super) async fn negotiate(driver: Arc<Driver>, session: Arc<Session>) {
+    let Some(learned) = session.while_open(Lane::Bulk, ask(&driver, &session.peer)).await else { return };
+    // The task is restarted if it panics, and must not announce the capabilities twice.
+    if session.set_capabilities(learned) {
+        announce(&driver, &session, learned);
     }
+    if learned.has(Capability::FloodsOnRequest) {
+        session.while_open(Lane::Bulk, undecodable::request_floods(&driver, &session)).await;
+    }
+}
 
-    /// Answers the peer's request, and warns if it states other size limits.
-    pub(super) fn serve_capabilities(&self, session: &Session, request: &[u8]) -> Bytes {
-        // The peer repeats a request that times out.
-        if let Some(theirs) = SizeLimits::decode(request)
-            && !session.limits_compared.swap(true, Ordering::Relaxed)
-        {
-            for (option, ours, theirs) in self.size_limits().differences(theirs) {
-                tracing::warn!(
-                    node = %self.node.me().node, peer = %session.peer,
-                    "`{option}` mismatch: this node has {ours}, the peer {theirs}; one can send what the other does \
-                     not allow"
-                );
-            }
+/// Waits for the peer's answer, however long: a paused or overloaded peer must not be mistaken for an old one.
+async fn ask(driver: &Driver, peer: &Peer) -> Capabilities {
+    let request = size_limits(&driver.config).encode();
+    let answer = driver.calls.call_until_answered(driver, peer, Service::Capabilities, request).await;
+    answer.map(|answer| Capabilities::decode(&answer)).unwrap_or_default()
+}
+
+/// Passes the peer's capabilities to the node, the gap tracker, the majority vote and the extensions.
+fn announce(driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
+    let peer = &session.peer;
+    tracing::debug!(%peer, capabilities = ?learned, "learned the peer's capabilities");
+    let features = Features {
+        selective_acks: learned.has(Capability::SelectiveAcks),
+        annotated_batches: learned.has(Capability::AnnotatedBatches),
+        gap_reports: learned.has(Capability::GapReports),
+        keeps_order: learned.has(Capability::KeepsOrder),
+        group_lists: learned.has(Capability::GroupLists),
+        repeated_digests: learned.has(Capability::RepeatedDigests),
+    };
+    driver.update(|node, wire| node.handle_features(peer, features, wire));
+    driver.gaps.update(driver, |gaps, now| {
+        gaps.handle_capabilities(peer, learned.has(Capability::GapReports), now);
+        if learned.has(Capability::NumberedGaps) {
+            gaps.enable_numbers(peer);
         }
-        Capabilities::current().encode()
+    });
+    driver.majority.refresh(driver);
+    session.schedule_departures();
+    for extension in driver.extensions() {
+        extension.capabilities_learned(driver, session, learned);
     }
+}
 
-    fn size_limits(&self) -> SizeLimits {
-        SizeLimits { payload: self.config.max_payload_len as u64, group: self.config.max_group_len as u64 }
+/// Answers the peer's request, and warns if it states other size limits.
+pub(super) fn serve(driver: &Driver, session: &Session, request: &[u8]) -> Bytes {
+    // The peer repeats a request that times out, and one warning is enough.
+    if let Some(theirs) = SizeLimits::decode(request)
+        && session.begin_limits_comparison()
+    {
+        for (option, ours, theirs) in size_limits(&driver.config).differences(theirs) {
+            tracing::warn!(
+                node = %driver.node.me().node, peer = %session.peer,
+                "`{option}` mismatch: this node has {ours}, the peer {theirs}; one can send what the other does \
+                 not allow"
+            );
+        }
     }
+    Capabilities::current().encode()
+}
 
-    /// Returns the capabilities of each connected peer that has answered.
-    pub(crate) fn peer_capabilities(&self) -> BTreeMap<NodeId, Capabilities> {
-        let sessions = self.sessions();
-        sessions
-            .iter()
-            .filter_map(|session| Some((session.peer.node.clone(), session.capabilities()?)))
-            .collect()
-    }
+fn size_limits(config: &Config) -> SizeLimits {
+    SizeLimits { payload: config.max_payload_len as u64, group: config.max_group_len as u64 }
 }

@@ -6,8 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Driver;
-use super::member::report_panic;
+use super::stats::Stats;
 use crate::panics::catch_future;
 use crate::transport::{Frame, SendError, Transport};
 use crate::types::Peer;
@@ -20,25 +19,28 @@ pub(crate) struct Carrier {
     transport: Arc<dyn Transport>,
     max_frame: usize,
     /// See [`Transport::allows_deferred_sends`].
-    pub(super) defers: bool,
+    defers: bool,
+    stats: Arc<Stats>,
 }
 
 impl Carrier {
-    pub(super) fn new(transport: Arc<dyn Transport>, max_frame: usize) -> Self {
-        Self { defers: transport.allows_deferred_sends(), transport, max_frame }
+    pub(super) fn new(transport: Arc<dyn Transport>, max_frame: usize, stats: Arc<Stats>) -> Self {
+        Self { defers: transport.allows_deferred_sends(), transport, max_frame, stats }
+    }
+
+    pub(super) fn allows_deferred_sends(&self) -> bool {
+        self.defers
     }
 
     pub(crate) fn max_frame(&self) -> usize {
         self.max_frame
     }
-}
 
-impl Driver {
     /// Calls [`Transport::try_send`], and returns `None` if it panics. For callers that can rebuild the
     /// frame.
     pub(super) fn offer(&self, to: &Peer, frame: Frame) -> Option<Result<(), SendError>> {
         let bytes = frame.len() as u64;
-        let sent = self.contain("try_send", || self.carrier.transport.try_send(to, frame))?;
+        let sent = self.stats.contain("try_send", || self.transport.try_send(to, frame))?;
         Some(sent.inspect(|()| self.stats.bytes_out.add(bytes)))
     }
 
@@ -52,19 +54,25 @@ impl Driver {
     pub(super) async fn send(&self, to: &Peer, mut frame: Frame) -> Result<(), SendError> {
         loop {
             let again = frame.clone();
-            match catch_future(|| self.carrier.transport.send(to, frame)).await {
+            match catch_future(|| self.transport.send(to, frame)).await {
                 Ok(sent) => return sent.inspect(|()| self.stats.bytes_out.add(again.len() as u64)),
-                Err(panicked) => report_panic(Some(self), "send", panicked),
+                Err(panicked) => self.stats.record_panic("send", panicked),
             }
             tokio::time::sleep(RETRY_DELAY).await;
             frame = again;
         }
     }
 
+    /// Counts and logs a frame that the transport has refused as too large.
+    pub(crate) fn record_too_large(&self, peer: &Peer, frame: &Frame) {
+        self.stats.frames_too_large.add(1);
+        tracing::error!(%peer, bytes = frame.len(), limit = self.max_frame(), "message exceeds the transport's frame limit");
+    }
+
     /// See [`Transport::shutdown`].
-    pub(super) async fn leave_network(&self) {
-        if let Err(panicked) = catch_future(|| self.carrier.transport.shutdown()).await {
-            report_panic(Some(self), "shutdown", panicked);
+    pub(super) async fn shutdown(&self) {
+        if let Err(panicked) = catch_future(|| self.transport.shutdown()).await {
+            self.stats.record_panic("shutdown", panicked);
         }
     }
 }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::Driver;
 use super::member::Member;
+use super::{Driver, missing};
 use crate::node::Node;
 use crate::types::{Group, NodeId, Peer};
 use crate::view::ViewHash;
@@ -77,54 +77,56 @@ fn encode(message: &impl Serialize) -> Option<Bytes> {
     postcard::to_allocvec(message).ok().map(Bytes::from)
 }
 
-impl Driver {
-    /// Queries all holders in parallel. Takes at most twice `rpc_timeout`.
-    pub(crate) async fn member_count(self: &Arc<Self>, group: Group) -> MemberCount {
-        let mut count = self.node.local_members(group.as_bytes()).len() as u64;
-        let mut missing = self.nodes_to_ask(async { self.holders(&group).await.1.ok() }).await;
-        let mut answers = JoinSet::new();
-        for session in missing.iter().filter_map(|node| self.session_with(node)) {
-            let driver = self.clone();
-            let request = Request::Count { group: group.clone() };
-            let answer =
-                async move { (session.peer.node.clone(), driver.ask(&session.peer, &request).await) };
-            answers.spawn_on(answer, &self.runtime);
+/// Queries all holders in parallel. Takes at most twice `rpc_timeout`.
+pub(crate) async fn member_count(driver: &Arc<Driver>, group: Group) -> MemberCount {
+    let mut count = driver.node.local_members(group.as_bytes()).len() as u64;
+    let lookup = async {
+        let (_router, holders) = holders(driver, &group).await;
+        holders.ok()
+    };
+    let mut missing = missing::nodes_to_ask(driver, lookup).await;
+    let mut answers = JoinSet::new();
+    let runtime = &driver.runtime;
+    for session in missing.iter().filter_map(|node| driver.session_with(node)) {
+        let driver = driver.clone();
+        let request = Request::Count { group: group.clone() };
+        let answer = async move { (session.peer.node.clone(), ask(&driver, &session.peer, &request).await) };
+        answers.spawn_on(answer, runtime);
+    }
+    while let Some(answer) = answers.join_next().await {
+        if let Ok((node, Some(Reply::Count(more)))) = answer {
+            count = count.saturating_add(more);
+            missing.remove(&node);
         }
-        while let Some(answer) = answers.join_next().await {
-            if let Ok((node, Some(Reply::Count(more)))) = answer {
-                count = count.saturating_add(more);
-                missing.remove(&node);
-            }
+    }
+    MemberCount { count, missing: missing.into_iter().collect() }
+}
+
+/// Returns the group's router, and the holders in its table unless a broadcast would be flooded.
+pub(crate) async fn holders(driver: &Driver, group: &Group) -> (NodeId, Result<Vec<NodeId>, FloodCause>) {
+    let published = driver.node.published();
+    let router = published.router(group.as_bytes());
+    let sender = published.sender_hash();
+    let holders = if sender == ViewHash::UNSETTLED {
+        Err(FloodCause::NotReady)
+    } else if router == driver.node.me() {
+        let targets = driver.node.targets(group.as_bytes(), sender);
+        targets.map(|nodes| nodes.as_slice().to_vec()).map_err(|_| FloodCause::NotReady)
+    } else if published.connection(router).is_none_or(|connection| connection.suspect) {
+        Err(FloodCause::RouterUnreachable)
+    } else {
+        match ask(driver, router, &Request::Holders { group: group.clone(), sender }).await {
+            Some(Reply::Holders(nodes)) => nodes.ok_or(FloodCause::RouterNotReady),
+            Some(Reply::Count(_)) | None => Err(FloodCause::RouterUnreachable),
         }
-        MemberCount { count, missing: missing.into_iter().collect() }
-    }
+    };
+    (router.node.clone(), holders)
+}
 
-    /// Returns the group's router, and the holders in its table if it can vouch for them.
-    pub(crate) async fn holders(&self, group: &Group) -> (NodeId, Result<Vec<NodeId>, FloodCause>) {
-        let published = self.node.published();
-        let (router, sender) = (published.router(group.as_bytes()), published.sender_hash());
-        let holders = if sender == ViewHash::UNSETTLED {
-            Err(FloodCause::NotReady)
-        } else if router == self.node.me() {
-            let targets = self.node.targets(group.as_bytes(), sender);
-            targets.map(|nodes| nodes.as_slice().to_vec()).map_err(|_| FloodCause::NotReady)
-        } else if published.connection(router).is_none_or(|connection| connection.suspect) {
-            Err(FloodCause::RouterUnreachable)
-        } else {
-            match self.ask(router, &Request::Holders { group: group.clone(), sender }).await {
-                Some(Reply::Holders(nodes)) => nodes.ok_or(FloodCause::RouterNotReady),
-                Some(Reply::Count(_)) | None => Err(FloodCause::RouterUnreachable),
-            }
-        };
-        (router.node.clone(), holders)
-    }
-
-    async fn ask(&self, peer: &Peer, request: &Request) -> Option<Reply> {
-        let answer = self.call(peer, Service::Members, encode(request)?, self.config.rpc_timeout).await;
-        let answer =
-            answer.inspect_err(|error| tracing::debug!(%peer, %error, "group membership query failed"));
-        postcard::from_bytes(&answer.ok()?).ok()
-    }
+async fn ask(driver: &Driver, peer: &Peer, request: &Request) -> Option<Reply> {
+    let answer = driver.call(peer, Service::Members, encode(request)?, driver.config.rpc_timeout).await;
+    let answer = answer.inspect_err(|error| tracing::debug!(%peer, %error, "group membership query failed"));
+    postcard::from_bytes(&answer.ok()?).ok()
 }
 
 #[cfg(test)]
@@ -136,7 +138,8 @@ mod tests {
     #[test]
     fn a_malformed_request_has_no_answer() {
         let me = Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN);
-        let node = Node::new(me, Settings::from(&crate::Config::default()), std::time::Duration::ZERO);
+        let node =
+            Node::new(me, Settings::from(&crate::config::Config::default()), std::time::Duration::ZERO);
         for hostile in [&[][..], &[2], &[9, 9, 9], &[1, 0xff, 0xff, 0xff, 0xff, 0x0f, 1]] {
             assert_eq!(serve(&node, hostile), None, "{hostile:?}");
         }

@@ -10,7 +10,6 @@ use super::member::{Member, Target};
 use super::{Driver, reentry};
 use crate::delivery::{Gap, GapCause, Message, Offer, Recipients, Scheduler};
 use crate::node::{MemberRef, Node, Time};
-use crate::types::Group;
 
 /// The time that one unit of work stands for.
 const NANOS_PER_WORK: u128 = 100;
@@ -18,7 +17,7 @@ const NANOS_PER_WORK: u128 = 100;
 const CHARGE_BY_TIME_ABOVE: Duration = Duration::from_micros(2);
 
 /// The fan-out's access to the members, for one frame, broadcast or turn.
-pub(super) struct Members<'a> {
+pub(super) struct DeliveryContext<'a> {
     driver: &'a Driver,
     scheduler: Scheduler,
     /// The end of the previous timed delivery, so that consecutive ones read the clock once each.
@@ -26,10 +25,11 @@ pub(super) struct Members<'a> {
     accepted: u64,
     dropped: u64,
     ended: Vec<Member>,
-    pub(super) unpacked: Vec<Option<Message>>,
+    /// The messages of the frame that is being received, if they were unpacked before the queue was locked.
+    unpacked: Vec<Option<Message>>,
 }
 
-impl<'a> Members<'a> {
+impl<'a> DeliveryContext<'a> {
     pub(super) fn new(driver: &'a Driver, now: Time) -> Self {
         let single_threaded = driver.runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
         let scheduler = Scheduler { now, yields: driver.deliveries.yields(), single_threaded };
@@ -42,6 +42,10 @@ impl<'a> Members<'a> {
             ended: Vec::new(),
             unpacked: Vec::new(),
         }
+    }
+
+    pub(super) fn set_unpacked(&mut self, messages: Vec<Option<Message>>) {
+        self.unpacked = messages;
     }
 
     /// Converts the time since the last charge into work. Uses Tokio's clock, so that turns are deterministic in
@@ -63,7 +67,7 @@ impl<'a> Members<'a> {
             Offer::Accepted => self.accepted += 1,
             Offer::Buffered => {
                 self.accepted += 1;
-                self.driver.deliveries.buffering.lock().push(member.clone());
+                self.driver.deliveries.watch_burst(member);
             }
             Offer::Dropped(count) => self.dropped += count,
             Offer::Disconnected | Offer::Closed => {
@@ -88,18 +92,18 @@ impl<'a> Members<'a> {
     fn remove_ended(&mut self) {
         while let Some(member) = self.ended.pop() {
             self.clock = None;
-            self.driver.contain("leave", || self.driver.end_member(&member));
+            self.driver.contain("leave", || end_member(self.driver, &member));
         }
     }
 }
 
-impl Drop for Members<'_> {
+impl Drop for DeliveryContext<'_> {
     fn drop(&mut self) {
         self.flush();
     }
 }
 
-impl Recipients for Members<'_> {
+impl Recipients for DeliveryContext<'_> {
     type Member = Member;
 
     fn node(&self) -> &Node<Member> {
@@ -137,7 +141,9 @@ impl Recipients for Members<'_> {
     fn tell(&mut self, member: &MemberRef<Member>, gap: &Gap, generations: &Range<u64>) {
         if generations.contains(&member.handle.generation()) {
             self.clock = None;
-            self.dropped += if gap.cause() == GapCause::Overflow { gap.missed() } else { 0 };
+            if gap.cause() == GapCause::Overflow {
+                self.dropped += gap.missed();
+            }
             self.driver.stats.count_gap(gap.cause());
             if !member.handle.tell(gap) {
                 self.ended.push(member.handle.clone());
@@ -149,44 +155,22 @@ impl Recipients for Members<'_> {
         self.flush();
         // After each message, because a burst may cause more answers than the admission queue holds.
         let caused = reentry::release_deferred();
-        self.clock = self.clock.filter(|_| caused == 0);
+        if caused > 0 {
+            self.clock = None;
+        }
         caused
     }
 }
 
-impl Driver {
-    /// Runs the timers of the mailboxes that have a burst buffer. Calls wakers, so the caller must hold no lock.
-    pub(super) fn expire_bursts(&self) {
-        let (mut buffering, now) = (std::mem::take(&mut *self.deliveries.buffering.lock()), self.now());
-        let mut members = Members::new(self, now);
-        buffering.retain(|member| {
-            let Some(Target::Mailbox(mailbox)) = member.target() else { return false };
-            let result = mailbox.handle_tick(now);
-            if let Some(overflow) = result.filter(|result| *result != Offer::Accepted) {
-                let _never_waits = members.record(member, overflow);
-            }
-            result.is_none()
-        });
-        self.deliveries.buffering.lock().append(&mut buffering);
-    }
-
-    /// Removes a member whose subscriber has closed or panicked.
-    fn end_member(&self, member: &Member) {
-        self.update(|node, _| {
-            let leave = || node.leave(member.group().as_bytes(), member.id().number, self.now());
-            if self.registry.end(member, leave) {
-                self.stats.closed_members.add(1);
-                let (member, group) = (member.id().clone(), member.group().clone());
-                self.events.publish(Event::MemberEnded { member, group });
-            }
-        });
-    }
-
-    /// Drops one guard of a membership, and leaves the group if it was the last. Neither waits nor spawns.
-    pub(crate) fn release(&self, group: &Group, number: u64, generation: u64) {
-        self.update(|node, _| {
-            self.registry
-                .release(group, number, generation, || node.leave(group.as_bytes(), number, self.now()));
-        });
-    }
+/// Removes a member whose subscriber has closed or panicked.
+fn end_member(driver: &Driver, member: &Member) {
+    driver.update(|node, _| {
+        let leave = || node.leave(member.group().as_bytes(), member.id().number, driver.now());
+        if driver.registry.end(member, leave) {
+            driver.stats.closed_members.add(1);
+            driver
+                .events
+                .publish(Event::MemberEnded { member: member.id().clone(), group: member.group().clone() });
+        }
+    });
 }

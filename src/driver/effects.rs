@@ -1,23 +1,21 @@
 //! The only way to change the node: [`Driver::update`] runs an input and then carries out its effects.
 
-use std::sync::atomic::Ordering;
-
 use super::events::Event;
 use super::member::Member;
-use super::{Driver, Out, ScopeState};
+use super::out::Out;
+use super::{Driver, ScopeState, readiness};
 use crate::node::relay::{Attempt, NewCast};
 use crate::node::{Action, Actions, Effect, Node, NodeEvent};
 use crate::transport::Cork;
-use crate::types::Peer;
 
 impl Driver {
     /// Gives the node one or more inputs, and carries out their effects. Wakers run, so the caller must hold no lock.
     pub(crate) fn update<R>(&self, act: impl FnOnce(&Node<Member>, &mut Out<'_>) -> R) -> R {
         let result = act(&self.node, &mut Out::new(self));
         let mut actions = Actions::new();
-        let events = self.node.poll_actions(&mut actions);
+        let has_events = self.node.poll_actions(&mut actions);
         self.carry_out_all(&actions);
-        if events {
+        if has_events {
             self.publish_events();
         }
         self.report_progress();
@@ -25,10 +23,12 @@ impl Driver {
     }
 
     /// Starts a broadcast and carries out its effects; see [`Node::start_broadcast`].
-    pub(super) fn pass_to_relay(&self, cast: &NewCast, look_ahead: bool) -> Attempt {
+    pub(super) fn pass_to_relay(&self, broadcast: &NewCast, look_ahead: bool) -> Attempt {
         loop {
-            let (mut actions, mut out, cork) = (Actions::new(), Out::new(self), Cork::all());
-            let attempt = self.node.start_broadcast(cast, look_ahead, &mut out, &mut actions);
+            let mut actions = Actions::new();
+            let mut out = Out::new(self);
+            let cork = Cork::all();
+            let attempt = self.node.start_broadcast(broadcast, look_ahead, &mut out, &mut actions);
             let reopened = out.flush();
             drop(cork);
             if !actions.is_empty() {
@@ -38,7 +38,7 @@ impl Driver {
             if reopened {
                 self.update(|_, _| {});
             }
-            // A full send queue is no reason to refuse the broadcast if the transport has just emptied it.
+            // A full flush queue is no reason to refuse the broadcast if the transport has just emptied it.
             if !reopened || attempt.blocker.is_none() {
                 return attempt;
             }
@@ -51,80 +51,91 @@ impl Driver {
             Action::Effect(_) | Action::Acknowledge(_) | Action::Retry(_) => None,
         });
         if receipts.clone().next().is_some() {
-            self.broadcasts.receipts.record(receipts, || self.now());
+            self.broadcasts.receipts().record(receipts, || self.now());
         }
-        actions.iter().for_each(|action| self.carry_out(action));
+        for action in actions {
+            self.carry_out(action);
+        }
     }
 
     /// Notifies [`Driver::pulse`] if a drain or a shutdown has begun.
     pub(crate) fn report_progress(&self) {
-        if self.broadcasts.watched.load(Ordering::Relaxed) {
+        if self.broadcasts.is_watched() {
             self.pulse.notify_waiters();
         }
     }
 
     fn carry_out(&self, action: &Action) {
         match action {
-            Action::Effect(Effect::Transmit(peer)) => self.wake_senders(peer),
-            Action::Acknowledge(peer) => self.send_acks(peer),
-            Action::Effect(Effect::Work) => self.work.notify_one(),
+            Action::Effect(Effect::Transmit(peer)) => {
+                if let Some(session) = self.session(peer) {
+                    session.wake_senders();
+                }
+            }
+            Action::Acknowledge(peer) => {
+                if let Some(session) = self.session(peer) {
+                    session.send_acks(self);
+                }
+            }
+            Action::Effect(Effect::Work) => self.tasks.wake_work_task(),
             Action::Effect(Effect::Joined { ticket, result }) => self.joins.answer(*ticket, result.clone()),
             Action::Effect(Effect::Changed) => self.publish_change(),
-            Action::Effect(Effect::Release) => self.broadcasts.release_due.notify_one(),
-            Action::Effect(Effect::Room) => self.retry_broadcasts(),
-            Action::Retry(group) => {
-                _ = self.broadcasts.with(&self.deliveries, |queue| queue.retry_group(group))
-            }
+            Action::Effect(Effect::Release) => self.broadcasts.request_release(),
+            Action::Effect(Effect::Room) => self.broadcasts.retry(),
+            Action::Retry(group) => self.broadcasts.retry_group(group),
             // `poll_actions` returns receipts as such, and leaves the events to `publish_events`.
             Action::Receipt(_) | Action::Effect(Effect::Settled(_) | Effect::Event(_)) => {}
         }
     }
 
-    pub(super) fn wake_senders(&self, peer: &Peer) {
-        if let Some(session) = self.session(peer) {
-            session.wake_senders();
-        }
-    }
-
+    /// Tells the watchers, the event readers and the extensions of the node's current status and view.
+    ///
     /// Reads the node's state under the watch channel's lock, so that a slower thread cannot publish an older one.
     pub(super) fn publish_change(&self) {
         let mut views = None;
         self.state.send_if_modified(|state| {
             let published = self.node.published();
-            let status = self.status_of(&published);
+            let status = self.readiness.status_of(&published);
             let now = ScopeState { stopped: state.stopped, status, ..ScopeState::of(&published) };
             let before = std::mem::replace(state, now);
             let changed = before != *state;
-            views = (before.view != state.view).then(|| (before.view, state.view.clone()));
+            if before.view != state.view {
+                views = Some((before.view, state.view.clone()));
+            }
             changed
         });
         if let Some((before, after)) = views {
-            self.log_view_change(&before, &after);
+            readiness::log_view_change(self, &before, &after);
         }
-        self.events.publish_status(|| self.node.with_published(|p| (self.status_of(p), p.hash)));
-        self.update_majority(|_| {});
-        self.extensions().for_each(|extension| extension.view_changed(self));
+        self.events.publish_status(|| {
+            self.node.with_published(|published| (self.readiness.status_of(published), published.hash))
+        });
+        self.majority.refresh(self);
+        for extension in self.extensions() {
+            extension.view_changed(self);
+        }
         self.pulse.notify_waiters();
-        self.retry_broadcasts();
+        self.broadcasts.retry();
     }
 
-    /// Lock order: the event hub, then the node's effects.
+    /// Publishes the node's events. Lock order: the event hub, then the node's effects.
     fn publish_events(&self) {
         let mut partitioned = Vec::new();
         self.events.publish_all(|| {
             let (lost, events) = self.node.poll_events();
             for event in &events {
                 if let NodeEvent::Superseded { by } = event {
-                    let _ = self.superseded_by.set(by.clone());
+                    self.readiness.handle_superseded(by);
                 }
                 if let NodeEvent::Partitioned { peer, missing } = event {
                     partitioned.push((peer.clone(), missing.clone()));
                 }
             }
-            (lost > 0).then_some(Event::Lagged(lost)).into_iter().chain(events.into_iter().map(Event::from))
+            let lagged = if lost > 0 { Some(Event::Lagged(lost)) } else { None };
+            lagged.into_iter().chain(events.into_iter().map(Event::from))
         });
         for (peer, missing) in partitioned {
-            self.gate.lock().lacks_link = true;
+            self.readiness.handle_missing_link();
             tracing::warn!(%peer, %missing, "a node in a peer's view is unreachable; flooding broadcasts");
         }
     }

@@ -209,9 +209,14 @@ impl EventHub {
     /// Calls `fetch` under the lock, so that a thread that fetched later events cannot publish them first.
     pub(crate) fn publish_all<I: IntoIterator<Item = Event>>(&self, fetch: impl FnOnce() -> I) {
         let mut hub = self.0.lock();
-        let woken: Vec<Waker> = fetch().into_iter().flat_map(|event| hub.push(&event)).collect();
+        let mut woken = Vec::new();
+        for event in fetch() {
+            woken.extend(hub.push(&event));
+        }
         drop(hub);
-        woken.into_iter().for_each(Waker::wake);
+        for waker in woken {
+            waker.wake();
+        }
     }
 
     /// Publishes the status if it has changed. Calls `read` under the lock, so that changes keep their order.
@@ -225,7 +230,9 @@ impl EventHub {
             let (status, view_hash) = now;
             hub.push(&Event::Status { status, view_hash })
         };
-        woken.into_iter().for_each(Waker::wake);
+        for waker in woken {
+            waker.wake();
+        }
     }
 
     pub(crate) fn close(&self) {
@@ -239,17 +246,20 @@ impl EventHub {
             state.closed = true;
             woken.extend(state.reader.take());
         }
-        woken.into_iter().for_each(Waker::wake);
+        for waker in woken {
+            waker.wake();
+        }
     }
 }
 
 impl Hub {
+    /// Queues `event` for every reader. Returns the wakers to call once the lock is released.
     fn push(&mut self, event: &Event) -> Vec<Waker> {
-        self.readers
-            .iter()
-            .filter_map(Weak::upgrade)
-            .filter_map(|reader| reader.lock().push(event.clone()))
-            .collect()
+        let mut wakers = Vec::new();
+        for reader in self.readers.iter().filter_map(Weak::upgrade) {
+            wakers.extend(reader.lock().push(event.clone()));
+        }
+        wakers
     }
 }
 
@@ -279,7 +289,7 @@ mod tests {
         let number = driver.node.local_members(b"room").slices().flatten().next().unwrap().number;
         for _ in 0..2500 {
             let member = driver.node.leave(b"room", number, driver.now()).unwrap();
-            driver.node.join("room".into(), number, member, driver.next_ticket(), driver.now());
+            driver.node.join("room".into(), number, member, driver.joins.next_ticket(), driver.now());
         }
         driver.update(|_, _| ());
         assert_eq!(events.try_recv(), Some(Event::Lagged(5000 - CAPACITY as u64)));

@@ -49,7 +49,7 @@ pub(crate) struct Losses {
 /// The result of [`Extension::serve_in_task`].
 pub(crate) enum Served {
     Now(Result<Bytes, Declined>),
-    /// A task calls [`Driver::answer_from_task`].
+    /// A task calls [`answer_from_task`](super::calls::answer_from_task).
     Later,
 }
 
@@ -138,25 +138,4 @@ pub(crate) trait Extension: Any + Send + Sync {
 
     /// The scope is stopping. Called while the transport still runs, and again after it has stopped.
     fn close(&self, _driver: &Driver) {}
-}
-
-impl Driver {
-    /// Returns the extension of type `T`, if the scope was started with one.
-    pub(crate) fn extension<T: Extension>(&self) -> Option<&T> {
-        self.extensions.iter().find_map(|extension| (&**extension as &dyn Any).downcast_ref())
-    }
-
-    pub(crate) fn extensions(&self) -> impl Iterator<Item = &dyn Extension> {
-        self.extensions.iter().map(|extension| &**extension)
-    }
-
-    /// Returns the data that a drain still waits for. Once its wait for the absent peers `has_ended`, those that
-    /// refuse dials count as crashed.
-    pub(crate) fn hand_over(&self, has_ended: bool) -> HandOver {
-        let absent = if has_ended { self.gaps.silent_peers() } else { self.absent_peers() };
-        let mut state = HandOver { absent, ..HandOver::default() };
-        self.extensions().for_each(|extension| extension.hand_over(&mut state));
-        state.pending.retain(|name| !state.empty_caches.contains(name));
-        state
-    }
 }

@@ -13,12 +13,14 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout_at;
 
-use super::deliver::Members;
-use super::{Driver, Out, reentry};
+use super::deliver::DeliveryContext;
+use super::member::{Member, Target};
+use super::out::Out;
+use super::{Driver, reentry};
 use crate::bounded_yield::BoundedYield;
 use crate::config::Config;
 use crate::delivery::{
-    FanOut, Gap, Mailbox, MailboxOptions, Next, OwnDelivery, Recipients, SharedMemory, Work, unpack,
+    FanOut, Gap, Mailbox, MailboxOptions, Next, Offer, OwnDelivery, Recipients, SharedMemory, Work, unpack,
 };
 use crate::node::relay::Arrival;
 use crate::node::{LocalMembers, MemberRef, Time};
@@ -45,7 +47,7 @@ const FINAL_SLICES: usize = 200;
 type Caller = Option<oneshot::Sender<()>>;
 
 /// The delivery queue of a scope, with its budget.
-pub(super) struct Deliveries {
+pub(crate) struct Deliveries {
     queue: Mutex<FanOut<Caller>>,
     /// False while the queue is empty, which lets callers skip the lock.
     occupied: AtomicBool,
@@ -59,17 +61,45 @@ pub(super) struct Deliveries {
     sweeps: AtomicU64,
     memory: Arc<SharedMemory>,
     /// The members whose mailboxes have a burst buffer.
-    pub(super) buffering: Mutex<Vec<super::Member>>,
+    buffering: Mutex<Vec<Member>>,
     /// Wakes the delivery task.
-    pub(super) wake: Notify,
+    wake: Arc<Notify>,
 }
 
 impl Deliveries {
     pub(super) fn new(config: &Config, seed: u64) -> Self {
         let max_bytes = MIN_QUEUE_BYTES.max(config.max_unacknowledged.saturating_mul(4));
-        let queue = Mutex::new(FanOut::new(QUANTUM, max_bytes, seed));
-        let (occupied, closed, spent, yields, sweeps, memory, buffering) = Default::default();
-        Self { queue, occupied, closed, spent, yields, sweeps, memory, buffering, wake: Notify::new() }
+        Self {
+            queue: Mutex::new(FanOut::new(QUANTUM, max_bytes, seed)),
+            occupied: AtomicBool::new(false),
+            closed: AtomicBool::new(false),
+            spent: AtomicUsize::new(0),
+            yields: AtomicU32::new(0),
+            sweeps: AtomicU64::new(0),
+            memory: Arc::default(),
+            buffering: Mutex::default(),
+            wake: Arc::default(),
+        }
+    }
+
+    /// Returns the notifier that wakes the delivery task.
+    pub(super) fn notifier(&self) -> Arc<Notify> {
+        self.wake.clone()
+    }
+
+    /// Returns the number of broadcasts and frames that wait to be delivered.
+    pub(super) fn backlog(&self) -> usize {
+        self.queue.lock().len()
+    }
+
+    /// See [`FanOut::next_own_id`].
+    pub(super) fn next_own_id(&self) -> u64 {
+        self.with(|queue| queue.next_own_id())
+    }
+
+    /// See [`FanOut::own_before`].
+    pub(super) fn own_before(&self, id: u64) -> usize {
+        self.with(|queue| queue.own_before(id))
     }
 
     pub(super) fn yields(&self) -> u32 {
@@ -84,10 +114,11 @@ impl Deliveries {
     }
 
     /// Accesses the queue, and wakes the task if it then has work.
-    pub(super) fn with<R>(&self, act: impl FnOnce(&mut FanOut<Caller>) -> R) -> R {
+    fn with<R>(&self, act: impl FnOnce(&mut FanOut<Caller>) -> R) -> R {
         let mut queue = self.queue.lock();
         let result = act(&mut queue);
-        let discarded = self.closed.load(Ordering::Relaxed).then(|| Box::new(queue.clear()));
+        let discarded =
+            if self.closed.load(Ordering::Relaxed) { Some(Box::new(queue.clear())) } else { None };
         self.occupied.store(!queue.is_empty(), Ordering::Release);
         let runnable = queue.is_runnable();
         drop(queue);
@@ -125,7 +156,7 @@ impl Deliveries {
     }
 }
 
-/// The terms of an own broadcast's delivery to the local members.
+/// How one of this node's broadcasts is delivered to the local members.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Local {
     /// The caller waits for the end of the delivery.
@@ -135,74 +166,91 @@ pub(super) enum Local {
     Unlimited,
 }
 
-impl Driver {
+// Delivering.
+impl Deliveries {
     /// Routes a data frame, and delivers or queues its broadcasts.
-    pub(super) fn receive_broadcasts(&self, arrival: &mut Arrival, now: Time) {
+    pub(super) fn receive_broadcasts(&self, driver: &Driver, arrival: &mut Arrival, now: Time) {
         reentry::delivering(|| {
-            let (mut members, allowance) = (Members::new(self, now), self.deliveries.remaining());
-            self.node.look_up(arrival);
-            if allowance == 0 || self.deliveries.is_occupied() || arrival.frame.cast.has_list() {
+            let mut context = DeliveryContext::new(driver, now);
+            let allowance = self.remaining();
+            driver.node.look_up(arrival);
+            if allowance == 0 || self.is_occupied() || arrival.frame.cast.has_list() {
                 // The frame may be queued, and its payloads must not be copied under the lock.
-                members.unpacked = unpack(&arrival.frame, &self.node);
+                context.set_unpacked(unpack(&arrival.frame, &driver.node));
             }
-            let mut out = Out::new(self);
+            let mut out = Out::new(driver);
             // Under the lock, so that frames from all peers are queued in the order of their deduplication.
-            let inline = self.deliveries.with(|queue| {
-                self.node.receive(arrival, &mut out, now).then_some(())?;
-                queue.receive(&arrival.frame, allowance > 0, &members)
+            let inline = self.with(|queue| {
+                if !driver.node.receive(arrival, &mut out, now) {
+                    return None;
+                }
+                queue.receive(&arrival.frame, allowance > 0, &context)
             });
             drop(out);
             if let Some(mut inline) = inline {
                 let mut work = Work::up_to(allowance);
-                self.contain("delivery", || inline.deliver(&arrival.frame, &mut work, &mut members));
-                self.deliveries.with(|queue| queue.end_inline(&mut inline));
-                self.deliveries.spend(work.done);
+                driver.contain("delivery", || inline.deliver(&arrival.frame, &mut work, &mut context));
+                self.with(|queue| queue.end_inline(&mut inline));
+                self.spend(work.done);
             }
         });
     }
 
     /// True if a caller that can wait should leave a broadcast to `group` to the delivery task.
-    pub(super) fn should_yield_for(&self, group: &Group) -> bool {
-        self.deliveries.remaining() == 0 && self.node.local_members(group.as_bytes()).len() >= LARGE_GROUP
+    pub(super) fn should_yield_for(&self, driver: &Driver, group: &Group) -> bool {
+        self.remaining() == 0 && driver.node.local_members(group.as_bytes()).len() >= LARGE_GROUP
     }
 
     /// Delivers an own broadcast to `members`, and queues the part that must wait. Returns the signal for the
     /// end of that part, if it is [`Local::Awaited`].
     pub(super) fn deliver_own(
         &self,
-        members: &LocalMembers<super::Member>,
+        driver: &Driver,
+        members: &LocalMembers<Member>,
         mut delivery: OwnDelivery,
         terms: Local,
     ) -> Option<oneshot::Receiver<()>> {
-        let (deliveries, count) = (&self.deliveries, members.len());
+        let count = members.len();
         let unlimited = terms == Local::Unlimited || count < LARGE_GROUP;
-        let mut work = Work::up_to(if unlimited { usize::MAX } else { deliveries.remaining() });
+        let mut work = Work::up_to(if unlimited { usize::MAX } else { self.remaining() });
         reentry::delivering(|| {
-            let behind = deliveries.is_occupied() && deliveries.queue.lock().has_backlog(delivery.group());
-            let done = !behind && delivery.run(members, &mut work, &mut Members::new(self, self.now()));
+            let behind = self.is_occupied() && self.queue.lock().has_backlog(delivery.group());
+            let done =
+                !behind && delivery.run(members, &mut work, &mut DeliveryContext::new(driver, driver.now()));
             if terms != Local::Unlimited && (!unlimited || work.done >= LARGE_GROUP) {
-                deliveries.spend(work.done);
+                self.spend(work.done);
             }
             if done {
                 return None;
             }
-            let (caller, finished) = (terms == Local::Awaited).then(oneshot::channel).unzip();
-            deliveries.with(|queue| queue.push_own(delivery, count, caller));
+            let mut caller = None;
+            let mut finished = None;
+            if terms == Local::Awaited {
+                let (sender, receiver) = oneshot::channel();
+                caller = Some(sender);
+                finished = Some(receiver);
+            }
+            self.with(|queue| queue.push_own(delivery, count, caller));
             finished
         })
     }
 
     /// Queues an own broadcast to several groups. Returns the signal for the end of each group's delivery.
-    pub(super) fn deliver_own_list(&self, delivery: OwnDelivery) -> Vec<oneshot::Receiver<()>> {
-        let parts = delivery.into_groups(&self.node);
-        self.deliveries.with(|queue| {
-            let push = |part: OwnDelivery| {
-                let (count, (caller, finished)) =
-                    (self.node.local_members(part.group().as_bytes()).len(), oneshot::channel());
+    pub(super) fn deliver_own_list(
+        &self,
+        driver: &Driver,
+        delivery: OwnDelivery,
+    ) -> Vec<oneshot::Receiver<()>> {
+        let parts = delivery.into_groups(&driver.node);
+        self.with(|queue| {
+            let mut signals = Vec::with_capacity(parts.len());
+            for part in parts {
+                let count = driver.node.local_members(part.group().as_bytes()).len();
+                let (caller, finished) = oneshot::channel();
                 queue.push_own(part, count, Some(caller));
-                finished
-            };
-            parts.into_iter().map(push).collect()
+                signals.push(finished);
+            }
+            signals
         })
     }
 
@@ -211,57 +259,82 @@ impl Driver {
     /// waiting.
     ///
     /// May call subscribers, so the caller must hold no lock.
-    pub(crate) fn raise_gap(&self, group: Option<&Group>, gap: Gap, generations: Range<u64>) {
+    pub(super) fn raise_gap(
+        &self,
+        driver: &Driver,
+        group: Option<&Group>,
+        gap: Gap,
+        generations: Range<u64>,
+    ) {
         let Some(group) = group else {
             // A join that completes after the sweep has passed its group would not be told otherwise.
-            let waiting = self.registry.pending_joins();
-            let gap = gap.in_sweep(self.deliveries.sweeps.fetch_add(1, Ordering::Relaxed) + 1);
-            self.deliveries.with(|queue| queue.start_sweep(gap.clone(), generations.clone()));
+            let waiting = driver.registry.pending_joins();
+            let gap = gap.in_sweep(self.sweeps.fetch_add(1, Ordering::Relaxed) + 1);
+            self.with(|queue| queue.start_sweep(gap.clone(), generations.clone()));
             return reentry::delivering(|| {
-                let mut members = Members::new(self, self.now());
+                let mut context = DeliveryContext::new(driver, driver.now());
                 for handle in waiting {
-                    members.tell(&MemberRef { number: handle.id().number, handle }, &gap, &generations);
+                    context.tell(&MemberRef { number: handle.id().number, handle }, &gap, &generations);
                 }
             });
         };
-        if self.node.holds(group.as_bytes()) {
-            self.deliveries.with(|queue| queue.push_gap(group, gap, generations));
+        if driver.node.holds(group.as_bytes()) {
+            self.with(|queue| queue.push_gap(group, gap, generations));
         }
     }
 
     /// Creates the mailbox of an inbox or a subscription.
     pub(crate) fn mailbox(&self, options: MailboxOptions) -> Arc<Mailbox> {
-        Arc::new(Mailbox::new(options, self.deliveries.memory.clone()))
+        Arc::new(Mailbox::new(options, self.memory.clone()))
     }
 
-    /// Returns the number of broadcasts and frames that wait to be started or delivered.
-    pub(crate) fn backlog(&self) -> usize {
-        self.deliveries.queue.lock().len() + self.broadcasts.queued()
+    /// Makes [`Deliveries::expire_bursts`] run the timer of a member whose mailbox has created a burst buffer.
+    pub(super) fn watch_burst(&self, member: &Member) {
+        self.buffering.lock().push(member.clone());
+    }
+
+    /// Runs the timers of the mailboxes that have a burst buffer. Calls wakers, so the caller must hold no lock.
+    pub(super) fn expire_bursts(&self, driver: &Driver) {
+        let mut buffering = std::mem::take(&mut *self.buffering.lock());
+        let now = driver.now();
+        let mut context = DeliveryContext::new(driver, now);
+        buffering.retain(|member| {
+            let Some(Target::Mailbox(mailbox)) = member.target() else { return false };
+            let Some(result) = mailbox.handle_tick(now) else { return true };
+            if result != Offer::Accepted {
+                let _never_waits = context.record(member, result);
+            }
+            false
+        });
+        self.buffering.lock().append(&mut buffering);
     }
 
     /// Delivers the own broadcasts that have started, with a bounded effort, before the members are removed.
-    pub(super) async fn finish_own_deliveries(&self) {
+    pub(super) async fn finish_own(&self, driver: &Driver) {
         for _ in 0..FINAL_SLICES {
-            if self.deliveries.queue.lock().own_before(u64::MAX) == 0 {
+            if self.queue.lock().own_before(u64::MAX) == 0 {
                 return;
             }
-            self.deliveries.renew(self.now());
-            self.run_slice();
+            self.renew(driver.now());
+            self.run_slice(driver);
             tokio::task::yield_now().await;
         }
     }
 
     /// Alternates between the admission queue and the fan-out until both are idle or the budget is spent.
-    fn run_slice(&self) {
-        self.update(|_, _| {
+    fn run_slice(&self, driver: &Driver) {
+        driver.update(|_, _| {
             loop {
                 let mut started = 0;
-                while started < STARTS_PER_TURN && self.deliveries.remaining() > 0 && self.start_queued() {
-                    self.deliveries.spend(START_WORK);
+                while started < STARTS_PER_TURN
+                    && self.remaining() > 0
+                    && driver.broadcasts.start_queued(driver)
+                {
+                    self.spend(START_WORK);
                     started += 1;
                 }
-                let idle = !self.run_turn() && started == 0;
-                if idle || self.deliveries.remaining() == 0 {
+                let idle = !self.run_turn(driver) && started == 0;
+                if idle || self.remaining() == 0 {
                     return;
                 }
             }
@@ -269,22 +342,22 @@ impl Driver {
     }
 
     /// Gives the next group its turn. Returns `false` if there is none.
-    fn run_turn(&self) -> bool {
-        let next = self.deliveries.queue.lock().next();
+    fn run_turn(&self, driver: &Driver) -> bool {
+        let next = self.queue.lock().next();
         let work = match next {
             None => return false,
             Some(Next::Shard(shard)) => {
-                let groups = self.registry.groups_in_shard(shard);
-                self.deliveries.with(|queue| queue.sweep_shard(&groups));
+                let groups = driver.registry.groups_in_shard(shard);
+                self.with(|queue| queue.sweep_shard(&groups));
                 groups.len()
             }
             Some(Next::Turn(mut turn)) => reentry::delivering(|| {
-                let mut members = Members::new(self, self.now());
-                self.contain("delivery", || turn.run(&mut members));
-                drop(members);
-                self.deliveries.with(|queue| queue.end_turn(&mut turn));
+                let mut context = DeliveryContext::new(driver, driver.now());
+                driver.contain("delivery", || turn.run(&mut context));
+                drop(context);
+                self.with(|queue| queue.end_turn(&mut turn));
                 if !turn.finished.is_empty() {
-                    self.broadcasts.with(&self.deliveries, |queue| queue.retry_group(&turn.group));
+                    driver.broadcasts.retry_group(&turn.group);
                 }
                 for caller in turn.finished.into_iter().flatten() {
                     // The caller may have been cancelled.
@@ -293,28 +366,30 @@ impl Driver {
                 turn.work.done
             }),
         };
-        self.deliveries.spend(work + TURN_WORK);
+        self.spend(work + TURN_WORK);
         true
     }
 }
 
 /// The delivery task. Starts queued broadcasts, runs the turns and renews the budget.
 pub(super) async fn run(driver: Arc<Driver>) {
-    let (deliveries, mut yielder) = (&driver.deliveries, BoundedYield::new());
+    let deliveries = &driver.deliveries;
+    let mut yielder = BoundedYield::new();
     loop {
-        let (now, deadline) = (driver.now(), deliveries.queue.lock().deadline());
+        let now = driver.now();
+        let deadline = deliveries.queue.lock().deadline();
         if deliveries.remaining() == 0 || deadline.is_some_and(|deadline| deadline <= now) {
             yielder.yield_now().await;
             deliveries.renew(now);
         }
-        driver.run_slice();
+        deliveries.run_slice(&driver);
         if deliveries.remaining() > 0 {
             let deadline = deliveries.queue.lock().deadline();
             let woken = deliveries.wake.notified();
             match deadline {
                 // A timer would round the wait for a mere yield up to a millisecond.
                 Some(deadline) if deadline <= driver.now() => {}
-                Some(deadline) => timeout_at(driver.start + deadline, woken).await.unwrap_or_default(),
+                Some(deadline) => timeout_at(driver.started_at() + deadline, woken).await.unwrap_or_default(),
                 None => woken.await,
             }
         }

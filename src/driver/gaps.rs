@@ -17,7 +17,7 @@ use crate::node::{Settings, Status};
 use crate::sync::Mutex;
 use crate::transport::Lane;
 use crate::types::{Group, Peer};
-use crate::view::{Standing, View};
+use crate::view::View;
 use crate::wire::calls::Service;
 
 /// How long a shutdown waits for its open broadcasts, and then for the confirmations of its last reports.
@@ -34,9 +34,12 @@ pub(super) struct GapTracker {
 
 impl GapTracker {
     pub(super) fn new(settings: &Settings, max_frame: usize) -> Self {
-        let core = Mutex::new(Gaps::new(settings, Limits::for_frames(max_frame)));
-        let (needs_frames, closed) = Default::default();
-        Self { core, needs_broadcasts: AtomicBool::new(true), needs_frames, closed }
+        Self {
+            core: Mutex::new(Gaps::new(settings, Limits::for_frames(max_frame))),
+            needs_broadcasts: AtomicBool::new(true),
+            needs_frames: AtomicBool::new(false),
+            closed: AtomicBool::new(false),
+        }
     }
 
     /// Returns true if the last reports may not cover a broadcast that has just started.
@@ -82,89 +85,76 @@ impl GapTracker {
         self.core.lock().was_absent(peer)
     }
 
+    /// See [`Gaps::sends_reports`].
+    pub(super) fn sends_reports(&self, peer: &Peer) -> bool {
+        self.core.lock().sends_reports(peer)
+    }
+
     pub(super) fn handle_minority(&self, absent: Vec<Peer>) {
         let mut core = self.core.lock();
         core.handle_minority(absent);
         self.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
     }
 
-    pub(super) fn broadcast_abandoned(&self, peer: &Peer, cast: &Cast) {
-        self.core.lock().handle_abandoned(peer, cast.numbered_groups());
+    pub(super) fn broadcast_abandoned(&self, peer: &Peer, broadcast: &Cast) {
+        self.core.lock().handle_abandoned(peer, broadcast.numbered_groups());
     }
 }
 
-impl Driver {
+// Inputs that have effects.
+impl GapTracker {
     /// Gives an input to the state machine and carries out its outputs. The gaps are queued on return.
-    pub(super) fn update_gaps(self: &Arc<Self>, input: impl FnOnce(&mut Gaps, Now)) {
+    pub(super) fn update(&self, driver: &Arc<Driver>, input: impl FnOnce(&mut Gaps, Now)) {
         let (notices, reports) = {
-            let mut core = self.gaps.core.lock();
-            input(&mut core, self.gaps_now());
-            self.gaps.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
-            self.gaps.needs_frames.store(core.needs_frames(), Ordering::Release);
-            (std::iter::from_fn(|| core.poll_notice()).collect::<Vec<_>>(), core.poll_reports())
+            let mut core = self.core.lock();
+            input(&mut core, now(driver));
+            self.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
+            self.needs_frames.store(core.needs_frames(), Ordering::Release);
+            let notices: Vec<Notice> = std::iter::from_fn(|| core.poll_notice()).collect();
+            (notices, core.poll_reports())
         };
         for outgoing in reports {
-            self.send_report(outgoing);
+            Self::send_report(driver, outgoing);
         }
-        self.raise_notices(notices);
+        raise_notices(driver, notices);
     }
 
-    /// See [`Gaps::handle_view`] and [`Gaps::handle_ended`]. If it returns true, call [`Driver::tell_of_deaths`] once no
+    /// See [`Gaps::handle_view`] and [`Gaps::handle_ended`]. If it returns true, call [`GapTracker::tell_of_deaths`] once no
     /// lock is held.
     pub(super) fn confirm_deaths(
         &self,
+        driver: &Driver,
         view: &View,
         support: Support,
         has_ended: impl Fn(&Peer) -> bool,
     ) -> bool {
-        let mut core = self.gaps.core.lock();
-        let has_refusals = core.handle_view(view, support, self.gaps_now());
-        core.handle_ended(has_ended, self.gaps_now()) || has_refusals
+        let mut core = self.core.lock();
+        let has_refusals = core.handle_view(view, support, now(driver));
+        core.handle_ended(has_ended, now(driver)) || has_refusals
     }
 
-    pub(super) fn tell_of_deaths(&self) {
-        let mut core = self.gaps.core.lock();
+    /// Raises the gaps for the peers that [`GapTracker::confirm_deaths`] has found dead.
+    pub(super) fn tell_of_deaths(&self, driver: &Driver) {
+        let mut core = self.core.lock();
         let notices = std::iter::from_fn(|| core.poll_notice()).collect();
         drop(core);
-        self.raise_notices(notices);
-    }
-
-    fn raise_notices(&self, notices: Vec<Notice>) {
-        for Notice { cause, peer, known, generations } in notices {
-            match known {
-                Some((group, missed)) => {
-                    self.raise_gap(Some(&group), Gap::known(cause, Some(peer.node), missed), generations);
-                }
-                None => self.raise_gap(None, Gap::possible(cause, Some(peer.node)), generations),
-            }
-        }
-    }
-
-    fn gaps_now(&self) -> Now {
-        Now { time: self.now(), generation: self.registry.next_generation() }
+        raise_notices(driver, notices);
     }
 
     /// Notes a control or bulk frame, before the node handles it.
-    pub(super) fn heard_from(&self, peer: &Peer) {
-        if self.gaps.needs_frames.load(Ordering::Acquire) {
-            let mut core = self.gaps.core.lock();
-            core.handle_heard(peer, self.gaps_now());
-            self.gaps.needs_frames.store(core.needs_frames(), Ordering::Release);
+    pub(super) fn heard_from(&self, driver: &Driver, peer: &Peer) {
+        if self.needs_frames.load(Ordering::Acquire) {
+            let mut core = self.core.lock();
+            core.handle_heard(peer, now(driver));
+            self.needs_frames.store(core.needs_frames(), Ordering::Release);
         }
     }
 
-    /// Notes the end of a session, before the node handles it.
-    pub(super) fn lost_session(self: &Arc<Self>, peer: &Peer) {
-        // A link that fails is suspect before it is down.
-        let drained = self.node.with_published(|published| {
-            published.serves(peer) && published.view.standing(peer) == Some(Standing::Draining)
-        });
-        let says_goodbye = self.gaps.core.lock().sends_reports(peer);
-        if drained && !says_goodbye {
-            self.update_majority(|stable| stable.handle_goodbye(peer, self.now()));
-        }
-        let oldest_pending = self.registry.oldest_pending();
-        self.update_gaps(|gaps, now| {
+    /// Notes the end of a session, before the node handles it. `drained` is true if the peer had drained and responded
+    /// to the end.
+    pub(super) fn handle_peer_down(&self, driver: &Arc<Driver>, peer: &Peer, drained: bool) {
+        let oldest_pending = driver.registry.oldest_pending();
+        self.update(driver, |gaps, now| {
             if drained {
                 gaps.handle_drained_exit(peer);
             }
@@ -172,40 +162,38 @@ impl Driver {
         });
     }
 
-    /// Tells a member that has just joined if the broadcasts of running nodes cannot reach it.
-    pub(crate) fn tell_if_cut_off(&self, group: &Group, generation: u64) {
-        if !self.majority.is_cut_off() {
-            return;
-        }
-        let node = match self.gaps.core.lock().lost_to_new_members()[..] {
+    /// Tells a member that has just joined of a possible gap, if some running nodes cannot reach it.
+    pub(super) fn tell_new_member(&self, driver: &Driver, group: &Group, generation: u64) {
+        let node = match self.core.lock().lost_to_new_members()[..] {
             [] => return,
             [only] => Some(only.node.clone()),
             _ => None,
         };
-        self.raise_gap(Some(group), Gap::possible(GapCause::PeerLost, node), generation..generation + 1);
+        let gap = Gap::possible(GapCause::PeerLost, node);
+        driver.deliveries.raise_gap(driver, Some(group), gap, generation..generation + 1);
     }
 
-    pub(super) fn gap_timers(self: &Arc<Self>) {
-        let is_ready = || self.node.with_published(|published| published.status == Status::Ready);
-        self.update_gaps(|gaps, now| gaps.handle_timeout(is_ready(), now));
+    pub(super) fn handle_timeout(&self, driver: &Arc<Driver>) {
+        let is_ready = || driver.node.with_published(|published| published.status == Status::Ready);
+        self.update(driver, |gaps, now| gaps.handle_timeout(is_ready(), now));
     }
 
-    pub(super) fn serve_gap_report(self: &Arc<Self>, from: &Peer, request: &Bytes) {
+    pub(super) fn serve_report(&self, driver: &Arc<Driver>, from: &Peer, request: &Bytes) {
         let report = Report::decode(request);
-        let delivered = self.node.delivered_from(from);
-        self.update_gaps(|gaps, now| gaps.handle_report(from, report, delivered, now));
+        let delivered = driver.node.delivered_from(from);
+        self.update(driver, |gaps, now| gaps.handle_report(from, report, delivered, now));
     }
 
-    /// If the session ends first, the state machine keeps the record for the next one.
-    fn send_report(self: &Arc<Self>, Outgoing { to, number, report }: Outgoing) {
-        let Some(session) = self.session(&to) else { return };
+    /// Sends a report until the peer confirms it. If the session ends first, the state machine keeps the record for the next one.
+    fn send_report(driver: &Arc<Driver>, Outgoing { to, number, report }: Outgoing) {
+        let Some(session) = driver.session(&to) else { return };
         let request = report.encode();
-        session.spawn(self, "gap report", move |driver, session| {
+        session.spawn(driver, "gap report", move |driver, session| {
             let request = request.clone();
             async move {
-                let call = driver.call_until_answered(&session.peer, Service::Gaps, request);
+                let call = driver.calls.call_until_answered(&driver, &session.peer, Service::Gaps, request);
                 if session.while_open(Lane::Bulk, call).await.is_some() {
-                    driver.update_gaps(|gaps, _| gaps.handle_confirmed(&session.peer, number));
+                    driver.gaps.update(&driver, |gaps, _| gaps.handle_confirmed(&session.peer, number));
                 }
             }
         });
@@ -213,21 +201,42 @@ impl Driver {
 
     /// Ends this node's broadcasts and tells every peer which ones it may lack, before the transport shuts down.
     /// A peer that does not get this report raises a possible gap.
-    pub(super) async fn send_last_reports(self: &Arc<Self>) {
+    pub(super) async fn send_last_reports(&self, driver: &Arc<Driver>) {
         // A broadcast that is still open counts as missed, so let those in flight finish.
-        let mut barrier = self.broadcast_barrier();
-        wait_briefly(|| self.unfinished_before(&mut barrier) == 0).await;
-        self.close_admission();
-        self.gaps.closed.store(true, Ordering::Release);
-        let unstarted = self.stats.broadcasts_discarded.get() > 0;
-        for session in self.sessions() {
+        let mut barrier = driver.broadcast_barrier();
+        wait_briefly(|| driver.unfinished_before(&mut barrier) == 0).await;
+        driver.broadcasts.close_admission(&driver.stats);
+        self.closed.store(true, Ordering::Release);
+        let unstarted = driver.stats.broadcasts_discarded.get() > 0;
+        for session in driver.sessions() {
             let peer = &session.peer;
-            self.node.for_each_unconfirmed(peer, |cast| self.gaps.broadcast_abandoned(peer, cast));
+            driver.node.for_each_unconfirmed(peer, |broadcast| self.broadcast_abandoned(peer, broadcast));
         }
-        self.update_gaps(|gaps, _| gaps.handle_shutdown(unstarted));
-        let responds = |peer: &Peer| self.node.with_published(|published| published.serves(peer));
-        wait_briefly(|| !self.gaps.core.lock().awaited().any(responds)).await;
+        self.update(driver, |gaps, _| gaps.handle_shutdown(unstarted));
+        let responds = |peer: &Peer| driver.node.with_published(|published| published.serves(peer));
+        wait_briefly(|| !self.core.lock().awaited().any(responds)).await;
     }
+}
+
+/// Passes the state machine's gaps to the members. May call subscribers, so the caller must hold no lock.
+fn raise_notices(driver: &Driver, notices: Vec<Notice>) {
+    for Notice { cause, peer, known, generations } in notices {
+        match known {
+            Some((group, missed)) => {
+                let gap = Gap::known(cause, Some(peer.node), missed);
+                driver.deliveries.raise_gap(driver, Some(&group), gap, generations);
+            }
+            None => {
+                let gap = Gap::possible(cause, Some(peer.node));
+                driver.deliveries.raise_gap(driver, None, gap, generations);
+            }
+        }
+    }
+}
+
+/// Returns the time, and the generation that separates the current members from later ones.
+fn now(driver: &Driver) -> Now {
+    Now { time: driver.now(), generation: driver.registry.next_generation() }
 }
 
 /// Polls `done` every millisecond, for at most [`SHUTDOWN_WAIT`].

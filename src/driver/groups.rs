@@ -11,8 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::Driver;
 use super::calls::CallError;
+use super::{Driver, missing};
 use crate::types::{Group, NameError, NodeId, VisitGroups};
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capability;
@@ -74,13 +74,10 @@ impl Names {
         postcard::from_bytes(body).ok().filter(|names: &Self| !names.more || !names.groups.is_empty())
     }
 
+    /// Adds the names of `other`, and drops those beyond the end of either side that is incomplete.
     pub(crate) fn merge(&mut self, mut other: Self) {
-        let end = [&*self, &other]
-            .into_iter()
-            .filter(|it| it.more)
-            .filter_map(|it| it.groups.last())
-            .min()
-            .cloned();
+        let incomplete = [&*self, &other].into_iter().filter(|names| names.more);
+        let end = incomplete.filter_map(|names| names.groups.last()).min().cloned();
         self.groups.append(&mut other.groups);
         self.groups.retain(|group| end.as_ref().is_none_or(|end| group <= end));
         self.more |= other.more;
@@ -118,82 +115,67 @@ impl PageBuilder {
     }
 }
 
-impl Driver {
-    /// Waits for the initial discovery, before which an empty list would look complete. Returns the timeout if it
-    /// passes first.
-    pub(crate) async fn until_discovered(&self) -> Result<(), Duration> {
-        if self.node.with_published(|published| published.settled) {
-            return Ok(());
-        }
-        let (mut states, waited) = (self.state.subscribe(), self.config.join_timeout);
-        let settled = states.wait_for(|state| state.settled || state.stopped || state.superseded);
-        tokio::time::timeout(waited, settled).await.map(drop).map_err(|_| waited)
+/// Visits this node's groups after the name `after`, some of them twice. `visit` runs under a lock.
+pub(crate) fn visit_local(driver: &Driver, after: &[u8], visit: &mut VisitGroups<'_>) {
+    driver.node.visit_groups(after, driver.now(), &mut |run| {
+        visit(&mut run.filter(|group| !group.as_bytes().starts_with(HISTORY_PREFIX)));
+    });
+    for extension in driver.extensions() {
+        extension.visit_groups(after, visit);
     }
+}
 
-    /// Visits this node's groups after the name `after`, some of them twice. `visit` runs under a lock.
-    pub(crate) fn visit_groups(&self, after: &[u8], visit: &mut VisitGroups<'_>) {
-        self.node.visit_groups(after, self.now(), &mut |run| {
-            visit(&mut run.filter(|group| !group.as_bytes().starts_with(HISTORY_PREFIX)));
-        });
-        for extension in self.extensions() {
-            extension.visit_groups(after, visit);
-        }
-    }
+fn names_after(driver: &Driver, after: &[u8]) -> Names {
+    let mut page = PageBuilder::default();
+    visit_local(driver, after, &mut |run| page.add_run(run));
+    page.names
+}
 
-    fn names_after(&self, after: &[u8]) -> Names {
-        let mut page = PageBuilder::default();
-        self.visit_groups(after, &mut |run| page.add_run(run));
-        page.names
-    }
+/// Answers a peer's request for the names after `after`.
+pub(super) fn serve(driver: &Driver, after: &[u8]) -> Result<Bytes, Declined> {
+    postcard::to_allocvec(&names_after(driver, after)).map(Bytes::from).map_err(|_| Declined::Malformed)
+}
 
-    pub(super) fn serve_groups(&self, after: &[u8]) -> Result<Bytes, Declined> {
-        postcard::to_allocvec(&self.names_after(after)).map(Bytes::from).map_err(|_| Declined::Malformed)
-    }
-
-    /// Queries all peers in parallel. Takes at most `rpc_timeout`.
-    pub(crate) async fn groups(self: &Arc<Self>, after: &[u8]) -> Result<GroupPage, GroupsError> {
-        let (mut answers, request) = (JoinSet::new(), Bytes::copy_from_slice(after));
-        let mut missing = self.nodes_to_ask(std::future::ready(None)).await;
-        for session in missing.iter().filter_map(|node| self.session_with(node)) {
-            let (driver, request) = (self.clone(), request.clone());
-            let answer = async move {
-                // A peer that has not told its capabilities yet declines an unknown service in the same way.
-                let answer = if session.capabilities().is_some_and(|it| !it.has(Capability::RoomQueries)) {
-                    Err(CallError::Declined(Declined::Unknown))
-                } else {
-                    driver.call(&session.peer, Service::Groups, request, driver.config.rpc_timeout).await
-                };
-                (session.peer.node.clone(), answer.map(|body| Names::decode(&body)))
+/// Queries all peers in parallel. Takes at most `rpc_timeout`.
+pub(crate) async fn list(driver: &Arc<Driver>, after: &[u8]) -> Result<GroupPage, GroupsError> {
+    let (mut answers, request) = (JoinSet::new(), Bytes::copy_from_slice(after));
+    let mut missing = missing::nodes_to_ask(driver, std::future::ready(None)).await;
+    let runtime = &driver.runtime;
+    for session in missing.iter().filter_map(|node| driver.session_with(node)) {
+        let (driver, request) = (driver.clone(), request.clone());
+        let answer = async move {
+            // A peer that has not told its capabilities yet declines an unknown service in the same way.
+            let answer = if session.capabilities().is_some_and(|it| !it.has(Capability::RoomQueries)) {
+                Err(CallError::Declined(Declined::Unknown))
+            } else {
+                driver.call(&session.peer, Service::Groups, request, driver.config.rpc_timeout).await
             };
-            answers.spawn_on(answer, &self.runtime);
-        }
-        let (mut names, mut outdated) = (self.names_after(after), BTreeSet::new());
-        while let Some(answer) = answers.join_next().await {
-            match answer {
-                Ok((node, Ok(Some(theirs)))) => {
-                    missing.remove(&node);
-                    names.merge(theirs);
-                }
-                Ok((node, Err(CallError::Declined(Declined::Unknown)))) => _ = outdated.insert(node),
-                Ok(_) | Err(_) => {}
-            }
-        }
-        if !outdated.is_empty() {
-            return Err(GroupsError::NeedsUpgrade { nodes: outdated.into_iter().collect() });
-        }
-        let next = names.groups.last().filter(|_| names.more).cloned();
-        Ok(GroupPage {
-            groups: names.groups.into_iter().collect(),
-            next,
-            missing: missing.into_iter().collect(),
-        })
+            (session.peer.node.clone(), answer.map(|body| Names::decode(&body)))
+        };
+        answers.spawn_on(answer, runtime);
     }
+    let (mut names, mut outdated) = (names_after(driver, after), BTreeSet::new());
+    while let Some(answer) = answers.join_next().await {
+        match answer {
+            Ok((node, Ok(Some(theirs)))) => {
+                missing.remove(&node);
+                names.merge(theirs);
+            }
+            Ok((node, Err(CallError::Declined(Declined::Unknown)))) => _ = outdated.insert(node),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    if !outdated.is_empty() {
+        return Err(GroupsError::NeedsUpgrade { nodes: outdated.into_iter().collect() });
+    }
+    let next = if names.more { names.groups.last().cloned() } else { None };
+    Ok(GroupPage { groups: names.groups.into_iter().collect(), next, missing: missing.into_iter().collect() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Muster;
+    use crate::muster::Muster;
     use crate::transport::memory::Network;
 
     /// Returns the names that a node reads for each of `count` groups in a walk.
@@ -207,7 +189,7 @@ mod tests {
         while walked.len() < count {
             let mut page = PageBuilder::default();
             let after = walked.last().map_or(&[][..], Group::as_bytes);
-            muster.driver().visit_groups(after, &mut |run| page.add_run(&mut run.inspect(|_| reads += 1)));
+            visit_local(muster.driver(), after, &mut |run| page.add_run(&mut run.inspect(|_| reads += 1)));
             walked.extend(page.names.groups);
         }
         assert_eq!(walked, inbox.groups());

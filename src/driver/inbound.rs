@@ -1,34 +1,39 @@
 //! Dispatches the transport's reports and frames to the node, the calls and the extensions.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Driver, Out, majority, session};
+use super::out::Out;
+use super::{Driver, capabilities, majority};
 use crate::node::Time;
 use crate::node::relay::Arrival;
-use crate::transport::{Frame, Lane, SendError};
+use crate::transport::{Frame, Lane, Problem, SendError};
 use crate::types::Peer;
+use crate::view::Standing;
 use crate::wire::{self, CacheHead};
 
 impl Driver {
     pub(super) fn peer_up(self: &Arc<Self>, peer: Peer) {
         // The session comes first, because the node may have a message for the peer at once.
-        let session = self.open_session(&peer);
+        let session = self.sessions.open(self, &peer);
         self.update(|node, wire| node.handle_peer_up(peer.clone(), wire, self.now()));
         let delivered = self.node.delivered_from(&peer);
-        self.update_gaps(|gaps, now| gaps.handle_peer_up(&peer, delivered, now));
-        self.extensions().for_each(|extension| extension.peer_up(self, &session));
+        self.gaps.update(self, |gaps, now| gaps.handle_peer_up(&peer, delivered, now));
+        for extension in self.extensions() {
+            extension.peer_up(self, &session);
+        }
         // Last, so that the node and the extensions know the session before they learn its capabilities.
-        session.spawn(self, "session calls", session::make_calls);
+        session.spawn(self, "session calls", capabilities::negotiate);
         session.spawn(self, "departures", majority::share_departures);
     }
 
     pub(super) fn peer_suspect(&self, peer: &Peer) {
         self.update(|node, wire| node.handle_peer_suspect(peer, wire, self.now()));
-        self.extensions().for_each(|extension| extension.suspicion_changed(self));
+        for extension in self.extensions() {
+            extension.suspicion_changed(self);
+        }
     }
 
     pub(super) fn peer_resumed(&self, peer: &Peer) {
@@ -36,63 +41,107 @@ impl Driver {
             node.handle_peer_resumed(peer, wire, self.now());
             wire.retry(self.session(peer));
         });
-        self.extensions().for_each(|extension| extension.suspicion_changed(self));
+        for extension in self.extensions() {
+            extension.suspicion_changed(self);
+        }
     }
 
     pub(super) fn peer_left(self: &Arc<Self>, peer: &Peer) {
-        self.update_gaps(|gaps, _| gaps.handle_goodbye(peer));
-        self.update_majority(|stable| stable.handle_goodbye(peer, self.now()));
-        self.extensions().for_each(|extension| extension.peer_left(self, peer));
+        self.gaps.update(self, |gaps, _| gaps.handle_goodbye(peer));
+        self.majority.handle_goodbye(self, peer);
+        for extension in self.extensions() {
+            extension.peer_left(self, peer);
+        }
     }
 
     pub(super) fn peer_down(self: &Arc<Self>, peer: &Peer) {
         // The session ends first, so that its senders take no message that is meant for the next one.
-        self.close_session(peer);
-        self.lost_session(peer);
+        self.sessions.close(peer);
+        // A link that fails is suspect before it is down, so a draining peer that was not suspect has shut down.
+        let drained = self.node.with_published(|published| {
+            published.serves(peer) && published.view.standing(peer) == Some(Standing::Draining)
+        });
+        let says_goodbye = self.gaps.sends_reports(peer);
+        if drained && !says_goodbye {
+            self.majority.handle_goodbye(self, peer);
+        }
+        self.gaps.handle_peer_down(self, peer, drained);
         self.majority.link_down(peer);
         self.update(|node, wire| node.handle_peer_down(peer, wire, self.now()));
         self.calls.peer_down(peer);
-        self.extensions().for_each(|extension| extension.peer_down(self, peer));
+        for extension in self.extensions() {
+            extension.peer_down(self, peer);
+        }
     }
 
     pub(super) fn discovery_settled(&self) {
         self.update(|node, _| node.handle_discovery_settled(self.now()));
     }
 
+    pub(super) fn transport_problem(&self, problem: Option<Problem>) {
+        if let Some(Problem::NameTaken { by }) = &problem {
+            // The core yields only to a later incarnation, but the transport may have chosen an earlier one.
+            let me = self.node.me();
+            let by = Peer::new(me.node.clone(), by.incarnation.max(me.incarnation.next()));
+            self.update(|node, wire| node.handle_peer_up(by, wire, self.now()));
+            return;
+        }
+        if !self.readiness.set_problem(problem.as_ref()) {
+            return;
+        }
+        let node = &self.node.me().node;
+        match problem {
+            Some(problem) => tracing::warn!(scope = self.scope, %node, %problem, "not ready"),
+            None => tracing::info!(scope = self.scope, %node, "the transport has recovered"),
+        }
+        self.publish_change();
+    }
+
+    /// Runs the timers of all parts. Called on each tick of the timer task.
     pub(super) fn handle_timeout(self: &Arc<Self>) {
         self.calls.handle_timeout(self.now());
         self.update(|node, wire| {
             node.handle_timeout(wire, self.now());
-            if self.data_blocked.swap(false, Ordering::AcqRel) {
+            if self.sessions.take_data_blocked() {
                 wire.retry(self.sessions());
             }
         });
-        self.sessions().iter().for_each(|session| session.data.shrink());
-        self.gap_timers();
-        self.dispute_timer();
-        self.majority_timers();
-        self.expire_bursts();
+        self.sessions.shrink_queues();
+        self.gaps.handle_timeout(self);
+        let has_changed = self.readiness.handle_timeout(&self.node.published(), self.now());
+        if has_changed {
+            self.publish_change();
+        }
+        self.majority.handle_timeout(self);
+        self.deliveries.expire_bursts(self);
         // A transport does not report that a full queue has space again.
-        self.retry_broadcasts();
+        self.broadcasts.retry();
         self.joins.trim();
-        self.broadcasts.receipts.tick_windows(self.node.longest_round_trip());
-        self.broadcasts.receipts.trim();
+        self.broadcasts.receipts().tick_windows(self.node.longest_round_trip());
+        self.broadcasts.receipts().trim();
         self.pulse.notify_waiters();
     }
 
     /// Handles a batch of frames. Their effects are carried out once, which makes a burst cheap.
     pub(super) fn frames(self: &Arc<Self>, peer: &Peer, frames: impl IntoIterator<Item = Frame>) {
-        let (mut cache_frames, mut now, mut count, mut bytes) = (SmallVec::<[Frame; 2]>::new(), None, 0, 0);
+        let mut cache_frames = SmallVec::<[Frame; 2]>::new();
+        // Read once, at the first frame for the node.
+        let mut now = None;
+        let mut count = 0;
+        let mut bytes = 0;
         for frame in frames {
-            (count, bytes) = (count + 1, bytes + frame.len() as u64);
+            count += 1;
+            bytes += frame.len() as u64;
             if wire::is_cache(&frame) {
-                self.heard_from(peer);
+                self.gaps.heard_from(self, peer);
                 cache_frames.push(frame);
                 continue;
             }
             let now = *now.get_or_insert_with(|| self.now());
             if wire::is_groups(&frame) {
-                self.queue_chunk(peer, frame);
+                if let Some(session) = self.session(peer) {
+                    session.transfers().push(self, peer, frame);
+                }
             } else if frame.lane == Lane::Data {
                 self.data_frame(peer, frame, now);
             } else {
@@ -104,7 +153,7 @@ impl Driver {
         // The frames of caches are no inputs of the node, so they need none of its locks.
         if now.is_some() {
             self.update(|_, wire| {
-                if self.data_blocked.load(Ordering::Acquire) {
+                if self.sessions.is_data_blocked() {
                     wire.retry(self.session(peer));
                 }
             });
@@ -116,9 +165,16 @@ impl Driver {
 
     fn data_frame(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time) {
         match wire::decode_data(&frame) {
-            Ok(message) => self.receive_broadcasts(&mut Arrival::new(peer, message, frame.body), now),
+            Ok(message) => {
+                let mut arrival = Arrival::new(peer, message, frame.body);
+                self.deliveries.receive_broadcasts(self, &mut arrival, now);
+            }
             Err(error) => {
-                self.undecodable_broadcast(peer, error);
+                self.decode_errors.ignore_broadcast(peer, error);
+                self.gaps.update(self, |gaps, now| gaps.handle_undecodable(peer, now));
+                if let Some(session) = self.session(peer) {
+                    session.schedule_flood_request();
+                }
                 // The frame had a number, and the frames behind it must not wait for it.
                 self.node.handle_undecodable(peer);
             }
@@ -127,7 +183,7 @@ impl Driver {
 
     /// Handles a frame of the control or bulk lane. [`Driver::update`] must carry out its effects.
     pub(super) fn dispatch(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time) {
-        self.heard_from(peer);
+        self.gaps.heard_from(self, peer);
         match wire::decode(&frame) {
             // `frames` does not pass these on.
             Ok(wire::Incoming::Data(_) | wire::Incoming::Cache(_)) => {}
@@ -137,86 +193,44 @@ impl Driver {
             Ok(wire::Incoming::Selective(acks)) => {
                 self.node.handle_selective(peer, acks, &mut Out::new(self))
             }
-            Ok(wire::Incoming::Call(message)) => self.call_message(peer, message, frame.body),
-            Err(error) => self.ignore(peer, error),
+            Ok(wire::Incoming::Call(message)) => self.calls.handle_message(self, peer, message, frame.body),
+            Err(error) => self.decode_errors.ignore_frame(peer, error),
         }
     }
 
     /// Acknowledges the data frames that overflowed the start-up buffer. This node had no members then.
     pub(super) fn missed_data(&self, peer: &Peer, count: u64) {
         self.stats.frames_in.add(count);
-        self.update(|node, _| (0..count).for_each(|_| node.skip_data_frame(peer)));
-    }
-
-    /// Returns the peers whose links are up but make no progress.
-    pub(crate) fn suspects(&self) -> Vec<Peer> {
-        self.node.with_published(|published| {
-            let suspect = published.connected.iter().filter(|connected| connected.suspect);
-            suspect.map(|connected| connected.peer.clone()).collect()
-        })
-    }
-
-    /// Returns a number that identifies the current session with `peer`, or `None` if there is none.
-    pub(crate) fn connection_number(&self, peer: &Peer) -> Option<u32> {
-        self.node.with_published(|p| p.connection(peer).map(|c| c.slot))
-    }
-
-    /// Waits for the acknowledgement of broadcast `seq` to `peer` alone, which its receipt omits for a suspect peer.
-    /// Returns `false` if the session `connection` has ended. A later session with the same incarnation does not count,
-    /// because the frames in flight were lost.
-    pub(crate) async fn until_acknowledged(&self, peer: &Peer, connection: Option<u32>, seq: u64) -> bool {
-        loop {
-            // Created before the checks, so that it sees every later `notify_waiters`.
-            let pulse = self.pulse.notified();
-            // In this order, because the end of the session closes the broadcast too.
-            let is_acknowledged = !self.node.is_open(seq) && self.sessions.contains_key(peer);
-            let link = self.node.with_published(|p| {
-                p.connection(peer).filter(|c| Some(c.slot) == connection).map(|c| c.suspect)
-            });
-            match link {
-                _ if peer == self.node.me() => return true,
-                None => return false,
-                Some(false) if is_acknowledged => return true,
-                Some(_) if self.is_stopped() => return false,
-                Some(_) => pulse.await,
+        self.update(|node, _| {
+            for _ in 0..count {
+                node.skip_data_frame(peer);
             }
-        }
+        });
     }
 
     /// Passes the cache frames of a batch on together, so that their responses share frames.
     fn cache_frames(self: &Arc<Self>, peer: &Peer, frames: &[Frame]) {
         if !self.extensions().any(|extension| extension.cache_frames(self, peer, frames)) {
-            frames.iter().for_each(|frame| self.no_such_cache(peer, frame));
+            for frame in frames {
+                self.no_such_cache(peer, frame);
+            }
         }
     }
 
     /// Tells the peer that this build has no caches. The peer's cache waits for that answer.
     fn no_such_cache(self: &Arc<Self>, peer: &Peer, frame: &Frame) {
-        let head = wire::decode_cache(frame).map_err(|error| self.ignore(peer, error));
-        let Ok(CacheHead::Messages { cache }) = head else { return };
+        let cache = match wire::decode_cache(frame) {
+            Ok(CacheHead::Messages { cache }) => cache,
+            Ok(CacheHead::NotOpen { .. }) => return,
+            Err(error) => return self.decode_errors.ignore_frame(peer, error),
+        };
         let Some(head) = wire::encode_cache(&CacheHead::NotOpen { cache: cache.into() }) else { return };
         let frame = Frame::new(Lane::Control, head, Bytes::new());
-        if let Err(SendError::Busy(frame)) = self.try_send(peer, frame) {
-            let (driver, Some(session)) = (self.clone(), self.session(peer)) else { return };
+        if let Err(SendError::Busy(frame)) = self.carrier.try_send(peer, frame) {
+            let Some(session) = self.session(peer) else { return };
+            let driver = self.clone();
             // Fails only if the session has ended.
-            self.spawn_reply(async move { _ = session.send(&driver, frame).await });
-        }
-    }
-
-    pub(crate) fn ignore(&self, peer: &Peer, error: wire::WireError) {
-        self.stats.frames_ignored.add(1);
-        self.log_once(peer, error);
-    }
-
-    pub(crate) fn log_once(&self, peer: &Peer, error: wire::WireError) {
-        let mut logged = self.logged.lock();
-        if logged.len() < MAX_LOGGED && !logged.contains(&error) {
-            logged.push(error);
-            drop(logged);
-            tracing::warn!(%peer, %error, "ignored input from a peer; repeats are only counted");
+            self.tasks.spawn_reply(async move { _ = session.send(&driver.carrier, frame).await });
         }
     }
 }
-
-/// The number of distinct decoding errors that are logged.
-const MAX_LOGGED: usize = 32;

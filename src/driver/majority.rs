@@ -14,7 +14,7 @@ use super::events::Event;
 use super::readiness::Reason;
 use super::session::Session;
 use crate::delivery::gaps::Support;
-use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Voting};
+use crate::majority::{Audience, Ballot, Departures, Fate, Observation, StableView, Voting};
 use crate::node::{Published, Settings, Status};
 use crate::sync::Mutex;
 use crate::transport::Lane;
@@ -23,17 +23,91 @@ use crate::view::Standing;
 use crate::wire::calls::{Declined, Service};
 
 /// The scope's stable view, with flags that keep its lock off the path of a join.
-pub(super) struct Majority {
+pub(crate) struct Majority {
     stable: Mutex<StableView>,
     /// True from a start at which no seed answered, until this node meets another.
     started_alone: AtomicBool,
-    /// The time by which nodes that this one does not know have dialled it.
+    /// The time until which a running cluster that this node does not know may still dial it.
     dialled_by: Mutex<Duration>,
+    /// True if this node was outside the majority at the last [`Majority::update`].
     lost: AtomicBool,
     /// True while some absent peer must not be presumed dead.
     cut_off: AtomicBool,
-    /// True if the stable view has had an input since the last timer. A getter's input may have consumed a timeout.
+    /// True if the stable view has had an input since the last timer tick. Getters such as [`Majority::awaited_voters`]
+    /// give it the current view without reporting the result, so the next tick must do that.
     is_unreported: AtomicBool,
+}
+
+/// A change of this node's side of a split.
+enum SideChange {
+    Lost {
+        reason: Reason,
+        absent: Vec<Peer>,
+    },
+    /// See [`StableView::is_provisional`].
+    Regained {
+        is_provisional: bool,
+    },
+}
+
+impl SideChange {
+    fn event(&self) -> Event {
+        match self {
+            Self::Lost { absent, .. } => Event::MajorityLost { absent: absent.clone() },
+            Self::Regained { .. } => Event::MajorityRegained,
+        }
+    }
+
+    fn log(&self, scope: &str, node: &NodeId) {
+        match self {
+            // The transport has logged a warning that names the seeds.
+            Self::Lost { reason: Reason::StartedAlone, .. } => {}
+            Self::Lost { reason, .. } => tracing::warn!(scope, %node, %reason, "possible network split"),
+            Self::Regained { is_provisional: true } => tracing::warn!(
+                scope,
+                %node,
+                "the absent nodes have been replaced; continuing without them, and without the data that only they had"
+            ),
+            Self::Regained { is_provisional: false } => {
+                tracing::info!(scope, %node, "this node is in the majority again");
+            }
+        }
+    }
+}
+
+/// The effects of an input, which are carried out once the locks are released.
+#[derive(Default)]
+struct Effects {
+    change: Option<SideChange>,
+    /// The peers that need this node's departures and ballot.
+    audience: Option<Audience>,
+    /// True if a peer is newly presumed dead, so that the members must be told of a gap.
+    has_deaths: bool,
+}
+
+impl Effects {
+    fn carry_out(self, driver: &Driver) {
+        if let Some(change) = &self.change {
+            change.log(&driver.scope, &driver.node.me().node);
+        }
+        if let Some(audience) = self.audience {
+            for session in &driver.sessions() {
+                if audience.includes(&session.peer) {
+                    session.schedule_departures();
+                }
+            }
+            // A drain may be waiting for new voters.
+            driver.pulse.notify_waiters();
+        }
+        if self.has_deaths {
+            driver.gaps.tell_of_deaths(driver);
+        }
+        if self.change.is_some() || self.has_deaths {
+            for extension in driver.extensions() {
+                extension.view_changed(driver);
+            }
+        }
+    }
 }
 
 impl Majority {
@@ -68,185 +142,192 @@ impl Majority {
         if self.started_alone.load(Ordering::Acquire) {
             return Some(Reason::StartedAlone);
         }
-        let (present, needed) = stable.minority().filter(|_| stable.was_agreed())?;
+        let (present, needed) = stable.minority()?;
+        if !stable.was_agreed() {
+            return None;
+        }
         Some(Reason::Minority {
             present,
             needed,
             absent: stable.absent().map(|(peer, _)| peer.clone()).collect(),
         })
     }
-}
 
-impl Driver {
     /// Returns the reason why this node is outside the majority, if it is.
     pub(crate) fn minority(&self) -> Option<Reason> {
-        self.majority.reason(&self.majority.stable.lock())
+        self.reason(&self.stable.lock())
     }
 
-    pub(super) fn started_alone(&self) {
-        self.majority.started_alone.store(true, Ordering::Release);
+    /// Like [`Majority::reason`], but `None` for a node that is stopping: it loses all its peers, which is no split.
+    fn reason_while_running(&self, driver: &Driver, stable: &StableView) -> Option<Reason> {
+        let reason = self.reason(stable)?;
+        if driver.is_stopped() { None } else { Some(reason) }
     }
 
-    pub(super) fn expect_dials(&self, within: Duration) {
-        *self.majority.dialled_by.lock() = self.now().saturating_add(within);
+    pub(super) fn set_started_alone(&self) {
+        self.started_alone.store(true, Ordering::Release);
+    }
+
+    pub(super) fn expect_dials_until(&self, time: Duration) {
+        *self.dialled_by.lock() = time;
     }
 
     /// Returns the current view, and this node's side in that view.
     #[cfg(feature = "cache")]
-    pub(crate) fn view_and_side(&self) -> (Arc<Published>, crate::majority::Side) {
-        let mut stable = self.majority.stable.lock();
-        let published = self.follow_view(&mut stable);
-        let (minority, absent) = match self.majority.reason(&stable).filter(|_| !self.is_stopped()) {
+    pub(super) fn view_and_side(&self, driver: &Driver) -> (Arc<Published>, crate::majority::Side) {
+        let mut stable = self.stable.lock();
+        let published = self.follow_view(driver, &mut stable);
+        let (minority, absent) = match self.reason_while_running(driver, &stable) {
             Some(Reason::Minority { present, needed, absent }) => (Some((present, needed)), absent),
-            other => (other.map(|_| (1, 2)), Vec::new()),
+            // A node that has started alone counts as one of two.
+            Some(_) => (Some((1, 2)), Vec::new()),
+            None => (None, Vec::new()),
         };
-        let (disputed, joined_in_dispute) = (!stable.is_agreed(), self.is_past_waiting());
-        let dead = self.gaps.dead_peers();
+        let disputed = !stable.is_agreed();
+        let joined_in_dispute = driver.readiness.is_past_waiting();
+        let dead = driver.gaps.dead_peers();
         (published, crate::majority::Side { disputed, joined_in_dispute, minority, absent, dead })
     }
 
     /// Gives the stable view the current view, and returns that.
-    fn follow_view(&self, stable: &mut StableView) -> Arc<Published> {
-        let published = self.node.published();
+    fn follow_view(&self, driver: &Driver, stable: &mut StableView) -> Arc<Published> {
+        let published = driver.node.published();
         let view: BTreeSet<Peer> = published.view.peers().cloned().collect();
         let is_alone = view.len() <= 1;
-        // A goodbye precedes the view change.
+        // A peer says goodbye before it leaves the view, and has no vote from then on.
         let ended: BTreeSet<&Peer> = stable.with_fate(Fate::Ended).collect();
         let members: BTreeMap<Peer, Voting> = view
             .iter()
             .filter(|peer| !ended.contains(peer))
-            .map(|peer| (peer.clone(), self.voting(peer)))
+            .map(|peer| (peer.clone(), voting(driver, peer)))
             .collect();
         let is_draining = |peer: &&Peer| {
             published.view.standing(peer) == Some(Standing::Draining)
-                || (published.draining && *peer == self.node.me())
+                || (published.draining && *peer == driver.node.me())
         };
         let seen = Observation {
             draining: members.keys().filter(is_draining).cloned().collect(),
             view,
             members,
-            is_agreed: self.status_of(&published) == Status::Ready,
-            joined_in_dispute: self.is_past_waiting(),
+            is_agreed: driver.readiness.status_of(&published) == Status::Ready,
+            joined_in_dispute: driver.readiness.is_past_waiting(),
         };
-        if stable.handle_observation(seen, self.now()) {
-            self.majority.is_unreported.store(true, Ordering::Release);
+        if stable.handle_observation(seen, driver.now()) {
+            self.is_unreported.store(true, Ordering::Release);
         }
         if !is_alone {
-            self.majority.started_alone.store(false, Ordering::Release);
+            self.started_alone.store(false, Ordering::Release);
         }
         published
     }
 
-    fn voting(&self, peer: &Peer) -> Voting {
-        Voting::of(self.session(peer).and_then(|session| session.capabilities()))
-    }
-
     /// Returns the nodes whose votes a drain waits for, because they would lose the majority with this node.
-    pub(crate) fn awaited_voters(&self) -> Vec<NodeId> {
-        let mut stable = self.majority.stable.lock();
-        let published = self.follow_view(&mut stable);
+    pub(super) fn awaited_voters(&self, driver: &Driver) -> Vec<NodeId> {
+        let mut stable = self.stable.lock();
+        let published = self.follow_view(driver, &mut stable);
         if !stable.delays_drain() {
             return Vec::new();
         }
-        published.view.peers().filter(|peer| *peer != self.node.me()).map(|peer| peer.node.clone()).collect()
+        published
+            .view
+            .peers()
+            .filter(|peer| *peer != driver.node.me())
+            .map(|peer| peer.node.clone())
+            .collect()
     }
 
     /// Returns `true` if a seed or a former member of the view may still be running, and has not been given up,
     /// or if a cluster may be about to dial this node.
     #[cfg(feature = "cache")]
-    pub(crate) fn misses_nodes(&self) -> bool {
-        let published = self.follow_view(&mut self.majority.stable.lock());
-        let has_joined = published.view.len() > 1 && self.status_of(&published) == Status::Ready;
-        (!has_joined && self.now() < *self.majority.dialled_by.lock())
-            || self.majority.started_alone.load(Ordering::Acquire)
-            || self.majority.absent().iter().any(|peer| !self.gaps.is_dead(peer))
+    pub(super) fn misses_nodes(&self, driver: &Driver) -> bool {
+        let published = self.follow_view(driver, &mut self.stable.lock());
+        let has_joined = published.view.len() > 1 && driver.readiness.status_of(&published) == Status::Ready;
+        (!has_joined && driver.now() < *self.dialled_by.lock())
+            || self.started_alone.load(Ordering::Acquire)
+            || self.absent().iter().any(|peer| !driver.gaps.is_dead(peer))
+    }
+
+    /// Gives the stable view the current view, and reports a change of sides.
+    pub(super) fn refresh(&self, driver: &Driver) {
+        self.update(driver, |_| {});
+    }
+
+    /// Notes that `peer` has shut down in order.
+    pub(super) fn handle_goodbye(&self, driver: &Driver, peer: &Peer) {
+        self.update(driver, |stable| stable.handle_goodbye(peer, driver.now()));
     }
 
     /// Gives the stable view an input and then the current view, and reports a change of sides.
-    pub(super) fn update_majority(&self, input: impl FnOnce(&mut StableView)) {
-        let mut change = None;
-        let mut has_deaths = false;
-        let mut audience = None;
-        let mut is_provisional = false;
-        self.events.publish_all(|| {
-            let mut stable = self.majority.stable.lock();
+    fn update(&self, driver: &Driver, input: impl FnOnce(&mut StableView)) {
+        let mut effects = Effects::default();
+        // Under the event hub's lock, so that the events keep the order of the changes.
+        driver.events.publish_all(|| {
+            let mut stable = self.stable.lock();
             input(&mut stable);
-            let published = self.follow_view(&mut stable);
-            audience = stable.poll_audience();
-            is_provisional = stable.is_provisional();
-            // A node that stops loses all its peers.
-            let reason = self.majority.reason(&stable).filter(|_| !self.is_stopped());
-            let lost = reason.is_some();
-            let support = Support { is_agreed: stable.is_agreed(), is_majority: !lost };
-            // The session with a later incarnation raises a gap of its own.
-            let has_ended = |peer: &Peer| {
-                stable.in_view(&peer.node).is_none()
-                    && stable.with_fate(Fate::Ended).any(|ended| ended == peer)
-            };
-            has_deaths = self.confirm_deaths(&published.view, support, has_ended);
-            // The nodes disagree for as long as one of them reaches an absent peer.
-            let may_run = |peer: &&Peer| lost || (!stable.is_agreed() && self.gaps.has_vanished(peer));
-            let absent: Vec<Peer> = stable.absent().map(|(peer, _)| peer).filter(may_run).cloned().collect();
-            self.majority.cut_off.store(!absent.is_empty(), Ordering::Release);
-            self.gaps.handle_minority(absent.clone());
-            let changed = self.majority.lost.swap(lost, Ordering::AcqRel) != lost && !self.is_stopped();
-            change = changed.then_some(reason);
-            changed.then_some(if lost { Event::MajorityLost { absent } } else { Event::MajorityRegained })
+            effects = self.decide_side(driver, &mut stable);
+            effects.change.as_ref().map(SideChange::event)
         });
-        let (scope, node) = (&self.scope, &self.node.me().node);
-        match &change {
-            // The transport has warned, with the seeds.
-            Some(Some(Reason::StartedAlone)) | None => {}
-            Some(Some(reason)) => tracing::warn!(scope, %node, %reason, "possible network split"),
-            Some(None) if is_provisional => tracing::warn!(
-                scope,
-                %node,
-                "the absent nodes have been replaced; continuing without them, and without the data that only they had"
-            ),
-            Some(None) => tracing::info!(scope, %node, "this node is in the majority again"),
+        effects.carry_out(driver);
+    }
+
+    /// Decides this node's side in the current view, and tells the gap tracker which absent peers may be running.
+    fn decide_side(&self, driver: &Driver, stable: &mut StableView) -> Effects {
+        let published = self.follow_view(driver, stable);
+        let audience = stable.poll_audience();
+        let is_provisional = stable.is_provisional();
+        let reason = self.reason_while_running(driver, stable);
+        let is_lost = reason.is_some();
+
+        let support = Support { is_agreed: stable.is_agreed(), is_majority: !is_lost };
+        // A node that has restarted is left out, because the session with its new incarnation raises a gap.
+        let has_ended = |peer: &Peer| {
+            stable.in_view(&peer.node).is_none() && stable.with_fate(Fate::Ended).any(|ended| ended == peer)
+        };
+        let has_deaths = driver.gaps.confirm_deaths(driver, &published.view, support, has_ended);
+
+        // The nodes disagree for as long as one of them reaches an absent peer.
+        let may_run = |peer: &&Peer| is_lost || (!stable.is_agreed() && driver.gaps.has_vanished(peer));
+        let absent: Vec<Peer> = stable.absent().map(|(peer, _)| peer).filter(may_run).cloned().collect();
+        self.cut_off.store(!absent.is_empty(), Ordering::Release);
+        driver.gaps.handle_minority(absent.clone());
+
+        let was_lost = self.lost.swap(is_lost, Ordering::AcqRel);
+        let mut change = None;
+        if is_lost != was_lost && !driver.is_stopped() {
+            change = Some(match reason {
+                Some(reason) => SideChange::Lost { reason, absent },
+                None => SideChange::Regained { is_provisional },
+            });
         }
-        if let Some(audience) = audience {
-            for session in self.sessions().iter().filter(|session| audience.includes(&session.peer)) {
-                session.departures_due.notify_one();
-            }
-            // A drain may be waiting for new voters.
-            self.pulse.notify_waiters();
-        }
-        if has_deaths {
-            self.tell_of_deaths();
-        }
-        if change.is_some() || has_deaths {
-            self.extensions().for_each(|extension| extension.view_changed(self));
+        Effects { change, audience, has_deaths }
+    }
+
+    /// Reports the side if the stable view has a timeout, or has had an input that is not reported yet.
+    pub(super) fn handle_timeout(&self, driver: &Driver) {
+        let is_due = self.stable.lock().poll_timeout().is_some_and(|due| due <= driver.now());
+        if self.is_unreported.swap(false, Ordering::AcqRel) || is_due {
+            self.refresh(driver);
         }
     }
 
-    /// Acts on a timeout of the stable view, and on what a getter has changed by giving it the current view.
-    pub(super) fn majority_timers(&self) {
-        let is_due = self.majority.stable.lock().poll_timeout().is_some_and(|due| due <= self.now());
-        if self.majority.is_unreported.swap(false, Ordering::AcqRel) || is_due {
-            self.update_majority(|_| {});
-        }
-    }
-
-    /// Makes this side the majority, in the scope and in every cache.
-    pub(crate) fn accept_loss(&self) {
-        self.majority.started_alone.store(false, Ordering::Release);
-        self.update_majority(|stable| stable.accept_loss(self.now()));
-        self.extensions().for_each(|extension| extension.accept_loss(self));
+    /// Makes this side the majority of the scope.
+    pub(super) fn accept_loss(&self, driver: &Driver) {
+        self.started_alone.store(false, Ordering::Release);
+        self.update(driver, |stable| stable.accept_loss(driver.now()));
     }
 
     /// Returns the call that tells `peer` of this node's departures and ballot, unless it reads or needs neither.
-    fn departures_call(&self, peer: &Peer) -> Option<(Service, Bytes)> {
-        let voting = self.voting(peer);
-        let stable = self.majority.stable.lock();
-        let departures = if voting == Voting::Ballots && self.gaps.was_absent(peer) {
+    fn departures_call(&self, driver: &Driver, peer: &Peer) -> Option<(Service, Bytes)> {
+        let voting = voting(driver, peer);
+        let stable = self.stable.lock();
+        let departures = if voting == Voting::Ballots && driver.gaps.was_absent(peer) {
             stable.departures_after_absence(peer)
         } else {
             stable.departures(peer, |_| false)
         };
         let (service, request) = match voting {
             Voting::Ballots => {
-                (Service::Ballot, postcard::to_allocvec(&(departures, stable.ballot(self.now()))))
+                (Service::Ballot, postcard::to_allocvec(&(departures, stable.ballot(driver.now()))))
             }
             Voting::Nominations if departures != Departures::default() => {
                 (Service::Departures, postcard::to_allocvec(&departures))
@@ -256,26 +337,41 @@ impl Driver {
         Some((service, request.ok()?.into()))
     }
 
-    pub(super) fn serve_departures(&self, from: &Peer, request: &Bytes) -> Result<Bytes, Declined> {
+    pub(super) fn serve_departures(
+        &self,
+        driver: &Driver,
+        from: &Peer,
+        request: &Bytes,
+    ) -> Result<Bytes, Declined> {
         let departures: Departures = postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        self.update_majority(|stable| stable.handle_message(from, departures, None, self.now()));
+        self.update(driver, |stable| stable.handle_message(from, departures, None, driver.now()));
         Ok(Bytes::new())
     }
 
-    pub(super) fn serve_ballot(&self, from: &Peer, request: &Bytes) -> Result<Bytes, Declined> {
+    pub(super) fn serve_ballot(
+        &self,
+        driver: &Driver,
+        from: &Peer,
+        request: &Bytes,
+    ) -> Result<Bytes, Declined> {
         let (departures, ballot): (Departures, Ballot) =
             postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        self.update_majority(|stable| stable.handle_message(from, departures, Some(ballot), self.now()));
+        self.update(driver, |stable| stable.handle_message(from, departures, Some(ballot), driver.now()));
         Ok(Bytes::new())
     }
+}
+
+/// Returns the way in which `peer` takes part in the vote, which depends on its release.
+fn voting(driver: &Driver, peer: &Peer) -> Voting {
+    Voting::of(driver.session(peer).and_then(|session| session.capabilities()))
 }
 
 /// Sends this node's departures and ballot whenever they are due. One call at a time keeps them in order.
 pub(super) async fn share_departures(driver: Arc<Driver>, session: Arc<Session>) {
     loop {
-        session.departures_due.notified().await;
-        if let Some((service, request)) = driver.departures_call(&session.peer) {
-            let call = driver.call_until_answered(&session.peer, service, request);
+        session.departures_due().await;
+        if let Some((service, request)) = driver.majority.departures_call(&driver, &session.peer) {
+            let call = driver.calls.call_until_answered(&driver, &session.peer, service, request);
             session.while_open(Lane::Bulk, call).await;
         }
     }

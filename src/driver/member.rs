@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use super::deliver::Members;
+use super::deliver::DeliveryContext;
+use super::stats::log_panic;
 use super::subscriber::{Delivered, Subscriber};
 use super::{Driver, reentry};
 use crate::delivery::{Gap, Mailbox, Message, Offer, Scheduler};
@@ -123,7 +124,7 @@ impl Member {
         reentry::delivering(|| {
             let (offer, _) = self.offer(message, None, &mut None);
             if let Some(driver) = self.0.driver.upgrade() {
-                let _ = Members::new(&driver, Duration::ZERO).record(self, offer);
+                let _ = DeliveryContext::new(&driver, Duration::ZERO).record(self, offer);
             }
             match offer {
                 Offer::Accepted | Offer::Buffered => Delivered::Accepted,
@@ -242,19 +243,11 @@ impl Member {
     }
 }
 
-impl Driver {
-    /// Runs code that may reach a waker, a destructor or the transport. Returns `None` if it panics.
-    #[inline]
-    pub(crate) fn contain<R>(&self, place: &'static str, act: impl FnOnce() -> R) -> Option<R> {
-        catch(act).map_err(|panicked| report_panic(Some(self), place, panicked)).ok()
-    }
-}
-
-/// Counts and logs a panic in application code.
-pub(crate) fn report_panic(driver: Option<&Driver>, place: &'static str, Panicked(text): Panicked) {
-    tracing::error!(place, panic = text, "caught a panic");
-    if let Some(driver) = driver {
-        driver.stats.panics.add(1);
+/// Logs a panic in application code, and counts it if the scope still exists.
+pub(crate) fn report_panic(driver: Option<&Driver>, place: &'static str, panicked: Panicked) {
+    match driver {
+        Some(driver) => driver.stats.record_panic(place, panicked),
+        None => log_panic(place, panicked),
     }
 }
 

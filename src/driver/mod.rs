@@ -6,30 +6,37 @@
 //!   timer task ──────────────────────┘                    └─▶ watchers, events, the work task
 //! ```
 //!
+//! The [`Driver`] connects parts that each own their state, such as [`Sessions`], [`Broadcasts`] and [`Deliveries`]. A
+//! part that needs another one takes the driver as an argument. The driver's own methods are in four files: this one
+//! starts and stops it, `inbound` has the transport's inputs, `facade` has the calls of the handles and extensions, and
+//! `effects` carries out the node's effects.
+//!
 //! The thread that brings an input also carries out its effects ([`Driver::update`]), so an input has taken effect
 //! when the call returns. Tasks do only the work that must wait for capacity or that takes long: queued broadcasts
-//! and deliveries, and row transfers. No lock is held across an await or a call to a subscriber. The relay's lock is
-//! held while the transport takes a frame, so `try_send` must not call the scope.
+//! and deliveries, and row transfers. No lock is held across an await or a call to a subscriber. A lock of the session
+//! is held while the transport takes a frame, or the relay's lock if the transport allows no deferred sends. So
+//! `try_send` must not call the scope.
 
 pub(crate) mod accepted;
 mod broadcasts;
 pub(crate) mod calls;
 mod capabilities;
-mod carrier;
+pub(crate) mod carrier;
 pub(crate) mod counting;
 mod deliver;
 mod effects;
 pub(crate) mod events;
 pub(crate) mod extension;
+mod facade;
 mod fanout;
+mod flush_queue;
 mod gaps;
 pub(crate) mod groups;
 mod inbound;
-#[cfg(all(test, muster_loom))]
-mod interleavings;
+
 mod majority;
 pub(crate) mod member;
-mod missing;
+pub(crate) mod missing;
 mod out;
 pub(crate) mod pipeline;
 mod port;
@@ -37,8 +44,8 @@ pub(crate) mod readiness;
 pub(crate) mod receipts;
 mod reentry;
 pub(crate) mod registry;
-mod send_queue;
 pub(crate) mod session;
+mod shutdown;
 pub(crate) mod stats;
 pub(crate) mod subscriber;
 mod tasks;
@@ -47,23 +54,17 @@ mod undecodable;
 mod waiting;
 
 use std::hash::{BuildHasher, Hasher};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
-use dashmap::DashMap;
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::delivery::ClosedReason;
 use crate::error::StartError;
-use crate::node::hashing::SeededState;
 use crate::node::relay::MIN_WINDOW;
 use crate::node::{JoinRefused, Node, Published, Settings, Status, Ticket, Time};
-use crate::sync::Mutex;
 use crate::transport::{Inbound, Terms, Transport, TransportError};
-use crate::types::Peer;
 use crate::view::{View, ViewHash};
 use crate::wire;
 
@@ -73,12 +74,17 @@ use carrier::Carrier;
 use events::EventHub;
 use extension::Extension;
 use fanout::Deliveries;
+use gaps::GapTracker;
+use majority::Majority;
 use member::Member;
-use out::Out;
 use port::Port;
+use readiness::ReadinessGate;
 use registry::Registry;
-use session::Session;
+use session::Sessions;
+use shutdown::Shutdown;
 use stats::Stats;
+use tasks::Tasks;
+use undecodable::DecodeErrors;
 use waiting::Waiting;
 
 /// A snapshot of a scope's status and view, as published by [`Muster::changes`](crate::Muster::changes).
@@ -131,40 +137,37 @@ impl Drop for Unfinished {
 
 /// The runtime of one scope on one node.
 pub(crate) struct Driver {
-    pub(crate) node: Node<Member>,
-    pub(crate) config: Config,
     pub(crate) scope: String,
-    pub(crate) stats: Stats,
-    pub(crate) events: EventHub,
-    pub(crate) state: watch::Sender<ScopeState>,
-    pub(crate) registry: Registry,
-    pub(crate) joins: Waiting<Ticket, Result<(), JoinRefused>>,
-    pub(crate) calls: Calls,
-    broadcasts: Broadcasts,
-    deliveries: Deliveries,
-    gaps: gaps::GapTracker,
-    majority: majority::Majority,
-    extensions: Vec<Box<dyn Extension>>,
-    pub(crate) carrier: Carrier,
-    gate: Mutex<readiness::Gate>,
+    pub(crate) config: Config,
     pub(crate) runtime: tokio::runtime::Handle,
     start: Instant,
-    sessions: DashMap<Peer, Arc<Session>, SeededState>,
-    /// True if the transport may have refused a frame that is still in the send queue of a session.
-    data_blocked: AtomicBool,
-    tasks: Mutex<Vec<JoinHandle<()>>>,
-    tickets: AtomicU64,
-    work: Notify,
-    /// Notified on each state change and timer tick, for callers such as a drain that poll a condition.
+    pub(crate) node: Node<Member>,
+    extensions: Vec<Box<dyn Extension>>,
+
+    // The network.
+    pub(crate) carrier: Carrier,
+    pub(crate) sessions: Sessions,
+    pub(crate) calls: Calls,
+    pub(crate) decode_errors: DecodeErrors,
+
+    // The members and their messages.
+    pub(crate) registry: Registry,
+    pub(crate) joins: Waiting<Ticket, Result<(), JoinRefused>>,
+    broadcasts: Broadcasts,
+    pub(crate) deliveries: Deliveries,
+    gaps: GapTracker,
+
+    // The state that the application observes.
+    pub(crate) readiness: ReadinessGate,
+    pub(crate) majority: Majority,
+    pub(crate) stats: Arc<Stats>,
+    pub(crate) events: EventHub,
+    pub(crate) state: watch::Sender<ScopeState>,
+    /// Notified on each state change and timer tick, for callers such as a drain that wait for a condition.
     pub(crate) pulse: Notify,
-    stopped: AtomicBool,
-    /// Wakes the supervisor when `stopped` is set.
-    stop: Notify,
-    /// True once the shutdown is complete.
-    closed: watch::Sender<bool>,
-    superseded_by: OnceLock<Peer>,
-    /// The decoding errors that have been logged already.
-    logged: Mutex<Vec<wire::WireError>>,
+
+    pub(crate) tasks: Tasks,
+    shutdown: Shutdown,
 }
 
 // Start and shutdown.
@@ -201,46 +204,45 @@ impl Driver {
         settings.hash_seed = random_seed();
         settings.chunk_bytes = settings.chunk_bytes.min(chunk_bytes);
         let start = Instant::now();
-        let gaps = gaps::GapTracker::new(&settings, max_frame);
-        let majority = majority::Majority::new(me.clone(), &settings);
+        let gaps = GapTracker::new(&settings, max_frame);
+        let majority = Majority::new(me.clone(), &settings);
         let node = Node::new(me, settings, Time::ZERO);
         node.control_congestion(MIN_WINDOW);
-        let broadcasts = Broadcasts::new(node.settings());
         let state = watch::Sender::new(ScopeState::of(&node.published()));
         let seed = random_seed();
         let deliveries = Deliveries::new(&config, seed);
+        let broadcasts = Broadcasts::new(node.settings(), deliveries.notifier());
+        let stats = Arc::<Stats>::default();
         let driver = Arc::new(Self {
-            node,
-            config,
-            scope,
-            stats: Stats::default(),
-            events: EventHub::default(),
-            state,
+            carrier: Carrier::new(transport, max_frame, stats.clone()),
+            sessions: Sessions::new(seed),
+            calls: Calls::new(),
+            decode_errors: DecodeErrors::new(stats.clone()),
             registry: Registry::new(seed),
             joins: Waiting::new(),
-            calls: Calls::new(),
+            readiness: ReadinessGate::new(&config),
+            events: EventHub::default(),
+            pulse: Notify::new(),
+            tasks: Tasks::new(runtime.clone()),
+            shutdown: Shutdown::default(),
+            scope,
+            config,
+            runtime,
+            start,
+            node,
+            extensions,
             broadcasts,
             deliveries,
             gaps,
             majority,
-            extensions,
-            carrier: Carrier::new(transport, max_frame),
-            gate: Mutex::default(),
-            runtime,
-            start,
-            data_blocked: AtomicBool::new(false),
-            sessions: DashMap::with_hasher(SeededState(seed)),
-            tasks: Mutex::default(),
-            tickets: AtomicU64::new(1),
-            work: Notify::new(),
-            pulse: Notify::new(),
-            stopped: AtomicBool::new(false),
-            stop: Notify::new(),
-            closed: watch::Sender::new(false),
-            superseded_by: OnceLock::new(),
-            logged: Mutex::default(),
+            stats,
+            state,
         });
-        driver.spawn_tasks(port.clone());
+        tasks::spawn_all(&driver);
+        for extension in driver.extensions() {
+            extension.start(&driver);
+        }
+        shutdown::spawn_supervisor(&driver, port.clone());
         // Replays the reports that the transport made while it was starting.
         port.open(&driver);
         Ok(driver)
@@ -248,25 +250,23 @@ impl Driver {
 
     /// Starts the shutdown. The supervisor task completes it, so this may be called from `Drop`.
     pub(crate) fn begin_stop(&self) {
-        self.stopped.store(true, Ordering::Release);
-        self.stop.notify_one();
+        self.shutdown.request();
     }
 
     /// Waits until the shutdown is complete.
     pub(crate) async fn stopped(&self) {
-        // `self` owns the sender, so the channel cannot close.
-        let _ = self.closed.subscribe().wait_for(|closed| *closed).await;
+        self.shutdown.until_complete().await;
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.stopped.load(Ordering::Acquire)
+        self.shutdown.is_requested()
     }
 
     /// Fails every waiting call and removes every member. The transport has already stopped.
     fn close(&self) {
         self.joins.close();
-        self.close_admission();
-        self.broadcasts.receipts.close();
+        self.broadcasts.close_admission(&self.stats);
+        self.broadcasts.receipts().close();
         self.deliveries.close();
         self.calls.close();
         self.close_members(ClosedReason::Stopped);
@@ -278,7 +278,9 @@ impl Driver {
     /// Removes every member and refuses later joins.
     fn close_members(&self, reason: ClosedReason) {
         let (members, mailboxes) = self.registry.close();
-        mailboxes.iter().for_each(|mailbox| mailbox.close(reason));
+        for mailbox in &mailboxes {
+            mailbox.close(reason);
+        }
         let now = self.now();
         for member in &members {
             // Never the last handle: `members` holds another, which is dropped below under no lock.
@@ -301,18 +303,8 @@ impl Driver {
     }
 
     /// Returns the clock reading at which the scope started.
-    #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "this build may have no extension"))]
     pub(crate) fn started_at(&self) -> Instant {
         self.start
-    }
-
-    pub(crate) fn next_ticket(&self) -> Ticket {
-        Ticket(self.tickets.fetch_add(1, Ordering::Relaxed))
-    }
-
-    /// Returns the incarnation that has taken over this node's name, if any.
-    pub(crate) fn superseded_by(&self) -> Option<&Peer> {
-        self.superseded_by.get()
     }
 }
 
@@ -321,7 +313,7 @@ const FRAME_REST: usize = 64 << 10;
 
 /// Checks that the largest allowed broadcast fits a frame. Returns the bytes of group names that fit one.
 fn check_frames(config: &Config, max_frame: usize) -> Result<usize, StartError> {
-    let (max_payload_len, max_group_len) = (config.max_payload_len, config.max_group_len);
+    let Config { max_payload_len, max_group_len, .. } = *config;
     let needed = max_payload_len.saturating_add(max_group_len).saturating_add(FRAME_REST);
     if max_frame < needed {
         return Err(StartError::FrameLimit { max_frame, needed, max_payload_len, max_group_len });

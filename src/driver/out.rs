@@ -2,13 +2,13 @@
 
 use std::borrow::Borrow;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::Driver;
-use super::send_queue::Flushed;
+use super::carrier::Carrier;
+use super::flush_queue::Flushed;
 use super::session::Session;
 use crate::node::Time;
 use crate::node::message::{Cast, DataMessage};
@@ -36,25 +36,30 @@ impl<'a> Out<'a> {
         Self { driver, touched: SmallVec::new() }
     }
 
-    /// Offers the frames that the transport has refused again. It does not report that it has capacity.
+    /// Makes the next flush offer the refused frames of `sessions` again. A transport does not report that it has
+    /// capacity again, so the driver must retry.
     pub(super) fn retry(&mut self, sessions: impl IntoIterator<Item = Arc<Session>>) {
         self.touched.extend(sessions);
     }
 
     /// Sends the queued frames. Returns `true` if that has given the node an input, whose effects must be carried out.
     pub(super) fn flush(&mut self) -> bool {
-        let (driver, mut reopened, mut index) = (self.driver, false, 0);
+        let driver = self.driver;
+        let mut reopened = false;
+        let mut index = 0;
         while let Some(session) = self.touched.get(index) {
             index += 1;
             // After `NoLink`, the end of the session discards the frame.
-            let send =
-                |it: &DataFrame| driver.send_data(&session.peer, &it.message, &it.body) == Sent::Accepted;
-            match session.data.flush(send) {
+            let send = |frame: &DataFrame| {
+                send_data(&driver.carrier, &session.peer, &frame.message, &frame.body) == Sent::Accepted
+            };
+            match session.data_queue().flush(send) {
                 Flushed::Done => {}
-                Flushed::Blocked => driver.data_blocked.store(true, Ordering::Release),
+                Flushed::Blocked => driver.sessions.set_data_blocked(),
                 Flushed::Reopened => {
                     let peer = session.peer.clone();
-                    self.touched.drain(..std::mem::take(&mut index));
+                    self.touched.drain(..index);
+                    index = 0;
                     driver.node.handle_room(&peer, self);
                     reopened = true;
                 }
@@ -66,8 +71,8 @@ impl<'a> Out<'a> {
 
     #[inline]
     fn push(&mut self, to: &Peer, message: &DataMessage<&Cast>, body: impl FnOnce() -> Body) -> Sent {
-        if !self.driver.carrier.defers {
-            return self.driver.send_data(to, message, &body());
+        if !self.driver.carrier.allows_deferred_sends() {
+            return send_data(&self.driver.carrier, to, message, &body());
         }
         let frame = || {
             let message = match *message {
@@ -81,11 +86,13 @@ impl<'a> Out<'a> {
             DataFrame { message, body: body() }
         };
         // Looked up for each frame, because a session may be replaced between two inputs of the node.
-        let Some(session) = self.driver.sessions.get(to) else { return Sent::NoLink };
-        if self.touched.last().is_none_or(|last| !Arc::ptr_eq(last, &session)) {
-            self.touched.push(session.clone());
-        }
-        session.data.push(frame)
+        let sent = self.driver.sessions.with(to, |session| {
+            if self.touched.last().is_none_or(|last| !Arc::ptr_eq(last, session)) {
+                self.touched.push(session.clone());
+            }
+            session.data_queue().push(frame)
+        });
+        sent.unwrap_or(Sent::NoLink)
     }
 }
 
@@ -115,8 +122,8 @@ impl Wire for Out<'_> {
         self.driver.gaps.broadcast_accepted(group);
     }
 
-    fn broadcast_abandoned(&mut self, peer: &Peer, cast: &Cast) {
-        self.driver.gaps.broadcast_abandoned(peer, cast);
+    fn broadcast_abandoned(&mut self, peer: &Peer, broadcast: &Cast) {
+        self.driver.gaps.broadcast_abandoned(peer, broadcast);
     }
 
     fn absent_peers(&self) -> Vec<Peer> {
@@ -128,23 +135,21 @@ impl Wire for Out<'_> {
     }
 }
 
-impl Driver {
-    /// Encodes a data frame, and offers it to the transport.
-    fn send_data(&self, to: &Peer, message: &DataMessage<impl Borrow<Cast>>, body: &Body) -> Sent {
-        let Some(head) = wire::encode_data(message) else { return Sent::NoLink };
-        let mut sent = self.offer(to, Frame::new(Lane::Data, head, body.bytes().clone()));
-        // The limits were checked against `max_frame` at the start, so the transport breaks its contract.
-        if let Some(Err(SendError::TooLarge(frame))) = &sent {
-            self.refused_as_too_large(to, frame);
-            if self.carrier.defers {
-                // An undecodable frame takes this one's number, and makes the peer tell its members of a gap.
-                sent = self.offer(to, Frame::new(Lane::Data, Bytes::from_static(&[0]), Bytes::new()));
-            }
+/// Encodes a data frame, and offers it to the transport.
+fn send_data(carrier: &Carrier, to: &Peer, message: &DataMessage<impl Borrow<Cast>>, body: &Body) -> Sent {
+    let Some(head) = wire::encode_data(message) else { return Sent::NoLink };
+    let mut sent = carrier.offer(to, Frame::new(Lane::Data, head, body.bytes().clone()));
+    // The limits were checked against `max_frame` at the start, so the transport breaks its contract.
+    if let Some(Err(SendError::TooLarge(frame))) = &sent {
+        carrier.record_too_large(to, frame);
+        if carrier.allows_deferred_sends() {
+            // An undecodable frame takes this one's number, and makes the peer tell its members of a gap.
+            sent = carrier.offer(to, Frame::new(Lane::Data, Bytes::from_static(&[0]), Bytes::new()));
         }
-        match sent {
-            Some(Ok(())) => Sent::Accepted,
-            None | Some(Err(SendError::Busy(_))) => Sent::Busy,
-            Some(Err(SendError::NoLink(_) | SendError::TooLarge(_))) => Sent::NoLink,
-        }
+    }
+    match sent {
+        Some(Ok(())) => Sent::Accepted,
+        None | Some(Err(SendError::Busy(_))) => Sent::Busy,
+        Some(Err(SendError::NoLink(_) | SendError::TooLarge(_))) => Sent::NoLink,
     }
 }

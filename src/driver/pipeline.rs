@@ -34,7 +34,7 @@ pub(crate) struct Pipeline {
 
 impl Pipeline {
     pub(crate) fn new(driver: &Arc<Driver>) -> Self {
-        let ticket = driver.broadcasts.receipts.insert();
+        let ticket = driver.broadcasts.receipts().insert();
         Self {
             driver: driver.clone(),
             ticket,
@@ -50,7 +50,7 @@ impl Pipeline {
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
         ready!(self.poll_started(cx))?;
         if self.credit.is_used_up() {
-            let receipts = &self.driver.broadcasts.receipts;
+            let receipts = self.driver.broadcasts.receipts();
             let renewed = receipts.poll_credit(self.ticket, &mut self.credit, self.driver.now(), cx);
             if self.credit.is_window_full() {
                 self.driver.update(|node, _| node.handle_full_window());
@@ -70,14 +70,18 @@ impl Pipeline {
     }
 
     /// Starts or queues a broadcast. Fails with `Busy` if the previous one is still queued.
-    pub(crate) fn push(&mut self, mut cast: NewCast) -> Result<(), BroadcastError> {
+    pub(crate) fn push(&mut self, mut broadcast: NewCast) -> Result<(), BroadcastError> {
         if self.queued.is_some() {
             return Err(BroadcastError::Busy);
         }
         self.streak += 1;
-        cast.ticket = (!cast.at_most_once).then_some(self.ticket);
-        let cost = (!cast.at_most_once).then(|| Credit::cost_of(&cast));
-        match self.driver.begin_broadcast(cast, false)? {
+        let mut cost = None;
+        broadcast.ticket = None;
+        if !broadcast.at_most_once {
+            broadcast.ticket = Some(self.ticket);
+            cost = Some(Credit::cost_of(&broadcast));
+        }
+        match self.driver.broadcasts.begin(&self.driver, broadcast, false)? {
             Beginning::Started(started) => return self.record(started, cost),
             Beginning::Queued(queued) => self.queued = Some((queued, cost)),
         }
@@ -101,12 +105,12 @@ impl Pipeline {
             self.local.pop_front();
             result.map_err(|_| BroadcastError::Interrupted)?;
         }
-        self.driver.broadcasts.receipts.poll(self.ticket, self.started, cx)
+        self.driver.broadcasts.receipts().poll(self.ticket, self.started, cx)
     }
 
     /// Returns the nodes that receipts have skipped since the last call, sorted.
     pub(crate) fn take_skipped(&mut self) -> Vec<NodeId> {
-        self.driver.broadcasts.receipts.take_skipped(self.ticket)
+        self.driver.broadcasts.receipts().take_skipped(self.ticket)
     }
 
     fn record(&mut self, started: Started, cost: Option<usize>) -> Result<(), BroadcastError> {
@@ -126,6 +130,6 @@ impl Pipeline {
 
 impl Drop for Pipeline {
     fn drop(&mut self) {
-        self.driver.broadcasts.receipts.remove(self.ticket);
+        self.driver.broadcasts.receipts().remove(self.ticket);
     }
 }

@@ -4,14 +4,16 @@
 //! peer refused the link. This gate reports such a node as `Converging` to the application. It never affects
 //! the core, so joins and broadcasts keep working.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::Driver;
+use crate::config::Config;
 use crate::delivery::ClosedReason;
 use crate::node::{Published, Status};
+use crate::sync::Mutex;
 use crate::transport::Problem;
 use crate::types::Peer;
 use crate::view::{Standing, View, ViewHash};
@@ -171,114 +173,143 @@ fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
 }
 
 /// Decides the status that the application sees.
+pub(crate) struct ReadinessGate {
+    min_nodes: usize,
+    heartbeat_interval: Duration,
+    state: Mutex<State>,
+    superseded_by: OnceLock<Peer>,
+}
+
+/// A disagreement between the nodes about the view.
+#[derive(Clone, Copy)]
+struct Dispute {
+    /// This node's view.
+    view: ViewHash,
+    since: Duration,
+}
+
 #[derive(Default)]
-pub(super) struct Gate {
+struct State {
     problem: Option<Problem>,
     /// True once the node has been ready. From then on the size of the cluster no longer matters.
     started: bool,
     /// True if the transport has promised to report the end of discovery. The node is not ready before then:
     /// two nodes that start together could otherwise agree on a view before either has met the running
     /// cluster.
-    pub(super) expects_discovery: bool,
-    /// The view on which the nodes disagree, and since when.
-    dispute: Option<(ViewHash, Duration)>,
+    expects_discovery: bool,
+    dispute: Option<Dispute>,
     /// True if a peer has named a node that this one does not reach, since they last agreed.
-    pub(super) lacks_link: bool,
-    /// See [`Driver::is_past_waiting`].
+    lacks_link: bool,
+    /// See [`ReadinessGate::is_past_waiting`].
     past_waiting: bool,
 }
 
-impl Driver {
+impl ReadinessGate {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            min_nodes: config.min_nodes,
+            heartbeat_interval: config.heartbeat_interval,
+            state: Mutex::default(),
+            superseded_by: OnceLock::new(),
+        }
+    }
+
+    /// Keeps the node from being ready until the transport reports the end of discovery.
+    pub(super) fn expect_discovery(&self) {
+        self.state.lock().expects_discovery = true;
+    }
+
+    /// Notes that a peer's view has a node that this one does not reach.
+    pub(super) fn handle_missing_link(&self) {
+        self.state.lock().lacks_link = true;
+    }
+
+    /// Notes that another incarnation has taken over this node's name. The first one is kept.
+    pub(super) fn handle_superseded(&self, by: &Peer) {
+        let _ = self.superseded_by.set(by.clone());
+    }
+
+    pub(super) fn superseded_by(&self) -> Option<&Peer> {
+        self.superseded_by.get()
+    }
+
     /// Returns the status of `published` as the application sees it.
     pub(crate) fn status_of(&self, published: &Published) -> Status {
         if published.status != Status::Ready {
             return published.status;
         }
-        let mut gate = self.gate.lock();
-        (gate.dispute, gate.lacks_link, gate.past_waiting) = (None, false, false);
-        let discovered = published.settled || !gate.expects_discovery;
-        let joined = gate.started || (discovered && published.view.len() >= self.config.min_nodes);
-        let ready = joined && gate.problem.is_none();
-        gate.started |= ready;
+        let mut state = self.state.lock();
+        state.dispute = None;
+        state.lacks_link = false;
+        state.past_waiting = false;
+        let discovered = published.settled || !state.expects_discovery;
+        let joined = state.started || (discovered && published.view.len() >= self.min_nodes);
+        let ready = joined && state.problem.is_none();
+        state.started |= ready;
         if ready { Status::Ready } else { Status::Converging }
     }
 
     /// Returns `true` if the nodes keep disagreeing about the view, although this one reaches them all. A link between
     /// two others is then broken, and waiting for the agreement cannot help.
     pub(crate) fn is_past_waiting(&self) -> bool {
-        self.gate.lock().past_waiting
+        self.state.lock().past_waiting
     }
 
-    /// Lets a node that [is past waiting](Driver::is_past_waiting) serve.
-    pub(super) fn dispute_timer(&self) {
-        let (published, now) = (self.node.published(), self.now());
+    /// Lets a node that [is past waiting](Self::is_past_waiting) serve. Returns `true` if that state has changed.
+    pub(super) fn handle_timeout(&self, published: &Published, now: Duration) -> bool {
         if published.status == Status::Ready || !published.settled || published.superseded {
-            return;
+            return false;
         }
-        let mut gate = self.gate.lock();
-        gate.dispute.take_if(|(view, _)| *view != published.hash);
-        let (_, since) = *gate.dispute.get_or_insert((published.hash, now));
-        let has_lasted = now >= since + self.config.heartbeat_interval * DISPUTE_HEARTBEATS;
-        let has_nodes = gate.started || published.view.len() >= self.config.min_nodes;
-        let past_waiting = has_lasted && has_nodes && !gate.lacks_link && gate.problem.is_none();
-        gate.started |= past_waiting;
-        let changed = std::mem::replace(&mut gate.past_waiting, past_waiting) != past_waiting;
-        drop(gate);
-        if changed {
-            self.publish_change();
-        }
+        let mut state = self.state.lock();
+        let dispute = match state.dispute {
+            Some(dispute) if dispute.view == published.hash => dispute,
+            Some(_) | None => Dispute { view: published.hash, since: now },
+        };
+        state.dispute = Some(dispute);
+        let has_lasted = now >= dispute.since + self.heartbeat_interval * DISPUTE_HEARTBEATS;
+        let has_nodes = state.started || published.view.len() >= self.min_nodes;
+        let past_waiting = has_lasted && has_nodes && !state.lacks_link && state.problem.is_none();
+        state.started |= past_waiting;
+        let was_past_waiting = std::mem::replace(&mut state.past_waiting, past_waiting);
+        past_waiting != was_past_waiting
     }
 
-    /// Returns the reasons why this node cannot take part in the cluster. A view change is not one of them.
-    pub(crate) fn obstacles(&self) -> Vec<Reason> {
-        if self.is_stopped() {
-            return vec![Reason::Stopped];
-        }
-        let published = self.node.published();
-        let status = self.status_of(&published);
-        let gate = self.gate.lock();
+    /// Returns the reasons why a running node cannot take part in the cluster. A view change is not one of them.
+    pub(super) fn obstacles(&self, published: &Published) -> Vec<Reason> {
+        let status = self.status_of(published);
+        let state = self.state.lock();
         let name_taken = self.superseded_by().map(|by| Problem::NameTaken { by: by.clone() });
-        let problem = name_taken.or_else(|| gate.problem.clone());
-        let mut reasons: Vec<Reason> =
-            problem.map(|problem| Reason::Transport { problem }).into_iter().collect();
-        let (nodes, min_nodes) = (published.view.len(), self.config.min_nodes);
-        if !gate.started && nodes < min_nodes {
+        let problem = name_taken.or_else(|| state.problem.clone());
+        let mut reasons = Vec::new();
+        if let Some(problem) = problem {
+            reasons.push(Reason::Transport { problem });
+        }
+        let nodes = published.view.len();
+        let min_nodes = self.min_nodes;
+        if !state.started && nodes < min_nodes {
             reasons.push(Reason::TooFewNodes { nodes, min_nodes });
         }
-        if !gate.started && status != Status::Ready && reasons.is_empty() {
+        if !state.started && status != Status::Ready && reasons.is_empty() {
             reasons.push(Reason::Starting);
         }
         reasons
     }
 
-    pub(super) fn transport_problem(&self, problem: Option<Problem>) {
-        if let Some(Problem::NameTaken { by }) = &problem {
-            // The core yields only to a later incarnation, but the transport may have chosen an earlier one.
-            let me = self.node.me();
-            let by = Peer::new(me.node.clone(), by.incarnation.max(me.incarnation.next()));
-            self.update(|node, wire| node.handle_peer_up(by, wire, self.now()));
-            return;
-        }
-        let previous = std::mem::replace(&mut self.gate.lock().problem, problem.clone());
-        if previous == problem {
-            return;
-        }
-        let node = &self.node.me().node;
-        match problem {
-            Some(problem) => tracing::warn!(scope = self.scope, %node, %problem, "not ready"),
-            None => tracing::info!(scope = self.scope, %node, "the transport has recovered"),
-        }
-        self.publish_change();
+    /// Records the transport's current problem. Returns `true` if it differs from the previous one.
+    pub(super) fn set_problem(&self, problem: Option<&Problem>) -> bool {
+        let previous = std::mem::replace(&mut self.state.lock().problem, problem.cloned());
+        previous.as_ref() != problem
     }
+}
 
-    pub(super) fn log_view_change(&self, before: &View, after: &View) {
-        let joined = names(after.peers().filter(|peer| !before.contains(peer)));
-        let left = names(before.peers().filter(|peer| !after.contains(peer)));
-        let draining = after.iter().filter(|(_, standing)| *standing == Standing::Draining);
-        let draining = names(draining.map(|(peer, _)| peer));
-        let (node, nodes) = (&self.node.me().node, after.len());
-        tracing::info!(scope = self.scope, %node, nodes, joined, left, draining, "cluster membership changed");
-    }
+pub(super) fn log_view_change(driver: &Driver, before: &View, after: &View) {
+    let joined = names(after.peers().filter(|peer| !before.contains(peer)));
+    let left = names(before.peers().filter(|peer| !after.contains(peer)));
+    let draining = after.iter().filter(|(_, standing)| *standing == Standing::Draining);
+    let draining = names(draining.map(|(peer, _)| peer));
+    let node = &driver.node.me().node;
+    let nodes = after.len();
+    tracing::info!(scope = driver.scope, %node, nodes, joined, left, draining, "cluster membership changed");
 }
 
 /// Ends every membership if another process takes over this node's name: no broadcast would reach them again.

@@ -23,7 +23,7 @@ use crate::types::NodeId;
 const SPARE_SLOTS: usize = 4096;
 /// A pipeline is busy for this many timer ticks after it has used up a credit.
 const BUSY_TICKS: u8 = 2;
-/// The number of receipts that a wait for a window is registered with.
+/// The `due` of a waiter that waits only for its window. No slot reaches this number of receipts.
 const FOR_WINDOW: u64 = u64::MAX;
 
 /// The summary of a caller's receipts.
@@ -35,12 +35,17 @@ pub(crate) struct Outcome {
     pub(crate) skipped: Vec<NodeId>,
 }
 
+/// The task to wake when its slot has `due` receipts, or when its window may have opened.
+struct Waiter {
+    due: u64,
+    waker: Waker,
+}
+
 struct Slot {
     ticket: Ticket,
     receipts: u64,
     outcome: Outcome,
-    /// The task to wake when `receipts` reaches the number, or when its window may have opened.
-    waiter: Option<(u64, Waker)>,
+    waiter: Option<Waiter>,
     /// Created when a pipeline has used up its initial credit.
     window: Option<Box<PublisherWindow>>,
     /// The timer ticks until the pipeline no longer counts as busy.
@@ -65,19 +70,20 @@ impl Table {
         self.slots.get_mut(index(ticket)).filter(|slot| slot.ticket == ticket)
     }
 
-    /// Leaves the waker that `cx` replaces in `replaced`.
+    /// Waits until the slot has `due` receipts. Moves an earlier waiter to `replaced`, so that the caller drops it after
+    /// the lock.
     fn poll(
         &mut self,
         ticket: Ticket,
         due: u64,
         cx: &Context<'_>,
-        replaced: &mut Option<(u64, Waker)>,
+        replaced: &mut Option<Waiter>,
     ) -> Poll<Result<(), BroadcastError>> {
         let closed = self.closed;
         match self.slot(ticket) {
             Some(slot) if slot.receipts >= due => Poll::Ready(Ok(())),
             Some(slot) if !closed => {
-                *replaced = slot.waiter.replace((due, cx.waker().clone()));
+                *replaced = slot.waiter.replace(Waiter { due, waker: cx.waker().clone() });
                 Poll::Pending
             }
             Some(_) | None => Poll::Ready(Err(BroadcastError::Interrupted)),
@@ -159,7 +165,7 @@ impl Receipts {
         if !credit.is_used_up() {
             return Poll::Ready(());
         }
-        let replaced = slot.waiter.replace((FOR_WINDOW, cx.waker().clone()));
+        let replaced = slot.waiter.replace(Waiter { due: FOR_WINDOW, waker: cx.waker().clone() });
         drop(table);
         drop(replaced);
         Poll::Pending
@@ -180,7 +186,8 @@ impl Receipts {
         now: impl FnOnce() -> Time,
     ) {
         let now = LazyCell::new(now);
-        let (mut receipts, mut wakers) = (receipts.peekable(), SmallVec::<[Waker; 2]>::new());
+        let mut receipts = receipts.peekable();
+        let mut wakers = SmallVec::<[Waker; 2]>::new();
         while let Some(stripe) = receipts.peek().map(|next| self.table(next.settled.ticket)) {
             let mut table = stripe.lock();
             while let Some(Confirmed { settled, skipped }) =
@@ -190,7 +197,8 @@ impl Receipts {
                     continue;
                 };
                 *receipts += 1;
-                (outcome.reach, outcome.nodes) = (settled.reach, settled.nodes);
+                outcome.reach = settled.reach;
+                outcome.nodes = settled.nodes;
                 for peer in skipped.peers() {
                     if let Err(place) = outcome.skipped.binary_search(&peer.node) {
                         outcome.skipped.insert(place, peer.node.clone());
@@ -198,12 +206,14 @@ impl Receipts {
                 }
                 let has_opened =
                     window.as_mut().is_some_and(|window| window.handle_receipt(settled.id.seq, || *now));
-                if let Some((_, waker)) = waiter.take_if(|(due, _)| has_opened || *due <= *receipts) {
-                    wakers.push(waker);
+                if let Some(waiter) = waiter.take_if(|waiter| has_opened || waiter.due <= *receipts) {
+                    wakers.push(waiter.waker);
                 }
             }
         }
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
     }
 
     /// Wakes the pipelines that wait for their windows, which admit more during a pause. Stops counting the idle ones
@@ -222,11 +232,11 @@ impl Receipts {
                 if slot.busy_ticks == 0 {
                     self.busy_publishers.fetch_sub(1, Ordering::Relaxed);
                 }
-                waiters.extend(slot.waiter.take_if(|(due, _)| *due == FOR_WINDOW));
+                waiters.extend(slot.waiter.take_if(|waiter| waiter.due == FOR_WINDOW));
             }
         }
-        for (_, waker) in waiters {
-            waker.wake();
+        for waiter in waiters {
+            waiter.waker.wake();
         }
     }
 
@@ -247,7 +257,9 @@ impl Receipts {
             table.closed = true;
             waiters.extend(table.slots.iter_mut().filter_map(|(_, slot)| slot.waiter.take()));
         }
-        waiters.into_iter().for_each(|(_, waker)| waker.wake());
+        for waiter in waiters {
+            waiter.waker.wake();
+        }
     }
 }
 

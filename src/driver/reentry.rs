@@ -17,7 +17,14 @@ const MAX_STARTED_INLINE: usize = 64;
 thread_local! {
     /// The number of nested [`delivering`] calls.
     static DEPTH: Cell<usize> = const { Cell::new(0) };
-    static DEFERRED: RefCell<VecDeque<(Arc<Driver>, Group, u64)>> = const { RefCell::new(VecDeque::new()) };
+    static DEFERRED: RefCell<VecDeque<Deferred>> = const { RefCell::new(VecDeque::new()) };
+}
+
+/// A held entry in the admission queue of a scope.
+struct Deferred {
+    driver: Arc<Driver>,
+    group: Group,
+    id: u64,
 }
 
 /// One level of [`DEPTH`]. Leaving the outermost level releases the deferred broadcasts.
@@ -37,19 +44,19 @@ pub(super) fn delivering<R>(deliver: impl FnOnce() -> R) -> R {
     deliver()
 }
 
-/// True if the caller was called by a subscriber.
+/// Returns `true` if this thread is in a delivery, so that a subscriber may be on its stack.
 pub(super) fn is_delivering() -> bool {
     DEPTH.get() > 0
 }
 
 /// Remembers a held entry of the admission queue.
 pub(super) fn defer(driver: &Arc<Driver>, group: Group, id: u64) {
-    if DEFERRED
-        .try_with(|deferred| deferred.borrow_mut().push_back((driver.clone(), group.clone(), id)))
-        .is_err()
-    {
+    let remembered = DEFERRED.try_with(|all| {
+        all.borrow_mut().push_back(Deferred { driver: driver.clone(), group: group.clone(), id });
+    });
+    if remembered.is_err() {
         // The thread is exiting.
-        driver.release_broadcast(&group, id, false);
+        driver.broadcasts.release(driver, &group, id, false);
     }
 }
 
@@ -65,12 +72,13 @@ pub(super) fn release_deferred() -> usize {
 
 #[inline(never)]
 fn release_all() -> usize {
-    let (mut released, mut caused) = (0, 0);
+    let mut released = 0;
+    let mut caused = 0;
     // The borrow ends before the broadcast starts, because its subscribers may defer more.
-    while let Some((driver, group, id)) = DEFERRED.try_with(|all| all.borrow_mut().pop_front()).ok().flatten()
+    while let Ok(Some(Deferred { driver, group, id })) = DEFERRED.try_with(|all| all.borrow_mut().pop_front())
     {
         caused += driver.node.local_members(group.as_bytes()).len().max(1);
-        driver.release_broadcast(&group, id, released < MAX_STARTED_INLINE);
+        driver.broadcasts.release(&driver, &group, id, released < MAX_STARTED_INLINE);
         released += 1;
     }
     caused

@@ -169,7 +169,8 @@ impl Registry {
     }
 
     pub(crate) fn remove_inbox(&self, number: u64) {
-        let removed = self.shards.get(number as usize % SHARDS).map(|it| it.lock().inboxes.remove(&number));
+        let removed =
+            self.shards.get(number as usize % SHARDS).map(|shard| shard.lock().inboxes.remove(&number));
         drop(removed);
     }
 
@@ -241,7 +242,11 @@ impl Registry {
             let removed = entry.ok().and_then(|mut entry| {
                 let slot = entry.get_mut();
                 slot.guards = slot.guards.saturating_sub(1);
-                (slot.guards == 0).then(|| (entry.remove().0, leave()))
+                if slot.guards > 0 {
+                    return None;
+                }
+                let (slot, _) = entry.remove();
+                Some((slot, leave()))
             });
             shard.trim(self.seed);
             removed

@@ -3,28 +3,31 @@
 //! Invariant: nothing that belongs to a session is sent after it has ended. The transport addresses frames by peer,
 //! so a late frame would otherwise arrive in the next session with the same incarnation.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Notify, Semaphore};
+use dashmap::DashMap;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 
 use super::Driver;
+use super::carrier::Carrier;
+use super::flush_queue::FlushQueue;
 use super::out::DataFrame;
-use super::send_queue::SendQueue;
 use super::transfers::{Transfers, apply_transfers};
-use crate::node::relay::Features;
+use crate::node::hashing::SeededState;
 use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
-use crate::types::Peer;
+use crate::types::{NodeId, Peer};
 use crate::wire;
 use crate::wire::calls::MAX_OPEN;
-use crate::wire::capabilities::{Capabilities, Capability};
+use crate::wire::capabilities::Capabilities;
 
 /// The delay before a frame is offered again to a transport that has no link to a peer that is still up.
 const LINK_RETRY: Duration = Duration::from_millis(10);
@@ -32,19 +35,19 @@ const LINK_RETRY: Duration = Duration::from_millis(10);
 /// One session with a peer, from `peer_up` to `peer_down`.
 pub(crate) struct Session {
     pub(crate) peer: Peer,
-    pub(super) transfers: Transfers,
+    transfers: Transfers,
     capabilities: OnceLock<Capabilities>,
     /// True once the peer's size limits have been compared with this node's.
-    pub(super) limits_compared: AtomicBool,
+    limits_compared: AtomicBool,
     /// True once the peer has replied to every request that it has run for the application, and refuses all others.
-    pub(crate) refuses_requests: AtomicBool,
+    refuses_requests: AtomicBool,
     /// One permit for each further request of the peer that may be served.
-    pub(super) serving: Arc<Semaphore>,
+    serving: Arc<Semaphore>,
     /// Notified for each broadcast frame of the peer that cannot be decoded.
-    pub(super) undecodable: Notify,
+    undecodable: Notify,
     /// Notified when the peer needs this node's departures and ballot.
-    pub(super) departures_due: Notify,
-    pub(super) data: SendQueue<DataFrame>,
+    departures_due: Notify,
+    data: FlushQueue<DataFrame>,
     control: LaneState,
     bulk: LaneState,
     /// `None` once the session has ended.
@@ -66,11 +69,36 @@ struct Sender {
     ended: bool,
     /// True while the lane's task has a frame, or is about to take `refused`. No other frame may overtake it.
     busy: bool,
-    /// The frame that the transport has refused in [`Driver::send_acks`].
+    /// The frame that the transport has refused in [`Session::send_acks`].
     refused: Option<Frame>,
 }
 
 impl Session {
+    fn new(peer: Peer) -> Self {
+        Self {
+            peer,
+            transfers: Transfers::default(),
+            capabilities: OnceLock::new(),
+            limits_compared: AtomicBool::new(false),
+            refuses_requests: AtomicBool::new(false),
+            serving: Arc::new(Semaphore::new(MAX_OPEN)),
+            undecodable: Notify::new(),
+            departures_due: Notify::new(),
+            data: FlushQueue::new(),
+            control: LaneState::default(),
+            bulk: LaneState::default(),
+            tasks: Mutex::new(Some(Vec::new())),
+        }
+    }
+
+    pub(super) fn transfers(&self) -> &Transfers {
+        &self.transfers
+    }
+
+    pub(super) fn data_queue(&self) -> &FlushQueue<DataFrame> {
+        &self.data
+    }
+
     fn lane(&self, lane: Lane) -> &LaneState {
         match lane {
             Lane::Control => &self.control,
@@ -81,6 +109,48 @@ impl Session {
     /// Returns the peer's capabilities, or `None` until it has answered.
     pub(crate) fn capabilities(&self) -> Option<Capabilities> {
         self.capabilities.get().copied()
+    }
+
+    /// Records the peer's capabilities. Returns `false` if they were known already.
+    pub(super) fn set_capabilities(&self, learned: Capabilities) -> bool {
+        self.capabilities.set(learned).is_ok()
+    }
+
+    /// Returns `true` only on the first call, whose caller compares the peer's size limits with this node's.
+    pub(super) fn begin_limits_comparison(&self) -> bool {
+        !self.limits_compared.swap(true, Ordering::Relaxed)
+    }
+
+    /// Returns `true` if the peer is shutting down, and has replied to every application request that it has run.
+    pub(crate) fn refuses_requests(&self) -> bool {
+        self.refuses_requests.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_refuses_requests(&self) {
+        self.refuses_requests.store(true, Ordering::Release);
+    }
+
+    /// Returns a permit to serve one request of the peer, unless [`MAX_OPEN`] are being served.
+    pub(super) fn try_begin_serving(&self) -> Option<OwnedSemaphorePermit> {
+        self.serving.clone().try_acquire_owned().ok()
+    }
+
+    /// Wakes the task that waits in [`Session::flood_request_due`].
+    pub(super) fn schedule_flood_request(&self) {
+        self.undecodable.notify_one();
+    }
+
+    pub(super) async fn flood_request_due(&self) {
+        self.undecodable.notified().await;
+    }
+
+    /// Wakes the task that waits in [`Session::departures_due`].
+    pub(super) fn schedule_departures(&self) {
+        self.departures_due.notify_one();
+    }
+
+    pub(super) async fn departures_due(&self) {
+        self.departures_due.notified().await;
     }
 
     /// Spawns a task that is aborted when the session ends, and restarted if it panics.
@@ -111,13 +181,13 @@ impl Session {
     }
 
     /// Waits until the transport has accepted `frame`. Returns false if the session ends first.
-    pub(crate) async fn send(&self, driver: &Driver, mut frame: Frame) -> bool {
+    pub(crate) async fn send(&self, carrier: &Carrier, mut frame: Frame) -> bool {
         loop {
-            match self.while_open(frame.lane, driver.send(&self.peer, frame)).await {
+            match self.while_open(frame.lane, carrier.send(&self.peer, frame)).await {
                 None => return false,
                 Some(Ok(())) => return true,
                 Some(Err(SendError::TooLarge(frame))) => {
-                    driver.refused_as_too_large(&self.peer, &frame);
+                    carrier.record_too_large(&self.peer, &frame);
                     return true;
                 }
                 Some(Err(SendError::NoLink(back) | SendError::Busy(back))) => {
@@ -133,90 +203,135 @@ impl Session {
         self.bulk.wake.notify_one();
     }
 
+    /// Sends the relay's acknowledgements for the peer from this thread, or else leaves them to the lane's task.
+    pub(super) fn send_acks(&self, driver: &Driver) {
+        let peer = &self.peer;
+        if let Some(mut sender) = self.control.sender.try_lock()
+            && !sender.ended
+        {
+            while !sender.busy {
+                let Some((message, more)) = driver.node.poll_acks(peer) else { return };
+                let Some(head) = wire::encode_outbound(&message) else { continue };
+                match driver.carrier.try_send(peer, Frame { lane: Lane::Control, head, body: Bytes::new() }) {
+                    Ok(()) if !more => return,
+                    Ok(()) => {}
+                    Err(SendError::TooLarge(frame)) => driver.carrier.record_too_large(peer, &frame),
+                    Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {
+                        sender.busy = true;
+                        sender.refused = Some(frame);
+                    }
+                }
+            }
+        }
+        self.control.wake.notify_one();
+    }
+
     fn end(&self) {
         self.transfers.end();
         self.data.end();
         self.control.sender.lock().ended = true;
         self.bulk.sender.lock().ended = true;
         let tasks = self.tasks.lock().take();
-        tasks.iter().flatten().for_each(AbortHandle::abort);
+        for task in tasks.iter().flatten() {
+            task.abort();
+        }
     }
 }
 
-impl Driver {
-    /// Returns the current session with `peer`.
-    pub(crate) fn session(&self, peer: &Peer) -> Option<Arc<Session>> {
-        self.sessions.get(peer).map(|session| session.clone())
+/// The current sessions of a scope, by peer.
+pub(crate) struct Sessions {
+    current: DashMap<Peer, Arc<Session>, SeededState>,
+    /// True if the transport may have refused a frame that is still in the data queue of a session.
+    data_blocked: AtomicBool,
+}
+
+impl Sessions {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { current: DashMap::with_hasher(SeededState(seed)), data_blocked: AtomicBool::new(false) }
     }
 
-    /// Returns the current sessions, in no particular order.
-    pub(crate) fn sessions(&self) -> Vec<Arc<Session>> {
-        self.sessions.iter().map(|session| session.clone()).collect()
+    pub(super) fn get(&self, peer: &Peer) -> Option<Arc<Session>> {
+        self.with(peer, Arc::clone)
     }
 
-    pub(super) fn open_session(self: &Arc<Self>, peer: &Peer) -> Arc<Session> {
-        let session = Arc::new(Session {
-            peer: peer.clone(),
-            transfers: Transfers::default(),
-            capabilities: OnceLock::new(),
-            limits_compared: AtomicBool::new(false),
-            refuses_requests: AtomicBool::new(false),
-            serving: Arc::new(Semaphore::new(MAX_OPEN)),
-            undecodable: Notify::new(),
-            departures_due: Notify::new(),
-            data: SendQueue::new(),
-            control: LaneState::default(),
-            bulk: LaneState::default(),
-            tasks: Mutex::new(Some(Vec::new())),
-        });
-        if let Some(earlier) = self.sessions.insert(peer.clone(), session.clone()) {
+    /// Calls `act` with the session with `peer`, if there is one. The map is locked for reading meanwhile.
+    #[inline]
+    pub(super) fn with<R>(&self, peer: &Peer, act: impl FnOnce(&Arc<Session>) -> R) -> Option<R> {
+        let session = self.current.get(peer)?;
+        Some(act(&session))
+    }
+
+    pub(super) fn contains(&self, peer: &Peer) -> bool {
+        self.current.contains_key(peer)
+    }
+
+    /// Returns the sessions in no particular order.
+    pub(super) fn all(&self) -> Vec<Arc<Session>> {
+        self.current.iter().map(|session| session.clone()).collect()
+    }
+
+    /// Returns the capabilities of each connected peer that has reported them.
+    pub(crate) fn capabilities(&self) -> BTreeMap<NodeId, Capabilities> {
+        let sessions = self.all();
+        sessions
+            .iter()
+            .filter_map(|session| Some((session.peer.node.clone(), session.capabilities()?)))
+            .collect()
+    }
+
+    /// Starts a session with its tasks, and ends an earlier one with the same peer.
+    pub(super) fn open(&self, driver: &Arc<Driver>, peer: &Peer) -> Arc<Session> {
+        let session = Arc::new(Session::new(peer.clone()));
+        if let Some(earlier) = self.current.insert(peer.clone(), session.clone()) {
             earlier.end();
         }
-        session.spawn(self, "table transfer", apply_transfers);
+        session.spawn(driver, "table transfer", apply_transfers);
         for lane in [Lane::Control, Lane::Bulk] {
-            session.spawn(self, "sender", move |driver, session| send_messages(driver, session, lane));
+            session.spawn(driver, "sender", move |driver, session| send_messages(driver, session, lane));
         }
         session
     }
 
-    pub(super) fn close_session(&self, peer: &Peer) {
-        if let Some((_, session)) = self.sessions.remove(peer) {
+    pub(super) fn close(&self, peer: &Peer) {
+        if let Some((_, session)) = self.current.remove(peer) {
             session.end();
         }
     }
 
-    /// Sends the relay's acknowledgements for `peer` from this thread, or else leaves them to the lane's task.
-    pub(super) fn send_acks(&self, peer: &Peer) {
-        let Some(session) = self.session(peer) else { return };
-        let lane = &session.control;
-        if let Some(mut sender) = lane.sender.try_lock().filter(|sender| !sender.ended) {
-            while !sender.busy {
-                let Some((message, more)) = self.node.poll_acks(peer) else { return };
-                let Some(head) = wire::encode_outbound(&message) else { continue };
-                match self.try_send(peer, Frame { lane: Lane::Control, head, body: Bytes::new() }) {
-                    Ok(()) if !more => return,
-                    Ok(()) => {}
-                    Err(SendError::TooLarge(frame)) => self.refused_as_too_large(peer, &frame),
-                    Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {
-                        (sender.busy, sender.refused) = (true, Some(frame));
-                    }
-                }
-            }
+    /// Forgets all sessions, after the transport has shut down.
+    pub(super) fn clear(&self) {
+        self.current.clear();
+    }
+
+    /// Records that the transport has refused a data frame, so that a later input offers it again.
+    pub(super) fn set_data_blocked(&self) {
+        self.data_blocked.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_data_blocked(&self) -> bool {
+        self.data_blocked.load(Ordering::Acquire)
+    }
+
+    /// Resets the flag. If it was set, the caller must flush the data queues of all sessions.
+    pub(super) fn take_data_blocked(&self) -> bool {
+        self.data_blocked.swap(false, Ordering::AcqRel)
+    }
+
+    /// Frees the memory that past bursts have left in the data queues.
+    pub(super) fn shrink_queues(&self) {
+        for session in &self.all() {
+            session.data.shrink();
         }
-        lane.wake.notify_one();
     }
+}
 
-    /// Takes the node's next message. The node counts it as sent, so it must arrive unless the session ends.
-    fn poll_frame(&self, peer: &Peer, lane: Lane) -> Option<Frame> {
-        let mut messages = std::iter::from_fn(|| self.node.poll_outbound(peer, lane, self.now()));
-        let head = messages.find_map(|message| wire::encode_outbound(&message))?;
-        Some(Frame::new(lane, head, Bytes::new()))
-    }
-
-    pub(crate) fn refused_as_too_large(&self, peer: &Peer, frame: &Frame) {
-        self.stats.frames_too_large.add(1);
-        let (bytes, limit) = (frame.len(), self.carrier.max_frame());
-        tracing::error!(%peer, bytes, limit, "message exceeds the transport's frame limit");
+/// Takes the node's next message. The node counts it as sent, so it must arrive unless the session ends.
+fn poll_frame(driver: &Driver, peer: &Peer, lane: Lane) -> Option<Frame> {
+    loop {
+        let message = driver.node.poll_outbound(peer, lane, driver.now())?;
+        if let Some(head) = wire::encode_outbound(&message) {
+            return Some(Frame::new(lane, head, Bytes::new()));
+        }
     }
 }
 
@@ -229,44 +344,14 @@ async fn send_messages(driver: Arc<Driver>, session: Arc<Session>, lane: Lane) {
             if sender.ended {
                 return;
             }
-            let frame = sender.refused.take().or_else(|| driver.poll_frame(&session.peer, lane));
+            let frame = sender.refused.take().or_else(|| poll_frame(&driver, &session.peer, lane));
             sender.busy = frame.is_some();
             frame
         };
         match frame {
             None => state.wake.notified().await,
             // Fails only if the session has ended, which the next round sees.
-            Some(frame) => _ = session.send(&driver, frame).await,
+            Some(frame) => _ = session.send(&driver.carrier, frame).await,
         }
-    }
-}
-
-/// Makes the scope's own calls of one session: first for the peer's capabilities, then those that need one.
-pub(super) async fn make_calls(driver: Arc<Driver>, session: Arc<Session>) {
-    let peer = &session.peer;
-    let Some(learned) = session.while_open(Lane::Bulk, driver.ask_capabilities(peer)).await else { return };
-    if session.capabilities.set(learned).is_ok() {
-        tracing::debug!(%peer, capabilities = ?learned, "learned the peer's capabilities");
-        let features = Features {
-            selective_acks: learned.has(Capability::SelectiveAcks),
-            annotated_batches: learned.has(Capability::AnnotatedBatches),
-            gap_reports: learned.has(Capability::GapReports),
-            keeps_order: learned.has(Capability::KeepsOrder),
-            group_lists: learned.has(Capability::GroupLists),
-            repeated_digests: learned.has(Capability::RepeatedDigests),
-        };
-        driver.update(|node, wire| node.handle_features(peer, features, wire));
-        driver.update_gaps(|gaps, now| {
-            gaps.handle_capabilities(peer, learned.has(Capability::GapReports), now);
-            if learned.has(Capability::NumberedGaps) {
-                gaps.enable_numbers(peer);
-            }
-        });
-        driver.update_majority(|_| {});
-        session.departures_due.notify_one();
-        driver.extensions().for_each(|extension| extension.capabilities_learned(&driver, &session, learned));
-    }
-    if learned.has(Capability::FloodsOnRequest) {
-        session.while_open(Lane::Bulk, driver.request_floods(peer, &session.undecodable)).await;
     }
 }

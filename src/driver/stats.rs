@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
-use super::Driver;
 use crate::delivery::GapCause;
+use crate::panics::{Panicked, catch};
 use crate::sync::{Stripes, stripe};
 
 /// A monotonic counter.
@@ -64,7 +64,7 @@ macro_rules! counters {
         }
 
         impl Stats {
-            fn read(&self) -> Counters {
+            pub(super) fn read(&self) -> Counters {
                 Counters { $($name: self.$name.get(),)* }
             }
         }
@@ -132,6 +132,18 @@ counters! {
 }
 
 impl Stats {
+    /// Runs `act`, and records its panic. Returns `None` if it panics.
+    #[inline]
+    pub(super) fn contain<R>(&self, place: &'static str, act: impl FnOnce() -> R) -> Option<R> {
+        catch(act).map_err(|panicked| self.record_panic(place, panicked)).ok()
+    }
+
+    /// Logs and counts a panic that was caught at `place`.
+    pub(super) fn record_panic(&self, place: &'static str, panicked: Panicked) {
+        log_panic(place, panicked);
+        self.panics.add(1);
+    }
+
     pub(super) fn count_gap(&self, cause: GapCause) {
         match cause {
             GapCause::Overflow => {}
@@ -159,16 +171,6 @@ impl Counters {
     }
 }
 
-impl Driver {
-    /// Returns the driver's counters together with those that the relay keeps.
-    pub(crate) fn counters(&self) -> Counters {
-        let (drops, (targeted, flooded)) = (self.node.drops(), self.node.reach_counts());
-        let mut counters = self.stats.read();
-        counters.targeted += targeted;
-        counters.flooded += flooded;
-        counters.at_most_once_dropped += drops.at_most_once;
-        counters.unconfirmed += drops.given_up;
-        counters.forwards_dropped += drops.orphaned;
-        counters
-    }
+pub(super) fn log_panic(place: &'static str, Panicked(text): Panicked) {
+    tracing::error!(place, panic = text, "caught a panic");
 }

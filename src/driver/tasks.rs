@@ -1,55 +1,59 @@
-//! The tasks that run for the whole life of a scope, and the supervisor that ends them.
+//! The tasks that run for the whole life of a scope, and the set of tasks that its shutdown ends.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::AbortHandle;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::Driver;
-use super::member::report_panic;
-use super::port::Port;
 use crate::bounded_yield::BoundedYield;
 use crate::panics::catch_future;
+use crate::sync::Mutex;
 use crate::transport::Cork;
 
 /// The delay before a task that panicked is restarted, so that repeated panics do not occupy a thread.
 const RESTART_DELAY: Duration = Duration::from_millis(10);
 
-impl Driver {
-    pub(super) fn spawn_tasks(self: &Arc<Self>, port: Arc<Port>) {
-        self.spawn_lasting("timer", timer);
-        self.spawn_lasting("work", work);
-        self.spawn_lasting("name", super::readiness::close_members_if_superseded);
-        self.spawn_lasting("batching", release_batches);
-        self.spawn_lasting("delivery", super::fanout::run);
-        self.extensions().for_each(|extension| extension.start(self));
-        self.runtime.spawn(keep(StopOnDrop(self.clone()), port));
+/// The tasks of one scope.
+pub(crate) struct Tasks {
+    runtime: Handle,
+    running: Mutex<Vec<JoinHandle<()>>>,
+    /// Wakes the task that runs the node's background work.
+    work_due: Notify,
+}
+
+impl Tasks {
+    pub(super) fn new(runtime: Handle) -> Self {
+        Self { runtime, running: Mutex::default(), work_due: Notify::new() }
     }
 
     /// Spawns a task that the shutdown aborts and waits for.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         let task = self.runtime.spawn(task);
         let abort = task.abort_handle();
-        let mut tasks = self.tasks.lock();
+        let mut tasks = self.running.lock();
         tasks.retain(|task| !task.is_finished());
         tasks.push(task);
         abort
     }
 
     /// Spawns an essential task, and restarts it if it panics, as it may through an application's waker.
-    pub(crate) fn spawn_lasting<F>(
-        self: &Arc<Self>,
+    pub(super) fn spawn_lasting<F>(
+        &self,
+        driver: &Arc<Driver>,
         name: &'static str,
-        task: impl Fn(Arc<Self>) -> F + Send + Sync + 'static,
+        task: impl Fn(Arc<Driver>) -> F + Send + Sync + 'static,
     ) -> AbortHandle
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let driver = self.clone();
+        let driver = driver.clone();
         self.spawn(async move {
             while let Err(panicked) = catch_future(|| Box::pin(task(driver.clone()))).await {
-                report_panic(Some(&driver), name, panicked);
+                driver.stats.record_panic(name, panicked);
                 tokio::time::sleep(RESTART_DELAY).await;
             }
         })
@@ -67,9 +71,34 @@ impl Driver {
     }
 
     /// Returns the number of running tasks.
-    pub(crate) fn task_count(&self) -> usize {
-        self.tasks.lock().iter().filter(|task| !task.is_finished()).count()
+    pub(crate) fn count(&self) -> usize {
+        self.running.lock().iter().filter(|task| !task.is_finished()).count()
     }
+
+    pub(super) fn wake_work_task(&self) {
+        self.work_due.notify_one();
+    }
+
+    /// Aborts the tracked tasks, and waits until they have ended.
+    pub(super) async fn abort_all(&self) {
+        let tasks = std::mem::take(&mut *self.running.lock());
+        for task in &tasks {
+            task.abort();
+        }
+        for task in tasks {
+            // An aborted task ends with an error.
+            let _ = task.await;
+        }
+    }
+}
+
+/// Spawns the tasks that run for the whole life of the scope.
+pub(super) fn spawn_all(driver: &Arc<Driver>) {
+    driver.spawn_lasting("timer", timer);
+    driver.spawn_lasting("work", work);
+    driver.spawn_lasting("name", super::readiness::close_members_if_superseded);
+    driver.spawn_lasting("batching", release_batches);
+    driver.spawn_lasting("delivery", super::fanout::run);
 }
 
 async fn timer(driver: Arc<Driver>) {
@@ -81,62 +110,26 @@ async fn timer(driver: Arc<Driver>) {
     }
 }
 
+/// Runs the node's background work in steps, and yields between them.
 async fn work(driver: Arc<Driver>) {
     loop {
         while driver.update(|node, _| node.work(driver.now())) {
             tokio::task::yield_now().await;
         }
-        driver.work.notified().await;
+        driver.tasks.work_due.notified().await;
     }
 }
 
 /// Sends the relay's held batches after the other runnable tasks have had the chance to add to them.
 async fn release_batches(driver: Arc<Driver>) {
-    let mut turn = BoundedYield::new();
+    let mut yielder = BoundedYield::new();
     loop {
-        driver.broadcasts.release_due.notified().await;
-        turn.yield_now().await;
+        driver.broadcasts.release_requested().await;
+        yielder.yield_now().await;
         driver.update(|node, wire| {
             let _cork = Cork::all();
             node.release(wire);
             wire.flush();
         });
     }
-}
-
-/// Completes the shutdown on drop. It exists before the supervisor task does, so the scope also stops if that task
-/// or its runtime is dropped.
-struct StopOnDrop(Arc<Driver>);
-
-impl Drop for StopOnDrop {
-    fn drop(&mut self) {
-        self.0.begin_stop();
-        // The supervisor has not done this if its runtime was dropped.
-        self.0.extensions().for_each(|extension| extension.close(&self.0));
-        self.0.close();
-        self.0.closed.send_replace(true);
-    }
-}
-
-/// The supervisor, which carries out the shutdown. It starts with the scope, so that stopping spawns no task.
-async fn keep(guard: StopOnDrop, port: Arc<Port>) {
-    let driver = &guard.0;
-    driver.stop.notified().await;
-    // Before the transport stops, so that the extensions can tell their peers.
-    driver.extensions().for_each(|extension| extension.close(driver));
-    driver.update(|node, wire| {
-        node.end_congestion_control();
-        node.release(wire);
-    });
-    driver.send_last_reports().await;
-    driver.leave_network().await;
-    driver.finish_own_deliveries().await;
-    driver.sessions.clear();
-    let tasks = std::mem::take(&mut *driver.tasks.lock());
-    tasks.iter().for_each(|task| task.abort());
-    for task in tasks {
-        // An aborted task ends with an error.
-        let _ = task.await;
-    }
-    drop(port);
 }

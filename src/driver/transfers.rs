@@ -34,37 +34,40 @@ impl Transfers {
         *self.ended.lock() = true;
     }
 
-    /// Applies the next chunk. Returns `false` if there is none.
-    fn apply_next(&self, driver: &Arc<Driver>, peer: &Peer) -> bool {
-        driver.update(|_, _| {
-            let ended = self.ended.lock();
-            let next = if *ended { None } else { self.chunks.lock().pop_front() };
-            next.map(|frame| driver.dispatch(peer, frame, driver.now())).is_some()
-        })
-    }
-}
-
-impl Driver {
-    pub(super) fn queue_chunk(self: &Arc<Self>, peer: &Peer, frame: Frame) {
-        let Some(session) = self.session(peer) else { return };
+    /// Queues a chunk from `peer` for the session's task.
+    pub(super) fn push(&self, driver: &Arc<Driver>, peer: &Peer, frame: Frame) {
         let queued = {
-            let mut chunks = session.transfers.chunks.lock();
+            let mut chunks = self.chunks.lock();
             chunks.push_back(frame);
             chunks.len()
         };
         if queued > MAX_QUEUED {
-            session.transfers.apply_next(self, peer);
+            self.apply_next(driver, peer);
         }
-        session.transfers.wake.notify_one();
+        self.wake.notify_one();
+    }
+
+    /// Applies the next chunk. Returns `false` if there is none.
+    fn apply_next(&self, driver: &Arc<Driver>, peer: &Peer) -> bool {
+        driver.update(|_, _| {
+            let ended = self.ended.lock();
+            if *ended {
+                return false;
+            }
+            let Some(frame) = self.chunks.lock().pop_front() else { return false };
+            driver.dispatch(peer, frame, driver.now());
+            true
+        })
     }
 }
 
+/// The task that applies the chunks of one session.
 pub(super) async fn apply_transfers(driver: Arc<Driver>, session: Arc<Session>) {
     loop {
-        while session.transfers.apply_next(&driver, &session.peer) {
+        while session.transfers().apply_next(&driver, &session.peer) {
             tokio::task::yield_now().await;
         }
-        session.transfers.wake.notified().await;
+        session.transfers().wake.notified().await;
     }
 }
 
@@ -73,7 +76,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::Config;
+    use crate::config::Config;
     use crate::node::message::{DataKind, Message};
     use crate::transport::Lane;
     use crate::transport::memory::Network;

@@ -1,6 +1,6 @@
-//! Handles broadcast frames that this node cannot decode.
+//! Handles the frames that this node cannot decode.
 //!
-//! The frame is counted, logged, acknowledged and reported to the members as a possible gap.
+//! A broadcast frame is counted, logged, acknowledged and reported to the members as a possible gap.
 //!
 //! It may have been a route request, whose origin waits for a response that this node cannot give, as it does
 //! not know the broadcast's number. So this node asks the sender to flood every broadcast that still waits for
@@ -10,36 +10,61 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::Notify;
 
-use super::{Driver, Out};
+use super::Driver;
+use super::session::Session;
+use super::stats::Stats;
+use crate::sync::Mutex;
 use crate::types::Peer;
 use crate::wire::WireError;
 use crate::wire::calls::Service;
 
-impl Driver {
-    pub(super) fn undecodable_broadcast(self: &Arc<Self>, peer: &Peer, error: WireError) {
+/// The number of distinct decoding errors that are logged.
+const MAX_LOGGED: usize = 32;
+
+/// Counts the decoding errors of one scope, and limits how often they are logged.
+pub(crate) struct DecodeErrors {
+    /// The errors that have been logged already.
+    logged: Mutex<Vec<WireError>>,
+    stats: Arc<Stats>,
+}
+
+impl DecodeErrors {
+    pub(super) fn new(stats: Arc<Stats>) -> Self {
+        Self { logged: Mutex::default(), stats }
+    }
+
+    /// Records a frame that is dropped because of `error`.
+    pub(crate) fn ignore_frame(&self, peer: &Peer, error: WireError) {
+        self.stats.frames_ignored.add(1);
+        self.log_once(peer, error);
+    }
+
+    pub(crate) fn log_once(&self, peer: &Peer, error: WireError) {
+        let mut logged = self.logged.lock();
+        if logged.len() < MAX_LOGGED && !logged.contains(&error) {
+            logged.push(error);
+            drop(logged);
+            tracing::warn!(%peer, %error, "ignored input from a peer; repeats are only counted");
+        }
+    }
+
+    /// Records a broadcast frame that is dropped because of `error`.
+    pub(super) fn ignore_broadcast(&self, peer: &Peer, error: WireError) {
         self.stats.frames_ignored.add(1);
         let total = self.stats.broadcasts_undecodable.increment();
         // The log shows a continuing loss without being flooded by it.
         if total.is_power_of_two() {
             tracing::error!(%peer, %error, total, "dropped an undecodable broadcast; members may have missed it");
         }
-        self.update_gaps(|gaps, now| gaps.handle_undecodable(peer, now));
-        if let Some(session) = self.session(peer) {
-            session.undecodable.notify_one();
-        }
     }
+}
 
-    /// Sends a request after each notification. The caller drops the future when the session ends.
-    pub(super) async fn request_floods(&self, peer: &Peer, undecodable: &Notify) {
-        loop {
-            undecodable.notified().await;
-            self.call_until_answered(peer, Service::Flood, Bytes::new()).await;
-        }
-    }
-
-    pub(super) fn serve_flood_request(&self, router: &Peer) {
-        self.node.handle_flood_request(router, &mut Out::new(self));
+/// Asks the peer to flood whenever one of its broadcast frames was undecodable. The caller drops the future when the
+/// session ends.
+pub(super) async fn request_floods(driver: &Driver, session: &Session) {
+    loop {
+        session.flood_request_due().await;
+        driver.calls.call_until_answered(driver, &session.peer, Service::Flood, Bytes::new()).await;
     }
 }

@@ -1,11 +1,12 @@
 //! The callers that wait for a result from the node, by ticket.
 
 use std::hash::{BuildHasherDefault, Hash};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use tokio::sync::oneshot;
 
+use crate::node::Ticket;
 use crate::node::hashing::CounterHasher;
 
 /// The unused slots that a map keeps.
@@ -14,6 +15,7 @@ const SPARE_SLOTS: usize = 4096;
 /// A map of waiting callers. Once it is closed, every wait ends without a result.
 pub(crate) struct Waiting<K, V> {
     callers: DashMap<K, oneshot::Sender<V>, BuildHasherDefault<CounterHasher>>,
+    next_ticket: AtomicU64,
     closed: AtomicBool,
 }
 
@@ -27,7 +29,11 @@ pub(crate) struct Waiter<'a, K: Eq + Hash, V> {
 
 impl<K: Copy + Eq + Hash, V> Waiting<K, V> {
     pub(crate) fn new() -> Self {
-        Self { callers: DashMap::default(), closed: AtomicBool::new(false) }
+        Self { callers: DashMap::default(), next_ticket: AtomicU64::new(1), closed: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn next_ticket(&self) -> Ticket {
+        Ticket(self.next_ticket.fetch_add(1, Ordering::Relaxed))
     }
 
     pub(crate) fn register(&self, key: K) -> Waiter<'_, K, V> {
@@ -58,7 +64,9 @@ impl<K: Copy + Eq + Hash, V> Waiting<K, V> {
         self.closed.store(true, Ordering::Release);
         // One at a time, because dropping a sender runs a waker, which must not run under a shard's lock.
         let keys: Vec<K> = self.callers.iter().map(|entry| *entry.key()).collect();
-        keys.iter().for_each(|key| drop(self.callers.remove(key)));
+        for key in &keys {
+            self.callers.remove(key);
+        }
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -34,7 +34,7 @@ pub(super) async fn apply(shared: &Arc<Shared>, group: Group, edit: Edit) -> Res
     let former = if let Edit::Remove(mark) = edit { mark.offset } else { 0 };
     let driver = &shared.driver;
     let shared = shared.clone();
-    driver.spawn_untracked(async move {
+    driver.tasks.spawn_untracked(async move {
         let _running = running;
         let result = shared.call::<u64>(&group, Action::Edit(edit, shared.config.retention())).await;
         let notice = match &result {

@@ -79,7 +79,7 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
     let follower = Arc::new(Follower(inner.clone(), shared.checker()));
     followers.insert(group.clone(), Arc::downgrade(&follower));
     drop(followers);
-    shared.driver.spawn_untracked(Task { inner, read: None, joining: Vec::new() }.run());
+    shared.driver.tasks.spawn_untracked(Task { inner, read: None, joining: Vec::new() }.run());
     follower
 }
 

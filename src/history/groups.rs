@@ -52,7 +52,7 @@ impl Walk {
             let deadline = driver.now() + config.timeout;
             let page = cache.list_logs(partition, &mut self.listing, deadline).await?;
             // A minority starts the partitions that it lacks empty, so the list would look complete without their groups.
-            if let Some(Reason::Minority { present, needed, .. }) = driver.minority() {
+            if let Some(Reason::Minority { present, needed, .. }) = driver.majority.minority() {
                 return Err(CacheError::NoQuorum { got: present, need: needed });
             }
             if let Some(names) = page {

@@ -98,10 +98,10 @@ impl Appender {
                 Some(Ok(Some(appended))) if has_waited => {
                     let unsent = self.finish(commit.calls, Ok(appended));
                     if unsent.is_some() || !self.end_if_idle() {
-                        self.shared.driver.clone().spawn_untracked(self.run(unsent));
+                        self.shared.driver.clone().tasks.spawn_untracked(self.run(unsent));
                     }
                 }
-                first => self.shared.driver.clone().spawn_untracked(async move {
+                first => self.shared.driver.clone().tasks.spawn_untracked(async move {
                     let unsent = self.complete(commit, first).await;
                     self.run(unsent).await;
                 }),
@@ -170,7 +170,7 @@ impl Appender {
         let admitted = queues.admit_waiting();
         drop(queues);
         for group in admitted {
-            self.shared.driver.spawn_untracked(Self::new(&self.shared, group).run(None));
+            self.shared.driver.tasks.spawn_untracked(Self::new(&self.shared, group).run(None));
         }
         !self.has_queue
     }

@@ -148,7 +148,8 @@ pub(super) fn prepare_broadcast(
         return Err(TryBroadcastError::Stopped);
     }
     group.check(driver.config.max_group_len)?;
-    let (given, max) = (body.len(), driver.config.max_payload_len);
+    let given = body.len();
+    let max = driver.config.max_payload_len;
     if given > max {
         return Err(TryBroadcastError::PayloadTooLarge { given, max });
     }

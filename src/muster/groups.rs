@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Muster;
 use crate::coop;
-use crate::driver::groups::{GroupPage, GroupsError};
+use crate::driver::groups::{self, GroupPage, GroupsError};
 use crate::types::Group;
 
 impl Muster {
@@ -12,7 +12,7 @@ impl Muster {
     pub fn local_groups(&self) -> Vec<Group> {
         let mut groups = BTreeSet::new();
         if let Some(driver) = self.running() {
-            driver.visit_groups(&[], &mut |run| groups.extend(run.cloned()));
+            groups::visit_local(driver, &[], &mut |run| groups.extend(run.cloned()));
         }
         groups.into_iter().collect()
     }
@@ -52,9 +52,11 @@ impl Muster {
     pub async fn groups(&self, after: Option<Group>) -> Result<GroupPage, GroupsError> {
         let driver = self.driver();
         coop::spend().await;
-        after.iter().try_for_each(|after| after.check(driver.config.max_group_len))?;
+        if let Some(after) = &after {
+            after.check(driver.config.max_group_len)?;
+        }
         driver.until_discovered().await.map_err(|waited| GroupsError::NotSettled { waited })?;
-        let page = driver.groups(after.as_ref().map_or(&[], Group::as_bytes)).await;
+        let page = groups::list(driver, after.as_ref().map_or(&[], Group::as_bytes)).await;
         // Checked last, because a node that stops loses its groups and its peers.
         if driver.is_stopped() { Err(GroupsError::Stopped) } else { page }
     }

@@ -136,8 +136,9 @@ impl Muster {
 
     /// Creates an [`Inbox`] with the given mailbox limits and overflow policy.
     pub fn inbox_with(&self, options: MailboxOptions) -> Inbox {
-        let (driver, id) = (self.driver(), self.new_member());
-        let mailbox = driver.mailbox(options);
+        let driver = self.driver();
+        let id = self.new_member();
+        let mailbox = driver.deliveries.mailbox(options);
         if !driver.registry.add_inbox(id.number, &mailbox) {
             mailbox.close(if driver.is_stopped() { ClosedReason::Stopped } else { ClosedReason::Superseded });
         }
@@ -223,7 +224,9 @@ impl InboxHandle {
 
     /// Leaves each of `groups`, like [`InboxHandle::leave`].
     pub fn leave_all(&self, groups: impl IntoIterator<Item: AsRef<[u8]>>) {
-        groups.into_iter().for_each(|group| _ = self.leave(group));
+        for group in groups {
+            self.leave(group);
+        }
     }
 
     /// Returns the groups that the inbox has joined, sorted. A closed inbox has none.
@@ -246,8 +249,12 @@ impl InboxHandle {
     pub fn close(&self) {
         self.0.mailbox.close(ClosedReason::Left);
         let joined = Vec::from_iter(std::mem::take(&mut self.0.groups.lock().joined));
-        joined.iter().for_each(|joined| self.release(joined));
-        self.0.driver.upgrade().inspect(|driver| driver.registry.remove_inbox(self.0.id.number));
+        for joined in &joined {
+            self.release(joined);
+        }
+        if let Some(driver) = self.0.driver.upgrade() {
+            driver.registry.remove_inbox(self.0.id.number);
+        }
     }
 
     /// Returns the reason why the inbox closed, or `None` while it is open.

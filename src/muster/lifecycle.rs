@@ -81,7 +81,9 @@ impl Muster {
         }
         let mut barrier = driver.broadcast_barrier();
         driver.update(|node, _| node.drain(driver.now()));
-        driver.extensions().for_each(|extension| extension.drain(driver, timeout.min(FOREVER)));
+        for extension in driver.extensions() {
+            extension.drain(driver, timeout.min(FOREVER));
+        }
         let deadline = Instant::now() + timeout.min(FOREVER);
         let heal_deadline = Instant::now() + driver.node.settings().tombstone_ttl.min(FOREVER);
         let mut last: Option<DrainTimeout> = None;
@@ -100,7 +102,8 @@ impl Muster {
                 waiting_for = driver.awaited_voters();
             }
             let mut left = DrainTimeout::new(waiting_for).with_caches(pending).with_nobody_for(without_taker);
-            (left.publishes, left.requests) = (publishes, requests);
+            left.publishes = publishes;
+            left.requests = requests;
             left.broadcasts = driver.unfinished_before(&mut barrier);
             // The nodes that can take the data over may only be across a split, so this may not be the last node.
             let may_heal = !left.caches.is_empty() && !absent.is_empty();
@@ -182,7 +185,9 @@ impl Muster {
     /// Refuses further requests, and waits for the accepted ones. Returns the number of those that have not finished.
     async fn finish_requests(&self, deadline: Instant) -> usize {
         let driver = self.driver();
-        driver.extensions().for_each(|extension| extension.refuse_requests(driver));
+        for extension in driver.extensions() {
+            extension.refuse_requests(driver);
+        }
         loop {
             let HandOver { requests, owes_farewells, .. } = driver.hand_over(true);
             if (requests == 0 && !owes_farewells) || driver.is_stopped() || deadline <= Instant::now() {

@@ -153,8 +153,10 @@ impl Subscription {
 /// Returns the mailbox for a call that does not wait; see [`Mailbox::handle_inspection`].
 #[inline]
 pub(super) fn inspect<'a>(mailbox: &'a Mailbox, driver: &Weak<Driver>) -> &'a Mailbox {
-    if let Some(Offer::Dropped(count)) = mailbox.handle_inspection() {
-        driver.upgrade().inspect(|driver| driver.stats.dropped.add(count));
+    if let Some(Offer::Dropped(count)) = mailbox.handle_inspection()
+        && let Some(driver) = driver.upgrade()
+    {
+        driver.stats.dropped.add(count);
     }
     mailbox
 }

@@ -3,7 +3,7 @@
 use super::{LocalMembers, Membership, Muster, Subscription, membership};
 use crate::coop;
 use crate::delivery::{MailboxOptions, Message};
-use crate::driver::counting::MemberCount;
+use crate::driver::counting::{self, MemberCount};
 use crate::driver::member::Target;
 use crate::driver::subscriber::{Delivered, FnSubscriber, Subscriber};
 use crate::error::{CountError, JoinError};
@@ -192,7 +192,7 @@ impl Muster {
         group: impl Into<Group>,
         options: MailboxOptions,
     ) -> Result<Subscription, JoinError> {
-        let mailbox = self.driver().mailbox(options);
+        let mailbox = self.driver().deliveries.mailbox(options);
         let membership = self.join_target(group.into(), None, Target::Mailbox(mailbox.clone())).await?;
         Ok(Subscription::new(mailbox, membership))
     }
@@ -274,7 +274,7 @@ impl Muster {
             return Err(CountError::Stopped);
         }
         coop::spend().await;
-        Ok(driver.member_count(group).await)
+        Ok(counting::member_count(driver, group).await)
     }
 
     /// Returns `true` if `member` is a member of `group` on this node.

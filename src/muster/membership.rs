@@ -109,7 +109,8 @@ impl Drop for PendingJoin<'_> {
         if self.done {
             return;
         }
-        let (group, number) = (self.member.group().as_bytes(), self.member.id().number);
+        let group = self.member.group().as_bytes();
+        let number = self.member.id().number;
         self.driver.update(|node, _| {
             if let Some(ticket) = self.ticket {
                 drop(node.cancel_join(group, ticket));
@@ -207,16 +208,18 @@ async fn register_member(
     deadline: Instant,
 ) -> Result<(), JoinError> {
     let driver = pending.driver;
-    let (group, number) = (pending.member.group().clone(), pending.member.id().number);
+    let group = pending.member.group().clone();
+    let number = pending.member.id().number;
     loop {
         if driver.is_stopped() {
             return Err(JoinError::Stopped);
         }
         let mut answer = None;
-        let (member, since) = (pending.member.clone(), driver.since(now));
+        let member = pending.member.clone();
+        let since = driver.since(now);
         // most joins complete immediately, so allocate a ticket and a channel only on demand
         let ticket = || {
-            let ticket = driver.next_ticket();
+            let ticket = driver.joins.next_ticket();
             pending.ticket = Some(ticket);
             answer = Some(driver.joins.register(ticket));
             ticket

@@ -280,7 +280,7 @@ impl Muster {
     /// A node is reported as `Converging` while its transport has a [`Problem`](crate::transport::Problem), and
     /// until the cluster has first reached `min_nodes`.
     pub fn status(&self) -> Status {
-        self.read(|published| self.driver().status_of(published)).unwrap_or(Status::Converging)
+        self.read(|published| self.driver().readiness.status_of(published)).unwrap_or(Status::Converging)
     }
 
     /// Returns the hash of the committed view.

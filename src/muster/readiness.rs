@@ -118,7 +118,8 @@ impl Muster {
     /// # Cancel safety
     /// This method is cancel safe: it only observes state.
     pub fn until_disconnected(&self, peer: &Peer) -> impl Future<Output = ()> + Send + use<> {
-        let (driver, peer) = (self.driver().clone(), peer.clone());
+        let driver = self.driver().clone();
+        let peer = peer.clone();
         let link = driver.connection_number(&peer);
         async move {
             loop {

@@ -92,7 +92,9 @@ impl Muster {
         };
         let mut request = prepare_broadcast(driver, first.clone(), payload, options)?;
         if groups.len() > 1 {
-            groups.iter().try_for_each(|group| group.check(driver.config.max_group_len))?;
+            for group in &groups {
+                group.check(driver.config.max_group_len)?;
+            }
             let list = group_list::encode(&groups);
             let max = (driver.config.max_payload_len - request.body.len()).saturating_add(FREE_LIST_BYTES);
             if list.len() > max {

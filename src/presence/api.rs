@@ -16,6 +16,7 @@ use super::types::{
 };
 use crate::coop;
 use crate::driver::Driver;
+use crate::driver::missing::add_absent_nodes;
 use crate::muster::Muster;
 use crate::types::Group;
 
@@ -221,7 +222,7 @@ impl Presence {
         let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
         let count = command(&driver, |node| node.count(&self.group, watcher.number))?;
         let mut count = count.ok_or(PresenceError::Stopped)?;
-        driver.add_absent_nodes(&mut count.missing);
+        add_absent_nodes(&driver, &mut count.missing);
         Ok(count)
     }
 
@@ -318,7 +319,7 @@ impl Stream for Watcher {
 /// Names the absent nodes in a snapshot. The presence protocol knows only the nodes that it or a peer is connected to.
 fn with_absent_nodes(driver: &Driver, mut event: PresenceEvent) -> PresenceEvent {
     if let PresenceEvent::Snapshot(snapshot) = &mut event {
-        driver.add_absent_nodes(&mut snapshot.missing);
+        add_absent_nodes(driver, &mut snapshot.missing);
     }
     event
 }

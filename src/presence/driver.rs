@@ -345,7 +345,7 @@ impl Extension for Presences {
             return None;
         }
         let Some(batch) = Batch::decode(request) else {
-            driver.ignore(from, WireError::Malformed);
+            driver.decode_errors.ignore_frame(from, WireError::Malformed);
             return Some(Err(Declined::Malformed));
         };
         match update(driver, |state| state.node.handle_batch(link_id(from), &batch)) {

@@ -1,7 +1,6 @@
 //! The calling side: a request to one node, and to the holders of a group.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,9 +12,9 @@ use tokio::time::{Instant, timeout_at};
 use super::wire::{self, Address, Status, Timed};
 use super::{Handlers, MAX_NAME_LEN, Request, RequestError, is_reserved};
 use crate::coop;
-use crate::driver::Driver;
 use crate::driver::calls::CallError;
 use crate::driver::session::Session;
+use crate::driver::{Driver, counting, missing};
 use crate::muster::{FOREVER, Muster};
 use crate::types::{Group, NodeId};
 use crate::wire::calls::{Declined, Service};
@@ -143,7 +142,7 @@ impl Outgoing {
             }
             Err(CallError::Busy | CallError::Declined(Declined::Busy)) => Ok((Status::Busy, Bytes::new())),
             Err(CallError::Unreachable) => {
-                let is_refused = session.refuses_requests.load(Ordering::Acquire);
+                let is_refused = session.refuses_requests();
                 if is_refused && !is_reserved(&self.address.handler) {
                     Ok((Status::ShuttingDown, Bytes::new()))
                 } else {
@@ -176,10 +175,11 @@ impl Outgoing {
         let now = Instant::now();
         let lookup_deadline = now + LOOKUP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);
         let lookup = async {
-            let (_router, holders) = timeout_at(lookup_deadline, driver.holders(group)).await.ok()?;
+            let (_router, holders) =
+                timeout_at(lookup_deadline, counting::holders(driver, group)).await.ok()?;
             holders.ok()
         };
-        let mut nodes = driver.nodes_to_ask(lookup).await;
+        let mut nodes = missing::nodes_to_ask(driver, lookup).await;
         nodes.insert(driver.node.me().node.clone());
         nodes
     }

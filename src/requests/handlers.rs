@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use super::wire::{self, Address, Status, Timed};
 use super::{MAX_NAME_LEN, Outcomes, ServeError, is_reserved, request};
 use crate::driver::Driver;
 use crate::driver::accepted::{Accepted, Gauge, Held};
+use crate::driver::calls::answer_from_task;
 use crate::driver::extension::{Extension, HandOver, Served};
 use crate::driver::member::report_panic;
 use crate::driver::session::Session;
@@ -228,7 +228,7 @@ impl Extension for Handlers {
         };
         let answer_now = |status: Status| Served::Now(Ok(wire::encode(&status, &[])));
         if handler == FAREWELL {
-            session.refuses_requests.store(true, Ordering::Release);
+            session.set_refuses_requests();
             return Some(answer_now(Status::Replied));
         }
         let scope = driver.clone();
@@ -236,7 +236,7 @@ impl Extension for Handlers {
         let reply = move |status, payload: Bytes| async move {
             let body = wire::encode(&status, &payload);
             drop(payload);
-            scope.answer_from_task(&caller, call, body).await;
+            answer_from_task(&scope.carrier, &caller, call, body).await;
         };
         Some(match self.start(driver, &handler, request, reply) {
             Ok(()) => Served::Later,

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::coop;
 use crate::driver::Driver;
-use crate::driver::counting::FloodCause;
+use crate::driver::counting::{self, FloodCause};
 use crate::error::CountError;
 use crate::muster::Muster;
 use crate::types::{Group, NodeId};
@@ -74,7 +74,7 @@ pub(crate) async fn explain(driver: &Arc<Driver>, group: Group) -> Result<Explan
         return Err(CountError::Stopped);
     }
     coop::spend().await;
-    let (router, holders) = driver.holders(&group).await;
+    let (router, holders) = counting::holders(driver, &group).await;
     let flood = holders.as_ref().err().copied();
     let mut holders = holders.unwrap_or_default();
     holders.sort_unstable();

@@ -124,14 +124,14 @@ pub(crate) fn health(driver: &Driver) -> Health {
         }
     }
     let mut started = if published.draining { serving.clone() } else { restart.clone() };
-    started.retain(|reason| *reason != Reason::ViewChange || !driver.is_past_waiting());
+    started.retain(|reason| *reason != Reason::ViewChange || !driver.readiness.is_past_waiting());
     for extension in driver.extensions() {
         extension.check_started(driver, &mut started);
     }
     for extension in driver.extensions() {
         extension.check_restart(driver, &mut restart);
     }
-    let mut majority = Vec::from_iter(driver.minority());
+    let mut majority = Vec::from_iter(driver.majority.minority());
     if majority.is_empty() {
         for extension in driver.extensions() {
             extension.check_majority(&mut majority);

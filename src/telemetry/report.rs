@@ -47,7 +47,7 @@ impl Report {
             ("minority", u64::from(health.live.ok && !health.majority.ok)),
         ];
         Self {
-            status: driver.node.with_published(|published| driver.status_of(published)).to_string(),
+            status: driver.node.with_published(|published| driver.readiness.status_of(published)).to_string(),
             not_serving: texts(&health.serving),
             unsafe_to_restart: texts(&health.safe_to_restart),
             numbers: numbers.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),

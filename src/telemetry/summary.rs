@@ -124,7 +124,7 @@ impl Muster {
             view_hash: self.view_hash(),
             connected: if stopped { Vec::new() } else { connected.collect() },
             suspect: if stopped { Vec::new() } else { suspect.collect() },
-            capabilities: if stopped { Default::default() } else { driver.peer_capabilities() },
+            capabilities: if stopped { Default::default() } else { driver.sessions.capabilities() },
             settled: published.settled,
             draining: published.draining,
             superseded: published.superseded,
@@ -136,7 +136,7 @@ impl Muster {
             broadcasts_open,
             broadcasts_served,
             backlog: driver.backlog(),
-            tasks: driver.task_count(),
+            tasks: driver.tasks.count(),
             violations: driver.node.violations(),
             counters: driver.counters(),
             #[cfg(feature = "cache")]

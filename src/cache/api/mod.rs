@@ -386,7 +386,7 @@ impl Cache {
     /// ```
     pub fn on_conflict(&self, callback: impl Fn(PartitionId, &Loser) + Send + Sync + 'static) {
         let conflicts = self.hosted.events.conflicts();
-        self.driver.spawn_reply(report_conflicts(conflicts, self.hosted.clone(), callback));
+        self.driver.tasks.spawn_reply(report_conflicts(conflicts, self.hosted.clone(), callback));
     }
 
     /// Resumes a stalled partition by giving up the writes that only its unreachable owners have.

@@ -184,7 +184,11 @@ impl Caches {
 
     /// Handles one incoming frame. The caller flushes the responses, together with those to other frames.
     fn handle_frame(&self, driver: &Driver, from: &Peer, frame: &Frame, flushes: &mut PendingFlushes) {
-        let Ok(head) = &wire::decode_cache(frame).map_err(|error| driver.ignore(from, error)) else { return };
+        let Ok(head) =
+            &wire::decode_cache(frame).map_err(|error| driver.decode_errors.ignore_frame(from, error))
+        else {
+            return;
+        };
         let (CacheHead::Messages { cache: name } | CacheHead::NotOpen { cache: name }) = head;
         let Some(hosted) = self.get(name).or_else(|| self.reply_not_open(driver, from, head)) else {
             return;
@@ -197,12 +201,12 @@ impl Caches {
                     let skipped = hosted.handle_messages(driver, from, body, flushes);
                     if skipped > 0 {
                         hosted.stats.messages_skipped.add(skipped);
-                        driver.log_once(from, WireError::UnknownCacheMessage);
+                        driver.decode_errors.log_once(from, WireError::UnknownCacheMessage);
                     }
                 }
                 Err(_) => {
                     hosted.stats.frames_ignored.add(1);
-                    driver.ignore(from, WireError::Malformed);
+                    driver.decode_errors.ignore_frame(from, WireError::Malformed);
                 }
             },
         }
@@ -222,7 +226,7 @@ impl Caches {
         if !NAME_LEN.contains(&cache.len()) {
             // No cache can have this name, so no peer awaits a reply, which would also repeat the oversized
             // name.
-            driver.ignore(from, WireError::Malformed);
+            driver.decode_errors.ignore_frame(from, WireError::Malformed);
             return None;
         }
         let registry = self.registry.lock();

@@ -189,7 +189,7 @@ impl Outbound {
     async fn send_blocked(&self, driver: &Driver, session: &Session, lane: Lane) {
         loop {
             while let Some(frame) = self.take_frame(lane) {
-                if !session.send(driver, frame).await {
+                if !session.send(&driver.carrier, frame).await {
                     return;
                 }
                 self.finish_send(lane);
@@ -219,7 +219,7 @@ impl Outbound {
 
     fn send_batch(&self, driver: &Driver, peer: &Peer, lane: Lane, mut batch: VecDeque<QueuedFrame>) -> bool {
         while let Some(frame) = self.next_frame(lane, &mut batch) {
-            match driver.try_send(peer, frame) {
+            match driver.carrier.try_send(peer, frame) {
                 Ok(()) => {}
                 Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {
                     let mut queue = self.queue(lane).lock();
@@ -228,7 +228,7 @@ impl Outbound {
                     queue.sending = false;
                     return false;
                 }
-                Err(SendError::TooLarge(frame)) => driver.refused_as_too_large(peer, &frame),
+                Err(SendError::TooLarge(frame)) => driver.carrier.record_too_large(peer, &frame),
             }
         }
         let mut queue = self.queue(lane).lock();

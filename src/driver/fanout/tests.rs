@@ -28,7 +28,7 @@ fn peer(name: &str) -> Peer {
 /// Ends the sessions with b and c after an empty last report and a goodbye from each, so that no member gets a gap.
 fn shut_down_peers(driver: &Arc<Driver>) {
     for peer in [peer("b"), peer("c")] {
-        driver.serve_gap_report(&peer, &Bytes::from_static(&[1, 0, 0]));
+        driver.gaps.serve_report(driver, &peer, &Bytes::from_static(&[1, 0, 0]));
         driver.peer_left(&peer);
         driver.peer_down(&peer);
     }
@@ -343,7 +343,7 @@ async fn a_gap_keeps_its_place_in_the_stream() {
         let older = 0..driver.registry.next_generation();
         let mut newer = fixture.subscribe("hall").await;
         fixture.feed("b", frames(1..=50, 1));
-        driver.raise_gap(group.as_ref(), Gap::possible(GapCause::Overflow, None), older);
+        driver.deliveries.raise_gap(driver, group.as_ref(), Gap::possible(GapCause::Overflow, None), older);
         fixture.feed("b", frames(51..=60, 51));
         fixture.watch(|_| {}).await;
         assert_eq!(stream(&mut hall), Vec::from_iter((1..=50).chain([0]).chain(51..=60)));
@@ -363,7 +363,7 @@ async fn a_waiting_join_is_told_of_a_gap_for_all_groups() {
     let group = (0..).map(|number| format!("g{number}")).find(remote).unwrap();
     let mut join = Box::pin(a.subscribe(group));
     assert!(futures_util::poll!(&mut join).is_pending());
-    a.driver().raise_gap(None, Gap::possible(GapCause::Overflow, None), 0..u64::MAX);
+    a.driver().deliveries.raise_gap(a.driver(), None, Gap::possible(GapCause::Overflow, None), 0..u64::MAX);
     assert_eq!(a.driver().registry.pending_joins().len(), 1);
     assert_eq!(stream(&mut join.await.unwrap()), [0]);
     assert!(a.driver().registry.pending_joins().is_empty());

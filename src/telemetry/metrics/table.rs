@@ -86,7 +86,7 @@ fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
     let published = driver.node.published();
     let health = health(driver);
     let counts = driver.node.counts();
-    let status = driver.status_of(&published);
+    let status = driver.readiness.status_of(&published);
     let is = |wanted| u64::from(status == wanted);
     let statuses = [
         ("ready", is(Status::Ready)),

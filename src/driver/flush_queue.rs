@@ -4,7 +4,7 @@
 //! that lock, so encoding, copying and the transport hold up only the threads that send to the same peer.
 //!
 //! # Invariants
-//! * Frames reach the transport in the order of their pushes, and none does after [`SendQueue::end`].
+//! * Frames reach the transport in the order of their pushes, and none does after [`FlushQueue::end`].
 //! * A push never waits for a flush.
 //! * The relay counts a queued frame as unacknowledged, so its budgets bound the queue in bytes.
 
@@ -16,12 +16,13 @@ use crate::sync::Lock;
 /// The most frames between two flushes. It bounds the time for which one input holds the relay's lock.
 const MAX_PUSHED: usize = 256;
 
-pub(super) struct SendQueue<T> {
+pub(super) struct FlushQueue<T> {
     back: Lock<Back<T>>,
     /// The frames that are being sent, or that the transport has refused. Locked first, for a whole flush.
     front: Lock<VecDeque<T>>,
 }
 
+/// The side of the queue that takes pushes.
 struct Back<T> {
     frames: VecDeque<T>,
     /// True while the transport refuses the oldest frame.
@@ -31,7 +32,7 @@ struct Back<T> {
     ended: bool,
 }
 
-/// The result of [`SendQueue::flush`].
+/// The result of [`FlushQueue::flush`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flushed {
     Done,
@@ -41,7 +42,7 @@ pub(super) enum Flushed {
     Blocked,
 }
 
-impl<T> SendQueue<T> {
+impl<T> FlushQueue<T> {
     pub(super) fn new() -> Self {
         let back = Back { frames: VecDeque::new(), blocked: false, refused: false, ended: false };
         Self { back: Lock::new(back), front: Lock::new(VecDeque::new()) }
@@ -85,7 +86,10 @@ impl<T> SendQueue<T> {
                 std::mem::take(&mut back.refused)
             });
             if !send_all(front) {
-                self.back.with(|back| (back.blocked, back.refused) = (true, true));
+                self.back.with(|back| {
+                    back.blocked = true;
+                    back.refused = true;
+                });
                 return Flushed::Blocked;
             }
             if refused { Flushed::Reopened } else { Flushed::Done }
@@ -108,4 +112,9 @@ impl<T> SendQueue<T> {
         });
         drop(dropped);
     }
+}
+
+#[cfg(all(test, muster_loom))]
+mod tests {
+    mod interleavings;
 }

@@ -1,17 +1,17 @@
-//! Explores the thread interleavings of a session's send queue with loom. Run `.ci/soak loom`.
+//! Explores the thread interleavings of a session's flush queue with loom. Run `.ci/soak loom`.
 
 use std::sync::Arc;
 
 use loom::thread;
 
-use super::send_queue::{Flushed, SendQueue};
+use crate::driver::flush_queue::{FlushQueue, Flushed};
 use crate::node::relay::Sent;
 use crate::sync::Lock;
 
 struct Link {
     /// The number of accepted frames, and of those that wait for capacity.
     relay: Lock<(u32, u32)>,
-    queue: SendQueue<u32>,
+    queue: FlushQueue<u32>,
     /// The frames that the transport has taken, and the number of offers that it will refuse first.
     transport: Lock<(Vec<u32>, u32)>,
 }
@@ -19,7 +19,7 @@ struct Link {
 impl Link {
     fn new(refusals: u32) -> Arc<Self> {
         let transport = Lock::new((Vec::new(), refusals));
-        Arc::new(Self { relay: Lock::new((0, 0)), queue: SendQueue::new(), transport })
+        Arc::new(Self { relay: Lock::new((0, 0)), queue: FlushQueue::new(), transport })
     }
 
     /// Sends `new` frames behind the waiting ones. Returns `true` if the transport has refused one.

@@ -1,0 +1,269 @@
+//! The calls of the public handles and the extensions that involve several parts of the driver.
+//!
+//! These methods keep no state. A call that needs only one part goes to that part directly.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::AbortHandle;
+
+use super::Driver;
+use super::broadcasts::Barrier;
+use super::calls::Answer;
+use super::extension::{Extension, HandOver};
+use super::readiness::Reason;
+use super::receipts::Outcome;
+use super::session::Session;
+use super::stats::Counters;
+use crate::error::BroadcastError;
+use crate::node::relay::NewCast;
+use crate::types::{BroadcastId, Group, NodeId, Peer};
+use crate::wire::calls::Service;
+
+// Extensions and tasks.
+impl Driver {
+    /// Returns the extension of type `T`, if the scope was started with one.
+    pub(crate) fn extension<T: Extension>(&self) -> Option<&T> {
+        self.extensions.iter().find_map(|extension| (&**extension as &dyn Any).downcast_ref())
+    }
+
+    pub(crate) fn extensions(&self) -> impl Iterator<Item = &dyn Extension> {
+        self.extensions.iter().map(|extension| &**extension)
+    }
+
+    /// Returns the data that a drain still waits for. Once its wait for the absent peers `has_ended`, a peer that
+    /// refuses connections counts as crashed.
+    pub(crate) fn hand_over(&self, has_ended: bool) -> HandOver {
+        let absent = if has_ended { self.gaps.silent_peers() } else { self.absent_peers() };
+        let mut state = HandOver { absent, ..HandOver::default() };
+        for extension in self.extensions() {
+            extension.hand_over(&mut state);
+        }
+        state.pending.retain(|name| !state.empty_caches.contains(name));
+        state
+    }
+
+    /// Spawns a task that is restarted if it panics, and aborted by the shutdown.
+    pub(crate) fn spawn_lasting<F>(
+        self: &Arc<Self>,
+        name: &'static str,
+        task: impl Fn(Arc<Self>) -> F + Send + Sync + 'static,
+    ) -> AbortHandle
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.tasks.spawn_lasting(self, name, task)
+    }
+
+    /// Runs code that may reach a waker, a destructor or the transport. Returns `None` if it panics.
+    #[inline]
+    pub(crate) fn contain<R>(&self, place: &'static str, act: impl FnOnce() -> R) -> Option<R> {
+        self.stats.contain(place, act)
+    }
+}
+
+// Peers and calls.
+impl Driver {
+    /// Returns the current session with `peer`.
+    pub(crate) fn session(&self, peer: &Peer) -> Option<Arc<Session>> {
+        self.sessions.get(peer)
+    }
+
+    /// Returns the current sessions, in no particular order.
+    pub(crate) fn sessions(&self) -> Vec<Arc<Session>> {
+        self.sessions.all()
+    }
+
+    /// Returns the session with the connected incarnation of `node`.
+    pub(crate) fn session_with(&self, node: &NodeId) -> Option<Arc<Session>> {
+        let published = self.node.published();
+        let connected = published.connected.iter().find(|connected| connected.peer.node == *node)?;
+        self.session(&connected.peer)
+    }
+
+    /// Returns a number that identifies the current session with `peer`, or `None` if there is none.
+    pub(crate) fn connection_number(&self, peer: &Peer) -> Option<u32> {
+        self.node.with_published(|published| published.connection(peer).map(|connection| connection.slot))
+    }
+
+    /// Returns the peers whose links are up but make no progress.
+    pub(crate) fn suspects(&self) -> Vec<Peer> {
+        self.node.with_published(|published| {
+            let suspect = published.connected.iter().filter(|connected| connected.suspect);
+            suspect.map(|connected| connected.peer.clone()).collect()
+        })
+    }
+
+    /// Returns the peers that have vanished and may still be running.
+    pub(crate) fn absent_peers(&self) -> Vec<Peer> {
+        self.gaps.absent_peers()
+    }
+
+    /// Sends a request, and waits for the response while the peer makes progress every `idle_timeout`. If the
+    /// future is dropped, the peer may still execute the request.
+    pub(crate) fn call(
+        &self,
+        to: &Peer,
+        service: Service,
+        request: Bytes,
+        idle_timeout: Duration,
+    ) -> impl Future<Output = Answer> {
+        self.call_and_report(to, service, request, idle_timeout, || {})
+    }
+
+    /// Like [`Driver::call`], and runs `on_sent` once no later request on the same lane can overtake this one.
+    pub(crate) fn call_and_report(
+        &self,
+        to: &Peer,
+        service: Service,
+        request: Bytes,
+        idle_timeout: Duration,
+        on_sent: impl FnOnce(),
+    ) -> impl Future<Output = Answer> {
+        self.calls.call(self, to, service, request, idle_timeout, on_sent)
+    }
+}
+
+// Members and broadcasts. `Broadcasts` documents the methods that only forward.
+impl Driver {
+    /// Tells a member that has just joined if the broadcasts of running nodes cannot reach it.
+    pub(crate) fn tell_if_cut_off(&self, group: &Group, generation: u64) {
+        if self.majority.is_cut_off() {
+            self.gaps.tell_new_member(self, group, generation);
+        }
+    }
+
+    /// Drops one guard of a membership, and leaves the group if it was the last. Neither waits nor spawns.
+    pub(crate) fn release(&self, group: &Group, number: u64, generation: u64) {
+        self.update(|node, _| {
+            let leave = || node.leave(group.as_bytes(), number, self.now());
+            self.registry.release(group, number, generation, leave);
+        });
+    }
+
+    pub(crate) fn broadcast(
+        self: &Arc<Self>,
+        broadcast: NewCast,
+    ) -> impl Future<Output = Result<(BroadcastId, Option<Outcome>), BroadcastError>> {
+        self.broadcasts.broadcast(self, broadcast)
+    }
+
+    #[inline]
+    pub(crate) fn try_broadcast(self: &Arc<Self>, broadcast: NewCast) -> bool {
+        self.broadcasts.try_broadcast(self, broadcast)
+    }
+
+    #[inline]
+    pub(crate) fn broadcast_local(self: &Arc<Self>, broadcast: NewCast) -> usize {
+        self.broadcasts.broadcast_local(self, broadcast)
+    }
+
+    pub(crate) fn is_sending_to(&self, group: &Group) -> bool {
+        self.broadcasts.is_sending_to(self, group)
+    }
+
+    pub(crate) fn broadcast_barrier(&self) -> Barrier {
+        self.broadcasts.barrier(self)
+    }
+
+    pub(crate) fn unfinished_before(&self, barrier: &mut Barrier) -> usize {
+        self.broadcasts.unfinished_before(self, barrier)
+    }
+
+    /// Waits for the acknowledgement of broadcast `seq` to `peer` alone, which its receipt omits for a suspect peer.
+    /// Returns `false` if the session `connection` has ended. A later session with the same incarnation does not count,
+    /// because the frames in flight were lost.
+    pub(crate) async fn until_acknowledged(&self, peer: &Peer, connection: Option<u32>, seq: u64) -> bool {
+        loop {
+            // Created before the checks, so that it sees every later `notify_waiters`.
+            let pulse = self.pulse.notified();
+            // In this order, because the end of the session closes the broadcast too.
+            let is_acknowledged = !self.node.is_open(seq) && self.sessions.contains(peer);
+            let is_suspect = self.node.with_published(|published| {
+                let link = published.connection(peer).filter(|link| Some(link.slot) == connection)?;
+                Some(link.suspect)
+            });
+            if peer == self.node.me() {
+                return true;
+            }
+            let Some(is_suspect) = is_suspect else { return false };
+            if is_acknowledged && !is_suspect {
+                return true;
+            }
+            if self.is_stopped() {
+                return false;
+            }
+            pulse.await;
+        }
+    }
+
+    /// Returns the number of broadcasts and frames that wait to be started or delivered.
+    pub(crate) fn backlog(&self) -> usize {
+        self.deliveries.backlog() + self.broadcasts.queued()
+    }
+
+    /// Returns the driver's counters together with those that the relay keeps.
+    pub(crate) fn counters(&self) -> Counters {
+        let drops = self.node.drops();
+        let (targeted, flooded) = self.node.reach_counts();
+        let mut counters = self.stats.read();
+        counters.targeted += targeted;
+        counters.flooded += flooded;
+        counters.at_most_once_dropped += drops.at_most_once;
+        counters.unconfirmed += drops.given_up;
+        counters.forwards_dropped += drops.orphaned;
+        counters
+    }
+}
+
+// Readiness and the majority. `Majority` documents the methods that only forward.
+impl Driver {
+    /// Waits for the initial discovery, before which an empty result would look complete. Returns the timeout if it
+    /// passes first.
+    pub(crate) async fn until_discovered(&self) -> Result<(), Duration> {
+        if self.node.with_published(|published| published.settled) {
+            return Ok(());
+        }
+        let mut states = self.state.subscribe();
+        let timeout = self.config.join_timeout;
+        let settled = states.wait_for(|state| state.settled || state.stopped || state.superseded);
+        tokio::time::timeout(timeout, settled).await.map(drop).map_err(|_| timeout)
+    }
+
+    /// Returns the reasons why this node cannot take part in the cluster. A view change is not one of them.
+    pub(crate) fn obstacles(&self) -> Vec<Reason> {
+        if self.is_stopped() {
+            return vec![Reason::Stopped];
+        }
+        self.readiness.obstacles(&self.node.published())
+    }
+
+    /// Returns the incarnation that has taken over this node's name, if any.
+    pub(crate) fn superseded_by(&self) -> Option<&Peer> {
+        self.readiness.superseded_by()
+    }
+
+    #[cfg(feature = "cache")]
+    pub(crate) fn view_and_side(&self) -> (Arc<crate::node::Published>, crate::majority::Side) {
+        self.majority.view_and_side(self)
+    }
+
+    #[cfg(feature = "cache")]
+    pub(crate) fn misses_nodes(&self) -> bool {
+        self.majority.misses_nodes(self)
+    }
+
+    pub(crate) fn awaited_voters(&self) -> Vec<NodeId> {
+        self.majority.awaited_voters(self)
+    }
+
+    /// Makes this side of a split the majority, in the scope and in every extension.
+    pub(crate) fn accept_loss(&self) {
+        self.majority.accept_loss(self);
+        for extension in self.extensions() {
+            extension.accept_loss(self);
+        }
+    }
+}
