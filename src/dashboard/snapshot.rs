@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use tokio::task::JoinSet;
+use tokio::runtime::Handle;
 
 use super::log::EventLog;
 use crate::driver::Driver;
 use crate::driver::calls::CallError;
+use crate::driver::gather::gather;
 use crate::telemetry::report::Report;
 use crate::types::{NodeId, Peer};
 use crate::wire::calls::{Declined, Service};
@@ -60,12 +61,11 @@ pub(super) async fn take(driver: &Arc<Driver>) -> Snapshot {
     }
     states.insert(published.me.node.clone(), NodeState::Reported(Report::of(driver)));
     let now_ms = driver.now().as_millis();
-    let mut calls = JoinSet::new();
-    for connected in published.connected.iter() {
-        calls.spawn(ask(driver.clone(), connected.peer.clone()));
-    }
-    while let Some(answer) = calls.join_next().await {
-        states.extend(answer.ok());
+    let peers: Vec<Peer> = published.connected.iter().map(|connected| connected.peer.clone()).collect();
+    // On the web server's runtime, so that the timeouts also expire while the scope's runtime is blocked.
+    let runtime = Handle::current();
+    for (peer, state) in gather(&runtime, peers, |peer| ask(driver.clone(), peer.clone())).await {
+        states.insert(peer.node, state);
     }
     let row = |(name, state)| NodeRow { share: published.ring.share(&name), name, state };
     let events = log.map(EventLog::events).unwrap_or_default();
@@ -80,12 +80,11 @@ pub(super) async fn take(driver: &Arc<Driver>) -> Snapshot {
     }
 }
 
-async fn ask(driver: Arc<Driver>, peer: Peer) -> (NodeId, NodeState) {
+async fn ask(driver: Arc<Driver>, peer: Peer) -> NodeState {
     let call = driver.call(&peer, Service::Status, Bytes::new(), REPORT_TIMEOUT);
-    let state = match tokio::time::timeout(REPORT_TIMEOUT, call).await {
+    match tokio::time::timeout(REPORT_TIMEOUT, call).await {
         Ok(Ok(body)) => postcard::from_bytes(&body).map_or(NodeState::Silent, NodeState::Reported),
         Ok(Err(CallError::Declined(Declined::Unknown))) => NodeState::Older,
         Ok(Err(_)) | Err(_) => NodeState::Silent,
-    };
-    (peer.node, state)
+    }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
+use super::gather::gather;
 use super::member::Member;
 use super::{Driver, missing};
 use crate::node::Node;
@@ -85,18 +85,18 @@ pub(crate) async fn member_count(driver: &Arc<Driver>, group: Group) -> MemberCo
         holders.ok()
     };
     let mut missing = missing::nodes_to_ask(driver, lookup).await;
-    let mut answers = JoinSet::new();
-    let runtime = &driver.runtime;
-    for session in missing.iter().filter_map(|node| driver.session_with(node)) {
+    let peers: Vec<Peer> =
+        missing.iter().filter_map(|node| Some(driver.session_with(node)?.peer.clone())).collect();
+    let answers = gather(&driver.runtime, peers, |peer| {
         let driver = driver.clone();
+        let peer = peer.clone();
         let request = Request::Count { group: group.clone() };
-        let answer = async move { (session.peer.node.clone(), ask(&driver, &session.peer, &request).await) };
-        answers.spawn_on(answer, runtime);
-    }
-    while let Some(answer) = answers.join_next().await {
-        if let Ok((node, Some(Reply::Count(more)))) = answer {
+        async move { ask(&driver, &peer, &request).await }
+    });
+    for (peer, answer) in answers.await {
+        if let Some(Reply::Count(more)) = answer {
             count = count.saturating_add(more);
-            missing.remove(&node);
+            missing.remove(&peer.node);
         }
     }
     MemberCount { count, missing: missing.into_iter().collect() }

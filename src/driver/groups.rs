@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
 
 use super::calls::CallError;
+use super::gather::gather;
+use super::session::Session;
 use super::{Driver, missing};
 use crate::types::{Group, NameError, NodeId, VisitGroups};
 use crate::wire::calls::{Declined, Service};
@@ -136,33 +137,36 @@ pub(super) fn serve(driver: &Driver, after: &[u8]) -> Result<Bytes, Declined> {
     postcard::to_allocvec(&names_after(driver, after)).map(Bytes::from).map_err(|_| Declined::Malformed)
 }
 
+/// Asks one peer for its names after the cursor `after`. Returns `None` if the response is malformed.
+async fn ask(driver: Arc<Driver>, session: Arc<Session>, after: Bytes) -> Result<Option<Names>, CallError> {
+    // An old peer whose capabilities are not known yet is asked, and declines with the same error.
+    if session.capabilities().is_some_and(|capabilities| !capabilities.has(Capability::RoomQueries)) {
+        return Err(CallError::Declined(Declined::Unknown));
+    }
+    let body = driver.call(&session.peer, Service::Groups, after, driver.config.rpc_timeout).await?;
+    Ok(Names::decode(&body))
+}
+
 /// Queries all peers in parallel. Takes at most `rpc_timeout`.
 pub(crate) async fn list(driver: &Arc<Driver>, after: &[u8]) -> Result<GroupPage, GroupsError> {
-    let (mut answers, request) = (JoinSet::new(), Bytes::copy_from_slice(after));
+    let request = Bytes::copy_from_slice(after);
     let mut missing = missing::nodes_to_ask(driver, std::future::ready(None)).await;
-    let runtime = &driver.runtime;
-    for session in missing.iter().filter_map(|node| driver.session_with(node)) {
-        let (driver, request) = (driver.clone(), request.clone());
-        let answer = async move {
-            // A peer that has not told its capabilities yet declines an unknown service in the same way.
-            let answer = if session.capabilities().is_some_and(|it| !it.has(Capability::RoomQueries)) {
-                Err(CallError::Declined(Declined::Unknown))
-            } else {
-                driver.call(&session.peer, Service::Groups, request, driver.config.rpc_timeout).await
-            };
-            (session.peer.node.clone(), answer.map(|body| Names::decode(&body)))
-        };
-        answers.spawn_on(answer, runtime);
-    }
-    let (mut names, mut outdated) = (names_after(driver, after), BTreeSet::new());
-    while let Some(answer) = answers.join_next().await {
+    let sessions: Vec<Arc<Session>> = missing.iter().filter_map(|node| driver.session_with(node)).collect();
+    let answers =
+        gather(&driver.runtime, sessions, |session| ask(driver.clone(), session.clone(), request.clone()));
+    let mut names = names_after(driver, after);
+    let mut outdated = BTreeSet::new();
+    for (session, answer) in answers.await {
+        let node = &session.peer.node;
         match answer {
-            Ok((node, Ok(Some(theirs)))) => {
-                missing.remove(&node);
+            Ok(Some(theirs)) => {
+                missing.remove(node);
                 names.merge(theirs);
             }
-            Ok((node, Err(CallError::Declined(Declined::Unknown)))) => _ = outdated.insert(node),
-            Ok(_) | Err(_) => {}
+            Err(CallError::Declined(Declined::Unknown)) => {
+                outdated.insert(node.clone());
+            }
+            Ok(None) | Err(_) => {}
         }
     }
     if !outdated.is_empty() {

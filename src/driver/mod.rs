@@ -31,6 +31,7 @@ mod facade;
 mod fanout;
 mod flush_queue;
 mod gaps;
+pub(crate) mod gather;
 pub(crate) mod groups;
 mod inbound;
 

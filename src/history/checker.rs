@@ -15,6 +15,7 @@ use super::follower::Followed;
 use super::rounds::{Changes, Checkpoints, Comparison, Query, Rounds, Served, log_hash};
 use super::shared::Shared;
 use crate::cache::{Cache, PartitionId, Version};
+use crate::driver::gather::gather;
 use crate::requests;
 use crate::types::NodeId;
 use crate::wire::capabilities::Capability;
@@ -100,15 +101,17 @@ async fn round(
     mut checkpoints: BTreeMap<NodeId, Checkpoints>,
 ) -> (BTreeMap<NodeId, Checkpoints>, bool) {
     let feeds = Arc::new(feeds(shared).await);
-    let mut nodes = JoinSet::new();
-    let peers = shared.driver.sessions().into_iter().map(|session| session.peer.node.clone());
-    for node in peers.chain([shared.driver.node.me().node.clone()]) {
+    let driver = &shared.driver;
+    let mut nodes: Vec<NodeId> = driver.sessions().iter().map(|session| session.peer.node.clone()).collect();
+    nodes.push(driver.node.me().node.clone());
+    let answers = gather(&driver.runtime, nodes, |node| {
         let shared = shared.clone();
+        let node = node.clone();
         let feeds = feeds.clone();
         let last = checkpoints.remove(&node).unwrap_or_default();
-        nodes.spawn(async move { (node.clone(), check_node(&shared, &node, &feeds, last).await) });
-    }
-    let checkpoints: BTreeMap<NodeId, Checkpoints> = nodes.join_all().await.into_iter().collect();
+        async move { check_node(&shared, &node, &feeds, last).await }
+    });
+    let checkpoints: BTreeMap<NodeId, Checkpoints> = answers.await.into_iter().collect();
     let mut is_complete = true;
     for (partition, feeds) in &*feeds {
         if checkpoints.values().any(|answered| answered.contains_key(partition)) {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::wire::{self, Address, Status, Timed};
 use super::{Handlers, MAX_NAME_LEN, Request, RequestError, is_reserved};
 use crate::coop;
 use crate::driver::calls::CallError;
+use crate::driver::gather::gather;
 use crate::driver::session::Session;
 use crate::driver::{Driver, counting, missing};
 use crate::muster::{FOREVER, Muster};
@@ -264,16 +264,18 @@ impl Muster {
         let address = Address { handler: handler.into(), group: Some(group.clone()) };
         let max = driver.config.max_payload_len;
         let request = Arc::new(Outgoing::new(driver, address, payload.into(), max, timeout)?);
-        let mut calls = JoinSet::new();
+        let nodes = request.holders(&group).await;
         let mut all = Replies::default();
-        for node in request.holders(&group).await {
+        for node in &nodes {
             // The answer replaces this error. It remains if the runtime drops the task.
             all.failed.insert(node.clone(), RequestError::NodeLost { node: node.clone() });
-            let request = request.clone();
-            calls.spawn_on(async move { (request.ask_and_count(node.clone()).await, node) }, &driver.runtime);
         }
-        while let Some(ended) = calls.join_next().await {
-            let Ok((answer, node)) = ended else { continue };
+        let answers = gather(&driver.runtime, nodes, |node| {
+            let request = request.clone();
+            let node = node.clone();
+            async move { request.ask_and_count(node).await }
+        });
+        for (node, answer) in answers.await {
             all.failed.remove(&node);
             match answer {
                 Ok(Some(reply)) => {
