@@ -12,20 +12,14 @@ use crate::sync::Mutex;
 use crate::transport::{Frame, Lane, Problem, Receiver};
 use crate::types::Peer;
 
-/// A report from the transport.
+/// Passes one of the transport's reports to the driver.
+type Report = Box<dyn FnOnce(&Arc<Driver>) + Send>;
+
+/// An input from the transport.
 enum Input {
-    Up(Peer),
-    Suspect(Peer),
-    Resumed(Peer),
-    Left(Peer),
-    Died(Peer),
+    /// A report that the buffer need not inspect.
+    Report(Report),
     Down(Peer),
-    Problem(Option<Problem>),
-    Refused,
-    Discovering,
-    StartedAlone,
-    ExpectDials(Duration),
-    Settled,
     Frame(Peer, Frame),
     /// The number of the peer's broadcast frames that did not fit the buffer.
     Missed(Peer, u64),
@@ -40,9 +34,11 @@ const EARLY_REST: usize = 64 << 20;
 /// The overhead of a buffered frame, in bytes.
 const FRAME: usize = size_of::<Input>();
 
+/// The inputs that have arrived while the transport was starting.
 #[derive(Default)]
 struct Early {
     inputs: Vec<Input>,
+    /// The bytes that count against [`EARLY_DATA`] and [`EARLY_REST`].
     data: usize,
     rest: usize,
     /// The index of each peer's [`Input::Missed`]. Once a peer has one, all its later broadcasts are dropped.
@@ -105,6 +101,16 @@ impl Port {
         let _ = self.driver.set(Arc::downgrade(driver));
     }
 
+    fn report(&self, apply: impl FnOnce(&Arc<Driver>) + Send + 'static) {
+        self.take(Input::Report(Box::new(apply)));
+    }
+
+    fn report_about(&self, peer: &Peer, apply: impl FnOnce(&Arc<Driver>, &Peer) + Send + 'static) {
+        let peer = peer.clone();
+        self.report(move |driver| apply(driver, &peer));
+    }
+
+    /// Passes `input` to the driver, or buffers it if the port is not open yet.
     fn take(&self, input: Input) {
         if self.driver.get().is_none() {
             let mut early = self.early.lock();
@@ -121,18 +127,8 @@ impl Port {
 
 fn hand_over(driver: &Arc<Driver>, input: Input) {
     match input {
-        Input::Up(peer) => driver.peer_up(peer),
-        Input::Suspect(peer) => driver.peer_suspect(&peer),
-        Input::Resumed(peer) => driver.peer_resumed(&peer),
-        Input::Left(peer) => driver.peer_left(&peer),
-        Input::Died(peer) => driver.gaps.update(driver, |gaps, _| gaps.handle_refused(&peer)),
-        Input::Problem(problem) => driver.transport_problem(problem),
+        Input::Report(apply) => apply(driver),
         Input::Down(peer) => driver.peer_down(&peer),
-        Input::Refused => driver.stats.links_refused.add(1),
-        Input::Discovering => driver.readiness.expect_discovery(),
-        Input::StartedAlone => driver.majority.set_started_alone(),
-        Input::ExpectDials(within) => driver.majority.expect_dials_until(driver.now().saturating_add(within)),
-        Input::Settled => driver.discovery_settled(),
         Input::Frame(peer, frame) => driver.frames(&peer, [frame]),
         Input::Missed(peer, count) => driver.missed_data(&peer, count),
     }
@@ -140,15 +136,15 @@ fn hand_over(driver: &Arc<Driver>, input: Input) {
 
 impl Receiver for Port {
     fn peer_up(&self, peer: Peer) {
-        self.take(Input::Up(peer));
+        self.report(move |driver| driver.peer_up(peer));
     }
 
     fn peer_suspect(&self, peer: &Peer) {
-        self.take(Input::Suspect(peer.clone()));
+        self.report_about(peer, |driver, peer| driver.peer_suspect(peer));
     }
 
     fn peer_resumed(&self, peer: &Peer) {
-        self.take(Input::Resumed(peer.clone()));
+        self.report_about(peer, |driver, peer| driver.peer_resumed(peer));
     }
 
     fn peer_down(&self, peer: &Peer) {
@@ -156,35 +152,37 @@ impl Receiver for Port {
     }
 
     fn peer_left(&self, peer: &Peer) {
-        self.take(Input::Left(peer.clone()));
+        self.report_about(peer, Driver::peer_left);
     }
 
     fn peer_died(&self, peer: &Peer) {
-        self.take(Input::Died(peer.clone()));
+        self.report_about(peer, |driver, peer| {
+            driver.gaps.update(driver, |gaps, _| gaps.handle_refused(peer))
+        });
     }
 
     fn problem(&self, problem: Option<Problem>) {
-        self.take(Input::Problem(problem));
+        self.report(move |driver| driver.transport_problem(problem));
     }
 
     fn link_refused(&self) {
-        self.take(Input::Refused);
+        self.report(|driver| driver.stats.links_refused.add(1));
     }
 
     fn discovery_started(&self) {
-        self.take(Input::Discovering);
+        self.report(|driver| driver.readiness.expect_discovery());
     }
 
     fn started_alone(&self) {
-        self.take(Input::StartedAlone);
+        self.report(|driver| driver.majority.set_started_alone());
     }
 
     fn expect_dials(&self, within: Duration) {
-        self.take(Input::ExpectDials(within));
+        self.report(move |driver| driver.majority.expect_dials_until(driver.now().saturating_add(within)));
     }
 
     fn discovery_settled(&self) {
-        self.take(Input::Settled);
+        self.report(|driver| driver.discovery_settled());
     }
 
     fn frame(&self, peer: &Peer, frame: Frame) {
@@ -197,7 +195,11 @@ impl Receiver for Port {
     fn frames(&self, peer: &Peer, frames: Vec<Frame>) {
         match self.driver.get().and_then(Weak::upgrade) {
             Some(driver) => driver.frames(peer, frames),
-            None => frames.into_iter().for_each(|frame| self.take(Input::Frame(peer.clone(), frame))),
+            None => {
+                for frame in frames {
+                    self.take(Input::Frame(peer.clone(), frame));
+                }
+            }
         }
     }
 }
@@ -209,6 +211,11 @@ mod tests {
 
     fn peer(name: &str) -> Peer {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
+    }
+
+    fn up(name: &str) -> Input {
+        let peer = peer(name);
+        Input::Report(Box::new(|driver| driver.peer_up(peer)))
     }
 
     fn frame(lane: Lane, len: usize) -> Frame {
@@ -231,8 +238,8 @@ mod tests {
     #[test]
     fn the_start_buffer_is_bounded_and_counts_dropped_frames() {
         let mut early = Early::default();
-        early.push(Input::Up(peer("b")));
-        early.push(Input::Up(peer("c")));
+        early.push(up("b"));
+        early.push(up("c"));
         for _ in 0..3 {
             early.push(Input::Frame(peer("b"), frame(Lane::Data, EARLY_DATA / 2)));
         }
@@ -249,10 +256,10 @@ mod tests {
         assert!(missed_of_c > 50_000 && early.data <= EARLY_DATA);
         // A new session starts a new count.
         early.push(Input::Down(peer("c")));
-        early.push(Input::Up(peer("c")));
+        early.push(up("c"));
         early.push(Input::Frame(peer("c"), frame(Lane::Data, EARLY_DATA)));
         let last: Vec<&Input> = early.inputs.iter().rev().take(3).collect();
-        assert!(matches!(last[..], [Input::Missed(_, 1), Input::Up(_), Input::Down(_)]));
+        assert!(matches!(last[..], [Input::Missed(_, 1), Input::Report(_), Input::Down(_)]));
         for _ in 0..10 {
             early.push(Input::Frame(peer("b"), frame(Lane::Bulk, EARLY_REST / 4)));
         }
