@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::carrier::Carrier;
-use super::extension::Served;
+use super::extension::{IncomingCall, Served};
 use super::out::Out;
 use super::session::Session;
 use super::stats::Stats;
@@ -232,20 +232,13 @@ fn serve(driver: &Arc<Driver>, from: &Peer, call: u64, service: u8, request: &By
             driver.node.handle_flood_request(from, &mut Out::new(driver));
             Ok(Bytes::new())
         }
-        Some(service @ (Service::Requests | Service::TimedRequests)) => {
-            let mut extensions = driver.extensions();
-            match extensions
-                .find_map(|extension| extension.serve_in_task(driver, &session, call, service, request))
-            {
+        Some(service) => {
+            let incoming = IncomingCall { session: &session, number: call, service, body: request };
+            match driver.extensions().find_map(|extension| extension.serve(driver, &incoming)) {
                 Some(Served::Later) => return,
                 Some(Served::Now(result)) => result,
                 None => Err(Declined::Unknown),
             }
-        }
-        Some(service) => {
-            let result =
-                driver.extensions().find_map(|extension| extension.serve(driver, from, service, request));
-            result.unwrap_or(Err(Declined::Unknown))
         }
         None => Err(Declined::Unknown),
     };

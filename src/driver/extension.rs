@@ -21,7 +21,7 @@ use crate::wire::capabilities::Capabilities;
 /// The data that extensions have not handed over to other nodes, by cache name.
 #[derive(Debug, Default)]
 pub(crate) struct HandOver {
-    /// The input: the nodes that have vanished and may still be running, across a network split.
+    /// Set by the driver, for the extensions to read: the nodes that have vanished and may still be running, across a network split.
     pub(crate) absent: Vec<Peer>,
     pub(crate) pending: Vec<String>,
     /// The subset of `pending` that no remaining node can take over.
@@ -46,7 +46,29 @@ pub(crate) struct Losses {
     pub(crate) messages: usize,
 }
 
-/// The result of [`Extension::serve_in_task`].
+/// A check of [`Health`](crate::Health) for which an extension can give reasons to fail.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum HealthCheck {
+    /// Fails if this node should get no traffic. Another node's failure is never a reason.
+    Serving,
+    /// Fails during a hand-over that will finish by itself.
+    Started,
+    /// Fails if restarting this node now could lose data.
+    SafeToRestart,
+    /// Fails if this node is outside the extension's majority, although the scope has one.
+    Majority,
+}
+
+/// A peer's request to a service.
+pub(crate) struct IncomingCall<'a> {
+    pub(crate) session: &'a Arc<Session>,
+    /// The number that the response must carry.
+    pub(crate) number: u64,
+    pub(crate) service: Service,
+    pub(crate) body: &'a Bytes,
+}
+
+/// The result of [`Extension::serve`].
 pub(crate) enum Served {
     Now(Result<Bytes, Declined>),
     /// A task calls [`answer_from_task`](super::calls::answer_from_task).
@@ -82,26 +104,8 @@ pub(crate) trait Extension: Any + Send + Sync {
         false
     }
 
-    /// Answers a request, or returns `None` if `service` is not this extension's.
-    fn serve(
-        &self,
-        _driver: &Arc<Driver>,
-        _from: &Peer,
-        _service: Service,
-        _request: &Bytes,
-    ) -> Option<Result<Bytes, Declined>> {
-        None
-    }
-
-    /// Starts one of the application's requests, or returns `None` if this extension serves none.
-    fn serve_in_task(
-        &self,
-        _driver: &Arc<Driver>,
-        _session: &Arc<Session>,
-        _call: u64,
-        _service: Service,
-        _request: &Bytes,
-    ) -> Option<Served> {
+    /// Answers or starts a request. Returns `None` if its service is not this extension's.
+    fn serve(&self, _driver: &Arc<Driver>, _call: &IncomingCall<'_>) -> Option<Served> {
         None
     }
 
@@ -124,17 +128,8 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// The operator has declared the reachable nodes to be the whole cluster.
     fn accept_loss(&self, _driver: &Driver) {}
 
-    /// Adds the reasons why this node should get no traffic. Another node's failure is never one.
-    fn check_serving(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
-
-    /// Adds the hand-overs that are in progress and will finish by themselves.
-    fn check_started(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
-
-    /// Adds the reasons why restarting this node now could lose data.
-    fn check_restart(&self, _driver: &Driver, _reasons: &mut Vec<Reason>) {}
-
-    /// Adds the reasons why this node is outside the extension's majority, although the scope has one.
-    fn check_majority(&self, _reasons: &mut Vec<Reason>) {}
+    /// Adds the reasons why `check` fails.
+    fn check_health(&self, _driver: &Driver, _check: HealthCheck, _reasons: &mut Vec<Reason>) {}
 
     /// The scope is stopping. Called while the transport still runs, and again after it has stopped.
     fn close(&self, _driver: &Driver) {}

@@ -21,7 +21,7 @@ use crate::cache::CacheError;
 use crate::cache::driver::Caches;
 use crate::config::ConfigError;
 use crate::driver::Driver;
-use crate::driver::extension::{Extension, HandOver, Losses};
+use crate::driver::extension::{Extension, HandOver, HealthCheck, Losses};
 use crate::driver::readiness::Reason;
 use crate::requests::{self, Handler, Request, ServeError};
 use crate::sync::Mutex;
@@ -70,6 +70,33 @@ impl Services {
             samples.push(Sample::Server { name: name.clone(), stats: host.stats.clone(), partitions });
         }
         samples
+    }
+
+    /// Adds a reason for each service with partitions that are placed on this node and fail to start.
+    fn check_started(&self, reasons: &mut Vec<Reason>) {
+        for (name, host) in &self.state.lock().hosts {
+            let share = host.table.lock().facts().share.clone();
+            let failing = host.failures.lock().count_failing(&share);
+            if failing > 0 {
+                let partitions = u32::try_from(failing).unwrap_or(u32::MAX);
+                let service = name.text.to_string();
+                reasons.push(match name.flavor {
+                    Flavor::Partitions => Reason::AcquireFails { service, partitions },
+                    Flavor::Actors => Reason::ActorsFail { service, partitions },
+                });
+            }
+        }
+    }
+
+    /// Adds a reason for each service that lacks its majority, or would without this node.
+    fn check_restart(&self, reasons: &mut Vec<Reason>) {
+        for (name, host) in &self.state.lock().hosts {
+            let is_needed = host.roster.lock().is_needed_for_majority();
+            reasons.extend(is_needed.then(|| Reason::CacheNoSpareVoter { cache: name.control() }));
+            if host.config.require_majority && host.roster.lock().is_minority() {
+                reasons.push(Reason::ServiceMinority { service: name.text.to_string() });
+            }
+        }
     }
 
     pub(crate) fn serve<T: Tenant>(
@@ -198,28 +225,11 @@ impl Extension for Services {
         self.state.lock().hosts.values().for_each(|host| host.accept_loss());
     }
 
-    fn check_started(&self, _driver: &Driver, reasons: &mut Vec<Reason>) {
-        for (name, host) in &self.state.lock().hosts {
-            let share = host.table.lock().facts().share.clone();
-            let failing = host.failures.lock().count_failing(&share);
-            if failing > 0 {
-                let partitions = u32::try_from(failing).unwrap_or(u32::MAX);
-                let service = name.text.to_string();
-                reasons.push(match name.flavor {
-                    Flavor::Partitions => Reason::AcquireFails { service, partitions },
-                    Flavor::Actors => Reason::ActorsFail { service, partitions },
-                });
-            }
-        }
-    }
-
-    fn check_restart(&self, _driver: &Driver, reasons: &mut Vec<Reason>) {
-        for (name, host) in &self.state.lock().hosts {
-            let is_needed = host.roster.lock().is_needed_for_majority();
-            reasons.extend(is_needed.then(|| Reason::CacheNoSpareVoter { cache: name.control() }));
-            if host.config.require_majority && host.roster.lock().is_minority() {
-                reasons.push(Reason::ServiceMinority { service: name.text.to_string() });
-            }
+    fn check_health(&self, _driver: &Driver, check: HealthCheck, reasons: &mut Vec<Reason>) {
+        match check {
+            HealthCheck::Started => self.check_started(reasons),
+            HealthCheck::SafeToRestart => self.check_restart(reasons),
+            HealthCheck::Serving | HealthCheck::Majority => {}
         }
     }
 

@@ -19,7 +19,7 @@ use super::node::{Effect, LinkId, Node, Settings, link_id};
 use super::types::PresenceError;
 use crate::bounded_yield::BoundedYield;
 use crate::driver::Driver;
-use crate::driver::extension::Extension;
+use crate::driver::extension::{Extension, IncomingCall, Served};
 use crate::driver::session::Session;
 use crate::sync::Mutex;
 use crate::types::{Lane, Peer, VisitGroups};
@@ -334,23 +334,18 @@ impl Extension for Presences {
         }
     }
 
-    fn serve(
-        &self,
-        driver: &Arc<Driver>,
-        from: &Peer,
-        service: Service,
-        request: &Bytes,
-    ) -> Option<Result<Bytes, Declined>> {
-        if service != Service::Presence {
+    fn serve(&self, driver: &Arc<Driver>, call: &IncomingCall<'_>) -> Option<Served> {
+        if call.service != Service::Presence {
             return None;
         }
-        let Some(batch) = Batch::decode(request) else {
+        let from = &call.session.peer;
+        let Some(batch) = Batch::decode(call.body) else {
             driver.decode_errors.ignore_frame(from, WireError::Malformed);
-            return Some(Err(Declined::Malformed));
+            return Some(Served::Now(Err(Declined::Malformed)));
         };
         match update(driver, |state| state.node.handle_batch(link_id(from), &batch)) {
-            Ok(()) => Some(Ok(Bytes::new())),
-            Err(_) => Some(Err(Declined::Busy)),
+            Ok(()) => Some(Served::Now(Ok(Bytes::new()))),
+            Err(_) => Some(Served::Now(Err(Declined::Busy))),
         }
     }
 

@@ -15,9 +15,8 @@ use super::{MAX_NAME_LEN, Outcomes, ServeError, is_reserved, request};
 use crate::driver::Driver;
 use crate::driver::accepted::{Accepted, Gauge, Held};
 use crate::driver::calls::answer_from_task;
-use crate::driver::extension::{Extension, HandOver, Served};
+use crate::driver::extension::{Extension, HandOver, IncomingCall, Served};
 use crate::driver::member::report_panic;
-use crate::driver::session::Session;
 use crate::muster::{FOREVER, Muster};
 use crate::panics::catch_future;
 use crate::sync::Mutex;
@@ -215,14 +214,11 @@ async fn say_farewell(driver: Arc<Driver>) {
 }
 
 impl Extension for Handlers {
-    fn serve_in_task(
-        &self,
-        driver: &Arc<Driver>,
-        session: &Arc<Session>,
-        call: u64,
-        service: Service,
-        body: &Bytes,
-    ) -> Option<Served> {
+    fn serve(&self, driver: &Arc<Driver>, call: &IncomingCall<'_>) -> Option<Served> {
+        let IncomingCall { session, number, service, body } = *call;
+        if !matches!(service, Service::Requests | Service::TimedRequests) {
+            return None;
+        }
         let Some((handler, request)) = decode_request(&session.peer.node, service, body) else {
             return Some(Served::Now(Err(Declined::Malformed)));
         };
@@ -236,7 +232,7 @@ impl Extension for Handlers {
         let reply = move |status, payload: Bytes| async move {
             let body = wire::encode(&status, &payload);
             drop(payload);
-            answer_from_task(&scope.carrier, &caller, call, body).await;
+            answer_from_task(&scope.carrier, &caller, number, body).await;
         };
         Some(match self.start(driver, &handler, request, reply) {
             Ok(()) => Served::Later,

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::driver::Driver;
+use crate::driver::extension::HealthCheck;
 use crate::driver::readiness::Reason;
 use crate::muster::Muster;
 use crate::node::Status;
@@ -105,9 +106,7 @@ pub(crate) fn health(driver: &Driver) -> Health {
     }
     let published = driver.node.published();
     let mut serving = driver.obstacles();
-    for extension in driver.extensions() {
-        extension.check_serving(driver, &mut serving);
-    }
+    ask_extensions(driver, HealthCheck::Serving, &mut serving);
     let mut restart = serving.clone();
     if published.draining {
         serving.push(Reason::Draining);
@@ -125,17 +124,11 @@ pub(crate) fn health(driver: &Driver) -> Health {
     }
     let mut started = if published.draining { serving.clone() } else { restart.clone() };
     started.retain(|reason| *reason != Reason::ViewChange || !driver.readiness.is_past_waiting());
-    for extension in driver.extensions() {
-        extension.check_started(driver, &mut started);
-    }
-    for extension in driver.extensions() {
-        extension.check_restart(driver, &mut restart);
-    }
+    ask_extensions(driver, HealthCheck::Started, &mut started);
+    ask_extensions(driver, HealthCheck::SafeToRestart, &mut restart);
     let mut majority = Vec::from_iter(driver.majority.minority());
     if majority.is_empty() {
-        for extension in driver.extensions() {
-            extension.check_majority(&mut majority);
-        }
+        ask_extensions(driver, HealthCheck::Majority, &mut majority);
     }
     Health {
         live: Check::new(Vec::new()),
@@ -143,5 +136,12 @@ pub(crate) fn health(driver: &Driver) -> Health {
         started: Check::new(started),
         safe_to_restart: Check::new(restart),
         majority: Check::new(majority),
+    }
+}
+
+/// Adds the extensions' reasons why `check` fails.
+fn ask_extensions(driver: &Driver, check: HealthCheck, reasons: &mut Vec<Reason>) {
+    for extension in driver.extensions() {
+        extension.check_health(driver, check, reasons);
     }
 }

@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::health::{Check, health};
 use crate::driver::Driver;
-use crate::driver::extension::Extension;
-use crate::types::Peer;
+use crate::driver::extension::{Extension, IncomingCall, Served};
 use crate::wire::calls::{Declined, Service};
 
 /// The maximum number of reasons per check in a report.
@@ -64,18 +63,12 @@ fn texts(check: &Check) -> Vec<String> {
 pub(crate) struct Reporter;
 
 impl Extension for Reporter {
-    fn serve(
-        &self,
-        driver: &Arc<Driver>,
-        _: &Peer,
-        service: Service,
-        _: &Bytes,
-    ) -> Option<Result<Bytes, Declined>> {
-        if service != Service::Status {
+    fn serve(&self, driver: &Arc<Driver>, call: &IncomingCall<'_>) -> Option<Served> {
+        if call.service != Service::Status {
             return None;
         }
         let encoded = postcard::to_allocvec(&Report::of(driver));
-        Some(encoded.map(Bytes::from).map_err(|_| Declined::Malformed))
+        Some(Served::Now(encoded.map(Bytes::from).map_err(|_| Declined::Malformed)))
     }
 }
 

@@ -27,7 +27,7 @@ use crate::cache::node::codec::body::Body;
 use crate::cache::operation::log::CACHE_PREFIX;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::{at_most, input};
-use crate::driver::extension::{Extension, HandOver};
+use crate::driver::extension::{Extension, HandOver, HealthCheck};
 use crate::driver::readiness::Reason;
 use crate::driver::session::Session;
 use crate::driver::{Driver, random_seed};
@@ -317,14 +317,6 @@ impl Extension for Caches {
         }
     }
 
-    fn check_serving(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
-        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_serving(driver)));
-    }
-
-    fn check_started(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
-        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_started(driver)));
-    }
-
     fn accept_loss(&self, driver: &Driver) {
         for hosted in self.all() {
             if let Err(error) = hosted.accept_all_losses(driver) {
@@ -333,12 +325,15 @@ impl Extension for Caches {
         }
     }
 
-    fn check_majority(&self, reasons: &mut Vec<Reason>) {
-        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_majority()));
-    }
-
-    fn check_restart(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
-        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_restart(driver)));
+    fn check_health(&self, driver: &Driver, check: HealthCheck, reasons: &mut Vec<Reason>) {
+        for hosted in self.all() {
+            reasons.extend(match check {
+                HealthCheck::Serving => hosted.check_serving(driver),
+                HealthCheck::Started => hosted.check_started(driver),
+                HealthCheck::SafeToRestart => hosted.check_restart(driver),
+                HealthCheck::Majority => hosted.check_majority(),
+            });
+        }
     }
 
     fn close(&self, driver: &Driver) {
