@@ -139,7 +139,9 @@ impl CacheHub {
         let streams: Vec<_> = self.readers.lock().wakers.iter().filter_map(Weak::upgrade).collect();
         for stream in streams {
             let waker = stream.lock().take();
-            waker.into_iter().for_each(Waker::wake);
+            if let Some(waker) = waker {
+                waker.wake();
+            }
         }
     }
 

@@ -26,10 +26,16 @@ pub(crate) struct Flight {
     /// The number of failed loads since the latest result, on any node. Only the caller whose turn it is writes it.
     failures: AtomicU8,
     /// The latest result, with the callers that may use it.
-    result: Mutex<Option<(Audience, Key, Record)>>,
+    result: Mutex<Option<SharedRecord>>,
 }
 
-/// The callers that had arrived at some time, as their number.
+struct SharedRecord {
+    audience: Audience,
+    key: Key,
+    record: Record,
+}
+
+/// The callers that had arrived by some time: those whose numbers are below this one.
 #[derive(Clone, Copy)]
 pub(crate) struct Audience(u64);
 
@@ -53,22 +59,25 @@ impl Caller {
     }
 
     pub(crate) fn share(&self, audience: Audience, key: &Key, record: &Record) {
-        *self.flight.result.lock() = Some((audience, key.clone(), record.clone()));
+        *self.flight.result.lock() =
+            Some(SharedRecord { audience, key: key.clone(), record: record.clone() });
         self.flight.failures.store(0, Ordering::SeqCst);
     }
 
     /// Returns the record that another caller has shared with this one.
     pub(crate) fn shared(&self, key: &Key) -> Option<Record> {
         let result = self.flight.result.lock();
-        let (audience, of, record) = result.as_ref()?;
-        (self.number < audience.0 && of == key).then(|| record.clone())
+        let shared = result.as_ref()?;
+        let is_in_audience = self.number < shared.audience.0;
+        // Keys whose hashes collide share a flight.
+        if is_in_audience && shared.key == *key { Some(shared.record.clone()) } else { None }
     }
 
     pub(crate) fn failures(&self) -> u8 {
         self.flight.failures.load(Ordering::SeqCst)
     }
 
-    /// Records that a load failed `at` this time, and was the last of `failures`.
+    /// Records that a load failed at the time `at`, and that `failures` loads have now failed in a row.
     pub(crate) fn report_failure(&self, at: Instant, failures: u8) {
         self.flight.failures.fetch_max(failures, Ordering::SeqCst);
         self.flight.failed_at.send_if_modified(|latest| {
@@ -87,10 +96,10 @@ impl Caller {
     /// Returns the time for which to wait before loading. It is zero unless a load has failed since the arrival.
     pub(crate) fn backoff(&self) -> Duration {
         let latest = self.flight.failed_at.borrow().filter(|at| *at > self.arrived);
+        let Some(failed_at) = latest else { return Duration::ZERO };
         let millis = BACKOFF_MS.get(usize::from(self.failures())).or(BACKOFF_MS.last());
-        let remaining =
-            |(at, millis): (Instant, &u64)| Duration::from_millis(*millis).saturating_sub(at.elapsed());
-        latest.zip(millis).map_or(Duration::ZERO, remaining)
+        let pause = Duration::from_millis(millis.copied().unwrap_or(0));
+        pause.saturating_sub(failed_at.elapsed())
     }
 
     /// Completes `timeout` after the [first failure](Self::first_failure).

@@ -98,7 +98,9 @@ impl PendingFlushes {
     }
 
     fn flush(self, driver: &Driver) {
-        self.0.iter().for_each(|(peer, link)| link.flush(driver, peer));
+        for (peer, link) in &self.0 {
+            link.flush(driver, peer);
+        }
     }
 }
 
@@ -125,8 +127,12 @@ impl Caches {
         }
         if let Some(open) = self.get(&config.name) {
             let Some((option, open, given)) = open.config.difference(&config) else { return Ok(open) };
-            let (name, option) = (config.name, option.to_string());
-            return Err(CacheError::AlreadyOpen { name, option, open, given });
+            return Err(CacheError::AlreadyOpen {
+                name: config.name,
+                option: option.to_string(),
+                open,
+                given,
+            });
         }
         if registry.closed.contains(&config.name) {
             return Err(CacheError::Closed { name: config.name });
@@ -136,9 +142,12 @@ impl Caches {
         }
         let opened = self.open.read().len() + registry.closed.len();
         if opened >= MAX_CACHES {
-            let (what, option) = ("the number of caches of a scope".into(), "this release".into());
-            let (given, max) = (opened as u64 + 1, MAX_CACHES as u64);
-            return Err(CacheError::TooLarge { what, given, max, option });
+            return Err(CacheError::TooLarge {
+                what: "the number of caches of a scope".into(),
+                given: opened as u64 + 1,
+                max: MAX_CACHES as u64,
+                option: "this release".into(),
+            });
         }
         let max_message = max_message_len(&config, driver.carrier.max_frame())?;
         let config = Arc::new(config);
@@ -184,13 +193,12 @@ impl Caches {
 
     /// Handles one incoming frame. The caller flushes the responses, together with those to other frames.
     fn handle_frame(&self, driver: &Driver, from: &Peer, frame: &Frame, flushes: &mut PendingFlushes) {
-        let Ok(head) =
-            &wire::decode_cache(frame).map_err(|error| driver.decode_errors.ignore_frame(from, error))
-        else {
-            return;
+        let head = match wire::decode_cache(frame) {
+            Ok(head) => head,
+            Err(error) => return driver.decode_errors.ignore_frame(from, error),
         };
-        let (CacheHead::Messages { cache: name } | CacheHead::NotOpen { cache: name }) = head;
-        let Some(hosted) = self.get(name).or_else(|| self.reply_not_open(driver, from, head)) else {
+        let (CacheHead::Messages { cache: name } | CacheHead::NotOpen { cache: name }) = &head;
+        let Some(hosted) = self.get(name).or_else(|| self.reply_not_open(driver, from, &head)) else {
             return;
         };
         hosted.stats.frames_in.add(1);
@@ -256,17 +264,21 @@ impl Extension for Caches {
         if let Some(previous) = previous {
             previous.end();
         }
-        caches.iter().for_each(|hosted| hosted.peer_up(driver, &session.peer, &link));
+        for hosted in &caches {
+            hosted.peer_up(driver, &session.peer, &link);
+        }
     }
 
     fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
         // Under the lock, so that a cache that is being opened either reads them or is in the list.
         let registry = self.registry.lock();
         let Some(link) = registry.links.get(&session.peer) else { return };
-        link.capabilities.get_or_init(|| learned);
+        link.set_capabilities(learned);
         let caches = self.all();
         drop(registry);
-        caches.iter().for_each(|hosted| hosted.capabilities_learned(driver, &session.peer, learned));
+        for hosted in &caches {
+            hosted.capabilities_learned(driver, &session.peer, learned);
+        }
     }
 
     fn peer_down(&self, driver: &Driver, peer: &Peer) {
@@ -277,12 +289,16 @@ impl Extension for Caches {
         if let Some(link) = link {
             link.end();
         }
-        caches.iter().for_each(|hosted| hosted.peer_down(driver, peer));
+        for hosted in &caches {
+            hosted.peer_down(driver, peer);
+        }
     }
 
     fn suspicion_changed(&self, _driver: &Driver) {
         // Suspicion affects only readiness.
-        self.all().iter().for_each(|hosted| hosted.events.changed.notify_waiters());
+        for hosted in &self.all() {
+            hosted.events.changed.notify_waiters();
+        }
     }
 
     fn view_changed(&self, driver: &Driver) {
@@ -290,18 +306,24 @@ impl Extension for Caches {
         let registry = self.registry.lock();
         let caches = self.all();
         drop(registry);
-        caches.iter().for_each(|hosted| hosted.view_changed(driver));
+        for hosted in &caches {
+            hosted.view_changed(driver);
+        }
     }
 
     fn cache_frames(&self, driver: &Driver, from: &Peer, frames: &[Frame]) -> bool {
         let mut flushes = PendingFlushes::default();
-        frames.iter().for_each(|frame| self.handle_frame(driver, from, frame, &mut flushes));
+        for frame in frames {
+            self.handle_frame(driver, from, frame, &mut flushes);
+        }
         flushes.flush(driver);
         true
     }
 
     fn drain(&self, driver: &Driver, _timeout: Duration) {
-        self.all().iter().for_each(|hosted| hosted.drain(driver));
+        for hosted in &self.all() {
+            hosted.drain(driver);
+        }
     }
 
     fn hand_over(&self, state: &mut HandOver) {
@@ -327,12 +349,7 @@ impl Extension for Caches {
 
     fn check_health(&self, driver: &Driver, check: HealthCheck, reasons: &mut Vec<Reason>) {
         for hosted in self.all() {
-            reasons.extend(match check {
-                HealthCheck::Serving => hosted.check_serving(driver),
-                HealthCheck::Started => hosted.check_started(driver),
-                HealthCheck::SafeToRestart => hosted.check_restart(driver),
-                HealthCheck::Majority => hosted.check_majority(),
-            });
+            reasons.extend(hosted.health.check(driver, &hosted, check));
         }
     }
 
@@ -346,3 +363,6 @@ impl Extension for Caches {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -61,7 +61,7 @@ struct Queue {
 #[derive(Default)]
 pub(super) struct Outbound {
     /// The peer's capabilities once it has answered, for the caches that are opened later.
-    pub(super) capabilities: OnceLock<Capabilities>,
+    capabilities: OnceLock<Capabilities>,
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
     /// The payload bytes of the messages in both queues.
@@ -85,6 +85,14 @@ impl Queue {
 }
 
 impl Outbound {
+    pub(super) fn capabilities(&self) -> Option<Capabilities> {
+        self.capabilities.get().copied()
+    }
+
+    pub(super) fn set_capabilities(&self, learned: Capabilities) {
+        self.capabilities.get_or_init(|| learned);
+    }
+
     /// Returns the queue of a lane. Caches do not use the data lane.
     fn queue(&self, lane: Lane) -> &Mutex<Queue> {
         match lane {
@@ -224,7 +232,9 @@ impl Outbound {
                 Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {
                     let mut queue = self.queue(lane).lock();
                     queue.put_back(batch);
-                    queue.blocked = Some(frame).filter(|_| !queue.ended);
+                    if !queue.ended {
+                        queue.blocked = Some(frame);
+                    }
                     queue.sending = false;
                     return false;
                 }

@@ -2,47 +2,48 @@
 
 mod calls;
 mod memory;
+mod timer;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::PendingFlushes;
 use super::events::CacheHub;
 use super::flight::Flight;
+use super::health::Health;
 use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
 use super::turns::Turns;
 use crate::cache::id_map::IdMap;
 use crate::cache::node::codec::body::Body;
-use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
+use crate::cache::node::{Availability, CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
 use crate::cache::operation::ReadCommand;
 use crate::cache::replica::{Budget, CacheEvent};
 use crate::cache::term::EncodedTerm;
 use crate::cache::{
-    CacheConfig, CacheError, Options, PartitionId, PartitionStatus, ReadMode, Record, Reply, Version,
+    CacheConfig, CacheError, Options, PartitionId, PartitionStatus, ReadMode, Readiness, Record, Reply,
+    Version,
 };
 use crate::driver::Driver;
-use crate::muster::FOREVER;
 use crate::sync::{Mutex, MutexGuard};
 use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
 pub(crate) use calls::Started;
-use calls::Waiter;
+use calls::{CallCounter, Waiter};
+use memory::{Eviction, ShardDemand};
+use timer::{ShardTimeout, Timer};
 
 /// The number of shards of a cache. Partition `n` is in shard `n % 16`, which is part of the protocol.
 pub(crate) const SHARDS: u8 = 16;
-/// The most answers to make room for at once, when a frame turns out to hold many.
+/// The most answers for which capacity is reserved at once, when a frame turns out to hold many.
 const RESERVED_ANSWERS: usize = 64;
-/// No timer is armed.
-const NEVER: u64 = u64::MAX;
 
 /// The result of an operation.
 pub(crate) type Answer = Result<Reply, CacheError>;
@@ -65,30 +66,20 @@ pub(crate) struct HostedCache {
     /// True once every shard has switched to the new data format.
     new_format: AtomicBool,
     shards: Vec<ShardCell>,
-    tickets: AtomicU64,
-    /// The number of operations that wait for their answer.
-    pending: AtomicUsize,
+    calls: CallCounter,
+    timer: Timer,
+    eviction: Eviction,
+    pub(super) health: Health,
     closed: AtomicBool,
-    /// True once the cache has served with options that its cluster shares.
-    pub(super) joined: AtomicBool,
     /// True if the cache had handed over all of its data when it closed.
     handed_over: AtomicBool,
-    timer: Notify,
-    /// The timer task's current deadline, in nanoseconds since the scope's start.
-    armed: AtomicU64,
-    /// The origin of the shards' clock.
-    started_at: Instant,
-    eviction: memory::Eviction,
 }
 
+/// One shard, with the values that other threads read without its lock.
 struct ShardCell {
     state: Mutex<ShardState>,
-    /// The node's next timeout, in nanoseconds since the scope's start.
-    due: AtomicU64,
-    /// The shard's last [`CacheNode::memory_demand`].
-    demand: AtomicU64,
-    /// Its last [`CacheNode::held_replicas`].
-    replicas: AtomicU64,
+    timeout: ShardTimeout,
+    demand: ShardDemand,
 }
 
 struct ShardState {
@@ -150,7 +141,8 @@ impl ShardState {
                     let Some(link) = self.links.get(to) else { return };
                     if link.is_full() {
                         if let Some(request) = message.forwarded_request() {
-                            return refused.push((to.clone(), request));
+                            refused.push((to.clone(), request));
+                            return;
                         }
                         if matches!(message, Message::Uses(_)) {
                             return;
@@ -169,7 +161,7 @@ impl ShardState {
                 CacheEffect::Send { .. } => {}
                 CacheEffect::Done { ticket, result } => match self.waiters.remove(ticket) {
                     Some(waiter) => {
-                        let pending = hosted.pending.fetch_sub(1, Ordering::Relaxed);
+                        let pending = hosted.calls.remove_pending();
                         if effects.answers.len() == effects.answers.capacity() && !effects.answers.is_empty()
                         {
                             effects.answers.reserve(pending.min(RESERVED_ANSWERS));
@@ -185,7 +177,9 @@ impl ShardState {
             }
         });
         if !refused.is_empty() {
-            refused.into_iter().for_each(|(to, request)| self.node.not_sent(&to, request, driver.now()));
+            for (to, request) in refused {
+                self.node.not_sent(&to, request, driver.now());
+            }
             self.collect(hosted, driver, shard, effects);
         }
     }
@@ -208,11 +202,11 @@ impl Effects {
             hosted.events.publish(&hosted.stats, event);
         }
         if self.changed {
-            hosted.update_joined(driver);
+            hosted.health.update_joined(driver, hosted);
             hosted.events.changed.notify_waiters();
             driver.pulse.notify_waiters();
         }
-        hosted.enforce_max_memory(driver);
+        hosted.eviction.enforce(driver, hosted);
     }
 }
 
@@ -232,13 +226,17 @@ impl HostedCache {
             let seed = seed.wrapping_add(u64::from(index));
             let node = CacheNode::new(me.clone(), config.clone(), shard, seed, now);
             let node = node.within(budget.clone(), max_message);
-            let (links, waiters) = (BTreeMap::new(), IdMap::default());
-            let state = ShardState { node, links, waiters, immediate_reads: 0, closed: false };
+            let state = ShardState {
+                node,
+                links: BTreeMap::new(),
+                waiters: IdMap::default(),
+                immediate_reads: 0,
+                closed: false,
+            };
             ShardCell {
                 state: Mutex::new(state),
-                due: AtomicU64::new(NEVER),
-                demand: AtomicU64::new(0),
-                replicas: AtomicU64::new(0),
+                timeout: ShardTimeout::none(),
+                demand: ShardDemand::default(),
             }
         };
         let cache = config.name.clone();
@@ -256,15 +254,12 @@ impl HostedCache {
             attached: Mutex::new(None),
             new_format: AtomicBool::new(false),
             shards: (0..SHARDS).map(cell).collect(),
-            tickets: AtomicU64::new(1),
-            pending: AtomicUsize::new(0),
+            calls: CallCounter::new(),
+            timer: Timer::new(started_at),
+            eviction: Eviction::new(&config),
+            health: Health::default(),
             closed: AtomicBool::new(false),
-            joined: AtomicBool::new(false),
             handed_over: AtomicBool::new(false),
-            timer: Notify::new(),
-            armed: AtomicU64::new(NEVER),
-            started_at,
-            eviction: memory::Eviction::default(),
             config,
         }
     }
@@ -280,7 +275,7 @@ impl HostedCache {
     fn lock_to_read(&self, partition: PartitionId) -> MutexGuard<'_, ShardState> {
         let mut state = self.cell(partition).1.state.lock();
         if state.node.has_deadlines() {
-            state.node.expire(self.started_at.elapsed());
+            state.node.expire(self.timer.now());
         }
         state
     }
@@ -297,7 +292,7 @@ impl HostedCache {
         let mut state = cell.state.lock();
         let result = input(&mut state);
         state.collect(self, driver, index, effects);
-        self.update_timer(cell, &state);
+        self.publish_state(cell, &state);
         result
     }
 
@@ -314,25 +309,11 @@ impl HostedCache {
         effects.carry_out(driver, self);
     }
 
-    /// Publishes the shard's memory demand and next timeout, and wakes the timer task if that timeout is earlier
-    /// than its deadline.
-    fn update_timer(&self, cell: &ShardCell, state: &ShardState) {
-        self.publish_demand(cell, &state.node);
-        let due = state.node.poll_timeout().map_or(NEVER, nanoseconds);
-        // Only the holder of the shard's lock writes `due`.
-        if due == cell.due.load(Ordering::Relaxed) {
-            return;
-        }
-        // `SeqCst` here and in the timer task, so that at least one of the two sees the other's store.
-        cell.due.store(due, Ordering::SeqCst);
-        if due < self.armed.load(Ordering::SeqCst) {
-            self.timer.notify_one();
-        }
+    /// Publishes the shard's memory demand and next timeout after a step.
+    fn publish_state(&self, cell: &ShardCell, state: &ShardState) {
+        self.eviction.record_demand(&cell.demand, &state.node);
+        self.timer.set(&cell.timeout, state.node.poll_timeout());
     }
-}
-
-fn nanoseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(NEVER - 1)
 }
 
 // Inputs.
@@ -344,10 +325,12 @@ impl HostedCache {
         for cell in self.cells() {
             self.step(driver, cell, &mut effects, |state| {
                 state.links.clone_from(links);
-                links.keys().for_each(|peer| state.node.handle_peer_up(peer, driver.now()));
+                for peer in links.keys() {
+                    state.node.handle_peer_up(peer, driver.now());
+                }
                 for (peer, link) in links {
-                    if let Some(learned) = link.capabilities.get() {
-                        state.node.handle_capabilities(peer, *learned, driver.now());
+                    if let Some(learned) = link.capabilities() {
+                        state.node.handle_capabilities(peer, learned, driver.now());
                     }
                 }
                 state.read_view(driver);
@@ -379,7 +362,8 @@ impl HostedCache {
         self.step_all(driver, |state| state.read_view(driver));
     }
 
-    /// Handles the messages of one frame in order. Returns the number of groups that were cut short.
+    /// Handles the messages of one frame in order. Returns the number of times that an unknown or malformed message
+    /// was skipped.
     pub(super) fn handle_messages(
         &self,
         driver: &Driver,
@@ -399,7 +383,7 @@ impl HostedCache {
             touched |= 1 << index;
         });
         while let Some(cell) = self.shards.get(touched.trailing_zeros() as usize) {
-            self.update_timer(cell, &cell.state.lock());
+            self.publish_state(cell, &cell.state.lock());
             touched &= touched - 1;
         }
         flushes.add(std::mem::take(&mut effects.destinations));
@@ -427,18 +411,21 @@ impl HostedCache {
     /// Makes this side the majority, and resumes every stalled partition.
     pub(crate) fn accept_all_losses(&self, driver: &Driver) -> Result<(), CacheError> {
         self.step_all(driver, |state| state.node.give_up_absent(driver.now()));
-        let results =
-            PartitionId::all(self.config.partitions).map(|partition| self.accept_loss(driver, partition));
-        results.collect::<Vec<_>>().into_iter().collect()
+        let mut first_error = None;
+        for partition in PartitionId::all(self.config.partitions) {
+            // One partition's error must not keep the others stalled.
+            if let Err(error) = self.accept_loss(driver, partition) {
+                first_error.get_or_insert(error);
+            }
+        }
+        first_error.map_or(Ok(()), Err)
     }
 
     pub(crate) fn accept_loss(&self, driver: &Driver, partition: PartitionId) -> Result<(), CacheError> {
         let mut effects = Effects::default();
         let now = driver.now();
-        let mut result = Ok(());
-        self.step(driver, self.cell(partition), &mut effects, |state| {
-            result = state.node.accept_loss(partition, now);
-        });
+        let result = self
+            .step(driver, self.cell(partition), &mut effects, |state| state.node.accept_loss(partition, now));
         effects.carry_out(driver, self);
         result
     }
@@ -455,7 +442,8 @@ impl HostedCache {
             self.handed_over.store(true, Ordering::Release);
         }
         self.closed.store(true, Ordering::Release);
-        let (mut waiters, mut took_part) = (Vec::new(), false);
+        let mut waiters = Vec::new();
+        let mut took_part = false;
         self.step_all(driver, |state| {
             took_part |= state.closed || state.node.took_part();
             if !state.closed {
@@ -465,12 +453,12 @@ impl HostedCache {
             waiters.extend(std::mem::take(&mut state.waiters).into_values());
         });
         for waiter in waiters {
-            self.pending.fetch_sub(1, Ordering::Relaxed);
+            self.calls.remove_pending();
             waiter.answer(driver, Err(CacheError::Stopped));
         }
         self.events.close();
         // Wake the timer task, so that it exits.
-        self.timer.notify_one();
+        self.timer.wake();
         driver.pulse.notify_waiters();
         took_part
     }
@@ -478,17 +466,7 @@ impl HostedCache {
     /// Runs the shards' timeouts until the cache closes.
     pub(super) async fn run_timer(self: Arc<Self>, driver: Arc<Driver>) {
         while !self.is_closed() {
-            self.armed.store(NEVER, Ordering::SeqCst);
-            let due = self.shards.iter().map(|cell| cell.due.load(Ordering::SeqCst)).min();
-            let due = due.unwrap_or(NEVER);
-            self.armed.store(due, Ordering::SeqCst);
-            let sleep =
-                tokio::time::sleep_until(driver.started_at() + Duration::from_nanos(due).min(FOREVER));
-            tokio::select! {
-                biased;
-                () = self.timer.notified() => {}
-                () = sleep, if due != NEVER => {}
-            }
+            self.timer.sleep(self.shards.iter().map(|cell| &cell.timeout)).await;
             self.handle_timeout(&driver);
         }
     }
@@ -497,7 +475,7 @@ impl HostedCache {
         let mut effects = Effects::default();
         let now = driver.now();
         for (index, cell) in self.cells() {
-            if cell.due.load(Ordering::SeqCst) <= nanoseconds(now) {
+            if cell.timeout.is_due(now) {
                 self.step(driver, (index, cell), &mut effects, |state| state.node.handle_timeout(now));
             }
         }
@@ -566,10 +544,7 @@ impl HostedCache {
     /// Returns `true` if all data has been handed over. For a closed cache, that must have happened before it
     /// closed.
     pub(crate) fn is_handed_over(&self) -> bool {
-        match self.is_closed() {
-            true => self.handed_over.load(Ordering::Acquire),
-            false => self.is_drained(),
-        }
+        if self.is_closed() { self.handed_over.load(Ordering::Acquire) } else { self.is_drained() }
     }
 
     /// Returns `true` if the cache is draining and holds records that no other participant stays to take over.
@@ -591,7 +566,7 @@ impl HostedCache {
     }
 
     pub(crate) fn pending(&self) -> usize {
-        self.pending.load(Ordering::Relaxed)
+        self.calls.pending()
     }
 
     /// Calls `read` on the node of a partition's shard. The lock is held, so `read` must not be user code.
@@ -607,6 +582,17 @@ impl HostedCache {
         read: impl FnOnce(&mut crate::cache::store::Store) -> Option<R>,
     ) -> Option<R> {
         read(self.lock_to_read(partition).node.served_store_mut(partition)?)
+    }
+
+    pub(crate) fn readiness(&self, driver: &Driver) -> Readiness {
+        let suspect = driver.suspects();
+        let shards = self.inspect_all(|node| node.readiness_without(&suspect));
+        shards.into_iter().fold(Readiness::default(), Readiness::and)
+    }
+
+    pub(crate) fn availability(&self, driver: &Driver) -> BTreeMap<PartitionId, Availability> {
+        let suspect = driver.suspects();
+        self.inspect_all(|node| node.availability(&suspect)).into_iter().flatten().collect()
     }
 
     /// Returns the status of all partitions, as this node sees them.

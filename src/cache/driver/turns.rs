@@ -66,7 +66,3 @@ impl<S> Drop for Turn<'_, S> {
         }
     }
 }
-
-#[cfg(test)]
-#[path = "upgrade_tests.rs"]
-mod upgrade_tests;

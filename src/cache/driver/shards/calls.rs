@@ -1,7 +1,7 @@
 //! The operations that this node's callers have in flight: their start, their answer and their cancellation.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::oneshot;
 
@@ -11,6 +11,35 @@ use crate::cache::{CacheError, Options, PartitionId};
 use crate::coop;
 use crate::driver::Driver;
 use crate::sync::MutexGuard;
+
+/// Numbers the operations of a cache on this node, and counts those that wait for their answer.
+pub(super) struct CallCounter {
+    next_ticket: AtomicU64,
+    pending: AtomicUsize,
+}
+
+impl CallCounter {
+    pub(super) fn new() -> Self {
+        Self { next_ticket: AtomicU64::new(1), pending: AtomicUsize::new(0) }
+    }
+
+    fn next_ticket(&self) -> u64 {
+        self.next_ticket.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(super) fn pending(&self) -> usize {
+        self.pending.load(Ordering::Relaxed)
+    }
+
+    fn add_pending(&self) {
+        self.pending.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts the end of a wait. Returns the number of pending operations before it.
+    pub(super) fn remove_pending(&self) -> usize {
+        self.pending.fetch_sub(1, Ordering::Relaxed)
+    }
+}
 
 /// The recipient of an answer.
 pub(super) enum Waiter {
@@ -30,7 +59,7 @@ impl Waiter {
     }
 }
 
-/// Corrects the answer to a write that was in flight, and so may have been applied.
+/// Turns `Stopped` into `Interrupted` for a write that was in flight, because it may have been applied.
 fn of_write_in_flight(answer: Answer) -> Answer {
     if matches!(answer, Err(CacheError::Stopped)) { Err(CacheError::Interrupted) } else { answer }
 }
@@ -115,13 +144,15 @@ impl HostedCache {
             Err(answer) => Some((then, answer)),
         };
         self.flush_begun(driver, effects);
-        done.into_iter().for_each(|(then, answer)| then(*answer, false));
+        if let Some((then, answer)) = done {
+            then(*answer, false);
+        }
     }
 
     #[inline]
     fn flush_begun(&self, driver: &Driver, mut effects: Effects) {
         // A lone caller flushes immediately, because no other messages could join its frame.
-        effects.defer_flush = self.pending.load(Ordering::Relaxed) > 1;
+        effects.defer_flush = self.calls.pending() > 1;
         effects.carry_out(driver, self);
     }
 
@@ -157,8 +188,15 @@ impl HostedCache {
         };
         let (waiter, receiver) = oneshot::channel();
         state.waiters.insert(ticket, Waiter::Caller(waiter));
-        let (driver, hosted, receiver) = (driver.clone(), self.clone(), Some(receiver));
-        Started::Pending(PendingAnswer { driver, hosted, partition, ticket, is_write, receiver })
+
+        Started::Pending(PendingAnswer {
+            driver: driver.clone(),
+            hosted: self.clone(),
+            partition,
+            ticket,
+            is_write,
+            receiver: Some(receiver),
+        })
     }
 
     /// Passes an operation to its shard. Returns the shard and the ticket for which the caller must add a waiter.
@@ -174,10 +212,10 @@ impl HostedCache {
         operation: Command,
         options: Options,
     ) -> Result<(MutexGuard<'_, ShardState>, u64), Box<Answer>> {
-        if self.pending.load(Ordering::Relaxed) >= self.config.max_pending {
+        if self.calls.pending() >= self.config.max_pending {
             return Err(Box::new(Err(CacheError::Busy)));
         }
-        let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
+        let ticket = self.calls.next_ticket();
         let (index, cell) = self.cell(partition);
         let mut state = cell.state.lock();
         if state.closed {
@@ -185,11 +223,11 @@ impl HostedCache {
         }
         state.node.execute_command(ticket, partition, operation, options, driver.now());
         state.collect(self, driver, index, effects);
-        self.update_timer(cell, &state);
+        self.publish_state(cell, &state);
         if let Some(answer) = effects.immediate_answer.take() {
             return Err(answer);
         }
-        self.pending.fetch_add(1, Ordering::Relaxed);
+        self.calls.add_pending();
         Ok((state, ticket))
     }
 
@@ -203,7 +241,7 @@ impl HostedCache {
             waiter
         });
         if waiter.is_some() {
-            self.pending.fetch_sub(1, Ordering::Relaxed);
+            self.calls.remove_pending();
         }
         effects.carry_out(driver, self);
     }

@@ -5,8 +5,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use super::{Effects, HostedCache, SHARDS, ShardCell};
-use crate::cache::config::PARTITION_BYTES;
+use super::{Effects, HostedCache, SHARDS};
+use crate::cache::config::{CacheConfig, PARTITION_BYTES};
 use crate::cache::node::CacheNode;
 use crate::driver::Driver;
 
@@ -14,9 +14,21 @@ use crate::driver::Driver;
 /// 64.
 const MAX_PASSES: usize = 64;
 
+/// A shard's share of the sums in [`Eviction`].
+#[derive(Debug, Default)]
+pub(super) struct ShardDemand {
+    /// The shard's last [`CacheNode::memory_demand`].
+    bytes: AtomicU64,
+    /// The shard's last [`CacheNode::held_replicas`].
+    replicas: AtomicU64,
+}
+
 /// The eviction state of a cache on this node.
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
+    max_memory: Option<u64>,
+    /// The bytes that the partitions need without any record.
+    fixed_bytes: u64,
     /// The sum of the shards' demands, in bytes.
     demand: AtomicU64,
     /// The sum of the shards' held replicas.
@@ -27,55 +39,67 @@ pub(super) struct Eviction {
     running: AtomicBool,
 }
 
-impl HostedCache {
-    /// Records a shard's demand after a step. The caller holds its lock.
-    pub(super) fn publish_demand(&self, cell: &ShardCell, node: &CacheNode) {
-        if self.config.max_memory.is_some() {
-            let demand = node.memory_demand();
-            let change = demand.wrapping_sub(cell.demand.swap(demand, Ordering::Relaxed));
-            self.eviction.demand.fetch_add(change, Ordering::Relaxed);
-            let replicas = node.held_replicas();
-            let before = cell.replicas.load(Ordering::Relaxed);
-            if replicas != before {
-                cell.replicas.store(replicas, Ordering::Relaxed);
-                self.eviction.replicas.fetch_add(replicas.wrapping_sub(before), Ordering::Relaxed);
-            }
+impl Eviction {
+    pub(super) fn new(config: &CacheConfig) -> Self {
+        let fixed_bytes = u64::from(config.partitions) * PARTITION_BYTES;
+        Self { max_memory: config.max_memory, fixed_bytes, ..Self::default() }
+    }
+
+    /// Records a shard's demand after a step. The caller holds the shard's lock.
+    pub(super) fn record_demand(&self, shard: &ShardDemand, node: &CacheNode) {
+        if self.max_memory.is_none() {
+            return;
+        }
+        // The sums wrap, so adding a wrapped difference also subtracts.
+        let bytes = node.memory_demand();
+        let bytes_before = shard.bytes.swap(bytes, Ordering::Relaxed);
+        self.demand.fetch_add(bytes.wrapping_sub(bytes_before), Ordering::Relaxed);
+        let replicas = node.held_replicas();
+        let replicas_before = shard.replicas.load(Ordering::Relaxed);
+        if replicas != replicas_before {
+            shard.replicas.store(replicas, Ordering::Relaxed);
+            self.replicas.fetch_add(replicas.wrapping_sub(replicas_before), Ordering::Relaxed);
         }
     }
 
     /// Returns the fraction of the node's demand that exceeds `max_memory`, if any does.
     fn excess(&self) -> Option<f64> {
-        let (max, demand) = (self.config.max_memory?, self.eviction.demand.load(Ordering::Relaxed));
-        (demand > max).then(|| (demand - max) as f64 / demand as f64)
+        let max = self.max_memory?;
+        let demand = self.demand.load(Ordering::Relaxed);
+        if demand > max { Some((demand - max) as f64 / demand as f64) } else { None }
     }
 
     /// Returns the bytes of records that each replica may keep: 5/8 of an equal share of the memory beyond the fixed
-    /// cost. The rest is for logs, tombstones and replies, so a node with all replicas at the floor is within its limit.
-    fn floor(&self) -> u64 {
-        let fixed = u64::from(self.config.partitions) * PARTITION_BYTES;
-        let variable = self.config.max_memory.unwrap_or(0).saturating_sub(fixed);
-        variable / 8 * 5 / self.eviction.replicas.load(Ordering::Relaxed).max(1)
+    /// cost. The rest is for logs, tombstones and replies, so a node whose replicas all keep this much is within its limit.
+    fn protected_bytes(&self) -> u64 {
+        let variable = self.max_memory.unwrap_or(0).saturating_sub(self.fixed_bytes);
+        variable / 8 * 5 / self.replicas.load(Ordering::Relaxed).max(1)
     }
 
     /// Evicts until the node is within its limit, or has to wait for other nodes. The caller holds no lock.
-    pub(super) fn enforce_max_memory(&self, driver: &Driver) {
-        if self.excess().is_none() || self.eviction.running.swap(true, Ordering::Acquire) {
+    pub(super) fn enforce(&self, driver: &Driver, hosted: &HostedCache) {
+        if self.excess().is_none() || self.running.swap(true, Ordering::Acquire) {
             return;
         }
-        let (mut effects, mut idle, shards) = (Effects::default(), 0, usize::from(SHARDS));
-        let floor = self.floor();
+        let shards = usize::from(SHARDS);
+        let protected_bytes = self.protected_bytes();
+        let mut effects = Effects::default();
+        // The number of consecutive shards that have made no progress.
+        let mut idle = 0;
         for _ in 0..MAX_PASSES * shards {
-            let Some(fraction) = self.excess().filter(|_| idle < shards) else { break };
-            let Some(cell) = self.cells().nth(self.eviction.hand.fetch_add(1, Ordering::Relaxed) % shards)
-            else {
+            let Some(fraction) = self.excess() else { break };
+            if idle >= shards {
                 break;
-            };
-            let progress = self
-                .step(driver, cell, &mut effects, |state| state.node.evict(fraction, floor, driver.now()));
-            idle = if progress { 0 } else { idle + 1 };
+            }
+            let index = self.hand.fetch_add(1, Ordering::Relaxed) % shards;
+            let Some(cell) = hosted.cells().nth(index) else { break };
+            let has_progressed = hosted.step(driver, cell, &mut effects, |state| {
+                state.node.evict(fraction, protected_bytes, driver.now())
+            });
+            idle = if has_progressed { 0 } else { idle + 1 };
         }
         // Still marked as running, because carrying out the effects calls this method again.
-        effects.carry_out(driver, self);
-        self.eviction.running.store(false, Ordering::Release);
+        effects.carry_out(driver, hosted);
+        self.running.store(false, Ordering::Release);
     }
 }
