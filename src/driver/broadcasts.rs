@@ -275,8 +275,8 @@ impl Broadcasts {
 
 // Starting.
 impl Broadcasts {
-    /// Passes a broadcast to the relay and to the local members. For `look_ahead`, see
-    /// [`Node::start_broadcast`](crate::node::Node::start_broadcast).
+    /// Passes a broadcast to the relay and to the local members. With `look_ahead`, the node looks up the
+    /// destination before it locks the relay.
     fn start(
         driver: &Driver,
         mut broadcast: NewCast,

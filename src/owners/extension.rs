@@ -22,6 +22,7 @@ use crate::cache::driver::Caches;
 use crate::config::ConfigError;
 use crate::driver::Driver;
 use crate::driver::extension::{Extension, HandOver, HealthCheck, Losses};
+use crate::driver::gather::gather;
 use crate::driver::readiness::Reason;
 use crate::requests::{self, Handler, Request, ServeError};
 use crate::sync::Mutex;
@@ -43,7 +44,7 @@ pub(crate) struct Services {
 
 #[derive(Default)]
 struct State {
-    /// A retired host stays: it is still a member, and may have states that nobody has taken yet.
+    /// A retired host stays: it is still a member, and may have states that no other node has taken yet.
     hosts: BTreeMap<ServiceName, Arc<Host>>,
     handlers: Vec<Handler>,
     tasks: JoinSet<()>,
@@ -92,7 +93,9 @@ impl Services {
     fn check_restart(&self, reasons: &mut Vec<Reason>) {
         for (name, host) in &self.state.lock().hosts {
             let is_needed = host.roster.lock().is_needed_for_majority();
-            reasons.extend(is_needed.then(|| Reason::CacheNoSpareVoter { cache: name.control() }));
+            if is_needed {
+                reasons.push(Reason::CacheNoSpareVoter { cache: name.control() });
+            }
             if host.config.require_majority && host.roster.lock().is_minority() {
                 reasons.push(Reason::ServiceMinority { service: name.text.to_string() });
             }
@@ -105,14 +108,14 @@ impl Services {
         create_tenant: impl FnOnce(Arc<Host>) -> T,
     ) -> Result<Serving, ServiceError> {
         config.validate()?;
-        let (services, caches) =
-            driver.extension::<Self>().zip(driver.extension::<Caches>()).ok_or(CacheError::Stopped)?;
+        let services = driver.extension::<Self>().ok_or(CacheError::Stopped)?;
+        let caches = driver.extension::<Caches>().ok_or(CacheError::Stopped)?;
         let name = config.name.clone();
         if services.host(&name).is_some() {
             return Err(ServiceError::AlreadyServed { name: name.text.into() });
         }
         let find = |cache: &String| {
-            caches.get(cache).filter(|it| it.config.partitions == config.partitions).ok_or_else(|| {
+            caches.get(cache).filter(|open| open.config.partitions == config.partitions).ok_or_else(|| {
                 let allowed =
                     format!("a cache that is open on this node, with {} partitions", config.partitions);
                 ConfigError::OutOfRange { option: "placed_with", given: format!("{cache:?}"), allowed }
@@ -123,11 +126,17 @@ impl Services {
         let host = Arc::new(Host::new(driver, config, cache, placement));
         let tenant = Arc::new(create_tenant(host.clone()));
         // A retired host still answers, but must not keep the application's code alive.
-        let (answering, retiring) = (host.clone(), Arc::downgrade(&tenant));
-        let control = move |request| answering.clone().answer(retiring.clone(), request);
+        let control = {
+            let host = host.clone();
+            let tenant = Arc::downgrade(&tenant);
+            move |request| host.clone().answer(tenant.clone(), request)
+        };
         let control = requests::serve(driver, name.control(), usize::MAX, control)?;
-        let (called, admitting) = (host.clone(), tenant.clone());
-        let calls = move |request| serve_call(&called, &admitting, &request);
+        let calls = {
+            let host = host.clone();
+            let tenant = tenant.clone();
+            move |request| serve_call(&host, &tenant, &request)
+        };
         let calls = requests::serve(driver, name.calls(), usize::MAX, calls)?;
 
         let mut state = services.state.lock();
@@ -158,25 +167,34 @@ async fn run<T: Tenant>(host: Arc<Host>, tenant: Arc<T>, calls: Handler) {
     // The farewell follows the last reply on each link. A call that is open after it has not run, so its caller can
     // repeat it if this node stops first.
     calls.finish().await;
-    for session in
-        host.driver.sessions().into_iter().filter(|_| !host.config.rules.breaks(Mutation::NoFarewell))
-    {
-        let host = host.clone();
-        tasks.spawn(async move {
-            let (node, name) = (&session.peer.node, host.config.name.farewell().into());
-            drop(requests::request(&host.driver, node, FAREWELL.into(), name, FAREWELL_TIMEOUT).await);
-        });
+    if !host.config.rules.breaks(Mutation::NoFarewell) {
+        say_farewell(&host).await;
     }
-    while tasks.join_next().await.is_some() {}
     host.retired.store(true, Ordering::Release);
     host.driver.pulse.notify_waiters();
 }
 
+/// Tells every connected node that this one has retired from the service. Failures are ignored.
+async fn say_farewell(host: &Arc<Host>) {
+    let answers = gather(&host.driver.runtime, host.driver.sessions(), |session| {
+        let host = host.clone();
+        let node = session.peer.node.clone();
+        async move {
+            let name = host.config.name.farewell().into();
+            requests::request(&host.driver, &node, FAREWELL.into(), name, FAREWELL_TIMEOUT).await
+        }
+    });
+    answers.await;
+}
+
 impl Extension for Services {
     fn start(&self, driver: &Arc<Driver>) {
-        let (routes, scope) = (self.routes.clone(), Arc::downgrade(driver));
+        let routes = self.routes.clone();
+        let scope = Arc::downgrade(driver);
         let farewell = move |request: Request| {
-            scope.upgrade().inspect(|driver| routes.lock().handle_farewell(driver, &request));
+            if let Some(driver) = scope.upgrade() {
+                routes.lock().handle_farewell(&driver, &request);
+            }
             std::future::ready(Bytes::new())
         };
         let handler = requests::serve(driver, FAREWELL.into(), 0, farewell);
@@ -203,7 +221,8 @@ impl Extension for Services {
         for (name, host) in &self.state.lock().hosts {
             state.empty_caches.push(name.control());
             let is_needed = host.roster.lock().is_needed_for_majority();
-            let (table, is_retired) = (host.table.lock(), host.retired.load(Ordering::Acquire));
+            let table = host.table.lock();
+            let is_retired = host.retired.load(Ordering::Acquire);
             // The last node discards the states that were returned in time, as it would after a complete drain.
             let discards = table.is_last() && !table.is_cut_off();
             state.states += match (name.flavor, discards) {
@@ -215,14 +234,18 @@ impl Extension for Services {
             if !is_retired || is_needed || has_states || table.is_needed_as_relay() {
                 let name = format!("service {}", name.text);
                 let is_last = is_retired && table.facts().complete && !table.facts().has_taker;
-                state.without_taker.extend(is_last.then(|| name.clone()));
+                if is_last {
+                    state.without_taker.push(name.clone());
+                }
                 state.pending.push(name);
             }
         }
     }
 
     fn accept_loss(&self, _driver: &Driver) {
-        self.state.lock().hosts.values().for_each(|host| host.accept_loss());
+        for host in self.state.lock().hosts.values() {
+            host.accept_loss();
+        }
     }
 
     fn check_health(&self, _driver: &Driver, check: HealthCheck, reasons: &mut Vec<Reason>) {

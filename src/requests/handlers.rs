@@ -16,6 +16,7 @@ use crate::driver::Driver;
 use crate::driver::accepted::{Accepted, Gauge, Held};
 use crate::driver::calls::answer_from_task;
 use crate::driver::extension::{Extension, HandOver, IncomingCall, Served};
+use crate::driver::gather::gather;
 use crate::driver::member::report_panic;
 use crate::muster::{FOREVER, Muster};
 use crate::panics::catch_future;
@@ -202,15 +203,12 @@ async fn say_farewell(driver: Arc<Driver>) {
     while driver.extension::<Handlers>().is_some_and(|handlers| handlers.running() > 0) {
         sleep(POLL_INTERVAL).await;
     }
-    let mut farewells = JoinSet::new();
-    for session in driver.sessions() {
+    let answers = gather(&driver.runtime, driver.sessions(), |session| {
         let driver = driver.clone();
-        farewells.spawn(async move {
-            let node = &session.peer.node;
-            drop(request(&driver, node, FAREWELL.into(), Bytes::new(), FAREWELL_TIMEOUT).await);
-        });
-    }
-    while farewells.join_next().await.is_some() {}
+        let node = session.peer.node.clone();
+        async move { request(&driver, &node, FAREWELL.into(), Bytes::new(), FAREWELL_TIMEOUT).await }
+    });
+    answers.await;
 }
 
 impl Extension for Handlers {
