@@ -7,8 +7,8 @@
 //!  timer ───────────────▶              └─ ...                                  └─▶ events
 //! ```
 //!
-//! The lock order is: the registry, the map of open caches, one shard, the queue to one peer. No lock is held
-//! while frames are sent, waiting callers are woken or user code runs.
+//! The lock order is: the registry, the map of open caches, one shard, the queue to one peer. None of them is
+//! held while frames are sent, waiting callers are woken or user code runs.
 
 mod events;
 mod flight;

@@ -1,9 +1,12 @@
 //! The ordered queues of outgoing cache messages for one session with one peer, shared by all caches of a scope.
 //!
 //! A thread queues a message while it holds the lock of the shard that produced it, so a shard's messages keep
-//! the order of its steps. Frames are sent afterwards, with no lock held, and messages that are queued together
+//! the order of its steps. Frames are sent once the shard is unlocked, and messages that are queued together
 //! share a frame. With several callers, the flush is deferred until the others have queued their messages
 //! ([`Outbound::flush_soon`]). When the transport has no capacity, the peer's sender task takes over.
+//!
+//! Invariant: no frame reaches the transport after [`Outbound::end`] has returned. The transport addresses frames by
+//! peer, so a late one would arrive in the next session with the same incarnation.
 
 use std::collections::VecDeque;
 use std::sync::OnceLock;
@@ -64,6 +67,10 @@ pub(super) struct Outbound {
     capabilities: OnceLock<Capabilities>,
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
+    /// True once the session has ended. A lane's flag stays locked while a flush passes its frames to the transport, so
+    /// that [`Outbound::end`] waits for the flush. Locked before the lane's queue.
+    control_ended: Mutex<bool>,
+    bulk_ended: Mutex<bool>,
     /// The payload bytes of the messages in both queues.
     queued_bytes: AtomicUsize,
     /// True from a call of [`Outbound::flush_soon`] until the sender task starts that flush.
@@ -98,6 +105,13 @@ impl Outbound {
         match lane {
             Lane::Control => &self.control,
             Lane::Data | Lane::Bulk => &self.bulk,
+        }
+    }
+
+    fn ended(&self, lane: Lane) -> &Mutex<bool> {
+        match lane {
+            Lane::Control => &self.control_ended,
+            Lane::Data | Lane::Bulk => &self.bulk_ended,
         }
     }
 
@@ -154,11 +168,12 @@ impl Outbound {
         }
     }
 
-    /// Ends the session. Queued frames are dropped, like those in flight.
+    /// Ends the session. Waits for a running flush, and drops the queued frames like those in flight.
     pub(super) fn end(&self) {
-        for queue in [&self.control, &self.bulk] {
+        for lane in [Lane::Control, Lane::Bulk] {
+            *self.ended(lane).lock() = true;
             let frames = {
-                let mut queue = queue.lock();
+                let mut queue = self.queue(lane).lock();
                 queue.ended = true;
                 (std::mem::take(&mut queue.frames), queue.blocked.take())
             };
@@ -215,9 +230,21 @@ impl Outbound {
 
     /// Sends the queued frames until the transport has no more capacity.
     pub(super) fn flush(&self, driver: &Driver, peer: &Peer) {
+        self.flush_with(|frame| match driver.carrier.try_send(peer, frame) {
+            Ok(()) => Ok(()),
+            Err(SendError::Busy(frame) | SendError::NoLink(frame)) => Err(frame),
+            Err(SendError::TooLarge(frame)) => {
+                driver.carrier.record_too_large(peer, &frame);
+                Ok(())
+            }
+        });
+    }
+
+    /// Passes the queued frames to `send`. A frame that it returns is left to the sender task, with those behind it.
+    fn flush_with(&self, mut send: impl FnMut(Frame) -> Result<(), Frame>) {
         for lane in [Lane::Control, Lane::Bulk] {
             while let Some(batch) = self.take_batch(lane) {
-                if !self.send_batch(driver, peer, lane, batch) {
+                if !self.send_batch(lane, batch, &mut send) {
                     self.blocked_notifier(lane).notify_one();
                     break;
                 }
@@ -225,22 +252,28 @@ impl Outbound {
         }
     }
 
-    fn send_batch(&self, driver: &Driver, peer: &Peer, lane: Lane, mut batch: VecDeque<QueuedFrame>) -> bool {
+    /// Sends the frames of [`Outbound::take_batch`]. Returns `false` if `send` has refused one.
+    fn send_batch(
+        &self,
+        lane: Lane,
+        mut batch: VecDeque<QueuedFrame>,
+        send: &mut impl FnMut(Frame) -> Result<(), Frame>,
+    ) -> bool {
+        let ended = self.ended(lane).lock();
+        if *ended {
+            // The session has ended since the batch was taken. The lane gets no further sender.
+            return true;
+        }
         while let Some(frame) = self.next_frame(lane, &mut batch) {
-            match driver.carrier.try_send(peer, frame) {
-                Ok(()) => {}
-                Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {
-                    let mut queue = self.queue(lane).lock();
-                    queue.put_back(batch);
-                    if !queue.ended {
-                        queue.blocked = Some(frame);
-                    }
-                    queue.sending = false;
-                    return false;
-                }
-                Err(SendError::TooLarge(frame)) => driver.carrier.record_too_large(peer, &frame),
+            if let Err(frame) = send(frame) {
+                let mut queue = self.queue(lane).lock();
+                queue.put_back(batch);
+                queue.blocked = Some(frame);
+                queue.sending = false;
+                return false;
             }
         }
+        drop(ended);
         let mut queue = self.queue(lane).lock();
         queue.sending = false;
         if queue.frames.capacity() == 0 && batch.capacity() <= MAX_IDLE_CAPACITY {
@@ -359,6 +392,45 @@ mod tests {
         out.end();
         push_bye(&out, Lane::Bulk, "c", 1);
         assert!(out.take_frame(Lane::Bulk).is_none() && out.take_batch(Lane::Bulk).is_none());
+    }
+
+    // Catches: an `end` that does not wait for a running flush, whose frames then enter the next session.
+    #[test]
+    fn no_frame_is_sent_after_the_end_of_the_session() {
+        let out = Outbound::default();
+        push_bye(&out, Lane::Control, "a", 1);
+        push_bye(&out, Lane::Control, "b", 1);
+        let (sending, is_sending) = std::sync::mpsc::channel();
+        let (ended, has_ended) = std::sync::mpsc::channel();
+        let mut sent = 0;
+        std::thread::scope(|threads| {
+            let out = &out;
+            threads.spawn(move || {
+                is_sending.recv().unwrap();
+                out.end();
+                ended.send(()).unwrap();
+            });
+            out.flush_with(|_| {
+                sent += 1;
+                if sent == 1 {
+                    sending.send(()).unwrap();
+                    let end = has_ended.recv_timeout(std::time::Duration::from_millis(100));
+                    assert!(end.is_err(), "the session ended while a frame was being sent");
+                }
+                Ok(())
+            });
+        });
+        assert_eq!(sent, 2);
+    }
+
+    // Catches: a flush that has taken its frames before the end, and sends them after it.
+    #[test]
+    fn a_batch_that_was_taken_before_the_end_is_dropped() {
+        let out = Outbound::default();
+        push_bye(&out, Lane::Bulk, "a", 1);
+        let batch = out.take_batch(Lane::Bulk).unwrap();
+        out.end();
+        out.send_batch(Lane::Bulk, batch, &mut |_| panic!("sent after the end"));
     }
 
     // Catches: a queued reply for every name that a peer invents while it reads none.
