@@ -151,6 +151,7 @@ impl Future for Queued {
 impl Drop for Queued {
     fn drop(&mut self) {
         drop(self.driver.broadcasts.with_admission(|queue| queue.cancel(&self.group, self.id)));
+        self.driver.report_progress();
     }
 }
 
@@ -344,6 +345,7 @@ impl Broadcasts {
             queue.release(group, id);
             start
         });
+        driver.report_progress();
     }
 
     /// Attempts the next queued broadcast. Returns `false` if there is none.

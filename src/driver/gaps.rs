@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 use super::Driver;
 use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report, Support};
@@ -117,6 +117,10 @@ impl GapTracker {
             Self::send_report(driver, outgoing);
         }
         raise_notices(driver, notices);
+        if self.is_closed() {
+            // The shutdown waits for the confirmations of the last reports.
+            driver.pulse.notify_waiters();
+        }
     }
 
     /// See [`Gaps::handle_view`] and [`Gaps::handle_ended`]. If it returns true, call [`GapTracker::tell_of_deaths`] once no
@@ -204,7 +208,7 @@ impl GapTracker {
     pub(super) async fn send_last_reports(&self, driver: &Arc<Driver>) {
         // A broadcast that is still open counts as missed, so let those in flight finish.
         let mut barrier = driver.broadcast_barrier();
-        wait_briefly(|| driver.unfinished_before(&mut barrier) == 0).await;
+        wait_briefly(driver, || driver.unfinished_before(&mut barrier) == 0).await;
         driver.broadcasts.close_admission(&driver.stats);
         self.closed.store(true, Ordering::Release);
         let unstarted = driver.stats.broadcasts_discarded.get() > 0;
@@ -214,7 +218,7 @@ impl GapTracker {
         }
         self.update(driver, |gaps, _| gaps.handle_shutdown(unstarted));
         let responds = |peer: &Peer| driver.node.with_published(|published| published.serves(peer));
-        wait_briefly(|| !self.core.lock().awaited().any(responds)).await;
+        wait_briefly(driver, || !self.core.lock().awaited().any(responds)).await;
     }
 }
 
@@ -239,10 +243,14 @@ fn now(driver: &Driver) -> Now {
     Now { time: driver.now(), generation: driver.registry.next_generation() }
 }
 
-/// Polls `done` every millisecond, for at most [`SHUTDOWN_WAIT`].
-async fn wait_briefly(mut done: impl FnMut() -> bool) {
+/// Waits until `done` returns true, for at most [`SHUTDOWN_WAIT`]. Checks it on each [`Driver::pulse`].
+async fn wait_briefly(driver: &Driver, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + SHUTDOWN_WAIT;
-    while !done() && Instant::now() < deadline {
-        sleep(Duration::from_millis(1)).await;
+    while Instant::now() < deadline {
+        // Created before the check, so that it sees every later `notify_waiters`.
+        let pulse = driver.pulse.notified();
+        if done() || timeout_at(deadline, pulse).await.is_err() {
+            return;
+        }
     }
 }
