@@ -58,6 +58,8 @@ fn announce(driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities)
     for extension in driver.extensions() {
         extension.capabilities_learned(driver, session, learned);
     }
+    // A broadcast to several groups waits until the capabilities of all peers are known.
+    driver.pulse.notify_waiters();
 }
 
 /// Answers the peer's request, and warns if it states other size limits.

@@ -9,10 +9,9 @@
 use std::collections::HashSet;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 use super::broadcast::prepare_broadcast;
 use super::{BroadcastOptions, Decision, Muster, Receipt};
@@ -116,6 +115,8 @@ impl Muster {
 async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
     let deadline = Instant::now() + driver.config.rpc_timeout;
     loop {
+        // Created before the checks, so that it sees every later `notify_waiters`.
+        let pulse = driver.pulse.notified();
         let (nodes, unknown) = driver.node.peers_without_lists();
         if !nodes.is_empty() {
             return Err(BroadcastError::Unsupported { nodes });
@@ -123,7 +124,8 @@ async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
         if !unknown || driver.is_stopped() || Instant::now() >= deadline {
             return Ok(());
         }
-        sleep(Duration::from_millis(1)).await;
+        // After a timeout, the peers are checked once more.
+        let _ = timeout_at(deadline, pulse).await;
     }
 }
 
