@@ -7,8 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::wire::{self, Address, Status, Timed};
 use super::{MAX_NAME_LEN, Outcomes, ServeError, is_reserved, request};
@@ -30,8 +31,6 @@ pub(crate) const MIN_CHARGE: usize = 8 << 10;
 /// The handler name under which a node that shuts down says that it runs no further requests.
 pub(crate) const FAREWELL: &str = "muster.requests";
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval at which a wait for the running requests checks them.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A request, as its handler gets it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +54,12 @@ struct Entry {
     max_reply_len: usize,
     /// The bytes in use, by calling node.
     used: Mutex<HashMap<NodeId, usize>>,
+    /// Never sent to. It closes with the entry, which each running request holds through its charge.
+    #[cfg_attr(
+        not(feature = "cache"),
+        allow(dead_code, reason = "only services wait for a handler to finish")
+    )]
+    alive: watch::Sender<()>,
 }
 
 /// A request's share of a budget, which is returned on drop.
@@ -200,8 +205,13 @@ fn decode_request(from: &NodeId, service: Service, body: &[u8]) -> Option<(Strin
 /// The farewell follows those replies on each link. A request that is still open when the session ends has therefore
 /// not run.
 async fn say_farewell(driver: Arc<Driver>) {
-    while driver.extension::<Handlers>().is_some_and(|handlers| handlers.running() > 0) {
-        sleep(POLL_INTERVAL).await;
+    loop {
+        // Created before the check, so that it sees the end of every request. The drain has enabled those notifications.
+        let pulse = driver.pulse.notified();
+        if driver.extension::<Handlers>().is_none_or(|handlers| handlers.running() == 0) {
+            break;
+        }
+        pulse.await;
     }
     let answers = gather(&driver.runtime, driver.sessions(), |session| {
         let driver = driver.clone();
@@ -289,14 +299,15 @@ impl Handler {
     /// Refuses further requests, and waits until the replies to the running ones have been sent.
     #[cfg(feature = "cache")]
     pub(crate) async fn finish(self) {
-        let find = |driver: Arc<Driver>| {
-            driver.extension::<Handlers>()?.state.lock().entries.get(&self.name).map(Arc::downgrade)
+        let subscribe = |driver: Arc<Driver>| {
+            let state = driver.extension::<Handlers>()?.state.lock();
+            state.entries.get(&self.name).map(|entry| entry.alive.subscribe())
         };
-        let entry = self.driver.upgrade().and_then(find).unwrap_or_default();
+        let alive = self.driver.upgrade().and_then(subscribe);
         drop(self);
-        // Each request holds the entry through its charge.
-        while entry.strong_count() > 0 {
-            sleep(POLL_INTERVAL).await;
+        if let Some(mut alive) = alive {
+            // Returns an error when the last request has dropped the entry.
+            let _ = alive.changed().await;
         }
     }
 }
@@ -368,6 +379,7 @@ where
         return Err(ServeError::AlreadyServed { name });
     }
     state.has_served_application |= !is_reserved(&name);
-    state.entries.insert(name.clone(), Arc::new(Entry { function, max_reply_len, used: Mutex::default() }));
+    let entry = Entry { function, max_reply_len, used: Mutex::default(), alive: watch::Sender::new(()) };
+    state.entries.insert(name.clone(), Arc::new(entry));
     Ok(Handler { driver: Arc::downgrade(driver), name })
 }
