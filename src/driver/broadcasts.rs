@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 
 use tokio::sync::{Notify, oneshot};
 
-use super::fanout::Local;
+use super::fanout::LocalMode;
 use super::receipts::{Outcome, Receipts};
 use super::stats::Stats;
 use super::{Driver, reentry};
@@ -162,7 +162,7 @@ impl Broadcasts {
         let accepted = if reentry::is_delivering() || self.has_queued(&broadcast.group) {
             self.enqueue(driver, broadcast, Caller::Detached, Mode::Detached).is_ok()
         } else {
-            match Self::start(driver, broadcast, Local::Detached, false) {
+            match Self::start(driver, broadcast, LocalMode::Detached, false) {
                 Err(NotStarted::Refused(broadcast, refusal)) if !refusal.is_pressure() => {
                     self.enqueue(driver, *broadcast, Caller::Detached, Mode::Paced).is_ok()
                 }
@@ -196,7 +196,8 @@ impl Broadcasts {
         let Some(mut receipt) = receipt else { return Ok((started.id, None)) };
         let outcome = poll_fn(|cx| receipt.poll(cx)).await?;
         if !outcome.skipped.is_empty() {
-            // No receipt paces the callers now, and the tasks that restore the link must not queue behind their loops.
+            // A receipt that skips a peer can come at once, so a loop of broadcasts might never wait. It must not starve
+            // the tasks that restore the link.
             tokio::task::yield_now().await;
         }
         Ok((started.id, Some(outcome)))
@@ -213,7 +214,7 @@ impl Broadcasts {
             driver.stats.busy.add(u64::from(!accepted));
             return if accepted { members.len() } else { 0 };
         }
-        Self::start_local(driver, broadcast, Local::Unlimited);
+        Self::start_local(driver, broadcast, LocalMode::Unlimited);
         members.len()
     }
 
@@ -241,7 +242,7 @@ impl Broadcasts {
             && !self.has_queued(group)
             && !driver.deliveries.should_yield_for(driver, group)
         {
-            match Self::start(driver, broadcast, Local::Awaited, look_ahead) {
+            match Self::start(driver, broadcast, LocalMode::Awaited, look_ahead) {
                 Ok(started) => return Ok(Beginning::Started(started)),
                 Err(NotStarted::Failed(error)) => return Err(error),
                 Err(NotStarted::Refused(refused, refusal)) => {
@@ -281,7 +282,7 @@ impl Broadcasts {
     fn start(
         driver: &Driver,
         mut broadcast: NewCast,
-        terms: Local,
+        mode: LocalMode,
         look_ahead: bool,
     ) -> Result<Started, NotStarted> {
         let for_here = !matches!(&broadcast.audience, Audience::Node(peer) if peer != driver.node.me());
@@ -321,21 +322,21 @@ impl Broadcasts {
             if !members.is_empty() {
                 let message = Message::new(broadcast.group, broadcast.body, id.clone(), broadcast.headers);
                 let delivery = OwnDelivery::new(&driver.node, message, local_except.as_ref());
-                delivered = driver.deliveries.deliver_own(driver, &members, delivery, terms);
+                delivered = driver.deliveries.deliver_own(driver, &members, delivery, mode);
             }
         }
         Ok(Started { id, delivered: delivered.into_iter().collect() })
     }
 
     /// Delivers a broadcast to the local members, without the relay.
-    fn start_local(driver: &Driver, broadcast: NewCast, terms: Local) {
+    fn start_local(driver: &Driver, broadcast: NewCast, mode: LocalMode) {
         let members = driver.node.local_members(broadcast.group.as_bytes());
         if !members.is_empty() {
-            // The relay's numbers begin at 1.
+            // The relay's numbers begin at 1, so 0 collides with none of them.
             let id = BroadcastId::new(driver.node.me().clone(), 0);
             let message = Message::new(broadcast.group, broadcast.body, id, broadcast.headers);
             let delivery = OwnDelivery::new(&driver.node, message, broadcast.except.as_ref());
-            driver.deliveries.deliver_own(driver, &members, delivery, terms);
+            driver.deliveries.deliver_own(driver, &members, delivery, mode);
         }
     }
 
@@ -381,10 +382,10 @@ impl Broadcasts {
             Caller::Waiting(reply) if reply.is_closed() || driver.is_stopped() => {
                 Err(NotStarted::Failed(BroadcastError::Stopped))
             }
-            Caller::Waiting(_) => Self::start(driver, broadcast, Local::Awaited, false),
-            Caller::Detached => Self::start(driver, broadcast, Local::Detached, false),
+            Caller::Waiting(_) => Self::start(driver, broadcast, LocalMode::Awaited, false),
+            Caller::Detached => Self::start(driver, broadcast, LocalMode::Detached, false),
             Caller::Local if driver.deliveries.accepts_own(&broadcast.group) => {
-                Self::start_local(driver, broadcast, Local::Detached);
+                Self::start_local(driver, broadcast, LocalMode::Detached);
                 Ok(Started { id: BroadcastId::new(driver.node.me().clone(), 0), delivered: Vec::new() })
             }
             Caller::Local => Err(NotStarted::Refused(Box::new(broadcast), Refusal::FanOut)),

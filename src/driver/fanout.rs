@@ -158,7 +158,7 @@ impl Deliveries {
 
 /// How one of this node's broadcasts is delivered to the local members.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Local {
+pub(super) enum LocalMode {
     /// The caller waits for the end of the delivery.
     Awaited,
     Detached,
@@ -202,22 +202,22 @@ impl Deliveries {
     }
 
     /// Delivers an own broadcast to `members`, and queues the part that must wait. Returns the signal for the
-    /// end of that part, if it is [`Local::Awaited`].
+    /// end of that part, if it is [`LocalMode::Awaited`].
     pub(super) fn deliver_own(
         &self,
         driver: &Driver,
         members: &LocalMembers<Member>,
         mut delivery: OwnDelivery,
-        terms: Local,
+        mode: LocalMode,
     ) -> Option<oneshot::Receiver<()>> {
         let count = members.len();
-        let unlimited = terms == Local::Unlimited || count < LARGE_GROUP;
+        let unlimited = mode == LocalMode::Unlimited || count < LARGE_GROUP;
         let mut work = Work::up_to(if unlimited { usize::MAX } else { self.remaining() });
         reentry::delivering(|| {
             let behind = self.is_occupied() && self.queue.lock().has_backlog(delivery.group());
             let done =
                 !behind && delivery.run(members, &mut work, &mut DeliveryContext::new(driver, driver.now()));
-            if terms != Local::Unlimited && (!unlimited || work.done >= LARGE_GROUP) {
+            if mode != LocalMode::Unlimited && (!unlimited || work.done >= LARGE_GROUP) {
                 self.spend(work.done);
             }
             if done {
@@ -225,7 +225,7 @@ impl Deliveries {
             }
             let mut caller = None;
             let mut finished = None;
-            if terms == Local::Awaited {
+            if mode == LocalMode::Awaited {
                 let (sender, receiver) = oneshot::channel();
                 caller = Some(sender);
                 finished = Some(receiver);

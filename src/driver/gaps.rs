@@ -154,8 +154,8 @@ impl GapTracker {
         }
     }
 
-    /// Notes the end of a session, before the node handles it. `drained` is true if the peer had drained and responded
-    /// to the end.
+    /// Notes the end of a session, before the node handles it. `drained` is true if the peer was draining and its link
+    /// was not suspect.
     pub(super) fn handle_peer_down(&self, driver: &Arc<Driver>, peer: &Peer, drained: bool) {
         let oldest_pending = driver.registry.oldest_pending();
         self.update(driver, |gaps, now| {
@@ -188,7 +188,8 @@ impl GapTracker {
         self.update(driver, |gaps, now| gaps.handle_report(from, report, delivered, now));
     }
 
-    /// Sends a report until the peer confirms it. If the session ends first, the state machine keeps the record for the next one.
+    /// Sends a report until the peer confirms it. If the session ends first, the state machine keeps the record
+    /// for the next one.
     fn send_report(driver: &Arc<Driver>, Outgoing { to, number, report }: Outgoing) {
         let Some(session) = driver.session(&to) else { return };
         let request = report.encode();

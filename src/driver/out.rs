@@ -143,7 +143,8 @@ fn send_data(carrier: &Carrier, to: &Peer, message: &DataMessage<impl Borrow<Cas
     if let Some(Err(SendError::TooLarge(frame))) = &sent {
         carrier.record_too_large(to, frame);
         if carrier.allows_deferred_sends() {
-            // An undecodable frame takes this one's number, and makes the peer tell its members of a gap.
+            // The relay has numbered the frame already. An undecodable frame takes that number, and makes the peer
+            // tell its members of a gap.
             sent = carrier.offer(to, Frame::new(Lane::Data, Bytes::from_static(&[0]), Bytes::new()));
         }
     }

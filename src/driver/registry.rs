@@ -273,7 +273,8 @@ impl Registry {
 
     /// Removes all memberships and inboxes, and refuses further ones. Returns the members, and the mailboxes to close.
     pub(crate) fn close(&self) -> (Vec<Member>, Vec<Arc<Mailbox>>) {
-        let (mut members, mut mailboxes) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut mailboxes = Vec::new();
         for shard in &self.shards {
             let old = std::mem::replace(&mut *shard.lock(), Shard { closed: true, ..Shard::default() });
             members.extend(old.slots.into_iter().map(|slot| slot.member));

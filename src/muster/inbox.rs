@@ -26,7 +26,7 @@ use crate::error::JoinError;
 use crate::sync::Mutex;
 use crate::types::{Group, MemberId};
 
-/// The joins of one call that are in progress together.
+/// The maximum number of joins that one call runs concurrently.
 const CONCURRENT_JOINS: usize = 1024;
 
 /// One connection's messages and gaps, from all the groups that it has joined.

@@ -64,7 +64,7 @@ impl Muster {
         self.add_losses(handed_over)
     }
 
-    /// Makes `result` an error if anything was lost that no result has reported.
+    /// Makes `result` an error if states or messages were lost that no earlier drain has reported.
     fn add_losses(&self, result: Result<(), DrainTimeout>) -> Result<(), DrainTimeout> {
         let mut losses = Losses::default();
         for extension in self.driver().extensions() {

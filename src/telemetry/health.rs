@@ -67,7 +67,10 @@ impl fmt::Display for Check {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((first, rest)) = self.reasons.split_first() else { return f.write_str("ok") };
         write!(f, "{first}")?;
-        rest.iter().try_for_each(|reason| write!(f, "; {reason}"))
+        for reason in rest {
+            write!(f, "; {reason}")?;
+        }
+        Ok(())
     }
 }
 

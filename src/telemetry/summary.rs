@@ -233,7 +233,9 @@ impl fmt::Display for Dump {
             if let Some(stats) = s.caches.get(name) {
                 writeln!(f, "  {stats:?}")?;
             }
-            partitions.iter().try_for_each(|partition| write_partition(f, partition))?;
+            for partition in partitions {
+                write_partition(f, partition)?;
+            }
         }
         Ok(())
     }
@@ -247,7 +249,9 @@ fn write_partition(f: &mut fmt::Formatter<'_>, status: &PartitionStatus) -> fmt:
         None => write!(f, ", no known primary, wanted owners")?,
     }
     let peers = if status.epoch.is_some() { &status.owners } else { &status.wanted };
-    peers.iter().try_for_each(|peer| write!(f, " {peer}"))?;
+    for peer in peers {
+        write!(f, " {peer}")?;
+    }
     write!(f, ", {} records, {} bytes", status.records, status.bytes)?;
     if let Some(lag) = status.lag.filter(|lag| *lag > 0) {
         write!(f, ", {lag} writes not fully replicated")?;

@@ -116,7 +116,8 @@ impl Harness {
                 Next::Wait | Next::WaitForRead | Next::Closed => break,
             };
             if let Some(HistoryEvent::Message(message)) = event {
-                let (mark, payload) = (message.position.mark, message.payload);
+                let mark = message.position.mark;
+                let payload = message.payload;
                 assert_eq!(mark.offset, before.offset + 1, "a hole or a duplicate without a reset");
                 assert!(
                     payload == STORED || self.announced.contains(&(mark, payload)),
@@ -126,7 +127,8 @@ impl Harness {
         }
         if self.read.is_none() {
             self.read = self.feed.begin_read(self.cursor.is_none(), self.now).map(|from| {
-                let (extent, from) = (self.log.clone(), from.min(self.log.last + 1));
+                let extent = self.log.clone();
+                let from = from.min(self.log.last + 1);
                 let start = from.max(extent.first);
                 let payloads = (start..=extent.last).take(PAGE_LEN).map(|_| STORED).collect();
                 LogPage { extent, from, start, payloads, extras: Trailer(None) }

@@ -83,7 +83,8 @@ impl Fixture {
                 Log { group, positions: vec![history.read(group, Start::Now, 0).await?.next], gone: 0 };
             for (limit, count) in LIMITS.into_iter().zip(counts) {
                 // As after a rolling restart with another limit.
-                let (driver, cache) = (history.0.driver.clone(), history.0.cache.clone());
+                let driver = history.0.driver.clone();
+                let cache = history.0.cache.clone();
                 let publisher =
                     History(Arc::new(Shared::new(driver, cache, config.clone().max_messages(limit))));
                 for _ in 0..count {

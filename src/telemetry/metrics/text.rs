@@ -61,7 +61,8 @@ impl Display for Scrape<'_> {
 }
 
 fn write_histogram(f: &mut Formatter<'_>, labels: &str, histogram: &Histogram) -> fmt::Result {
-    let (name, Histogram { buckets, count, sum }) = (DURATION_NAME, histogram);
+    let name = DURATION_NAME;
+    let Histogram { buckets, count, sum } = histogram;
     writeln!(f, "# HELP {name} {DURATION_HELP}\n# TYPE {name} histogram")?;
     for (bound, count) in BUCKETS.iter().zip(buckets) {
         writeln!(f, "{name}_bucket{{{labels},le=\"{bound}\"}} {count}")?;
