@@ -169,7 +169,8 @@ impl Registry {
     }
 
     pub(crate) fn remove_inbox(&self, number: u64) {
-        let removed = self.shards.get(number as usize % SHARDS).map(|it| it.lock().inboxes.remove(&number));
+        let removed =
+            self.shards.get(number as usize % SHARDS).map(|shard| shard.lock().inboxes.remove(&number));
         drop(removed);
     }
 
@@ -241,7 +242,11 @@ impl Registry {
             let removed = entry.ok().and_then(|mut entry| {
                 let slot = entry.get_mut();
                 slot.guards = slot.guards.saturating_sub(1);
-                (slot.guards == 0).then(|| (entry.remove().0, leave()))
+                if slot.guards > 0 {
+                    return None;
+                }
+                let (slot, _) = entry.remove();
+                Some((slot, leave()))
             });
             shard.trim(self.seed);
             removed
@@ -268,7 +273,8 @@ impl Registry {
 
     /// Removes all memberships and inboxes, and refuses further ones. Returns the members, and the mailboxes to close.
     pub(crate) fn close(&self) -> (Vec<Member>, Vec<Arc<Mailbox>>) {
-        let (mut members, mut mailboxes) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut mailboxes = Vec::new();
         for shard in &self.shards {
             let old = std::mem::replace(&mut *shard.lock(), Shard { closed: true, ..Shard::default() });
             members.extend(old.slots.into_iter().map(|slot| slot.member));

@@ -1,21 +1,20 @@
 //! The calling side: a request to one node, and to the holders of a group.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::wire::{self, Address, Status, Timed};
 use super::{Handlers, MAX_NAME_LEN, Request, RequestError, is_reserved};
 use crate::coop;
-use crate::driver::Driver;
 use crate::driver::calls::CallError;
+use crate::driver::gather::gather;
 use crate::driver::session::Session;
+use crate::driver::{Driver, counting, missing};
 use crate::muster::{FOREVER, Muster};
 use crate::types::{Group, NodeId};
 use crate::wire::calls::{Declined, Service};
@@ -143,7 +142,7 @@ impl Outgoing {
             }
             Err(CallError::Busy | CallError::Declined(Declined::Busy)) => Ok((Status::Busy, Bytes::new())),
             Err(CallError::Unreachable) => {
-                let is_refused = session.refuses_requests.load(Ordering::Acquire);
+                let is_refused = session.refuses_requests();
                 if is_refused && !is_reserved(&self.address.handler) {
                     Ok((Status::ShuttingDown, Bytes::new()))
                 } else {
@@ -176,10 +175,11 @@ impl Outgoing {
         let now = Instant::now();
         let lookup_deadline = now + LOOKUP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);
         let lookup = async {
-            let (_router, holders) = timeout_at(lookup_deadline, driver.holders(group)).await.ok()?;
+            let (_router, holders) =
+                timeout_at(lookup_deadline, counting::holders(driver, group)).await.ok()?;
             holders.ok()
         };
-        let mut nodes = driver.nodes_to_ask(lookup).await;
+        let mut nodes = missing::nodes_to_ask(driver, lookup).await;
         nodes.insert(driver.node.me().node.clone());
         nodes
     }
@@ -264,16 +264,18 @@ impl Muster {
         let address = Address { handler: handler.into(), group: Some(group.clone()) };
         let max = driver.config.max_payload_len;
         let request = Arc::new(Outgoing::new(driver, address, payload.into(), max, timeout)?);
-        let mut calls = JoinSet::new();
+        let nodes = request.holders(&group).await;
         let mut all = Replies::default();
-        for node in request.holders(&group).await {
+        for node in &nodes {
             // The answer replaces this error. It remains if the runtime drops the task.
             all.failed.insert(node.clone(), RequestError::NodeLost { node: node.clone() });
-            let request = request.clone();
-            calls.spawn_on(async move { (request.ask_and_count(node.clone()).await, node) }, &driver.runtime);
         }
-        while let Some(ended) = calls.join_next().await {
-            let Ok((answer, node)) = ended else { continue };
+        let answers = gather(&driver.runtime, nodes, |node| {
+            let request = request.clone();
+            let node = node.clone();
+            async move { request.ask_and_count(node).await }
+        });
+        for (node, answer) in answers.await {
             all.failed.remove(&node);
             match answer {
                 Ok(Some(reply)) => {

@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::health::{Check, health};
 use crate::driver::Driver;
-use crate::driver::extension::Extension;
-use crate::types::Peer;
+use crate::driver::extension::{Extension, IncomingCall, Served};
 use crate::wire::calls::{Declined, Service};
 
 /// The maximum number of reasons per check in a report.
@@ -47,7 +46,7 @@ impl Report {
             ("minority", u64::from(health.live.ok && !health.majority.ok)),
         ];
         Self {
-            status: driver.node.with_published(|published| driver.status_of(published)).to_string(),
+            status: driver.node.with_published(|published| driver.readiness.status_of(published)).to_string(),
             not_serving: texts(&health.serving),
             unsafe_to_restart: texts(&health.safe_to_restart),
             numbers: numbers.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
@@ -64,18 +63,12 @@ fn texts(check: &Check) -> Vec<String> {
 pub(crate) struct Reporter;
 
 impl Extension for Reporter {
-    fn serve(
-        &self,
-        driver: &Arc<Driver>,
-        _: &Peer,
-        service: Service,
-        _: &Bytes,
-    ) -> Option<Result<Bytes, Declined>> {
-        if service != Service::Status {
+    fn serve(&self, driver: &Arc<Driver>, call: &IncomingCall<'_>) -> Option<Served> {
+        if call.service != Service::Status {
             return None;
         }
         let encoded = postcard::to_allocvec(&Report::of(driver));
-        Some(encoded.map(Bytes::from).map_err(|_| Declined::Malformed))
+        Some(Served::Now(encoded.map(Bytes::from).map_err(|_| Declined::Malformed)))
     }
 }
 

@@ -124,7 +124,7 @@ impl Muster {
             view_hash: self.view_hash(),
             connected: if stopped { Vec::new() } else { connected.collect() },
             suspect: if stopped { Vec::new() } else { suspect.collect() },
-            capabilities: if stopped { Default::default() } else { driver.peer_capabilities() },
+            capabilities: if stopped { Default::default() } else { driver.sessions.capabilities() },
             settled: published.settled,
             draining: published.draining,
             superseded: published.superseded,
@@ -136,7 +136,7 @@ impl Muster {
             broadcasts_open,
             broadcasts_served,
             backlog: driver.backlog(),
-            tasks: driver.task_count(),
+            tasks: driver.tasks.count(),
             violations: driver.node.violations(),
             counters: driver.counters(),
             #[cfg(feature = "cache")]
@@ -233,7 +233,9 @@ impl fmt::Display for Dump {
             if let Some(stats) = s.caches.get(name) {
                 writeln!(f, "  {stats:?}")?;
             }
-            partitions.iter().try_for_each(|partition| write_partition(f, partition))?;
+            for partition in partitions {
+                write_partition(f, partition)?;
+            }
         }
         Ok(())
     }
@@ -247,7 +249,9 @@ fn write_partition(f: &mut fmt::Formatter<'_>, status: &PartitionStatus) -> fmt:
         None => write!(f, ", no known primary, wanted owners")?,
     }
     let peers = if status.epoch.is_some() { &status.owners } else { &status.wanted };
-    peers.iter().try_for_each(|peer| write!(f, " {peer}"))?;
+    for peer in peers {
+        write!(f, " {peer}")?;
+    }
     write!(f, ", {} records, {} bytes", status.records, status.bytes)?;
     if let Some(lag) = status.lag.filter(|lag| *lag > 0) {
         write!(f, ", {lag} writes not fully replicated")?;

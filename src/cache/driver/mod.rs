@@ -7,8 +7,8 @@
 //!  timer ───────────────▶              └─ ...                                  └─▶ events
 //! ```
 //!
-//! The lock order is: the registry, the map of open caches, one shard, the queue to one peer. No lock is held
-//! while frames are sent, waiting callers are woken or user code runs.
+//! The lock order is: the registry, the map of open caches, one shard, the queue to one peer. None of them is
+//! held while frames are sent, waiting callers are woken or user code runs.
 
 mod events;
 mod flight;
@@ -27,7 +27,7 @@ use crate::cache::node::codec::body::Body;
 use crate::cache::operation::log::CACHE_PREFIX;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::{at_most, input};
-use crate::driver::extension::{Extension, HandOver};
+use crate::driver::extension::{Extension, HandOver, HealthCheck};
 use crate::driver::readiness::Reason;
 use crate::driver::session::Session;
 use crate::driver::{Driver, random_seed};
@@ -98,7 +98,9 @@ impl PendingFlushes {
     }
 
     fn flush(self, driver: &Driver) {
-        self.0.iter().for_each(|(peer, link)| link.flush(driver, peer));
+        for (peer, link) in &self.0 {
+            link.flush(driver, peer);
+        }
     }
 }
 
@@ -125,8 +127,12 @@ impl Caches {
         }
         if let Some(open) = self.get(&config.name) {
             let Some((option, open, given)) = open.config.difference(&config) else { return Ok(open) };
-            let (name, option) = (config.name, option.to_string());
-            return Err(CacheError::AlreadyOpen { name, option, open, given });
+            return Err(CacheError::AlreadyOpen {
+                name: config.name,
+                option: option.to_string(),
+                open,
+                given,
+            });
         }
         if registry.closed.contains(&config.name) {
             return Err(CacheError::Closed { name: config.name });
@@ -136,9 +142,12 @@ impl Caches {
         }
         let opened = self.open.read().len() + registry.closed.len();
         if opened >= MAX_CACHES {
-            let (what, option) = ("the number of caches of a scope".into(), "this release".into());
-            let (given, max) = (opened as u64 + 1, MAX_CACHES as u64);
-            return Err(CacheError::TooLarge { what, given, max, option });
+            return Err(CacheError::TooLarge {
+                what: "the number of caches of a scope".into(),
+                given: opened as u64 + 1,
+                max: MAX_CACHES as u64,
+                option: "this release".into(),
+            });
         }
         let max_message = max_message_len(&config, driver.carrier.max_frame())?;
         let config = Arc::new(config);
@@ -184,9 +193,12 @@ impl Caches {
 
     /// Handles one incoming frame. The caller flushes the responses, together with those to other frames.
     fn handle_frame(&self, driver: &Driver, from: &Peer, frame: &Frame, flushes: &mut PendingFlushes) {
-        let Ok(head) = &wire::decode_cache(frame).map_err(|error| driver.ignore(from, error)) else { return };
-        let (CacheHead::Messages { cache: name } | CacheHead::NotOpen { cache: name }) = head;
-        let Some(hosted) = self.get(name).or_else(|| self.reply_not_open(driver, from, head)) else {
+        let head = match wire::decode_cache(frame) {
+            Ok(head) => head,
+            Err(error) => return driver.decode_errors.ignore_frame(from, error),
+        };
+        let (CacheHead::Messages { cache: name } | CacheHead::NotOpen { cache: name }) = &head;
+        let Some(hosted) = self.get(name).or_else(|| self.reply_not_open(driver, from, &head)) else {
             return;
         };
         hosted.stats.frames_in.add(1);
@@ -197,12 +209,12 @@ impl Caches {
                     let skipped = hosted.handle_messages(driver, from, body, flushes);
                     if skipped > 0 {
                         hosted.stats.messages_skipped.add(skipped);
-                        driver.log_once(from, WireError::UnknownCacheMessage);
+                        driver.decode_errors.log_once(from, WireError::UnknownCacheMessage);
                     }
                 }
                 Err(_) => {
                     hosted.stats.frames_ignored.add(1);
-                    driver.ignore(from, WireError::Malformed);
+                    driver.decode_errors.ignore_frame(from, WireError::Malformed);
                 }
             },
         }
@@ -222,7 +234,7 @@ impl Caches {
         if !NAME_LEN.contains(&cache.len()) {
             // No cache can have this name, so no peer awaits a reply, which would also repeat the oversized
             // name.
-            driver.ignore(from, WireError::Malformed);
+            driver.decode_errors.ignore_frame(from, WireError::Malformed);
             return None;
         }
         let registry = self.registry.lock();
@@ -252,17 +264,21 @@ impl Extension for Caches {
         if let Some(previous) = previous {
             previous.end();
         }
-        caches.iter().for_each(|hosted| hosted.peer_up(driver, &session.peer, &link));
+        for hosted in &caches {
+            hosted.peer_up(driver, &session.peer, &link);
+        }
     }
 
     fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
         // Under the lock, so that a cache that is being opened either reads them or is in the list.
         let registry = self.registry.lock();
         let Some(link) = registry.links.get(&session.peer) else { return };
-        link.capabilities.get_or_init(|| learned);
+        link.set_capabilities(learned);
         let caches = self.all();
         drop(registry);
-        caches.iter().for_each(|hosted| hosted.capabilities_learned(driver, &session.peer, learned));
+        for hosted in &caches {
+            hosted.capabilities_learned(driver, &session.peer, learned);
+        }
     }
 
     fn peer_down(&self, driver: &Driver, peer: &Peer) {
@@ -273,12 +289,16 @@ impl Extension for Caches {
         if let Some(link) = link {
             link.end();
         }
-        caches.iter().for_each(|hosted| hosted.peer_down(driver, peer));
+        for hosted in &caches {
+            hosted.peer_down(driver, peer);
+        }
     }
 
     fn suspicion_changed(&self, _driver: &Driver) {
         // Suspicion affects only readiness.
-        self.all().iter().for_each(|hosted| hosted.events.changed.notify_waiters());
+        for hosted in &self.all() {
+            hosted.events.changed.notify_waiters();
+        }
     }
 
     fn view_changed(&self, driver: &Driver) {
@@ -286,18 +306,24 @@ impl Extension for Caches {
         let registry = self.registry.lock();
         let caches = self.all();
         drop(registry);
-        caches.iter().for_each(|hosted| hosted.view_changed(driver));
+        for hosted in &caches {
+            hosted.view_changed(driver);
+        }
     }
 
     fn cache_frames(&self, driver: &Driver, from: &Peer, frames: &[Frame]) -> bool {
         let mut flushes = PendingFlushes::default();
-        frames.iter().for_each(|frame| self.handle_frame(driver, from, frame, &mut flushes));
+        for frame in frames {
+            self.handle_frame(driver, from, frame, &mut flushes);
+        }
         flushes.flush(driver);
         true
     }
 
     fn drain(&self, driver: &Driver, _timeout: Duration) {
-        self.all().iter().for_each(|hosted| hosted.drain(driver));
+        for hosted in &self.all() {
+            hosted.drain(driver);
+        }
     }
 
     fn hand_over(&self, state: &mut HandOver) {
@@ -313,14 +339,6 @@ impl Extension for Caches {
         }
     }
 
-    fn check_serving(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
-        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_serving(driver)));
-    }
-
-    fn check_started(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
-        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_started(driver)));
-    }
-
     fn accept_loss(&self, driver: &Driver) {
         for hosted in self.all() {
             if let Err(error) = hosted.accept_all_losses(driver) {
@@ -329,12 +347,10 @@ impl Extension for Caches {
         }
     }
 
-    fn check_majority(&self, reasons: &mut Vec<Reason>) {
-        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_majority()));
-    }
-
-    fn check_restart(&self, driver: &Driver, reasons: &mut Vec<Reason>) {
-        reasons.extend(self.all().iter().filter_map(|hosted| hosted.check_restart(driver)));
+    fn check_health(&self, driver: &Driver, check: HealthCheck, reasons: &mut Vec<Reason>) {
+        for hosted in self.all() {
+            reasons.extend(hosted.health.check(driver, &hosted, check));
+        }
     }
 
     fn close(&self, driver: &Driver) {
@@ -347,3 +363,6 @@ impl Extension for Caches {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
