@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// Caps a caller's timeout so that adding it to an `Instant` cannot overflow.
+pub(crate) const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
 /// Returns the earlier of two optional deadlines.
 pub(crate) fn earliest(a: Option<Duration>, b: Option<Duration>) -> Option<Duration> {
     match (a, b) {

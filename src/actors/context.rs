@@ -12,9 +12,9 @@ use super::mailbox::{Attempt, Mailbox, Run};
 use super::program::{decode, encode};
 use super::{Actor, StopReason};
 use crate::cache::Term;
-use crate::muster::FOREVER;
 use crate::owners::queue::{Job, Response};
 use crate::owners::wire::Outcome;
+use crate::timing::FOREVER;
 
 /// The longest reason for an undecodable message that is sent back, in characters.
 const MAX_REASON_CHARS: usize = 500;

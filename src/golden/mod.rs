@@ -5,7 +5,7 @@
 //! a later file, so new samples go last. Fields of one type hold different values, so that swapping two of them is
 //! noticed.
 //!
-//! The samples of types that are private to a module are in a test module named `golden` there.
+//! The samples of types that are private to a module are in its `tests::golden` module.
 
 #[cfg(feature = "cache")]
 pub(crate) mod cache;

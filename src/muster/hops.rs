@@ -28,7 +28,7 @@ impl Muster {
     /// A message takes three hops: `first_hop` on the caller, [`Muster::targets`] on the router, and
     /// [`Muster::local_members`] on each target. If the router's `targets` fails or the router does not respond,
     /// send the message to [`Muster::flood_targets`]. A node may then receive it twice, so give messages an id.
-    /// `examples/three_hops.rs` is a complete program.
+    /// `examples/three_hops` is a complete program.
     ///
     /// This method takes no lock. A stopped scope returns an empty flood list.
     ///

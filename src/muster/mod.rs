@@ -19,7 +19,6 @@ mod several;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -236,9 +235,6 @@ impl Muster {
         &self.0.0
     }
 }
-
-/// Caps a caller's timeout so that adding it to an `Instant` cannot overflow.
-pub(crate) const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 // State.
 impl Muster {

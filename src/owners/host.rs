@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::deadlines::{Deadlines, Step};
@@ -24,6 +23,7 @@ use super::{Inherited, ServiceConfig};
 use crate::cache::PartitionId;
 use crate::cache::driver::HostedCache;
 use crate::driver::Driver;
+use crate::driver::gather::gather;
 use crate::requests::wire::{decode, encode};
 use crate::requests::{self, Request, RequestError};
 use crate::sync::Mutex;
@@ -297,17 +297,15 @@ impl Host {
 
     /// Sends a control message to all `members` at once. Returns their answers in the order of arrival.
     pub(super) async fn ask_all(self: &Arc<Self>, members: &MemberRoutes, control: Control) -> Vec<Answer> {
-        let mut asks = JoinSet::new();
-        for peer in members.keys() {
+        let answers = gather(&self.driver.runtime, members.keys().cloned(), |peer| {
             let host = self.clone();
             let peer = peer.clone();
             let control = control.clone();
-            asks.spawn(async move { host.ask(&peer, &control).await.0 });
-        }
-        let mut answers = Vec::new();
-        while let Some(answer) = asks.join_next().await {
-            answers.push(answer.unwrap_or(Answer::Refused));
-        }
+            async move { host.ask(&peer, &control).await.0 }
+        });
+        let mut answers: Vec<Answer> = answers.await.into_iter().map(|(_, answer)| answer).collect();
+        // A task that has ended without an answer must not pass for consent.
+        answers.resize(members.len(), Answer::Refused);
         answers
     }
 

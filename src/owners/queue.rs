@@ -17,9 +17,9 @@ use super::stats::Stats;
 use super::wire::Outcome;
 use crate::cache::Term;
 use crate::driver::accepted::Held;
-use crate::muster::FOREVER;
 use crate::requests::handlers::MIN_CHARGE;
 use crate::sync::Mutex;
+use crate::timing::FOREVER;
 
 /// The size above which calls without a deadline are refused. Their callers run release 0.1.2, and would otherwise spend
 /// their whole budget on one queue.

@@ -19,9 +19,10 @@ use crate::driver::calls::answer_from_task;
 use crate::driver::extension::{Extension, HandOver, IncomingCall, Served};
 use crate::driver::gather::gather;
 use crate::driver::member::report_panic;
-use crate::muster::{FOREVER, Muster};
+use crate::muster::Muster;
 use crate::panics::catch_future;
 use crate::sync::Mutex;
+use crate::timing::FOREVER;
 use crate::types::{Group, NodeId};
 use crate::wire::calls::{Declined, Service};
 

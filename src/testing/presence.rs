@@ -193,7 +193,7 @@ fn draw_room_step(random: &mut Random, nodes: usize, groups: usize) -> Step {
         37..42 => RoomStep::Listen(node),
         42..75 => RoomStep::ReadEvent(node),
         75..92 => RoomStep::Wait(nth as u64 * 10),
-        _ => RoomStep::EndPeriod { keeps_cut: nth % 2 == 0 },
+        _ => RoomStep::EndPeriod { keeps_cut: nth.is_multiple_of(2) },
     })
 }
 
@@ -212,7 +212,7 @@ fn draw(random: &mut Random, nodes: usize, groups: usize) -> Step {
         43..47 => Step::Read(nth),
         47 => Step::Expire(nth),
         48..54 => Step::Send(a, b),
-        54..58 => Step::Deliver { from: a, to: b, newest: nth % 2 == 0 },
+        54..58 => Step::Deliver { from: a, to: b, newest: nth.is_multiple_of(2) },
         58..68 => Step::Call(a, b),
         68..82 => Step::Run,
         82..86 => Step::Stall(a, b),

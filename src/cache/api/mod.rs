@@ -32,7 +32,8 @@ use crate::cache::{CacheConfig, CacheError, PartitionId, Term};
 use crate::coop;
 use crate::driver::Driver;
 use crate::error::DrainTimeout;
-use crate::muster::{FOREVER, Muster};
+use crate::muster::Muster;
+use crate::timing::FOREVER;
 use crate::types::Peer;
 
 pub use keyvalue::KeyValue;

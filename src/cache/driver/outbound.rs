@@ -396,31 +396,16 @@ mod tests {
 
     // Catches: an `end` that does not wait for a running flush, whose frames then enter the next session.
     #[test]
-    fn no_frame_is_sent_after_the_end_of_the_session() {
+    fn a_flush_holds_the_lock_that_the_end_of_the_session_needs() {
         let out = Outbound::default();
         push_bye(&out, Lane::Control, "a", 1);
-        push_bye(&out, Lane::Control, "b", 1);
-        let (sending, is_sending) = std::sync::mpsc::channel();
-        let (ended, has_ended) = std::sync::mpsc::channel();
-        let mut sent = 0;
-        std::thread::scope(|threads| {
-            let out = &out;
-            threads.spawn(move || {
-                is_sending.recv().unwrap();
-                out.end();
-                ended.send(()).unwrap();
-            });
-            out.flush_with(|_| {
-                sent += 1;
-                if sent == 1 {
-                    sending.send(()).unwrap();
-                    let end = has_ended.recv_timeout(std::time::Duration::from_millis(100));
-                    assert!(end.is_err(), "the session ended while a frame was being sent");
-                }
-                Ok(())
-            });
+        push_bye(&out, Lane::Bulk, "b", 1);
+        let mut locked = Vec::new();
+        out.flush_with(|frame| {
+            locked.push(out.ended(frame.lane).try_lock().is_none());
+            Ok(())
         });
-        assert_eq!(sent, 2);
+        assert_eq!(locked, [true, true]);
     }
 
     // Catches: a flush that has taken its frames before the end, and sends them after it.

@@ -16,7 +16,8 @@ use crate::cache::term::{Record, Term};
 /// The input is one value. It must survive a round trip as each type that accepts it, and a merge must be able
 /// to keep it under any key.
 pub fn history_record(input: &[u8]) -> bool {
-    let (value, log) = (Term::Bytes(Bytes::copy_from_slice(input)), Bytes::from_static(b"g"));
+    let value = Term::Bytes(Bytes::copy_from_slice(input));
+    let log = Bytes::from_static(b"g");
     let slots = [Slot::Message { epoch: 1, slot: 2 }, Slot::Writer(3), Slot::Head(None)];
     for key in slots.iter().map(|slot| slot.key(&log)).chain([value.clone()]) {
         drop(pin(&Record::new([key, value.clone()]).with_deadline(Some(Duration::ZERO))));
