@@ -455,7 +455,8 @@ impl Cluster {
                 (.., true) => "draining",
                 _ => "open",
             };
-            let (view, settled) = (&slot.view, slot.settled);
+            let view = &slot.view;
+            let settled = slot.settled;
             text.push_str(&format!(
                 "n{place}#{} {state} settled {settled}, view {view:?}\n",
                 slot.incarnation

@@ -66,10 +66,10 @@ impl Link {
 
     /// Drops the frames in flight from `side`.
     pub(super) fn clear(&mut self, side: usize) {
-        self.lanes[side].iter_mut().for_each(|queue| {
+        for queue in &mut self.lanes[side] {
             queue.frames.clear();
             queue.last = Duration::ZERO;
-        });
+        }
     }
 
     /// True if only periodic messages are in flight.

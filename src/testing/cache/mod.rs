@@ -257,7 +257,9 @@ fn failure(
     mut schedule: Vec<Step>,
     steps: u64,
 ) -> Failure {
-    let (mut shortened, mut log, mut stand) = (violation.clone(), Vec::new(), String::new());
+    let mut shortened = violation.clone();
+    let mut log = Vec::new();
+    let mut stand = String::new();
     if options.shorten {
         let build = || {
             let mut cluster = Cluster::new(setup.clone());
@@ -271,7 +273,9 @@ fn failure(
         if let Some(violation) =
             at_boot.or_else(|| Some(kit::replay(&mut cluster, &schedule, options.seed)?.1))
         {
-            (shortened, log, stand) = (violation, cluster.log().to_vec(), cluster.describe());
+            shortened = violation;
+            log = cluster.log().to_vec();
+            stand = cluster.describe();
         }
     }
     let setup = format!("{setup:?}");
@@ -292,7 +296,8 @@ impl Simulation for Cluster {
     }
 
     fn merge(first: Step, second: Step) -> Option<Step> {
-        let (Step::Time(first), Step::Time(second)) = (first, second) else { return None };
+        let Step::Time(first) = first else { return None };
+        let Step::Time(second) = second else { return None };
         first.checked_add(second).map(Step::Time)
     }
 }

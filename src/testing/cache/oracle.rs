@@ -82,6 +82,11 @@ pub(super) struct Op {
 }
 
 impl Op {
+    /// Returns the version in the operation's response, if the operation has succeeded.
+    fn acknowledged_version(&self) -> Option<&Version> {
+        if self.state == OpState::Done { self.version.as_ref() } else { None }
+    }
+
     pub(super) fn new(place: usize, partition: u32, session: usize, kind: OpKind) -> Self {
         Self {
             place,
@@ -467,7 +472,8 @@ impl Oracle {
 
     fn write_lost(&mut self, id: usize, version: &Version) -> Result<(), Violation> {
         self.tally.write_lost += 1;
-        let (session, partition) = (self.ops[id].session, self.ops[id].partition);
+        let session = self.ops[id].session;
+        let partition = self.ops[id].partition;
         let token = self.sessions[session].tokens.remove(&partition);
         let own = token.map(|(_, own)| own).unwrap_or_default();
         if self.kind != Kind::Whole {
@@ -496,7 +502,8 @@ impl Oracle {
         self.tally.acknowledged += 1;
         self.tally.acknowledged_sync += u64::from(op.write_mode == WriteMode::Sync);
         let Some(version) = op.version.clone() else { return Ok(()) };
-        let (partition, session) = (op.partition, op.session);
+        let partition = op.partition;
+        let session = op.session;
         if let Some(other) = self.versions.insert((partition, version.clone()), id) {
             let text =
                 format!("{} and {} have the same version", describe_op(&self.ops[other]), describe_op(op));
@@ -537,7 +544,7 @@ impl Oracle {
     /// True if a delete that had not ended when `write` began may have removed its record.
     fn may_be_deleted(&self, write: &Op, key: i64, number: i64) -> bool {
         // In a set, a later record of any class may have replaced this one and then been deleted.
-        let number = (!self.is_set).then_some(number);
+        let number = if self.is_set { None } else { Some(number) };
         self.writes[write.partition as usize].iter().any(|id| {
             let op = &self.ops[*id];
             op.state != OpState::Refused && self.deletes(op, key, number) && !self.before(*id, write)
@@ -560,11 +567,16 @@ impl Oracle {
                 if self.is_set {
                     if let Some(seen) = seen.first() {
                         let stale = too_old(&seen);
-                        return stale.then(|| ("lost", format!("{key}/{seen} is seen instead of {number}")));
+                        if !stale {
+                            return None;
+                        }
+                        return Some(("lost", format!("{key}/{seen} is seen instead of {number}")));
                     }
                 }
-                let deleted = self.may_be_deleted(write, key, number);
-                (!deleted).then(|| ("lost", format!("{key}/{number} is missing from {seen:?}")))
+                if self.may_be_deleted(write, key, number) {
+                    return None;
+                }
+                Some(("lost", format!("{key}/{number} is missing from {seen:?}")))
             }
             OpKind::DeleteKeys(_) | OpKind::DeleteMatch(_) | OpKind::DeleteAll => {
                 let back = seen.iter().find(|n| self.deletes(write, key, Some(**n)) && too_old(n))?;
@@ -728,7 +740,9 @@ impl Oracle {
     }
 
     fn is_reported(&self, write: &Op, key: i64, version: &Version) -> bool {
-        let (partition, subject, term) = (write.partition, self.subject(write, key), Term::from(key));
+        let partition = write.partition;
+        let subject = self.subject(write, key);
+        let term = Term::from(key);
         self.losers[partition as usize].iter().any(|loser| {
             // In a bag, each record is reported separately.
             let concerns = self.is_set || loser.record.is_none() || loser.version == *version;
@@ -742,7 +756,9 @@ impl Oracle {
 impl Oracle {
     /// Clears all tokens, as if new users took over the sessions.
     pub(super) fn forget_tokens(&mut self) {
-        self.sessions.iter_mut().for_each(|session| session.tokens.clear());
+        for session in &mut self.sessions {
+            session.tokens.clear();
+        }
     }
 
     /// Returns the number of operations that have begun.
@@ -777,7 +793,7 @@ fn reaches(history: &[(Epoch, Option<Version>)], end: Option<&Version>, version:
 /// Returns the keys of an acknowledged write, each with its own version. A delete by pattern and a delete of
 /// everything name no keys.
 fn versions_of(op: &Op) -> impl Iterator<Item = (i64, Version)> {
-    let version = op.version.clone().filter(|_| op.state == OpState::Done);
+    let version = op.acknowledged_version().cloned();
     let keys: Vec<(i64, u64)> = match &op.kind {
         // A batch is one write per record, and the response carries the last version.
         OpKind::Put(records) => {
@@ -801,6 +817,9 @@ pub(super) fn describe_op(op: &Op) -> String {
         false => format!("{}{}", op.read_mode, if op.token.is_some() { " session" } else { "" }),
     };
     let version = op.version.as_ref().map(|version| format!(" = {version}")).unwrap_or_default();
-    let (what, partition, place, session) = (&op.kind, op.partition, op.place, op.session);
+    let what = &op.kind;
+    let partition = op.partition;
+    let place = op.place;
+    let session = op.session;
     format!("{what:?} ({mode}, partition {partition}, n{place}, session {session}, {:?}{version})", op.state)
 }

@@ -210,7 +210,8 @@ impl Scheduler {
     fn link(&mut self, cluster: &Cluster) -> Step {
         let a = self.place(cluster);
         let b = (a + self.random.between(1, cluster.len().max(2) - 1)) % cluster.len();
-        let (pa, pb) = (a as Place, b as Place);
+        let pa = a as Place;
+        let pb = b as Place;
         let gap = [2, 30, 200, 700][self.random.below(4)];
         let gap = self.random.below(gap) as u16;
         if cluster.is_cut(a, b) && self.random.one_in(2) {

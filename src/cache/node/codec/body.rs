@@ -76,7 +76,8 @@ impl<'a> Body<'a> {
     /// # Errors
     /// If the framing is broken or the body holds more groups than any sender writes.
     pub(crate) fn new(bytes: &'a [u8], shard_count: u8) -> Result<Self, CodecError> {
-        let (mut rest, mut groups) = (Self(bytes), 0);
+        let mut rest = Self(bytes);
+        let mut groups = 0;
         while !rest.0.is_empty() {
             let (shard, group) = rest.next_group().ok_or_else(|| malformed("truncated group"))?;
             groups += 1;
@@ -97,7 +98,8 @@ impl<'a> Body<'a> {
     /// Passes each message to `visit`, with its shard and in the order sent. Returns the number of groups that
     /// ended early, at a message that could not be decoded or is beyond the most that any sender writes.
     pub(crate) fn decode(mut self, mut visit: impl FnMut(u8, Message)) -> u64 {
-        let (mut messages, mut skipped) = (0, 0);
+        let mut messages = 0;
+        let mut skipped = 0;
         while let Some((shard, mut group)) = self.next_group() {
             while !group.is_empty() && messages < MAX_MESSAGES {
                 // The frequent messages go to `visit` without the moves that `Message::decode` adds.

@@ -161,7 +161,9 @@ fn write_forward_header(
         encoder.epoch(epoch, out);
     }
     write_varint(options.at_least.len() as u64, out);
-    options.at_least.iter().for_each(|version| encoder.version(Some(version), out));
+    for version in &options.at_least {
+        encoder.version(Some(version), out);
+    }
 }
 
 fn write_answer(request: u64, attempt: u32, reply: &Reply, out: &mut Vec<u8>) -> Result<bool, TermError> {
@@ -232,7 +234,10 @@ fn is_put(write: &Write) -> bool {
 
 fn write_records(records: &[Record], out: &mut Vec<u8>) -> Result<(), TermError> {
     write_varint(records.len() as u64, out);
-    records.iter().try_for_each(|record| record.write(out))
+    for record in records {
+        record.write(out)?;
+    }
+    Ok(())
 }
 
 /// The state of the delta encoding: the epoch and sequence number that were written last.
@@ -321,7 +326,9 @@ fn read_replica_header(reader: &mut Reader<'_>) -> Result<(PartitionId, u32, Epo
 fn read_forward(reader: &mut Reader<'_>) -> Result<Message, TermError> {
     let request = reader.varint()?;
     let partition = PartitionId::new(read_u32(reader)?);
-    let (attempt, patience_ms, modes) = (read_u32(reader)?, read_u32(reader)?, reader.byte()?);
+    let attempt = read_u32(reader)?;
+    let patience_ms = read_u32(reader)?;
+    let modes = reader.byte()?;
     let unknown = || TermError::malformed("invalid mode flags");
     let write_mode = match modes & 3 {
         0 => WriteMode::Async,
@@ -364,7 +371,8 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<Message, TermError> {
             }))
         }
         EXPIRING => {
-            let (expires_us, command) = (Some(reader.u64_le()? as i64), read_write(reader)?);
+            let expires_us = Some(reader.u64_le()? as i64);
+            let command = read_write(reader)?;
             Ok(Message::Command(ForwardCommand { request, partition, command, options, epoch, expires_us }))
         }
         _ => Err(TermError::malformed("unknown operation")),
@@ -389,7 +397,8 @@ fn read_write(reader: &mut Reader<'_>) -> Result<Command, TermError> {
 }
 
 fn read_answer(reader: &mut Reader<'_>) -> Result<Message, TermError> {
-    let (request, attempt) = (reader.varint()?, read_u32(reader)?);
+    let request = reader.varint()?;
+    let attempt = read_u32(reader)?;
     let version = VersionDecoder(None).version(reader)?;
     let outcome = match reader.byte()? {
         WRITTEN => Outcome::Written(reader.varint()?),

@@ -53,9 +53,9 @@ impl Cluster {
             let readiness: Vec<_> = slot.nodes.iter().map(CacheNode::readiness).collect();
             return broken("convergence", format!("{} is not ready: {readiness:?}", slot.id));
         }
-        match self.oracle.open().first().filter(|_| self.waiting() == 0) {
-            Some(open) => broken("answers", format!("{open} was never answered")),
-            None => Ok(()),
+        match self.oracle.open().first() {
+            Some(open) if self.waiting() == 0 => broken("answers", format!("{open} was never answered")),
+            _ => Ok(()),
         }
     }
 
@@ -86,7 +86,8 @@ impl Cluster {
     pub(in crate::testing::cache) fn may_write(&self) -> bool {
         let open = |place: &usize| self.is_open(*place) && !self.is_draining(*place);
         let config = &self.setup.config;
-        let (there, expected) = ((0..self.len()).filter(open).count(), config.expected_nodes.unwrap_or(0));
+        let there = (0..self.len()).filter(open).count();
+        let expected = config.expected_nodes.unwrap_or(0);
         there >= config.min_copies && there * 2 > expected
     }
 

@@ -117,7 +117,9 @@ impl Cluster {
         if records.is_some() == self.oracle.op(op).kind.is_write() {
             return broken("answers", format!("#{op} is answered by {reply:?}"));
         }
-        if let Some(version) = reply.version.as_ref().filter(|_| records.is_none()) {
+        if records.is_none()
+            && let Some(version) = &reply.version
+        {
             // Record the lineage now: a network split may later discard the side that holds this epoch.
             let partition = self.oracle.op(op).partition;
             let place = self.slots.iter().position(|slot| slot.id == version.epoch.primary.node);
@@ -142,8 +144,10 @@ impl Cluster {
 
     /// Returns the replication requirements for an acknowledged write.
     fn requirement(&self, op: usize, version: Option<&Version>) -> Requirement {
-        let (place, partition) = (self.oracle.op(op).place, PartitionId::new(self.oracle.op(op).partition));
-        let (min_copies, expected_nodes) = (self.setup.config.min_copies, self.setup.config.expected_nodes);
+        let place = self.oracle.op(op).place;
+        let partition = PartitionId::new(self.oracle.op(op).partition);
+        let min_copies = self.setup.config.min_copies;
+        let expected_nodes = self.setup.config.expected_nodes;
         let own = version.is_some_and(|version| version.epoch.primary == self.peer(place));
         let status = self.status(place, partition).filter(|status| own && status.serving);
         let here = status.map(|status| (status.owners.len(), self.slots[place].view.len()));
@@ -155,7 +159,8 @@ impl Cluster {
         match event {
             CacheEvent::Conflict { partition, loser } => {
                 let store = self.store(place, partition).map(|(store, _)| store);
-                let survives = store.is_some_and(|it| it.lineage().surely_contains(it.applied(), &loser.by));
+                let survives =
+                    store.is_some_and(|store| store.lineage().surely_contains(store.applied(), &loser.by));
                 self.oracle.conflict(partition.get(), loser, survives)
             }
             CacheEvent::DataLoss { partition, missing, records } => {
@@ -199,16 +204,21 @@ impl Cluster {
             if before.as_ref() == Some(epoch) {
                 continue;
             }
-            let (me, slot) = (self.peer(place), &self.slots[place]);
+            let me = self.peer(place);
+            let slot = &self.slots[place];
             self.oracle.serves(number, epoch, (place, slot.incarnation, slot.openings), &me)?;
             let also = (0..self.len()).find(|other| {
                 *other != place && self.status(*other, partition).is_some_and(|status| status.serving)
             });
-            if let Some(other) = also.filter(|_| self.setup.kind == Kind::Whole) {
+            if self.setup.kind == Kind::Whole
+                && let Some(other) = also
+            {
                 return broken("two primaries", format!("n{place} and n{other} serve partition {partition}"));
             }
-            let node = self.slots[place].nodes.get(shard).filter(|_| self.setup.oracle_knows_writes);
-            if let Some((store, _)) = node.and_then(|node| node.store(partition)) {
+            let node = self.slots[place].nodes.get(shard);
+            if self.setup.oracle_knows_writes
+                && let Some((store, _)) = node.and_then(|node| node.store(partition))
+            {
                 self.oracle.check_replica(number, &format!("n{place}, which begins to serve,"), store)?;
                 // Across a split, a `Strong` primary may learn of its epoch when it has already been deposed.
                 // Its leases keep it from answering, which the checks of reads cover.
@@ -226,7 +236,8 @@ impl Cluster {
     fn check_creation(&self, place: usize, partition: u32, is_new: bool) -> Checked {
         let slot = &self.slots[place];
         let creates = is_new && !slot.knows.contains(&partition) && !self.loss_accepted.contains(&partition);
-        let (seen, expected) = (slot.most_seen, self.setup.config.expected_nodes.unwrap_or(0));
+        let seen = slot.most_seen;
+        let expected = self.setup.config.expected_nodes.unwrap_or(0);
         if creates && seen * 2 <= expected {
             let text = format!("n{place} creates partition {partition} with {seen} of {expected} nodes");
             return broken("expected nodes", text);

@@ -24,7 +24,7 @@ const TTLS: [Option<Duration>; 5] =
 /// How much earlier a deadline may become: a few slow hops. Clocks differ by up to 900 s.
 const MAX_EARLY: Duration = Duration::from_secs(10);
 
-/// What a run with expiry has exercised.
+/// The counts of the events that a run with expiry has exercised.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct ExpiryTally {
@@ -70,7 +70,10 @@ impl Calls {
         let puts = || self.all.iter().filter(|put| put.key == read.key && put.number.is_some());
         let before = |put: &Call, time: Duration| put.acknowledged.is_some_and(|at| at < time);
         let safe = puts().rfind(|put| put.is_strict && before(put, read.begun));
-        let Some(safe) = safe.filter(|_| *kind == Kind::Whole && read.is_strict) else { return Ok(()) };
+        let Some(safe) = safe else { return Ok(()) };
+        if *kind != Kind::Whole || !read.is_strict {
+            return Ok(());
+        }
         if config.table.is_set() && records.iter().any(|record| before(self.put_of(record), safe.begun)) {
             return broken("resurrected", format!("{read:?} returns {records:?}, replaced by {safe:?}"));
         }
@@ -92,9 +95,10 @@ pub fn run_with_expiry(options: &RunOptions) -> Result<ExpiryTally, Violation> {
         let mut setup = setup(options, &mut random);
         // A cache with an old node refuses a time to live.
         setup.mixed = false;
-        let max_memory = (options.seed % 2 == 1).then_some(1 << 20);
+        let max_memory = if options.seed % 2 == 1 { Some(1 << 20) } else { None };
         setup.config = Arc::new(CacheConfig::clone(&setup.config).max_memory(max_memory));
-        let (mut cluster, mut calls) = (Cluster::new(setup), Calls::default());
+        let mut cluster = Cluster::new(setup);
+        let mut calls = Calls::default();
         cluster.boot()?;
         let profile = Profile::draw(&mut random);
         let mut scheduler = Scheduler::new(random.clone(), profile);
@@ -131,7 +135,8 @@ impl Cluster {
             Step::Write(..) => return Ok(()),
             step => return self.apply(step),
         };
-        let (place, key) = (usize::from(place) % self.len(), FIRST_KEY + i64::from(key));
+        let place = usize::from(place) % self.len();
+        let key = FIRST_KEY + i64::from(key);
         let partition = self.setup.config.partition_of(&key.into());
         let mut options = Options::of(&self.setup.config, self.local(place));
         options.deadline = self.local(place) + ms(self.setup.timeout_ms);
@@ -146,7 +151,8 @@ impl Cluster {
         };
         let operation = match mode {
             Ok(mode) => {
-                let (number, ttl) = (self.oracle.next_record(), TTLS[random.below(TTLS.len())]);
+                let number = self.oracle.next_record();
+                let ttl = TTLS[random.below(TTLS.len())];
                 if ttl.is_some() && !self.switch_format(place)? {
                     return Ok(());
                 }
@@ -154,7 +160,8 @@ impl Cluster {
                     self.oracle.begin(Op::new(place, partition.get(), 0, OpKind::Put(vec![(key, number)])));
                 self.oracle.abandon(op);
                 calls.puts.push(calls.all.len());
-                (call.number, call.expires) = (Some(number), ttl.map_or(Duration::MAX, |ttl| self.now + ttl));
+                call.number = Some(number);
+                call.expires = ttl.map_or(Duration::MAX, |ttl| self.now + ttl);
                 options.write_mode = mode;
                 let record = Record::new([key.into(), number.into(), "x".repeat(self.setup.padding).into()]);
                 Operation::Write(WriteOp::Put(vec![

@@ -11,9 +11,12 @@ impl Cluster {
     /// Delivers the frames now in flight from one node to another, but none that these cause. No time passes.
     fn carry(&mut self, from: usize, to: usize) -> Checked {
         let (link, side) = self.links.link(from, to);
-        let (session, counts) = (link.session, link.lanes[side].each_ref().map(|queue| queue.frames.len()));
+        let session = link.session;
+        let counts = link.lanes[side].each_ref().map(|queue| queue.frames.len());
         for (lane, count) in counts.into_iter().enumerate() {
-            (0..count).try_for_each(|_| self.deliver(from, to, lane, session))?;
+            for _ in 0..count {
+                self.deliver(from, to, lane, session)?;
+            }
         }
         Ok(())
     }
@@ -29,7 +32,8 @@ impl Cluster {
 /// lacks it. Returns `"schedule"` if the script does not reach the intended state.
 pub fn written_behind_a_promise(rules: Rules) -> Result<(), Violation> {
     let config = CacheConfig::new("fencing").partitions(1).replicas(3);
-    let (mut cluster, partition) = (Cluster::new(Setup::scripted(3, config, rules, 1)), PartitionId::new(0));
+    let mut cluster = Cluster::new(Setup::scripted(3, config, rules, 1));
+    let partition = PartitionId::new(0);
     cluster.healing = true;
     cluster.boot()?;
     let (&[old, next, third], true) = (&cluster.wanted(partition)[..], cluster.is_fully_replicated()) else {

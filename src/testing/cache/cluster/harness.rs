@@ -45,8 +45,9 @@ impl KeyOp {
             KeyOp::Put(value) => Operation::Write(WriteOp::Put(vec![record(value)])).into(),
             KeyOp::Delete => Operation::Write(WriteOp::DeleteKeys(vec![key.into()])).into(),
             KeyOp::Swap(expected, new) => {
-                let (key, expected, new) =
-                    (Key::alone(key.into(), config)?, expected.map(record), new.map(record));
+                let key = Key::alone(key.into(), config)?;
+                let expected = expected.map(record);
+                let new = new.map(record);
                 WriteCommand::CompareAndSet(Box::new(CompareAndSet { key, expected, new, ttl: None })).into()
             }
             KeyOp::Increment(delta) => {
@@ -59,11 +60,13 @@ impl KeyOp {
                 Operation::Write(WriteOp::DeleteMatch(pattern)).into()
             }
             KeyOp::BeginLoad(holder) => {
-                let (key, action) = (Key::alone(key.into(), config)?, LeaseAction::Acquire);
+                let key = Key::alone(key.into(), config)?;
+                let action = LeaseAction::Acquire;
                 ReadCommand::Lease(Box::new(LeaseRequest { key, holder, action })).into()
             }
             KeyOp::FinishLoad(value, fence) => {
-                let (key, new) = (Key::alone(key.into(), config)?, Some(record(value)));
+                let key = Key::alone(key.into(), config)?;
+                let new = Some(record(value));
                 let swap = CompareAndSet { key, expected: None, new, ttl: None };
                 WriteCommand::Fill(Box::new(Fill { swap, fence: Some(fence) })).into()
             }
@@ -107,7 +110,9 @@ impl Harness {
         if std::env::var_os("SIM_LOG").is_some() {
             cluster.keep_log();
         }
-        (0..nodes).try_for_each(|place| cluster.start(place))?;
+        for place in 0..nodes {
+            cluster.start(place)?;
+        }
         let mut harness =
             Self { cluster, pending: BTreeMap::new(), served: BTreeMap::new(), dual_primaries: None };
         harness.run_for(ms(3000))?;
@@ -174,7 +179,8 @@ impl Harness {
     /// Returns the running owners of a partition in its newest epoch, primary first.
     pub fn owners(&self, partition: PartitionId) -> Vec<usize> {
         let statuses = (0..self.cluster.len()).filter_map(|place| self.cluster.status(place, partition));
-        let owners = statuses.max_by(|a, b| a.epoch.cmp(&b.epoch)).map(|it| it.owners).unwrap_or_default();
+        let owners =
+            statuses.max_by(|a, b| a.epoch.cmp(&b.epoch)).map(|status| status.owners).unwrap_or_default();
         let place_of = |owner| self.running().into_iter().find(|place| self.cluster.peer(*place) == owner);
         owners.into_iter().filter_map(place_of).collect()
     }
@@ -267,7 +273,8 @@ impl Harness {
         if !cluster.is_open(place) || cluster.is_paused(place) {
             return Ok(None);
         }
-        let (config, now) = (cluster.setup.config.clone(), cluster.local(place));
+        let config = cluster.setup.config.clone();
+        let now = cluster.local(place);
         let command =
             op.command(key, &config).map_err(|error| Violation::new("schedule", error.to_string()))?;
         let options = Options { deadline: now + timeout, ..Options::of(&config, now) };
@@ -339,9 +346,13 @@ impl Harness {
         let nodes =
             cluster.slots.iter().filter(|slot| slot.inputs.0 == cluster.now).flat_map(|slot| &slot.nodes);
         for (node, partition) in nodes.flat_map(|node| cluster.partitions().map(move |id| (node, id))) {
-            let (status, me) = (node.status(partition), node.me());
-            let Some(epoch) = status.epoch.filter(|_| status.serving) else { continue };
-            let side = (!cluster.setup.is_strong()).then(|| epoch.primary.clone());
+            let status = node.status(partition);
+            let me = node.me();
+            if !status.serving {
+                continue;
+            }
+            let Some(epoch) = status.epoch else { continue };
+            let side = if cluster.setup.is_strong() { None } else { Some(epoch.primary.clone()) };
             let known = self.served.entry((partition, epoch.counter, side)).or_insert_with(|| me.clone());
             if known != me && self.dual_primaries.is_none() {
                 self.dual_primaries =

@@ -63,7 +63,8 @@ impl Cluster {
 
     /// Checks that the run's faults and the loss policy allow a reported loss.
     pub(super) fn check_loss(&self, place: usize, partition: PartitionId, missing: &[Peer]) -> Checked {
-        let (kind, setup) = (self.setup.kind, &self.setup);
+        let kind = self.setup.kind;
+        let setup = &self.setup;
         // The event also names an owner that is present and has never received its replica.
         let is_present_and_empty = |other: usize| {
             self.slots[place].view.contains(&self.peer(other))

@@ -43,7 +43,11 @@ impl Cluster {
                     }
                 }
             }
-            Step::HealAll => self.links.pairs().for_each(|(a, b)| self.heal(a, b)),
+            Step::HealAll => {
+                for (a, b) in self.links.pairs() {
+                    self.heal(a, b);
+                }
+            }
             Step::Slow(a, b, millis) => {
                 if let Some((a, b)) = pair(a, b) {
                     let (link, side) = self.links.link_mut(a, b);
@@ -185,7 +189,8 @@ impl Cluster {
         self.oracle.settle();
         if self.setup.kind == Kind::Whole {
             let owners = self.partitions().map(|partition| self.wanted(partition).len()).min();
-            (self.budget, self.spent) = (owners.unwrap_or(0) / 2, 0);
+            self.budget = owners.unwrap_or(0) / 2;
+            self.spent = 0;
         }
     }
 
@@ -225,7 +230,9 @@ impl Cluster {
         let incarnation = slot.incarnation;
         self.oracle.broke();
         let waiting = std::mem::take(&mut slot.waiting);
-        waiting.into_values().for_each(|(op, _)| self.oracle.abandon(op));
+        for (op, _) in waiting.into_values() {
+            self.oracle.abandon(op);
+        }
         for other in (0..self.len()).filter(|other| *other != place) {
             let lost = self.draw(5, place, other, incarnation, 1) == 0;
             let detect = 5 + self.detection_delay(6, place, other, incarnation, 400);
@@ -341,7 +348,9 @@ impl Cluster {
 
     pub(super) fn heal(&mut self, a: usize, b: usize) {
         let (link, _) = self.links.link_mut(a, b);
-        (link.cut, link.blocked, link.slow) = (false, [false; 2], [Duration::ZERO; 2]);
+        link.cut = false;
+        link.blocked = [false; 2];
+        link.slow = [Duration::ZERO; 2];
         if link.closed() {
             let delay = 5 + self.draw(8, a, b, self.session_of(a, b), 150);
             self.later(delay, Event::Connect(a, b));
@@ -431,7 +440,8 @@ impl Cluster {
     }
 
     pub(super) fn begin(&mut self, op: Op, operation: Operation) -> Checked {
-        let (place, partition) = (op.place, PartitionId::new(op.partition));
+        let place = op.place;
+        let partition = PartitionId::new(op.partition);
         let now = self.local(place);
         let deadline = now + ms(self.setup.timeout_ms);
         let options = Options {
@@ -456,8 +466,11 @@ impl Cluster {
         command: Command,
         options: Options,
     ) -> Checked {
-        let (shard, now) = ((partition.get() % self.setup.shards) as usize, self.local(place));
-        if let (Command::Read(read), Some(node)) = (&command, self.slots[place].nodes.get_mut(shard)) {
+        let shard = (partition.get() % self.setup.shards) as usize;
+        let now = self.local(place);
+        if let Command::Read(read) = &command
+            && let Some(node) = self.slots[place].nodes.get_mut(shard)
+        {
             if node.has_deadlines() {
                 node.expire(now);
             }
@@ -465,9 +478,9 @@ impl Cluster {
             if let ReadCommand::Lookup(key) = read {
                 // The driver's path for a lookup returns no version, which the oracle needs.
                 let found = node.try_lookup(partition, key, options.read_mode, &options.at_least);
-                if found.map(|it| Ok(Outcome::Records(it)))
-                    != result.clone().map(|it| it.map(|reply| reply.outcome))
-                {
+                let looked_up = found.map(|records| Ok(Outcome::Records(records)));
+                let outcome = result.clone().map(|result| result.map(|reply| reply.outcome));
+                if looked_up != outcome {
                     return broken("answers", format!("n{place}: a lookup disagrees with {result:?}"));
                 }
             }

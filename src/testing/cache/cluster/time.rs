@@ -19,7 +19,8 @@ impl Cluster {
     /// Handles the next event or timer that is due by `end`, and returns false if there is none. An event
     /// precedes a timer of the same instant.
     pub(super) fn step(&mut self, end: Duration) -> Result<bool, Violation> {
-        let (now, event) = (self.now, self.events.first_key_value().map(|(at, _)| *at));
+        let now = self.now;
+        let event = self.events.first_key_value().map(|(at, _)| *at);
         let timers = self.slots.iter().enumerate().flat_map(|(place, slot)| {
             let due = move |(shard, node): (usize, &CacheNode)| {
                 node.poll_timeout().map(|at| (slot.global(at).max(now).max(slot.paused_until), place, shard))
@@ -359,7 +360,9 @@ impl Cluster {
             }
             _ => return,
         };
-        if let Some(end) = end.filter(|_| epoch.primary == self.peer(at)) {
+        if let Some(end) = end
+            && epoch.primary == self.peer(at)
+        {
             self.oracle.acked(partition.get(), from, end);
         }
     }
@@ -392,7 +395,8 @@ impl Cluster {
         if !known || link.severed || link.ends[side] != End::Up || link.ends[1 - side] == End::Gone {
             return Ok(());
         }
-        let (session, slow) = (link.session, link.slow[side]);
+        let session = link.session;
+        let slow = link.slow[side];
         let queue = &mut link.lanes[side][lane.index()];
         queue.frames.push_back(Frame { bytes, periodic: is_periodic(message) });
         queue.sent += 1;

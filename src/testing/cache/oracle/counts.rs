@@ -52,7 +52,8 @@ impl Oracle {
             return broken("version", format!("{} has no version", describe_op(op)));
         };
         let majority = requirement.here.map_or(0, |(owners, _)| owners / 2 + 1);
-        let (got, need) = (self.replicas_of(op.partition, version), majority.max(requirement.min_copies));
+        let got = self.replicas_of(op.partition, version);
+        let need = majority.max(requirement.min_copies);
         if got < need {
             let text = format!("{} was acknowledged with {got} replicas, expected {need}", describe_op(op));
             return broken("copies", text);

@@ -71,7 +71,7 @@ impl Oracle {
             let is_held =
                 |write: &Version| Some(write) > before && within(store.lineage().entries(), Some(at), write);
             let replaced_by =
-                key.and_then(|key| store.read(key).version).filter(|it| !reported && is_held(it));
+                key.and_then(|key| store.read(key).version).filter(|version| !reported && is_held(version));
             if (there || replaced_by.is_some()) && !discarded {
                 let number = match entry {
                     Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } if !self.is_set => {
@@ -108,7 +108,9 @@ impl Oracle {
             let needless = self.merged.iter_mut().filter(|((p, _, of, _), with)| {
                 *p == partition && (*of == key || key.is_nil()) && with.contains(version)
             });
-            needless.for_each(|(_, with)| add(with));
+            for (_, with) in needless {
+                add(with);
+            }
         }
         add(self.merged.entry((partition, version.clone(), key, number)).or_default());
     }
@@ -166,7 +168,8 @@ impl Oracle {
         self.tally.copies_judged += 1;
         self.history(partition, store.lineage().entries())?;
         let wrong = |promise, what: String| {
-            let (applied, lineage) = (store.applied(), store.lineage());
+            let applied = store.applied();
+            let lineage = store.lineage();
             broken(promise, format!("partition {partition} on {whose} (at {applied:?}, {lineage:?}) {what}"))
         };
         for (record, version) in store.records() {
@@ -193,7 +196,7 @@ impl Oracle {
                     return wrong("hole", format!("should have {} and {what}", describe_op(op)));
                 }
             }
-            let version = op.version.as_ref().filter(|_| op.state == OpState::Done);
+            let version = op.acknowledged_version();
             let Some(version) =
                 version.filter(|version| within(store.lineage().entries(), store.applied(), version))
             else {
@@ -258,7 +261,8 @@ impl Oracle {
             }
             None => match live().find(|(_, at)| *at <= version) {
                 Some((back, at)) => Some(format!("holds {key}/{back} at {at}")),
-                None => (!trace).then(|| format!("has {:?} of key {key}", store.read(&term).version)),
+                None if trace => None,
+                None => Some(format!("has {:?} of key {key}", store.read(&term).version)),
             },
         }
     }
@@ -268,7 +272,7 @@ impl Oracle {
     fn is_deleted_since(&self, put: &Op, key: i64, number: i64, version: &Version) -> bool {
         self.writes[put.partition as usize].iter().any(|id| {
             let delete = &self.ops[*id];
-            let above = match delete.version.as_ref().filter(|_| delete.state == OpState::Done) {
+            let above = match delete.acknowledged_version() {
                 // The delete may have run on both sides of a split, and the version of its first execution is
                 // unknown.
                 Some(at) => at > version || (self.kind != Kind::Whole && !self.before(*id, put)),
@@ -307,10 +311,10 @@ impl Oracle {
         let entries = store.lineage().entries();
         for id in &self.writes[partition as usize] {
             let op = &self.ops[*id];
-            let Some(version) = op.version.as_ref().filter(|_| op.state == OpState::Done && self.is_safe(op))
-            else {
+            let Some(version) = op.acknowledged_version() else { continue };
+            if !self.is_safe(op) {
                 continue;
-            };
+            }
             if !reaches(entries, store.applied(), version) {
                 let at = store.applied();
                 let text = format!(
@@ -337,7 +341,9 @@ impl Oracle {
             if op.state != OpState::Done {
                 let OpKind::Put(put) = &op.kind else { continue };
                 let there = put.iter().find(|(key, number)| records(*key).contains(number));
-                if let Some((key, number)) = there.filter(|_| op.state == OpState::Refused) {
+                if let Some((key, number)) = there
+                    && op.state == OpState::Refused
+                {
                     let text = format!("{key}/{number} of {} is present, which was refused", describe_op(op));
                     return broken("visible", text);
                 }
@@ -345,7 +351,9 @@ impl Oracle {
             }
             for (key, version) in versions_of(op) {
                 let contradiction = self.contradicts(op, key, &records(key));
-                if let Some((promise, what)) = contradiction.filter(|_| self.is_safe(op)) {
+                if let Some((promise, what)) = contradiction
+                    && self.is_safe(op)
+                {
                     *if promise == "lost" { &mut tally.lost } else { &mut tally.resurrected } += 1;
                     self.tally = tally;
                     return broken(promise, format!("in the end {what}: {} is missing", describe_op(op)));
@@ -369,7 +377,8 @@ impl Oracle {
     /// True if an acknowledged write is in the replica's history (where [`Oracle::check_replica`] checks it),
     /// won a merge, was overwritten, or was reported as lost.
     fn is_accounted(&self, op: &Op, key: i64, version: &Version, store: &Store, records: &[i64]) -> bool {
-        let (partition, subject) = (op.partition, self.subject(op, key));
+        let partition = op.partition;
+        let subject = self.subject(op, key);
         if self.contains(partition, store, version, subject) || self.is_reported(op, key, version) {
             return true;
         }
@@ -388,7 +397,7 @@ impl Oracle {
         let term = Term::from(key);
         let has = store.read(&term).version;
         let purged = records.is_empty() && has.as_ref() <= store.purged_through();
-        if has.as_ref().filter(|_| !purged).is_some_and(|has| self.knows(partition, has, version, subject)) {
+        if !purged && has.as_ref().is_some_and(|has| self.knows(partition, has, version, subject)) {
             return true;
         }
         if !matches!(op.kind, OpKind::Put(_)) && self.is_deleted_after(op, key, version, store, has.as_ref())
@@ -447,7 +456,8 @@ impl Oracle {
         store: &Store,
         has: Option<&Version>,
     ) -> bool {
-        let (partition, subject) = (delete.partition, self.subject(delete, key));
+        let partition = delete.partition;
+        let subject = self.subject(delete, key);
         let remains = |other: &Op, at: &Version| {
             at > version
                 && (self.contains(partition, store, at, subject)
