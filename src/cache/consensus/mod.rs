@@ -111,7 +111,7 @@ pub(crate) use lease::Leases;
 pub use message::{ConsensusMessage, GroupId, RaftMessage};
 use recovery::Recovery;
 pub use replication::CopyMessage;
-pub(crate) use replication::{StrongContext, StrongEffect, StrongReplica};
+pub(crate) use replication::{StrongContext, StrongReplica};
 pub use state::{Change, Decided, Member, Role};
 
 /// The interval of the Raft library's logical clock.

@@ -8,17 +8,14 @@ use std::time::Duration;
 
 use crate::cache::config::WriteMode;
 #[cfg(feature = "consensus")]
-use crate::cache::consensus::{Change, CopyMessage, Decided, StrongContext, StrongEffect, StrongReplica};
+use crate::cache::consensus::{CopyMessage, Decided, StrongContext, StrongReplica};
 use crate::cache::error::CacheError;
 use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::{
-    self, CacheEvent, Config, Context, Coverage, OwnerState, ReplicaEffect, ReplicaMessage,
-};
+use crate::cache::replica::{self, Config, Context, Coverage, OwnerState, ReplicaEffect, ReplicaMessage};
 use crate::cache::store::Store;
 use crate::cache::term::Term;
 use crate::cache::version::{Epoch, Version};
-use crate::transport::Lane;
 use crate::types::Peer;
 
 /// The context that accompanies every input to a replica.
@@ -27,45 +24,6 @@ pub(super) struct InputContext<'a> {
     pub(super) base: Context<'a>,
     #[cfg(feature = "consensus")]
     pub(super) strong: Option<&'a super::strong::Strong>,
-}
-
-/// A message between replicas of either kind.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum AnyMessage {
-    Plain(ReplicaMessage),
-    #[cfg(feature = "consensus")]
-    Strong(CopyMessage),
-}
-
-impl AnyMessage {
-    /// Returns `true` for the final chunk of a snapshot.
-    pub(super) fn ends_snapshot(&self) -> bool {
-        match self {
-            AnyMessage::Plain(message) => matches!(message, ReplicaMessage::SnapshotChunk { last: true, .. }),
-            #[cfg(feature = "consensus")]
-            AnyMessage::Strong(message) => matches!(message, CopyMessage::Piece { last: true, .. }),
-        }
-    }
-}
-
-/// An effect of either kind of replica. See [`ReplicaEffect`].
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum AnyEffect {
-    Send {
-        to: Peer,
-        lane: Lane,
-        message: AnyMessage,
-    },
-    #[cfg(feature = "consensus")]
-    Propose(Change),
-    #[cfg(feature = "consensus")]
-    Withdraw(Change),
-    Written {
-        ticket: u64,
-        result: Result<Reply, CacheError>,
-    },
-    Event(CacheEvent),
-    Changed,
 }
 
 /// The local replica of one partition.
@@ -257,20 +215,27 @@ impl Replica {
     }
 
     #[inline(always)]
-    pub(super) fn handle_message(&mut self, from: &Peer, message: AnyMessage, context: InputContext<'_>) {
-        match (self, message) {
-            (Replica::Plain(replica), AnyMessage::Plain(message)) => {
-                replica.handle_message(from, message, context.base)
-            }
-            #[cfg(feature = "consensus")]
-            (Replica::Strong(replica), AnyMessage::Strong(message)) => {
-                if let Some(ctx) = context.strong() {
-                    replica.handle_message(from, message, ctx);
-                }
-            }
+    pub(super) fn handle_message(&mut self, from: &Peer, message: ReplicaMessage, context: InputContext<'_>) {
+        match self {
+            Replica::Plain(replica) => replica.handle_message(from, message, context.base),
             // Unreachable in practice: nodes that disagree on `Strong` fail the handshake.
             #[cfg(feature = "consensus")]
-            (Replica::Plain(_), AnyMessage::Strong(_)) | (Replica::Strong(_), AnyMessage::Plain(_)) => {}
+            Replica::Strong(_) => {}
+        }
+    }
+
+    #[cfg(feature = "consensus")]
+    #[inline(always)]
+    pub(super) fn handle_strong_message(
+        &mut self,
+        from: &Peer,
+        message: CopyMessage,
+        context: InputContext<'_>,
+    ) {
+        if let Replica::Strong(replica) = self
+            && let Some(ctx) = context.strong()
+        {
+            replica.handle_message(from, message, ctx);
         }
     }
 
@@ -320,7 +285,9 @@ impl Replica {
     /// Handles the first state of a consensus group that has replaced an earlier one.
     #[cfg(feature = "consensus")]
     pub(super) fn handle_new_group(&mut self, context: InputContext<'_>) {
-        if let (Replica::Strong(replica), Some(ctx)) = (self, context.strong()) {
+        if let Replica::Strong(replica) = self
+            && let Some(ctx) = context.strong()
+        {
             replica.handle_new_group(ctx);
         }
     }
@@ -328,7 +295,9 @@ impl Replica {
     /// Handles a consensus decision about the partition.
     #[cfg(feature = "consensus")]
     pub(super) fn handle_decided(&mut self, context: InputContext<'_>) {
-        if let (Replica::Strong(replica), Some(ctx)) = (self, context.strong()) {
+        if let Replica::Strong(replica) = self
+            && let Some(ctx) = context.strong()
+        {
             replica.handle_decided(ctx);
         }
     }
@@ -375,27 +344,7 @@ impl Replica {
     }
 
     #[inline]
-    pub(super) fn poll_effect(&mut self) -> Option<AnyEffect> {
-        match self {
-            Replica::Plain(replica) => replica.poll_effect().map(|effect| match effect {
-                ReplicaEffect::Send { to, lane, message } => {
-                    AnyEffect::Send { to, lane, message: AnyMessage::Plain(message) }
-                }
-                ReplicaEffect::Written { ticket, result } => AnyEffect::Written { ticket, result },
-                ReplicaEffect::Event(event) => AnyEffect::Event(event),
-                ReplicaEffect::Changed => AnyEffect::Changed,
-            }),
-            #[cfg(feature = "consensus")]
-            Replica::Strong(replica) => replica.poll_effect().map(|effect| match effect {
-                StrongEffect::Send { to, lane, message } => {
-                    AnyEffect::Send { to, lane, message: AnyMessage::Strong(message) }
-                }
-                StrongEffect::Propose(change) => AnyEffect::Propose(change),
-                StrongEffect::Withdraw(change) => AnyEffect::Withdraw(change),
-                StrongEffect::Written { ticket, result } => AnyEffect::Written { ticket, result },
-                StrongEffect::Event(event) => AnyEffect::Event(event),
-                StrongEffect::Changed => AnyEffect::Changed,
-            }),
-        }
+    pub(super) fn poll_effect(&mut self) -> Option<ReplicaEffect> {
+        either!(self, replica => replica.poll_effect())
     }
 }

@@ -18,13 +18,14 @@
 //!   if it expires early.
 //! * A peer without the capability is never asked, so it never receives a deadline.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CacheMessage, CacheNode, Message, Output};
-use crate::cache::operation::log::CACHE_PREFIX;
+use super::message::CacheMessage;
+use super::peers::Peers;
+use super::tagged::{Message, Output};
 use crate::cache::operation::{Command, Operation, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::Entry;
@@ -55,19 +56,24 @@ impl ClockMessage {
 }
 
 /// The clocks of the peers that this shard has asked on the current link.
-pub(super) type Clocks = BTreeMap<Peer, PeerClock>;
-
 #[derive(Debug, Default)]
-pub(super) struct PeerClock {
+pub(super) struct Clocks {
+    by_peer: BTreeMap<Peer, PeerClock>,
+}
+
+/// The estimate of one peer's clock, and the messages that wait for it.
+#[derive(Debug, Default)]
+struct PeerClock {
     /// The lower bound of the peer's clock minus ours, in microseconds, and when it was established.
     offset: Option<(i64, Duration)>,
     /// The time of the unanswered `Ask`.
     asked: Option<i64>,
     /// True if the unanswered `Ask` repeats one whose answer was slow.
     repeated: bool,
+    /// The messages that wait for the answer, in the order of sending.
     held: Vec<(Lane, Message)>,
     /// The time that the last answer took.
-    pub(super) round_trip: Option<Duration>,
+    round_trip: Option<Duration>,
 }
 
 pub(super) fn micros(time: Duration) -> i64 {
@@ -78,7 +84,10 @@ impl PeerClock {
     /// Returns the lower bound of the offset, if it is younger than `max_age`.
     fn offset(&self, now: Duration, max_age: Duration) -> Option<i64> {
         let (offset, since) = self.offset?;
-        let age = Some(now.saturating_sub(since)).filter(|age| *age < max_age)?;
+        let age = now.saturating_sub(since);
+        if age >= max_age {
+            return None;
+        }
         Some(offset.saturating_sub(micros(age) / DRIFT_DIVISOR))
     }
 
@@ -89,7 +98,8 @@ impl PeerClock {
 
     /// Records a reading. Returns the distance between the bounds of the offset.
     fn learn(&mut self, asked: i64, time: i64, now: Duration) -> i64 {
-        let (lower, upper) = (time.saturating_sub(micros(now)), time.saturating_sub(asked));
+        let lower = time.saturating_sub(micros(now));
+        let upper = time.saturating_sub(asked);
         // An earlier bound above the upper one shows that a clock has drifted more than assumed, or was
         // paused.
         let earlier = self.offset(now, MAX_AGE).filter(|earlier| *earlier <= upper);
@@ -109,29 +119,44 @@ fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
     if let Message::Command(forward) = message
         && let Command::Write(WriteCommand::Basic(WriteOp::Put(records))) = &mut forward.command
     {
-        return records.iter_mut().for_each(visit);
+        for record in records {
+            visit(record);
+        }
+        return;
     }
     let Message::Base(message) = message else { return };
     match message {
         CacheMessage::Forward { operation: Operation::Write(WriteOp::Put(records)), .. }
         | CacheMessage::Answer { result: Ok(Reply { outcome: Outcome::Records(records), .. }), .. }
         | CacheMessage::Copy { result: Ok(Reply { outcome: Outcome::Records(records), .. }), .. } => {
-            records.iter_mut().for_each(visit);
+            for record in records {
+                visit(record);
+            }
         }
         CacheMessage::Replica { message: ReplicaMessage::Append { entries, .. }, .. } => {
-            entries.iter_mut().for_each(|(_, write)| write.for_each_record(visit));
+            for (_, write) in entries {
+                write.for_each_record(visit);
+            }
         }
         CacheMessage::Replica {
             message: ReplicaMessage::SnapshotChunk { entries, .. } | ReplicaMessage::Offer { entries, .. },
             ..
-        } => entries.iter_mut().filter_map(Entry::record_mut).for_each(visit),
+        } => {
+            for record in entries.iter_mut().filter_map(Entry::record_mut) {
+                visit(record);
+            }
+        }
         #[cfg(feature = "consensus")]
         CacheMessage::Strong { message: StrongMessage::Copy { message, .. }, .. } => match message {
             CopyMessage::Append { entries, .. } => {
-                entries.iter_mut().for_each(|(_, write)| write.for_each_record(visit));
+                for (_, write) in entries {
+                    write.for_each_record(visit);
+                }
             }
             CopyMessage::Piece { entries, .. } => {
-                entries.iter_mut().filter_map(Entry::record_mut).for_each(visit);
+                for record in entries.iter_mut().filter_map(Entry::record_mut) {
+                    visit(record);
+                }
             }
             _ => {}
         },
@@ -139,32 +164,50 @@ fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
     }
 }
 
-impl CacheNode {
-    /// Sends a message, with its deadlines on the receiver's clock, and without marks that the receiver cannot read.
-    #[inline(always)]
-    pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
-        // A message is large, so it is moved only once and then changed in place.
-        self.effects.send(to, lane, message.into());
-        self.adapt_last_message();
+/// Removes the marks of a record that the node `to` cannot read.
+fn remove_unreadable_marks(record: &mut Record, to: &Peer, peers: &Peers) {
+    let marks = record.marks();
+    if marks != Marks::default() {
+        let reads = |capability| peers.has(to, capability) == Some(true);
+        let counters = if reads(Capability::CacheSplits) { marks.counters() } else { 0 };
+        record.set_marks(Marks::new(marks.is_loaded() && reads(Capability::CacheLoads), counters));
+    }
+}
+
+impl Clocks {
+    /// Returns `None` if the peer's clock is not tracked. Otherwise returns the duration of the last exchange of
+    /// readings, which is `None` until the peer has answered.
+    pub(super) fn round_trip(&self, peer: &Peer) -> Option<Option<Duration>> {
+        self.by_peer.get(peer).map(|clock| clock.round_trip)
     }
 
-    fn adapt_last_message(&mut self) {
-        let (Some(Output::Send { to, message, .. }), now) = (self.effects.last_mut(), self.expiry.now) else {
-            return;
-        };
+    pub(super) fn track(&mut self, peer: &Peer) {
+        self.by_peer.entry(peer.clone()).or_default();
+    }
+
+    /// Drops the estimate of the peer's clock, and the messages that wait for it.
+    pub(super) fn forget(&mut self, peer: &Peer) {
+        self.by_peer.remove(peer);
+    }
+
+    /// Adapts the message at the end of `outputs` to its receiver: translates its deadlines, and removes the marks that
+    /// the receiver cannot read. Takes the message out of `outputs` if it must wait for a clock reading.
+    pub(super) fn adapt_last_message(
+        &mut self,
+        outputs: &mut VecDeque<Output>,
+        peers: &Peers,
+        now: Duration,
+    ) {
+        let Some(Output::Send { to, message, .. }) = outputs.back_mut() else { return };
         let mut has_deadline = false;
         for_each_record(message, &mut |record| {
             has_deadline |= record.deadline().is_some();
-            let marks = record.marks();
-            if marks != Marks::default() {
-                let reads = |capability| self.peers.has(to, capability) == Some(true);
-                let counters = if reads(Capability::CacheSplits) { marks.counters() } else { 0 };
-                record.set_marks(Marks::new(marks.is_loaded() && reads(Capability::CacheLoads), counters));
-            }
+            remove_unreadable_marks(record, to, peers);
         });
         // The handshake is unordered, and must also reach a peer that is never asked.
         let is_handshake = matches!(message, Message::Base(CacheMessage::Hello { .. } | CacheMessage::Bye));
-        let has_time = has_deadline || matches!(message, Message::Command(it) if it.expires_us.is_some());
+        let has_time =
+            has_deadline || matches!(message, Message::Command(forward) if forward.expires_us.is_some());
         let translate = |message: &mut Message, offset: i64| {
             if has_deadline {
                 for_each_record(message, &mut |record| record.translate_for_wire(offset));
@@ -173,7 +216,7 @@ impl CacheNode {
                 forward.expires_us = forward.expires_us.map(|expires| expires.saturating_add(offset));
             }
         };
-        match self.clocks.get(to) {
+        match self.by_peer.get(to) {
             _ if is_handshake => return,
             Some(clock) if clock.holds(has_deadline) => {}
             _ if !has_time => return,
@@ -183,36 +226,32 @@ impl CacheNode {
                 }
             }
         }
-        let (to, max_age) = (to.clone(), if has_deadline { MAX_AGE } else { Duration::MAX });
-        let clock = self.clocks.entry(to.clone()).or_default();
-        if let Some(offset) = clock.offset(now, max_age).filter(|_| !clock.holds(has_deadline)) {
+        let to = to.clone();
+        let max_age = if has_deadline { MAX_AGE } else { Duration::MAX };
+        let clock = self.by_peer.entry(to.clone()).or_default();
+        if !clock.holds(has_deadline)
+            && let Some(offset) = clock.offset(now, max_age)
+        {
             translate(message, offset);
-        } else if let Some(Output::Send { lane, message, .. }) = self.effects.pop_back() {
+        } else if let Some(Output::Send { lane, message, .. }) = outputs.pop_back() {
             clock.held.push((lane, message));
         }
-        self.ask_for_clock(&to, now);
+        self.ask(&to, outputs, peers, now);
     }
 
-    /// Asks a new peer for its time, so that the writes to it can have an expiry. The writes of a `Strong` cache and the
-    /// appends of a history have no expiry.
-    pub(super) fn prepare_clock(&mut self, peer: &Peer, now: Duration) {
-        if !self.is_strong() && !self.config.name.starts_with(CACHE_PREFIX) {
-            self.clocks.entry(peer.clone()).or_default();
-            self.ask_for_clock(peer, now);
-        }
-    }
-
-    /// Asks for the peer's time if that is needed and possible.
-    pub(super) fn ask_for_clock(&mut self, peer: &Peer, now: Duration) {
-        let Some(clock) = self.clocks.get_mut(peer) else { return };
+    /// Asks a tracked peer for its time, unless a recent reading suffices or a request is outstanding.
+    pub(super) fn ask(&mut self, peer: &Peer, outputs: &mut VecDeque<Output>, peers: &Peers, now: Duration) {
+        let Some(clock) = self.by_peer.get_mut(peer) else { return };
         let needed = clock.holds(true) || clock.offset(now, REFRESH_AFTER).is_none();
         if !needed || clock.asked.is_some() {
             return;
         }
-        match self.peers.has(peer, Capability::CacheExpiry) {
+        match peers.has(peer, Capability::CacheExpiry) {
             Some(true) => {
-                let asked = *clock.asked.insert(micros(now));
-                self.effects.send(peer.clone(), Lane::Control, Message::Clock(ClockMessage::Ask { asked }));
+                let asked = micros(now);
+                clock.asked = Some(asked);
+                let message = Message::Clock(ClockMessage::Ask { asked });
+                outputs.push_back(Output::Send { to: peer.clone(), lane: Lane::Control, message });
             }
             // The peer is about to be excluded from the cache.
             Some(false) => clock.held.clear(),
@@ -220,29 +259,24 @@ impl CacheNode {
         }
     }
 
-    pub(super) fn handle_clock(&mut self, from: &Peer, message: ClockMessage, now: Duration) {
-        if self.closed {
-            return;
+    /// Records the peer's reading `time`, and returns the messages that have waited for it. Returns `None` unless it
+    /// answers the outstanding request.
+    pub(super) fn handle_tell(
+        &mut self,
+        from: &Peer,
+        asked: i64,
+        time: i64,
+        now: Duration,
+    ) -> Option<Vec<(Lane, Message)>> {
+        let clock = self.by_peer.get_mut(from)?;
+        if clock.asked != Some(asked) {
+            return None;
         }
-        match message {
-            ClockMessage::Ask { asked } => {
-                let tell = ClockMessage::Tell { asked, time: micros(now) };
-                self.effects.send(from.clone(), Lane::Control, Message::Clock(tell));
-            }
-            ClockMessage::Tell { asked, time } => {
-                let Some(clock) = self.clocks.get_mut(from).filter(|clock| clock.asked == Some(asked)) else {
-                    return;
-                };
-                clock.asked = None;
-                let is_first = clock.offset(now, MAX_AGE).is_none();
-                let is_imprecise = clock.learn(asked, time, now) > MAX_FIRST_ERROR_US;
-                clock.repeated = is_imprecise && is_first && !clock.repeated;
-                for (lane, message) in std::mem::take(&mut clock.held) {
-                    self.send(from.clone(), lane, message);
-                }
-                self.ask_for_clock(from, now);
-            }
-        }
+        clock.asked = None;
+        let is_first = clock.offset(now, MAX_AGE).is_none();
+        let is_imprecise = clock.learn(asked, time, now) > MAX_FIRST_ERROR_US;
+        clock.repeated = is_imprecise && is_first && !clock.repeated;
+        Some(std::mem::take(&mut clock.held))
     }
 }
 

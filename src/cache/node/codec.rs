@@ -131,5 +131,4 @@ pub(super) mod result_codec {
 }
 
 #[cfg(test)]
-#[path = "codec_tests.rs"]
 pub(super) mod tests;

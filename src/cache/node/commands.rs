@@ -5,22 +5,20 @@
 //!   peer that has not answered yet.
 //! * It fails while any participant lacks the capability, so that its success does not depend on the key.
 
-use std::time::Duration;
-
 use serde::{Deserialize, Serialize};
 
-use crate::cache::error::{Applied, CacheError};
-use crate::cache::operation::log::{Action, CACHE_PREFIX};
-use crate::cache::operation::{Command, ReadCommand, Reply, WriteCommand};
+use super::message::{CacheMessage, ForwardOptions};
+use super::peers::Peers;
+use crate::cache::operation::log::Action;
+use crate::cache::operation::{Command, ReadCommand, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
+use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
-use super::CacheNode;
-use super::calls::lane_for;
-use super::message::{CacheMessage, ForwardOptions};
-use super::tagged::Message;
+/// Messages above this size, in bytes, use the bulk lane.
+const BULK_THRESHOLD: usize = 32 << 10;
 
 /// Like [`CacheMessage::Forward`], for any command. The responses are the same.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -57,134 +55,25 @@ impl ForwardCommand {
     }
 }
 
-impl CacheNode {
-    /// Returns `Ok(true)` if every participant has been upgraded, and `Ok(false)` while that is unknown.
-    ///
-    /// # Errors
-    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant runs release 0.1.0.
-    pub(crate) fn is_upgraded(&self, feature: &str) -> Result<bool, CacheError> {
-        let support = self.support(Capability::CacheCommands);
-        if support.lacking.is_empty() {
-            return Ok(support.unknown.is_empty());
-        }
-        let nodes = support.lacking.into_iter().map(|peer| peer.node).collect();
-        Err(CacheError::NeedsUpgrade { feature: feature.into(), nodes })
-    }
-
-    /// Returns `true` if `peer` is known to understand `command`, or the operation that stands in for it.
-    pub(super) fn understands(&self, peer: &Peer, command: &Command) -> bool {
-        if matches!(command, Command::Write(WriteCommand::Log(log)) if matches!(log.action, Action::Merge(_)))
-        {
-            return self.peers.has(peer, Capability::CacheSplits) == Some(true);
-        }
-        if matches!(command, Command::Write(WriteCommand::Log(log)) if log.is_edit()) {
-            return self.peers.has(peer, Capability::HistoryEdits) == Some(true);
-        }
-        command.is_basic()
-            || (self.peers.has(peer, Capability::CacheCommands))
-                .is_some_and(|upgraded| upgraded || command.new_feature().is_none())
-    }
-
-    /// Sends a command to a peer that [understands](Self::understands) it.
-    pub(super) fn send_command(&mut self, to: Peer, mut forward: ForwardCommand) {
-        if forward.command.uses_fences() && self.peers.has(&to, Capability::CacheLoads) != Some(true) {
-            forward.command = forward.command.without_fences();
-        }
-        let lane = lane_for(forward.command.wire_len());
-        let is_upgraded = || self.peers.has(&to, Capability::CacheCommands) == Some(true);
-        if forward.is_lookup()
-            || forward.expires_us.is_some()
-            || (!forward.command.is_basic() && is_upgraded())
-        {
-            self.send(to, lane, Message::Command(forward));
-        } else if let Some(message) = forward.into_base() {
-            self.send(to, lane, message);
-        }
-    }
-
-    /// Completes a write that the local primary is about to execute.
-    ///
-    /// # Errors
-    /// [`CacheError::NotActive`] for a log command while the other side of a split may still have to be
-    /// merged. A read would report that side's messages as lost, and an append would discard them.
-    pub(super) fn prepare_write(&mut self, index: usize, write: &mut WriteCommand) -> Result<(), CacheError> {
-        self.fence_loads(self.partition_at(index), write);
-        let (WriteCommand::Log(log), Some(replica)) = (write, self.replicas.get(index)) else {
-            return Ok(());
-        };
-        // A returning owner is first unknown, then unreachable, then asked for its position, and then merged.
-        let mut wanted = self.wanted.get(index).into_iter().flatten();
-        let has_streams =
-            self.members.complete && wanted.all(|peer| *peer == self.me || self.peers.is_up(peer));
-        // A guess that a peer is old would discard the other side's messages.
-        let support = self.support(Capability::CacheSplits);
-        log.keeps_both = support.is_unanimous();
-        log.knows_edits = log.keeps_both && self.support(Capability::HistoryEdits).is_unanimous();
-        let knows_rule =
-            if log.is_edit() { log.knows_edits } else { log.keeps_both || !support.lacking.is_empty() };
-        if !has_streams || !knows_rule || replica.awaits_position() || replica.is_merging() {
-            return Err(CacheError::NotActive { partition: self.partition_at(index) });
-        }
-        log.serving = replica.serving().cloned();
-        log.in_minority = self.members.minority.map(|_| self.partition_at(index));
-        let is_half = |(present, _)| 2 * present == self.members.voters.len();
-        log.stands_alone = !self.is_any_absent() || self.members.minority.is_some_and(is_half);
-        log.nodes = if self.config.expected_nodes.is_some() || self.config.require_majority {
-            // Only one side commits, and it has the later epoch.
-            0
-        } else if self.is_any_absent() || replica.has_replicated_epoch(&self.me) {
-            self.members.live.len()
-        } else {
-            // This primary may have been paused and replaced. Its successor would not know this epoch, and so
-            // would not delete the head, which must then lose by its weight.
-            1
-        };
-        Ok(())
-    }
-
-    /// Returns the store of a partition that this node serves.
-    #[cfg(feature = "history")]
-    pub(crate) fn served_store(&self, partition: PartitionId) -> Option<&crate::cache::store::Store> {
-        self.replica(partition).filter(|replica| replica.serving().is_some()).map(|replica| replica.store())
-    }
-
-    /// Like [`CacheNode::served_store`], for a question about its changes.
-    #[cfg(feature = "history")]
-    pub(crate) fn served_store_mut(
-        &mut self,
-        partition: PartitionId,
-    ) -> Option<&mut crate::cache::store::Store> {
-        let index = self.index_of(partition)?;
-        self.replicas.get_mut(index).filter(|replica| replica.serving().is_some())?.store_mut()
-    }
-
-    /// Checks the result of a write that the local primary has committed.
-    ///
-    /// A log command that waited through a change of owners may have waited through a split, and would then
-    /// lose in the merge. Its caller repeats it instead, which is safe.
-    pub(super) fn confirm_write(
-        &self,
-        partition: PartitionId,
-        result: Result<Reply, CacheError>,
-    ) -> Result<Reply, CacheError> {
-        let reply = result?;
-        let current = || self.replica(partition)?.config().map(|config| &config.epoch);
-        if self.config.name.starts_with(CACHE_PREFIX)
-            && reply.version.as_ref().map(|it| &it.epoch) != current()
-        {
-            return Err(CacheError::Timeout { applied: Applied::Unknown });
-        }
-        Ok(reply)
-    }
-
-    pub(super) fn handle_command(&mut self, from: &Peer, forward: ForwardCommand, now: Duration) {
-        if !self.closed && *from != self.me {
-            self.handle_forward(from, forward, now);
-            self.settle(now);
-        }
-    }
+/// Returns the lane for a message of the given approximate size.
+pub(super) fn lane_for(bytes: usize) -> Lane {
+    if bytes > BULK_THRESHOLD { Lane::Bulk } else { Lane::Control }
 }
 
-#[cfg(test)]
-#[path = "commands_tests.rs"]
-mod tests;
+/// Returns `true` if `peer` is known to understand `command`, or the operation of release 0.1.0 that stands in for it.
+pub(super) fn understands(peer: &Peer, command: &Command, peers: &Peers) -> bool {
+    if let Command::Write(WriteCommand::Log(log)) = command {
+        if matches!(log.action, Action::Merge(_)) {
+            return peers.has(peer, Capability::CacheSplits) == Some(true);
+        }
+        if log.is_edit() {
+            return peers.has(peer, Capability::HistoryEdits) == Some(true);
+        }
+    }
+    if command.is_basic() {
+        return true;
+    }
+    peers
+        .has(peer, Capability::CacheCommands)
+        .is_some_and(|is_upgraded| is_upgraded || command.new_feature().is_none())
+}

@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use super::codec::{CodecError, MAX_MESSAGES, malformed};
 use super::{CacheEffect, CacheMessage, CacheNode, Message, Output};
+use crate::cache::config::ReadMode;
+use crate::cache::error::CacheError;
 use crate::cache::operation::{Operation, Options, ReadCommand, ReadOp, Reply};
-use crate::cache::term::EncodedTerm;
-use crate::cache::{CacheError, PartitionId, ReadMode, Record, Term, Version};
+use crate::cache::partition::PartitionId;
+use crate::cache::term::{EncodedTerm, Record, Term};
+use crate::cache::version::Version;
 use crate::types::Peer;
 
 impl CacheNode {
@@ -57,7 +60,7 @@ impl CacheNode {
         options: Options,
         now: Duration,
     ) {
-        self.learns_capabilities = false;
+        self.shared.membership.expect_no_capabilities();
         self.execute_command(ticket, partition, operation.into(), options, now);
     }
 
@@ -77,7 +80,8 @@ impl CacheNode {
 /// # Errors
 /// [`CodecError::Malformed`] if any of them cannot be decoded, or was added after release 0.1.0.
 pub fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
-    let (mut messages, mut rest) = (Vec::new(), bytes);
+    let mut messages = Vec::new();
+    let mut rest = bytes;
     while !rest.is_empty() {
         if messages.len() == MAX_MESSAGES {
             return Err(malformed("too many messages in one frame"));

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::CacheNode;
+use super::shared::Shared;
 
 /// The timer fires at multiples of this, so that it expires many records at once.
 const TIMER_STEP_MS: u64 = 100;
@@ -14,12 +14,10 @@ const TIMER_STEP_MS: u64 = 100;
 /// The expiry state of a shard.
 #[derive(Debug, Default)]
 pub(super) struct Expiry {
-    /// The time of the current input.
-    pub(super) now: Duration,
     /// No record expires before this time. `None` if no record has a deadline.
     earliest: Option<Duration>,
     /// When the timer is due.
-    pub(super) wake: Option<Duration>,
+    wake: Option<Duration>,
     /// The number of records that have expired here.
     expired: u64,
 }
@@ -32,49 +30,50 @@ impl Expiry {
         let due = Duration::from_millis((deadline.as_millis() as u64).next_multiple_of(TIMER_STEP_MS));
         self.wake = Some(self.wake.map_or(due, |wake| wake.min(due)));
     }
-}
 
-impl CacheNode {
-    /// Returns `true` if a read that bypasses the inputs must be preceded by [`CacheNode::expire`].
-    pub(crate) fn has_deadlines(&self) -> bool {
-        self.expiry.earliest.is_some()
+    /// Returns `true` if any record may have a deadline.
+    #[inline]
+    pub(super) fn has_deadlines(&self) -> bool {
+        self.earliest.is_some()
     }
 
     /// Returns the number of records that have expired in this shard's replicas.
-    pub(crate) fn expirations(&self) -> u64 {
-        self.expiry.expired
+    pub(super) fn expired(&self) -> u64 {
+        self.expired
     }
 
-    /// Removes the records whose deadline has passed. This produces no output, and the timer that is already
-    /// set covers its consequences.
+    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+        self.wake
+    }
+
+    /// Removes the records whose deadline has passed.
     #[inline]
-    pub(crate) fn expire(&mut self, now: Duration) {
-        self.expiry.now = now;
-        if self.expiry.earliest.take_if(|earliest| *earliest <= now).is_some() {
-            self.expire_replicas(now);
+    pub(super) fn expire(&mut self, now: Duration, shared: &mut Shared) {
+        if self.earliest.take_if(|earliest| *earliest <= now).is_some() {
+            self.expire_replicas(now, shared);
         }
     }
 
-    fn expire_replicas(&mut self, now: Duration) {
-        for index in 0..self.replicas.len() {
-            let next = |node: &Self| node.replicas.get(index)?.store().next_deadline();
-            if next(self).is_some_and(|deadline| deadline <= now) {
-                let expired = self.with_replica(index, now, |replica, context| {
+    fn expire_replicas(&mut self, now: Duration, shared: &mut Shared) {
+        for index in 0..shared.replicas.len() {
+            let next = |shared: &Shared| shared.replicas.get(index)?.store().next_deadline();
+            if next(shared).is_some_and(|deadline| deadline <= now) {
+                let expired = shared.with_replica(index, now, |replica, context| {
                     let before = replica.store().len();
                     replica.expire_records(context);
                     before - replica.store().len()
                 });
-                self.expiry.expired += expired.unwrap_or(0);
-                self.set_alarm(index);
+                self.expired += expired.unwrap_or(0);
+                shared.replicas.set_alarm(index);
             }
-            self.expiry.schedule(next(self));
+            self.schedule(next(shared));
         }
     }
 
-    pub(super) fn handle_expiry_timeout(&mut self, now: Duration) {
-        self.expire(now);
-        if self.expiry.wake.take_if(|wake| *wake <= now).is_some() {
-            self.expiry.schedule(self.expiry.earliest);
+    /// Sets the timer anew if it has expired. Call [`Self::expire`] first.
+    pub(super) fn handle_timeout(&mut self, now: Duration) {
+        if self.wake.take_if(|wake| *wake <= now).is_some() {
+            self.schedule(self.earliest);
         }
     }
 }

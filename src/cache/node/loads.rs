@@ -11,14 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::CacheNode;
 use crate::cache::config::CacheConfig;
 use crate::cache::operation::{
     Key, LeaseAction, LeaseStatus, LoadEnd, Outcome, ReadCommand, WriteCommand, WriteOp, scope,
 };
 use crate::cache::partition::PartitionId;
 use crate::cache::pattern::{Pattern, RecordPattern};
-use crate::cache::replica::Mutation;
 use crate::cache::term::Record;
 use crate::cache::version::Epoch;
 
@@ -34,13 +32,20 @@ const ENTRY_BYTES: usize = 384;
 /// A partition and the hash of a key. A collision only delays a load, or keeps it from being stored.
 type LoadId = (PartitionId, u64);
 
+/// The right of one caller to load a key.
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    holder: u64,
+    until: Duration,
+}
+
+/// The entry of a key that is being loaded.
 #[derive(Debug)]
 struct Load {
     key: Key,
     epoch: Epoch,
     fence: u64,
-    /// The holder of the lease, and its expiry time.
-    lease: Option<(u64, Duration)>,
+    lease: Option<Lease>,
     failed_at: Option<Duration>,
     failures: u8,
     unstorable_at: Option<Duration>,
@@ -53,23 +58,24 @@ impl Load {
     }
 
     fn is_held_by(&self, holder: u64) -> bool {
-        self.lease.is_some_and(|(held_by, _)| held_by == holder)
+        self.lease.is_some_and(|lease| lease.holder == holder)
     }
 
     fn handle(&mut self, holder: u64, action: LeaseAction, now: Duration) {
-        let is_free = self.lease.is_none_or(|(_, until)| until <= now);
+        let is_free = self.lease.is_none_or(|lease| lease.until <= now);
         match action {
             LeaseAction::Acquire if !is_free && !self.is_held_by(holder) => {}
             LeaseAction::Renew if !self.is_held_by(holder) => {}
             LeaseAction::Acquire | LeaseAction::Renew => {
-                self.lease = Some((holder, now.saturating_add(LOAD_LEASE)));
+                self.lease = Some(Lease { holder, until: now.saturating_add(LOAD_LEASE) });
                 self.expires = now.saturating_add(FENCE_LIFETIME);
             }
             LeaseAction::Release(end) => {
                 match end {
                     LoadEnd::Ordinary => {}
                     LoadEnd::Failed => {
-                        (self.failed_at, self.failures) = (Some(now), self.failures.saturating_add(1))
+                        self.failed_at = Some(now);
+                        self.failures = self.failures.saturating_add(1);
                     }
                     LoadEnd::Unstorable => self.unstorable_at = Some(now),
                 }
@@ -154,11 +160,10 @@ impl Loads {
 
     fn begin(&mut self, key: &Key, epoch: &Epoch) -> Load {
         self.last_fence = self.last_fence.wrapping_add(1);
-        let (key, epoch, fence) = (key.clone(), epoch.clone(), self.last_fence);
         Load {
-            key,
-            epoch,
-            fence,
+            key: key.clone(),
+            epoch: epoch.clone(),
+            fence: self.last_fence,
             lease: None,
             failed_at: None,
             failures: 0,
@@ -187,7 +192,7 @@ impl Loads {
     }
 
     /// Removes the entries of the keys that `write` may concern.
-    fn invalidate(&mut self, partition: PartitionId, write: &WriteCommand, config: &CacheConfig) {
+    pub(super) fn invalidate(&mut self, partition: PartitionId, write: &WriteCommand, config: &CacheConfig) {
         if self.of(partition).next().is_none() {
             return;
         }
@@ -195,12 +200,20 @@ impl Loads {
         match write {
             WriteCommand::Basic(WriteOp::Put(_)) | WriteCommand::Increment(_) => {
                 let key_of = |record: &Record| Key::of(&scope::user_form(record.clone(), config), config);
-                write.added().iter().flat_map(key_of).for_each(|key| invalidate(key.stable_hash()));
+                for key in write.added().iter().flat_map(key_of) {
+                    invalidate(key.stable_hash());
+                }
             }
             WriteCommand::Basic(WriteOp::DeleteKeys(keys)) if config.key_field == config.partition_field => {
-                keys.iter().for_each(|key| invalidate(key.stable_hash()));
+                for key in keys {
+                    invalidate(key.stable_hash());
+                }
             }
-            WriteCommand::Delete(keys) => keys.iter().for_each(|key| invalidate(key.stable_hash())),
+            WriteCommand::Delete(keys) => {
+                for key in keys.iter() {
+                    invalidate(key.stable_hash());
+                }
+            }
             WriteCommand::CompareAndSet(swap) => invalidate(swap.key.stable_hash()),
             WriteCommand::Basic(WriteOp::DeleteMatch(pattern)) => {
                 // The other fields of the record are not known yet.
@@ -220,24 +233,16 @@ impl Loads {
             WriteCommand::Log(_) | WriteCommand::Fill(_) => {}
         }
     }
-}
 
-impl CacheNode {
-    /// Passes a write that the local primary is about to execute by the running loads: invalidates those that it may
-    /// concern, or takes the record out of a `Fill` whose load has been invalidated.
-    pub(super) fn fence_loads(&mut self, partition: PartitionId, write: &mut WriteCommand) {
-        let WriteCommand::Fill(fill) = write else {
-            if !self.rules.breaks(Mutation::InvalidationIgnored) {
-                self.loads.invalidate(partition, write, &self.config);
-            }
-            return;
-        };
-        let epoch = self.replica(partition).and_then(|replica| replica.serving());
-        let load = self.loads.entries.get(&(partition, fill.swap.key.stable_hash()));
-        if !load.is_some_and(|it| {
-            (Some(it.fence), Some(&it.epoch), &it.key) == (fill.fence, epoch, &fill.swap.key)
-        }) {
-            fill.swap.new = None;
-        }
+    /// Returns `true` if the load of `key` that drew `fence` has not been invalidated, and began in `epoch`.
+    pub(super) fn is_fence_valid(
+        &self,
+        partition: PartitionId,
+        key: &Key,
+        fence: Option<u64>,
+        epoch: Option<&Epoch>,
+    ) -> bool {
+        let Some(load) = self.entries.get(&(partition, key.stable_hash())) else { return false };
+        Some(load.fence) == fence && Some(&load.epoch) == epoch && load.key == *key
     }
 }

@@ -1,192 +1,504 @@
-//! The consequences of a change among the peers: the participants, the placement of the partitions on the ring,
-//! and the notification of replicas and pending operations.
+//! A shard's knowledge of the other nodes: which of them participate, which have departed, and whether this side of a
+//! split is the majority.
+//!
+//! [`Membership`] combines the handshakes ([`Peers`]), the voters ([`StableView`]), the peers' [`Briefings`] and the
+//! loss policy's [`Waivers`] into the [`Participants`] that the replicas see. It also tells the peers of departures,
+//! because a node that joins has not seen them but may have to take over a partition.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::peers::PeerUpdate;
-use super::{CacheEffect, CacheNode};
-use crate::cache::replica::{Arrival, CacheEvent, Members, Mutation};
-use crate::majority::{Audience, Fate};
-use crate::ring::{Ring, RingConfig};
+use super::any_replica::Replica;
+use super::briefings::{Briefing, Briefings};
+use super::message::CacheMessage;
+use super::outbox::Outbox;
+use super::peers::Peers;
+use super::replicas::Replicas;
+use super::settings::Settings;
+use super::tagged::Message;
+use super::waivers::Waivers;
+use crate::cache::config::{CacheConfig, LossPolicy};
+use crate::cache::error::CacheError;
+use crate::cache::replica::{Arrival, CacheSide, Config, Departed, Mutation, Participants};
+use crate::majority::{Audience, Ballot, Departures, Fate, Observation, Side, StableView, Voting};
+use crate::timing::earliest;
 use crate::transport::Lane;
-use crate::types::{NodeId, Peer};
+use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
-/// How long after a hold a missing peer renews it. The transports detect a crash sooner.
+/// For this long after the primaries have held their operations for a returning peer, a new absence renews the hold.
+/// The transports detect a crash sooner.
 const RENEW_HOLDS_FOR: Duration = Duration::from_secs(15);
 
-impl CacheNode {
-    /// Acts on a change of a peer's handshake state.
-    pub(super) fn apply_peer_update(&mut self, peer: &Peer, outcome: PeerUpdate, now: Duration) {
-        if let Some(reply) = outcome.reply {
-            self.send(peer.clone(), Lane::Control, reply);
-        }
-        if let Some(error) = outcome.mismatch {
-            self.effects.push_back(CacheEffect::Event(CacheEvent::Disagrees { error }));
-        }
-        if outcome.ended {
-            self.stable.handle_goodbye(peer, now);
-        }
-        if outcome.down {
-            self.on_peer_down(peer, now);
-        }
-        if (outcome.changed || outcome.up) && self.peers.can_answer(peer) {
-            self.await_replicas(peer, now);
-        }
-        if outcome.changed || outcome.down || outcome.up {
-            self.members_changed(now);
-        }
-        // A node that has never met the peer may have to take over one of its partitions.
-        if outcome.ended {
-            self.share_departures(&Audience::All, now);
-        }
-        if outcome.up {
-            self.on_peer_up(peer, now);
+/// Returns the time until which the primaries may hold their operations for a peer that connects now.
+fn hold_deadline(config: &CacheConfig, now: Duration) -> Duration {
+    now.saturating_add(config.operation_timeout / 2)
+}
+
+/// The other parts of the shard, which [`Membership`] borrows for an input that may send messages.
+#[derive(Debug)]
+pub(super) struct MembershipContext<'a> {
+    pub(super) settings: &'a Settings,
+    pub(super) replicas: &'a Replicas,
+    pub(super) outbox: &'a mut Outbox,
+    pub(super) now: Duration,
+}
+
+/// The values that [`Membership::refresh`] has changed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Changes {
+    pub(super) participants: bool,
+    pub(super) outvoted: bool,
+}
+
+/// See the [module documentation](self). Most inputs only record a fact, and take effect at the next
+/// [`refresh`](Self::refresh).
+#[derive(Debug)]
+pub(super) struct Membership {
+    peers: Peers,
+    stable: StableView,
+    /// The scope's knowledge of a split.
+    scope_side: Side,
+    briefings: Briefings,
+    waivers: Waivers,
+    participants: Participants,
+    /// The time at which `participants` last changed.
+    changed_at: Duration,
+    /// The cached result of [`Peers::outvoted`], which every operation checks.
+    outvoted: Option<CacheError>,
+    /// False under a driver that cannot report the peers' capabilities.
+    learns_capabilities: bool,
+}
+
+// Getters.
+impl Membership {
+    pub(super) fn new(settings: &Settings, opening: u32) -> Self {
+        let Settings { me, config, shard, .. } = settings;
+        Self {
+            peers: Peers::new(me.clone(), shard.of, opening),
+            stable: StableView::new(me.clone(), config.loss_grace, !config.require_majority),
+            scope_side: Side::default(),
+            briefings: Briefings::default(),
+            waivers: Waivers::default(),
+            participants: Participants::default(),
+            changed_at: Duration::ZERO,
+            outvoted: None,
+            learns_capabilities: true,
         }
     }
 
+    #[inline]
+    pub(super) fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    #[inline]
+    pub(super) fn participants(&self) -> &Participants {
+        &self.participants
+    }
+
+    pub(super) fn stable(&self) -> &StableView {
+        &self.stable
+    }
+
+    pub(super) fn scope_side(&self) -> &Side {
+        &self.scope_side
+    }
+
+    /// Returns the time at which the participants last changed.
+    pub(super) fn changed_at(&self) -> Duration {
+        self.changed_at
+    }
+
+    /// Returns the error with which this node must fail its operations, if most nodes have other options.
+    #[inline]
+    pub(super) fn outvoted(&self) -> Option<&CacheError> {
+        self.outvoted.as_ref()
+    }
+
+    pub(super) fn learns_capabilities(&self) -> bool {
+        self.learns_capabilities
+    }
+
+    /// Returns `true` if a former participant may still be running, and the loss policy has not given it up.
+    pub(super) fn is_any_absent(&self) -> bool {
+        self.stable.absent().any(|(peer, _)| !self.participants.departed.given_up.contains(peer))
+    }
+
+    /// Returns the shortfall of this node, or else one that a peer with the same participants has reported.
+    pub(super) fn shortfall(&self) -> Option<(usize, usize)> {
+        self.participants.side.shortfall_in_cache_or_scope.or_else(|| self.briefings.shortfall())
+    }
+
+    /// Returns `true` if some peer may lack the current briefing; see [`Self::send_briefings`].
+    #[inline]
+    pub(super) fn owes_briefings(&self) -> bool {
+        self.briefings.is_due()
+    }
+
+    /// Returns the earliest timer of the handshakes and of the voters.
+    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+        earliest(self.peers.next_wake(), self.stable.poll_timeout())
+    }
+
+    /// Returns the peers that may still be running, but without which the loss policy lets a partition continue.
+    fn given_up(&self, now: Duration, settings: &Settings) -> BTreeSet<Peer> {
+        let policy = settings.config.loss_policy;
+        if settings.config.require_majority && policy == LossPolicy::Auto {
+            return BTreeSet::new();
+        }
+        let mut given_up: BTreeSet<Peer> = self.stable.with_fate(Fate::GivenUp).cloned().collect();
+        given_up.extend(self.waivers.waived().cloned());
+        if policy == LossPolicy::AnySide {
+            given_up.extend(self.overdue(now, settings));
+        } else if self.scope_side.disputed && self.stable.has_majority() {
+            // The voters cannot change while a link is broken, but the partitions must not wait for that link.
+            given_up.extend(self.stable.overdue().filter(|peer| self.do_all_miss(peer, settings)).cloned());
+        }
+        given_up
+    }
+
+    /// Returns the peers that have been away for the grace period, and that no participant reaches.
+    fn overdue(&self, now: Duration, settings: &Settings) -> Vec<Peer> {
+        let is_overdue = |since: Duration| since.saturating_add(settings.config.loss_grace) <= now;
+        let overdue = self
+            .stable
+            .absent()
+            .filter(|(peer, since)| is_overdue(*since) && self.do_all_miss(peer, settings));
+        overdue.map(|(peer, _)| peer.clone()).collect()
+    }
+
+    /// Returns `true` if no participant reaches the `absent` peer. Two nodes that only cannot reach each other must not
+    /// give each other up.
+    fn do_all_miss(&self, absent: &Peer, settings: &Settings) -> bool {
+        let others = self.peers.participants().filter(|peer| **peer != settings.me);
+        !self.scope_side.disputed || self.briefings.all_miss(others, absent)
+    }
+
+    /// Returns the way in which `peer` takes part in changing the voters.
+    fn voting(&self, peer: &Peer, settings: &Settings) -> Voting {
+        if !self.learns_capabilities || settings.rules.breaks(Mutation::VoterDroppedAlone) {
+            return Voting::Silent;
+        }
+        if settings.rules.breaks(Mutation::VotersStandStill) {
+            return Voting::Nominations;
+        }
+        Voting::of(self.peers.capabilities(peer))
+    }
+}
+
+// Inputs.
+impl Membership {
+    /// Returns the handshake state, for an input to it.
+    #[inline]
+    pub(super) fn peers_mut(&mut self) -> &mut Peers {
+        &mut self.peers
+    }
+
+    /// Records that the driver will never report the peers' capabilities.
+    pub(super) fn expect_no_capabilities(&mut self) {
+        self.learns_capabilities = false;
+    }
+
+    /// Records the scope's view and side. Returns `true` if either has changed.
+    pub(super) fn handle_view(&mut self, members: &[Peer], settled: bool, side: Side) -> bool {
+        let has_new_view = self.peers.handle_view(members, settled);
+        let has_changed = has_new_view || side != self.scope_side;
+        self.scope_side = side;
+        has_changed
+    }
+
+    /// Records that a link is down. Returns `true` if the handshake with the peer was complete.
+    pub(super) fn handle_link_down(&mut self, peer: &Peer, now: Duration) -> bool {
+        self.stable.handle_link_down(peer);
+        self.peers.handle_down(peer, now)
+    }
+
+    /// Records that the handshake with `peer` is complete.
+    pub(super) fn handle_peer_up(&mut self, peer: &Peer) {
+        self.participants.up.insert(peer.clone());
+        self.briefings.mark_due();
+    }
+
+    /// Records that the handshake with `peer` is no longer valid.
+    pub(super) fn handle_peer_down(&mut self, peer: &Peer) {
+        self.participants.up.remove(peer);
+        self.stable.handle_link_down(peer);
+        self.briefings.forget(peer);
+    }
+
+    /// Records that `peer` has closed the cache for good.
+    pub(super) fn handle_goodbye(&mut self, peer: &Peer, now: Duration) {
+        self.stable.handle_goodbye(peer, now);
+    }
+
+    /// Records a peer's briefing. Returns `false` if it is ignored.
+    pub(super) fn handle_briefing(&mut self, from: &Peer, briefing: Briefing) -> bool {
+        if !self.peers.can_answer(from) {
+            return false;
+        }
+        self.briefings.record(from, briefing);
+        true
+    }
+
+    /// Records a peer's knowledge of departures and voters. Returns `false` if it is ignored.
+    pub(super) fn handle_departures(
+        &mut self,
+        from: &Peer,
+        departures: Departures,
+        ballot: Option<Ballot>,
+        settings: &Settings,
+        now: Duration,
+    ) -> bool {
+        let is_later = ballot.as_ref().is_some_and(|ballot| self.stable.is_behind(ballot));
+        if is_later && settings.rules.breaks(Mutation::DroppedVoterCounted) {
+            return false;
+        }
+        if self.peers.opening_of(from).is_none() {
+            return false;
+        }
+        self.stable.handle_message(from, departures, ballot, now);
+        true
+    }
+
     /// Lets the primaries hold their operations until they know whether `peer` has writes of another side.
-    pub(super) fn await_replicas(&mut self, peer: &Peer, now: Duration) {
-        let until = self.hold_deadline(now);
-        let Members { returning, missing, .. } = &mut self.members;
-        let is_returning = returning.get(peer).is_some_and(|it| it.was_missing && now < it.until);
+    pub(super) fn await_replicas(&mut self, peer: &Peer, config: &CacheConfig, now: Duration) {
+        let until = hold_deadline(config, now);
+        let Departed { returning, missing, .. } = &mut self.participants.departed;
+        let is_returning =
+            returning.get(peer).is_some_and(|arrival| arrival.was_missing && now < arrival.until);
         let was_missing = missing.contains(peer) || is_returning;
         returning.insert(peer.clone(), Arrival { until, was_missing });
     }
 
-    fn hold_deadline(&self, now: Duration) -> Duration {
-        now.saturating_add(self.config.operation_timeout / 2)
-    }
-
-    /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
-    pub(super) fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
-        self.members.up.insert(peer.clone());
-        self.briefings.is_due = true;
-        self.prepare_clock(peer, now);
-        self.share_departures(&Audience::only(peer), now);
-        #[cfg(feature = "consensus")]
-        self.strong_peer_up(peer, now);
-        for index in 0..self.replicas.len() {
-            self.with_replica(index, now, |replica, context| replica.handle_peer_up(peer, context));
+    /// Starts the grace period for the owners of a stalled partition that this node has never seen. No majority
+    /// can be judged for them, so this applies only to `AnySide`.
+    pub(super) fn await_owners(&mut self, stalled: &Config, policy: LossPolicy, now: Duration) {
+        if policy != LossPolicy::AnySide {
+            return;
         }
-        self.ready.extend(self.pending.waiting());
-        self.changed = true;
-    }
-
-    /// Notifies the replicas and the pending operations that all messages in flight to or from `peer` are
-    /// lost.
-    pub(super) fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
-        self.members.up.remove(peer);
-        self.stable.handle_link_down(peer);
-        self.briefings.forget(peer);
-        self.clocks.remove(peer);
-        self.uses.forget_peer(peer);
-        #[cfg(feature = "consensus")]
-        self.strong_peer_down(peer, now);
-        for index in 0..self.replicas.len() {
-            self.with_replica(index, now, |replica, context| replica.handle_peer_down(peer, context));
+        for owner in stalled.all_owners() {
+            if !self.participants.live.contains(owner) {
+                self.stable.await_peer(owner, now);
+            }
         }
-        self.lose_peer(peer, now);
-        self.changed = true;
     }
 
-    /// Recomputes the participants. If they changed, recomputes the placement and notifies every replica.
-    pub(super) fn members_changed(&mut self, now: Duration) {
+    /// Gives up all absent participants, which makes this side the majority.
+    pub(super) fn give_up_absent(&mut self, now: Duration) {
+        self.stable.accept_loss(now);
+    }
+}
+
+// Computing the participants.
+impl Membership {
+    /// Recomputes the participants from all inputs so far, and tells the peers of new departures and voters.
+    pub(super) fn refresh(&mut self, ctx: &mut MembershipContext<'_>) -> Changes {
         let live = self.peers.participants().cloned().collect();
-        let is_confirmed = self.compare_briefings();
-        self.observe_participants(&live, is_confirmed, now);
-        let absent = self.stable.absent().map(|(peer, _)| peer);
-        let mut returning = self.members.returning.clone();
-        returning.retain(|peer, _| self.peers.may_take_part(peer));
-        if self.stable.absence_count() != self.members.absence_count {
-            // The missing peer may have been a primary that had yet to merge them.
-            let is_recent =
-                |it: &&mut Arrival| it.was_missing && now < it.until.saturating_add(RENEW_HOLDS_FOR);
-            returning.values_mut().filter(is_recent).for_each(|it| it.until = self.hold_deadline(now));
+        let mut is_confirmed = self.briefings.compare(&self.peers, &ctx.settings.me);
+        if ctx.settings.rules.breaks(Mutation::UnbriefedVoters) {
+            is_confirmed = true;
         }
-        let reports_losses = self.support(Capability::CacheHeals).is_unanimous();
-        let members = Members {
+        self.observe_participants(&live, is_confirmed, ctx);
+        let participants = self.compute_participants(live, is_confirmed, ctx.settings, ctx.now);
+        let outvoted = self.peers.outvoted();
+        // A link alone is no change here, because the replicas learn of links through separate inputs.
+        self.participants.up.clone_from(&participants.up);
+        let changes =
+            Changes { participants: participants != self.participants, outvoted: outvoted != self.outvoted };
+        self.participants = participants;
+        self.outvoted = outvoted;
+        if changes.participants {
+            self.changed_at = ctx.now;
+        }
+        changes
+    }
+
+    /// Gives the `live` participants to the stable view and the waivers, and tells the peers of the result.
+    /// `is_confirmed` is true if all participants have reported the same ones.
+    fn observe_participants(
+        &mut self,
+        live: &BTreeSet<Peer>,
+        is_confirmed: bool,
+        ctx: &mut MembershipContext<'_>,
+    ) {
+        let settings = ctx.settings;
+        let seen = Observation {
+            view: self.peers.view().clone(),
+            members: live.iter().map(|peer| (peer.clone(), self.voting(peer, settings))).collect(),
+            draining: live.iter().filter(|peer| self.peers.is_draining(peer)).cloned().collect(),
+            is_agreed: is_confirmed && !self.scope_side.disputed,
+            joined_in_dispute: self.scope_side.joined_in_dispute,
+        };
+        self.stable.handle_observation(seen, ctx.now);
+        if settings.rules.breaks(Mutation::PromiseForgotten) {
+            self.stable.forget_promises();
+        }
+        if let Some(audience) = self.stable.poll_audience() {
+            self.share_departures(&audience, ctx);
+        }
+        self.waivers.handle_members(&self.stable, live);
+        if !self.stable.has_majority() && !settings.config.require_majority {
+            let all_live = |known: &Config| known.owners.iter().all(|owner| live.contains(owner));
+            let has_continued = ctx.replicas.iter().all(|replica| replica.config().is_some_and(all_live));
+            let overdue = self.overdue(ctx.now, settings);
+            self.waivers.handle_overdue(&self.stable, &overdue, has_continued);
+        }
+    }
+
+    fn compute_participants(
+        &self,
+        live: BTreeSet<Peer>,
+        confirmed: bool,
+        settings: &Settings,
+        now: Duration,
+    ) -> Participants {
+        let peers = &self.peers;
+        let reports_losses = peers.support(Capability::CacheHeals).is_unanimous();
+        Participants {
+            up: peers.up().cloned().collect(),
+            draining: live.iter().filter(|peer| peers.is_draining(peer)).cloned().collect(),
             live,
-            up: self.peers.up().cloned().collect(),
-            draining: self
-                .peers
-                .participants()
-                .filter(|peer| self.peers.is_draining(peer))
-                .cloned()
-                .collect(),
-            complete: self.peers.is_complete(),
-            confirmed: is_confirmed,
+            complete: peers.is_complete(),
+            confirmed,
+            continues_after_loss: settings.config.continues_after_loss() && reports_losses,
+            continues_on_drain: settings.config.continues_for_a_drain() && reports_losses,
+            all_support_splits: peers.support(Capability::CacheSplits).lacking.is_empty(),
+            all_take_long_strides: peers.support(Capability::VoterTerms).lacking.is_empty(),
+            departed: self.compute_departed(settings, now),
+            side: self.compute_side(settings),
+        }
+    }
+
+    fn compute_departed(&self, settings: &Settings, now: Duration) -> Departed {
+        let absent = self.stable.absent().map(|(peer, _)| peer);
+        Departed {
             ended: self.stable.with_fate(Fate::Ended).cloned().collect(),
-            given_up: self.given_up(now),
-            heals: self.config.continues_after_loss() && reports_losses,
-            rescues: self.config.continues_for_a_drain() && reports_losses,
+            given_up: self.given_up(now, settings),
             missing: absent.chain(self.stable.with_fate(Fate::GivenUp)).cloned().collect(),
             has_absent: self.stable.absent().next().is_some(),
             absence_count: self.stable.absence_count(),
-            returning,
+            returning: self.compute_returning(&settings.config, now),
+        }
+    }
+
+    /// Returns the peers that have recently connected. If a participant has gone missing, renews the holds for the
+    /// returned ones, because the missing node may have been a primary that had yet to merge their writes.
+    fn compute_returning(&self, config: &CacheConfig, now: Duration) -> BTreeMap<Peer, Arrival> {
+        let departed = &self.participants.departed;
+        let mut returning = departed.returning.clone();
+        returning.retain(|peer, _| self.peers.may_take_part(peer));
+        if self.stable.absence_count() != departed.absence_count {
+            for arrival in returning.values_mut() {
+                if arrival.was_missing && now < arrival.until.saturating_add(RENEW_HOLDS_FOR) {
+                    arrival.until = hold_deadline(config, now);
+                }
+            }
+        }
+        returning
+    }
+
+    fn compute_side(&self, settings: &Settings) -> CacheSide {
+        let shortfall_in_cache = self.stable.minority();
+        CacheSide {
             voters: self.stable.voters().clone(),
-            minority: self.stable.minority(),
-            outside: self.stable.minority().or_else(|| self.stable.minority_of_scope(&self.side)),
-            is_provisional: self.stable.is_provisional() && !self.rules.breaks(Mutation::ReplacedOutranks),
+            shortfall_in_cache,
+            shortfall_in_cache_or_scope: shortfall_in_cache
+                .or_else(|| self.stable.minority_of_scope(&self.scope_side)),
+            is_provisional: self.stable.is_provisional()
+                && !settings.rules.breaks(Mutation::ReplacedOutranks),
             has_joined: self.stable.was_agreed(),
-            all_rank_sides: self.support(Capability::CacheSplits).lacking.is_empty(),
-            all_take_long_strides: self.support(Capability::VoterTerms).lacking.is_empty(),
-        };
-        let outvoted = self.peers.outvoted();
-        if outvoted != self.outvoted {
-            self.outvoted = outvoted;
-            self.ready.extend(self.pending.waiting());
-            self.changed = true;
         }
-        // The replicas learn of links from `on_peer_up` and `on_peer_down`.
-        self.members.up.clone_from(&members.up);
-        let same = members == self.members;
-        self.members = members;
-        #[cfg(feature = "consensus")]
-        self.update_consensus_members(now);
-        if same {
-            return;
-        }
-        self.members_changed_at = now;
-        self.place_on_ring();
-        self.notify_replicas(now);
-        for peer in self.pending.departed_targets(&self.members.live) {
-            self.lose_peer(&peer, now);
-        }
-        self.expire_reply_caches(now);
-        self.ready.extend(self.pending.waiting());
-        self.changed = true;
     }
+}
 
-    /// Lets every replica act on the members.
-    pub(super) fn notify_replicas(&mut self, now: Duration) {
-        for index in 0..self.replicas.len() {
-            let Some(wanted) = self.wanted.get(index).cloned() else { continue };
-            self.with_replica(index, now, |replica, context| replica.handle_members(&wanted, context));
+// Messages to the peers.
+impl Membership {
+    /// Sends the departures to the peers of `audience` that are up and know the message. Of the peers that are gone,
+    /// the message names at least the owners of partitions and the voters of the consensus group.
+    pub(super) fn share_departures(&self, audience: &Audience, ctx: &mut MembershipContext<'_>) {
+        let owners = ctx.replicas.configs().flat_map(Config::all_owners);
+        let mut named: BTreeSet<Peer> = ctx.replicas.consensus_voters().into_iter().collect();
+        named.extend(owners.filter(|owner| !self.peers.takes_part(owner)).cloned());
+        for peer in self.peers.up() {
+            if audience.includes(peer) && self.peers.has(peer, Capability::CacheHeals) == Some(true) {
+                let departures = self.stable.departures(peer, |gone| named.contains(gone));
+                self.send_departures(peer, departures, ctx);
+            }
         }
     }
 
-    /// Recomputes `wanted` from a ring of the participants that are not draining, or of all participants if
-    /// all are draining.
-    fn place_on_ring(&mut self) {
-        let stays = |peer: &&Peer| !self.members.draining.contains(*peer);
-        let mut on_ring: Vec<&Peer> = self.members.live.iter().filter(stays).collect();
-        if on_ring.is_empty() {
-            on_ring = self.members.live.iter().collect();
+    fn send_departures(&self, to: &Peer, mut departures: Departures, ctx: &mut MembershipContext<'_>) {
+        if ctx.settings.rules.breaks(Mutation::GoodbyesWithheld) {
+            departures.ended.clear();
         }
-        let peers: BTreeMap<NodeId, Peer> =
-            on_ring.into_iter().map(|peer| (peer.node.clone(), peer.clone())).collect();
-        let same = self.ring.len() == peers.len() && self.ring.iter().eq(peers.keys());
-        let placed = self.wanted.iter().flatten().all(|owner| peers.get(&owner.node) == Some(owner));
-        if same && placed {
+        let reads_ballots = self.voting(to, ctx.settings) == Voting::Ballots;
+        if self.must_tell_configs(reads_ballots, &departures, ctx.settings) {
+            self.tell_configs(to, ctx);
+        }
+        if reads_ballots {
+            let ballot = self.stable.ballot(ctx.now);
+            self.send(to, Message::Ballot(Box::new((departures, ballot))), ctx);
+        } else if departures != Departures::default() {
+            self.send(to, Message::Departures(Box::new(departures)), ctx);
+        }
+    }
+
+    /// Returns `true` if a peer must hear of all configs before a message that may change its voters. A majority of the new
+    /// voters may lack the witnesses of a config, and a primary that cannot reach those would then outrank it.
+    fn must_tell_configs(&self, has_ballot: bool, departures: &Departures, settings: &Settings) -> bool {
+        if settings.config.require_majority {
+            return has_ballot || !departures.given_up.is_empty();
+        }
+        has_ballot && self.stable.is_any_unreached() && !settings.rules.breaks(Mutation::GrowthUntold)
+    }
+
+    /// Sends `peer` the configs that this node knows. With `require_majority`, this precedes every message that can change
+    /// the peer's voters, so that a majority of the new voters knows the configs that the former majority has decided.
+    fn tell_configs(&self, peer: &Peer, ctx: &mut MembershipContext<'_>) {
+        if ctx.settings.config.require_majority && ctx.settings.rules.breaks(Mutation::VoterDroppedUntold) {
             return;
         }
-        self.ring = peers.keys().cloned().collect();
-        let ring = Ring::of(self.ring.iter().cloned(), RingConfig::default());
-        for (partition, wanted) in self.shard.partitions(self.config.partitions).zip(&mut self.wanted) {
-            let owners = ring.owners(partition.ring_key(&self.config.name), self.config.replicas);
-            *wanted = owners.into_iter().filter_map(|node| peers.get(node).cloned()).collect();
+        let Some(session) = self.peers.session_up(peer) else { return };
+        for (partition, replica) in ctx.settings.partitions().zip(ctx.replicas.iter()) {
+            if let Some(message) = replica.decided_config() {
+                self.send(peer, CacheMessage::Replica { partition, session, message }.into(), ctx);
+            }
         }
+    }
+
+    /// Briefs the participants that lack the current briefing. The replicas' messages must have been sent.
+    pub(super) fn send_briefings(&mut self, ctx: &mut MembershipContext<'_>) {
+        let absent = self.stable.absent().map(|(peer, _)| peer.clone()).collect();
+        let shortfall = self.participants.side.shortfall_in_cache;
+        if !self.briefings.update_own(absent, shortfall, self.scope_side.disputed) {
+            return;
+        }
+        // With `require_majority`, the first briefing on a link must follow all configs, and a primary tells of its config
+        // only once that is effective.
+        let require_majority = ctx.settings.config.require_majority;
+        let may_begin = !(require_majority && ctx.replicas.iter().any(Replica::awaits_effect));
+        for peer in self.peers.up() {
+            let lacks_briefing = self.participants.live.contains(peer)
+                && self.peers.has(peer, Capability::CacheSplits) == Some(true)
+                && !self.briefings.has_sent_current(peer);
+            if !lacks_briefing {
+                continue;
+            }
+            let is_first = !self.briefings.has_sent_any(peer);
+            if is_first && !may_begin {
+                self.briefings.mark_due();
+                continue;
+            }
+            if is_first && require_majority {
+                self.tell_configs(peer, ctx);
+            }
+            let briefing = self.briefings.issue(peer);
+            self.send(peer, Message::Briefing(Box::new(briefing)), ctx);
+        }
+    }
+
+    fn send(&self, to: &Peer, message: Message, ctx: &mut MembershipContext<'_>) {
+        ctx.outbox.send(to.clone(), Lane::Control, message, &self.peers);
     }
 }

@@ -1,7 +1,7 @@
 //! A shard's part in keeping its node within `max_memory`.
 //!
-//! The driver adds up [`CacheNode::memory_demand`] over all shards. While the sum exceeds the limit, it calls
-//! [`CacheNode::evict`] on one shard after another. Each partition then gives up the same fraction of its
+//! The driver adds up [`memory_demand`](super::CacheNode::memory_demand) over all shards. While the sum exceeds the limit, it calls
+//! [`evict`](super::CacheNode::evict) on one shard after another. Each partition then gives up the same fraction of its
 //! size, so partitions that receive more data keep more.
 //!
 //! * **Only a primary evicts**, by an ordinary delete, so replicas stay equal. A backup asks its primary.
@@ -18,7 +18,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CacheNode, Message};
+use super::any_replica::Replica;
+use super::shared::Shared;
+use super::tagged::Message;
+use super::uses::UseReports;
 use crate::cache::config::{PARTITION_BYTES, WriteMode};
 use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
@@ -57,6 +60,18 @@ pub(crate) struct Shrink {
 
 impl Shrink {
     pub(super) const TAG: u8 = 84;
+
+    /// Converts the request to the bytes that the local replica has too many. Returns `None` if it is small enough
+    /// already; the backup then has yet to apply the removals.
+    pub(super) fn to_eviction(&self, shared: &Shared) -> Option<Evict> {
+        let store = shared.replicas.of(self.partition)?.store();
+        let count = store.len().saturating_sub(self.records);
+        let mean = store.mean_record_bytes()?;
+        if count == 0 {
+            return None;
+        }
+        Some(Evict { partition: self.partition, bytes: bytes_for(count, mean) })
+    }
 }
 
 /// Returns the bytes to ask of a primary, which rounds up, so that it evicts `count` records of `mean` bytes.
@@ -76,6 +91,7 @@ struct Requested {
 /// The memory account of one replica.
 #[derive(Clone, Copy, Debug, Default)]
 struct Account {
+    /// The heap bytes that the replica needs once its evictions in progress are complete.
     demand: u64,
     /// True if the node has a replica, or is about to.
     is_held: bool,
@@ -96,196 +112,226 @@ pub(super) struct Memory {
     /// The end of the pressure, if there is any.
     pressure_until: Option<Duration>,
     /// When the timer is due.
-    pub(super) wake: Option<Duration>,
+    wake: Option<Duration>,
     /// The number of keys that this shard's primaries have evicted.
     evicted: u64,
 }
 
-impl CacheNode {
-    /// Estimates the heap memory of this shard, in bytes. Visits every partition.
-    pub(crate) fn heap_bytes(&self) -> u64 {
-        self.replicas.iter().map(|replica| replica.heap_bytes()).sum::<u64>() + self.overhead_bytes()
-    }
+/// Returns a shard's share of `max_memory`, by its number of partitions.
+pub(super) fn share_of_limit(shared: &Shared) -> u64 {
+    let config = &shared.settings.config;
+    let max = config.max_memory.unwrap_or(u64::MAX);
+    max / u64::from(config.partitions.max(1)) * shared.replicas.len() as u64
+}
 
-    /// Returns the heap memory that the shard needs once its evictions in progress are complete.
-    pub(crate) fn memory_demand(&self) -> u64 {
-        self.memory.demand + self.overhead_bytes()
+/// Estimates the memory that eviction cannot free, given the bytes of the reply caches. It counts for at most half of the
+/// limit, so that reply caches never displace all records. Validation ensures that the partitions fit in that half.
+pub(super) fn overhead_bytes(reply_bytes: usize, shared: &Shared) -> u64 {
+    let overhead = shared.replicas.len() as u64 * PARTITION_BYTES + reply_bytes as u64;
+    overhead.min(share_of_limit(shared) / 2)
+}
+
+/// Returns `true` if `primary`, which may be this node, can evict records of `replica`'s partition now.
+fn can_evict(primary: &Peer, replica: &Replica, shared: &Shared) -> bool {
+    if *primary == shared.settings.me {
+        return replica.serving().is_some();
+    }
+    shared.peers().is_up(primary) && shared.peers().has(primary, Capability::CacheEviction) == Some(true)
+}
+
+impl Memory {
+    /// Returns the heap bytes that the replicas need once their evictions in progress are complete.
+    pub(super) fn demand(&self) -> u64 {
+        self.demand
     }
 
     /// Returns the number of replicas that share the demand.
-    pub(crate) fn held_replicas(&self) -> u64 {
-        self.memory.held
+    pub(super) fn held_replicas(&self) -> u64 {
+        self.held
     }
 
     /// Returns the number of keys that this shard's primaries have evicted.
-    pub(crate) fn evictions(&self) -> u64 {
-        self.memory.evicted
+    pub(super) fn evicted(&self) -> u64 {
+        self.evicted
     }
 
-    /// Returns this shard's share of `max_memory`, by its number of partitions.
-    fn memory_share(&self) -> u64 {
-        let max = self.config.max_memory.unwrap_or(u64::MAX);
-        max / u64::from(self.config.partitions.max(1)) * self.replicas.len() as u64
+    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+        self.wake
     }
 
-    /// Estimates the memory that eviction cannot free. It counts for at most half of the limit, so that
-    /// reply caches never displace all records. Validation ensures that the partitions fit in that half.
-    fn overhead_bytes(&self) -> u64 {
-        let replies: usize = self.reply_caches.values().map(|replies| replies.heap_bytes()).sum();
-        (self.replicas.len() as u64 * PARTITION_BYTES + replies as u64).min(self.memory_share() / 2)
-    }
-
-    /// Updates a replica's account after an input. Under pressure, first frees what the input has made
-    /// obsolete.
-    pub(super) fn account_memory(&mut self, index: usize, now: Duration) {
-        let under_pressure = self.memory.pressure_until.is_some();
-        if self.config.max_memory.is_none() && self.memory.accounts.is_empty() {
+    /// Updates a replica's account after an input. Under pressure, first frees the tombstones and log entries that the
+    /// input has made obsolete.
+    pub(super) fn account(
+        &mut self,
+        index: usize,
+        now: Duration,
+        shared: &mut Shared,
+        uses: &mut UseReports,
+    ) {
+        let under_pressure = self.pressure_until.is_some();
+        if shared.settings.config.max_memory.is_none() && self.accounts.is_empty() {
             return;
         }
-        self.uses.schedule(now);
+        uses.schedule(now);
         if under_pressure {
-            self.input_replica(index, now, |replica, context| replica.reclaim(context));
+            let base = shared.settings.context(shared.membership.participants(), now);
+            shared.replicas.input_without_effects(index, base, |replica, context| replica.reclaim(context));
         }
-        self.memory.accounts.resize_with(self.replicas.len(), Account::default);
-        let Some((replica, account)) = self.replicas.get(index).zip(self.memory.accounts.get_mut(index))
-        else {
-            return;
-        };
+        self.accounts.resize_with(shared.replicas.len(), Account::default);
+        let Some(replica) = shared.replicas.get(index) else { return };
+        let Some(account) = self.accounts.get_mut(index) else { return };
         let store = replica.store();
         account.requested.take_if(|request| request.removals != store.removals() || request.until <= now);
-        let leaving = account.requested.map_or(0, |request| request.bytes)
-            + if under_pressure && !store.spares_tombstones() { store.tombstone_heap_bytes() } else { 0 };
+        let mut leaving = account.requested.map_or(0, |request| request.bytes);
+        if under_pressure && !store.spares_tombstones() {
+            leaving += store.tombstone_heap_bytes();
+        }
         let demand = replica.heap_bytes().saturating_sub(leaving);
-        self.memory.demand = self.memory.demand - std::mem::replace(&mut account.demand, demand) + demand;
+        self.demand = self.demand - account.demand + demand;
+        account.demand = demand;
         let is_held = replica.state() != OwnerState::Absent;
-        let was_held = std::mem::replace(&mut account.is_held, is_held);
-        self.memory.held = self.memory.held + u64::from(is_held) - u64::from(was_held);
+        self.held = self.held + u64::from(is_held) - u64::from(account.is_held);
+        account.is_held = is_held;
     }
 
-    fn begin_pressure(&mut self, now: Duration) {
-        self.memory.accounts.resize_with(self.replicas.len(), Account::default);
-        self.memory.pressure_until = Some(now.saturating_add(PRESSURE));
-        self.memory.wake.get_or_insert(now.saturating_add(SWEEP_INTERVAL));
+    fn begin_pressure(&mut self, now: Duration, shared: &Shared) {
+        self.accounts.resize_with(shared.replicas.len(), Account::default);
+        self.pressure_until = Some(now.saturating_add(PRESSURE));
+        self.wake.get_or_insert(now.saturating_add(SWEEP_INTERVAL));
     }
 
-    /// Shrinks every replica by `fraction` of its size, but its records not below `floor` bytes. Returns `false` if a
-    /// further call could not free more before other nodes have responded.
-    pub(crate) fn evict(&mut self, fraction: f64, floor: u64, now: Duration) -> bool {
-        if self.closed {
-            return false;
-        }
-        self.expire(now);
-        self.begin_pressure(now);
-        let each = self.memory_share() / 8 / self.reply_caches.len().max(1) as u64;
-        self.reply_caches.values_mut().for_each(|replies| replies.shrink(each));
+    /// See [`CacheNode::evict`](super::CacheNode::evict).
+    pub(super) fn evict(
+        &mut self,
+        fraction: f64,
+        floor: u64,
+        now: Duration,
+        shared: &mut Shared,
+        uses: &mut UseReports,
+    ) -> bool {
+        self.begin_pressure(now, shared);
+        let fraction = fraction.max(MIN_FRACTION);
         let mut progress = false;
-        for index in 0..self.replicas.len() {
-            progress |= self.shrink_replica(index, fraction.max(MIN_FRACTION), floor, now).is_some();
+        for index in 0..shared.replicas.len() {
+            progress |= self.shrink_replica(index, fraction, floor, now, shared, uses).is_some();
         }
-        self.settle(now);
         progress
     }
 
-    /// Returns `None` if the replica has no records to give up, or its primary cannot evict them.
-    fn shrink_replica(&mut self, index: usize, fraction: f64, floor: u64, now: Duration) -> Option<()> {
-        let before = self.memory.accounts.get(index)?.demand;
-        self.account_memory(index, now);
-        let (replica, partition) = (self.replicas.get(index)?, self.partition_at(index));
+    /// Adds `fraction` of a replica's size to its debt, and has the primary evict as many whole records as the debt
+    /// amounts to. Returns `None` if the replica has no records to give up, or its primary cannot evict them.
+    fn shrink_replica(
+        &mut self,
+        index: usize,
+        fraction: f64,
+        floor: u64,
+        now: Duration,
+        shared: &mut Shared,
+        uses: &mut UseReports,
+    ) -> Option<()> {
+        let before = self.accounts.get(index)?.demand;
+        self.account(index, now, shared, uses);
+        let replica = shared.replicas.get(index)?;
         let primary = replica.config()?.epoch.primary.clone();
-        let can_evict = match primary == self.me {
-            true => replica.serving().is_some(),
-            false => self.peers.is_up(&primary) && self.peers.has(&primary, Capability::CacheEviction)?,
-        };
-        let account = self.memory.accounts.get_mut(index).filter(|it| can_evict && it.requested.is_none())?;
-        let least = replica.store().mean_record_bytes()?;
-        let above_floor = Some(replica.store().records_above(floor)).filter(|count| *count > 0)?;
-        account.debt +=
-            account.demand.saturating_sub(before.saturating_sub((before as f64 * fraction) as u64));
-        if account.debt < least {
+        let account = self.accounts.get_mut(index)?;
+        if !can_evict(&primary, replica, shared) || account.requested.is_some() {
+            return None;
+        }
+        let store = replica.store();
+        let mean = store.mean_record_bytes()?;
+        let above_floor = store.records_above(floor);
+        if above_floor == 0 {
+            return None;
+        }
+        let target = before.saturating_sub((before as f64 * fraction) as u64);
+        account.debt += account.demand.saturating_sub(target);
+        if account.debt < mean {
             return Some(());
         }
-        let count = (account.debt.min(MAX_EVICTION_BYTES) / least).clamp(1, above_floor);
-        let records = replica.store().len().saturating_sub(count);
-        let bytes = bytes_for(count, least);
-        account.debt %= least;
-        let removals = replica.store().removals();
-        account.requested =
-            Some(Requested { bytes: count * least, removals, until: now.saturating_add(PRESSURE) });
-        if primary == self.me {
-            if !self.evict_from(index, bytes, now) {
+        let count = (account.debt.min(MAX_EVICTION_BYTES) / mean).clamp(1, above_floor);
+        let records = store.len().saturating_sub(count);
+        let bytes = bytes_for(count, mean);
+        account.debt %= mean;
+        let until = now.saturating_add(PRESSURE);
+        account.requested = Some(Requested { bytes: count * mean, removals: store.removals(), until });
+        let partition = shared.replicas.partition_at(index);
+        if primary == shared.settings.me {
+            if !self.evict_from(index, bytes, now, shared) {
                 self.withdraw_request(index);
             }
-        } else if self.peers.has(&primary, Capability::CacheShrinks) == Some(true) {
-            self.send(primary, Lane::Control, Message::Shrink(Shrink { partition, records }));
+        } else if shared.peers().has(&primary, Capability::CacheShrinks) == Some(true) {
+            shared.send(primary, Lane::Control, Message::Shrink(Shrink { partition, records }));
         } else {
-            self.send(primary, Lane::Control, Message::Evict(Evict { partition, bytes }));
+            shared.send(primary, Lane::Control, Message::Evict(Evict { partition, bytes }));
         }
-        self.account_memory(index, now);
+        self.account(index, now, shared, uses);
         Some(())
     }
 
     fn withdraw_request(&mut self, index: usize) {
-        if let Some(account) = self.memory.accounts.get_mut(index) {
+        if let Some(account) = self.accounts.get_mut(index) {
             account.requested = None;
         }
     }
 
-    pub(super) fn handle_evict(&mut self, from: &Peer, request: &Evict, now: Duration) {
-        if let Some(index) = self.index_of(request.partition).filter(|_| request.bytes == 0) {
+    /// Handles a backup's request, or the primary's answer that it has spared all records. Returns `false` if the
+    /// message is ignored.
+    pub(super) fn handle_evict(
+        &mut self,
+        from: &Peer,
+        request: &Evict,
+        now: Duration,
+        shared: &mut Shared,
+        uses: &mut UseReports,
+    ) -> bool {
+        let Some(index) = shared.replicas.index_of(request.partition) else { return false };
+        if request.bytes == 0 {
             self.withdraw_request(index);
-            self.account_memory(index, now);
-            return self.settle(now);
+            self.account(index, now, shared, uses);
+            return true;
         }
-        let serves = self.replica(request.partition).is_some_and(|replica| replica.serving().is_some());
-        if let Some(index) =
-            self.index_of(request.partition).filter(|_| serves && self.peers.takes_part(from))
-        {
-            self.begin_pressure(now);
-            if !self.evict_from(index, request.bytes.min(MAX_EVICTION_BYTES), now) && self.peers.is_up(from) {
-                self.send(from.clone(), Lane::Control, Message::Evict(Evict { bytes: 0, ..*request }));
-            }
-            self.settle(now);
+        let serves = shared.replicas.get(index).is_some_and(|replica| replica.serving().is_some());
+        if !serves || !shared.peers().takes_part(from) {
+            return false;
         }
-    }
-
-    /// Does nothing if the partition is small enough already. The backup then has yet to apply the removals.
-    pub(super) fn handle_shrink(&mut self, from: &Peer, request: &Shrink, now: Duration) {
-        let Some(store) = self.replica(request.partition).map(|replica| replica.store()) else { return };
-        let count = store.len().saturating_sub(request.records);
-        if let Some(mean) = store.mean_record_bytes()
-            && count > 0
-        {
-            self.handle_evict(
-                from,
-                &Evict { partition: request.partition, bytes: bytes_for(count, mean) },
-                now,
-            );
+        self.begin_pressure(now, shared);
+        let has_evicted = self.evict_from(index, request.bytes.min(MAX_EVICTION_BYTES), now, shared);
+        if !has_evicted && shared.peers().is_up(from) {
+            shared.send(from.clone(), Lane::Control, Message::Evict(Evict { bytes: 0, ..*request }));
         }
+        true
     }
 
     /// Deletes the least valuable keys of a partition that this node serves. No caller waits for the result.
     /// Returns `false` if the policy has spared every key.
-    fn evict_from(&mut self, index: usize, bytes: u64, now: Duration) -> bool {
-        let (id, deadline) = (self.next_id(), now.saturating_add(PRESSURE));
-        let evicted = self.with_replica(index, now, |replica, context| {
+    fn evict_from(&mut self, index: usize, bytes: u64, now: Duration, shared: &mut Shared) -> bool {
+        let id = shared.next_id();
+        let deadline = now.saturating_add(PRESSURE);
+        let evicted = shared.with_replica(index, now, |replica, context| {
             let keys = replica.plan_eviction(bytes);
-            let count = Some(keys.len() as u64).filter(|count| *count > 0)?;
+            if keys.is_empty() {
+                return None;
+            }
+            let count = keys.len() as u64;
             let delete = WriteCommand::Basic(WriteOp::DeleteKeys(keys));
-            Some(replica.write(id, delete, WriteMode::Async, deadline, context).map_or(0, |_| count))
+            let result = replica.write(id, delete, WriteMode::Async, deadline, context);
+            Some(if result.is_ok() { count } else { 0 })
         });
-        self.memory.evicted += evicted.flatten().unwrap_or(0);
-        evicted.flatten().is_some()
+        let Some(count) = evicted.flatten() else { return false };
+        self.evicted += count;
+        true
     }
 
-    pub(super) fn handle_memory_timeout(&mut self, now: Duration) {
-        if self.memory.wake.take_if(|wake| *wake <= now).is_none() {
+    /// Ends the pressure when its time is over, and lets the backups of idle partitions purge.
+    pub(super) fn handle_timeout(&mut self, now: Duration, shared: &mut Shared) {
+        if self.wake.take_if(|wake| *wake <= now).is_none() {
             return;
         }
-        self.memory.pressure_until.take_if(|until| *until <= now);
-        self.memory.wake = self.memory.pressure_until.map(|_| now.saturating_add(SWEEP_INTERVAL));
-        for index in 0..self.replicas.len() {
-            self.with_replica(index, now, |replica, context| replica.share_watermark(context));
+        self.pressure_until.take_if(|until| *until <= now);
+        if self.pressure_until.is_some() {
+            self.wake = Some(now.saturating_add(SWEEP_INTERVAL));
         }
+        shared.with_each_replica(now, |replica, context| replica.share_watermark(context));
     }
 }
 
@@ -293,7 +339,7 @@ impl CacheNode {
 mod tests {
     use std::sync::Arc;
 
-    use super::super::{Output, Shard};
+    use super::super::{CacheNode, Output, Shard};
     use super::*;
     use crate::cache::{CacheConfig, Operation, Options, ReadMode};
     use crate::golden::peer;
@@ -304,7 +350,7 @@ mod tests {
 
     fn exchange(nodes: &mut [CacheNode; 2]) {
         for sender in [0, 1].repeat(16) {
-            let from = nodes[sender].me.clone();
+            let from = nodes[sender].me().clone();
             while let Some(output) = nodes[sender].poll_output() {
                 if let Output::Send { message, .. } = output {
                     nodes[1 - sender].receive(&from, message, NOW);
@@ -324,7 +370,7 @@ mod tests {
             node.handle_view(&peers, true, NOW);
         }
         exchange(&mut nodes);
-        nodes.sort_by_key(|node| node.replica(PartitionId::new(0)).unwrap().serving().is_none());
+        nodes.sort_by_key(|node| node.shared.replicas.of(PartitionId::new(0)).unwrap().serving().is_none());
         let put = Operation::Write(WriteOp::Put((100..400).map(|key| record![key, "value"]).collect()));
         let options = Options {
             write_mode: WriteMode::Sync,
@@ -339,12 +385,13 @@ mod tests {
     }
 
     fn lens(nodes: &[CacheNode; 2]) -> [u64; 2] {
-        nodes.each_ref().map(|node| node.replica(PartitionId::new(0)).unwrap().store().len())
+        nodes.each_ref().map(|node| node.shared.replicas.of(PartitionId::new(0)).unwrap().store().len())
     }
 
     /// Lets the nodes from `first` on shrink at the same time, with a floor of 200 records.
     fn shrink(mut nodes: [CacheNode; 2], first: usize) -> [u64; 2] {
-        let floor = nodes[0].replica(PartitionId::new(0)).unwrap().store().record_heap_bytes() * 2 / 3;
+        let floor =
+            nodes[0].shared.replicas.of(PartitionId::new(0)).unwrap().store().record_heap_bytes() * 2 / 3;
         for node in &mut nodes[first..] {
             node.evict(0.9, floor, NOW);
         }

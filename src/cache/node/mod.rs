@@ -35,33 +35,45 @@
 //!
 //! A `Strong` cache never repeats a write at another primary, because that would break linearizability.
 //!
+//! # Parts
+//! `CacheNode` passes each input to the parts that it concerns, and each part guards its own state.
+//!
+//! | part | state |
+//! |---|---|
+//! | `Membership` | the handshakes, the participants, their departures and the side of a split |
+//! | `Replicas` | the replicas with their placement and timers, and the consensus group of a `Strong` cache |
+//! | `Outbox` | the outputs, and the peers' clocks for the deadlines in them |
+//! | `Calls` | the operations that have started on this node |
+//! | `Server` | the operations that other nodes have forwarded |
+//! | `Expiry`, `Memory`, `UseReports` | the expiry and eviction of records |
+//!
+//! The first three are grouped in `Shared`, which the others borrow for each input.
+//!
 //! # Sharding
 //! Partitions are independent of each other, so the driver splits a cache into shards with one lock each. A
 //! message about a partition costs work for that partition only. A change of the view, of a link or of a
 //! peer's `Hello` visits every partition of the shard.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use xxhash_rust::xxh3::xxh3_64_with_seed;
-
 use super::config::{CacheConfig, ReadMode, WriteMode};
+#[cfg(feature = "consensus")]
+use super::consensus::CopyMessage;
 use super::error::CacheError;
-use super::id_map::IdMap;
+use super::operation::log::CACHE_PREFIX;
 use super::operation::{Command, Options, ReadCommand, Reply, scope};
 use super::partition::PartitionId;
-use super::replica::{Budget, CacheEvent, Context, Coverage, Members, Mutation, OwnerState, Rules};
+use super::replica::{Budget, CacheEvent, Coverage, OwnerState, ReplicaEffect, ReplicaMessage, Rules};
 use super::store::Store;
 use super::term::{EncodedTerm, Record};
 use super::version::Version;
-use crate::majority::{Audience, Side, StableView};
+use crate::majority::{Audience, Ballot, Departures, Side};
 use crate::timing::earliest;
 use crate::transport::Lane;
-use crate::types::{NodeId, Peer};
+use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;
 
-mod absences;
 mod any_replica;
 mod briefings;
 mod calls;
@@ -69,22 +81,20 @@ mod clocks;
 pub mod codec;
 mod commands;
 mod compat;
-mod doubts;
 mod effect;
 mod expiry;
-#[cfg(test)]
-mod golden;
 mod loads;
 mod membership;
 mod memory;
 pub mod message;
+mod outbox;
 mod peers;
-mod pending;
-mod placement;
 mod quorum;
-mod reads;
+mod replicas;
 mod reply_cache;
 mod serve;
+mod settings;
+mod shared;
 mod status;
 #[cfg(feature = "consensus")]
 pub mod strong;
@@ -101,76 +111,31 @@ pub use message::{CacheMessage, ForwardOptions};
 pub(crate) use status::Availability;
 pub(crate) use tagged::{Message, Output};
 
-use any_replica::{AnyEffect, AnyMessage, InputContext, Replica};
+use any_replica::Replica;
+use calls::Calls;
 use commands::ForwardCommand;
-use peers::{Hello, Peers};
-use pending::PendingTable;
-use reply_cache::ReplyCache;
-use serve::ForwardedWrite;
+use expiry::Expiry;
+use memory::{Evict, Memory};
+use peers::{Hello, HelloOutcome, PeerUpdate};
+use quorum::ReadResponse;
+use serve::Server;
+use settings::Settings;
+use shared::Shared;
+use uses::UseReports;
 
 /// One shard of a cache on one node. See the [module documentation](self).
 ///
-/// The methods are grouped into getters, inputs (`handle_*`), commands and outputs (`poll_*`).
+/// The methods are grouped into getters, inputs (`handle_*`), commands and outputs (`poll_*`). The reports
+/// of its state are in `status.rs`.
 #[derive(Debug)]
 pub struct CacheNode {
-    me: Peer,
-    config: Arc<CacheConfig>,
-    shard: Shard,
-    rules: Rules,
-    budget: Budget,
-    /// The size limit of a forwarded operation or of its response, in bytes.
-    max_message: usize,
-    seed: u64,
+    shared: Shared,
+    calls: Calls,
+    server: Server,
+    expiry: Expiry,
+    memory: Memory,
+    uses: UseReports,
     closed: bool,
-    draining: bool,
-    /// False under a driver that cannot report the peers' capabilities.
-    learns_capabilities: bool,
-    peers: Peers,
-    stable: StableView,
-    side: Side,
-    briefings: briefings::Briefings,
-    waivers: waivers::Waivers,
-    members: Members,
-    /// The nodes from which `wanted` was last computed.
-    ring: Vec<NodeId>,
-    /// One replica per partition of the shard, in ascending order. `wanted` and `alarm_of` use the same
-    /// indices.
-    replicas: Vec<Replica>,
-    /// The owners that the ring assigns to each partition, the preferred primary first.
-    wanted: Vec<Vec<Peer>>,
-    /// The consensus and lease state. Present only in a `Strong` cache.
-    #[cfg(feature = "consensus")]
-    strong: Option<Box<strong::Strong>>,
-    /// The replicas' timers, as deadline and replica index. A timer is only ever moved to an earlier time,
-    /// so it may expire before its replica has anything to do.
-    alarms: BTreeSet<(Duration, usize)>,
-    /// The deadline under which each replica is listed in `alarms`.
-    alarm_of: Vec<Option<Duration>>,
-    /// The indices of the replicas that may have effects to poll. May contain duplicates.
-    touched: VecDeque<usize>,
-    pending: PendingTable,
-    /// The pending operations to attempt before the current input returns.
-    ready: BTreeSet<u64>,
-    /// Other nodes' writes that a local replica is executing, by the local ID that the replica knows.
-    forwarded_writes: IdMap<ForwardedWrite>,
-    /// The deduplication state for forwarded writes, per origin.
-    reply_caches: BTreeMap<Peer, ReplyCache>,
-    loads: loads::Loads,
-    uses: uses::UseReports,
-    /// By replica index, the latest write that was started on this node, which `Local` reads must reflect.
-    own_writes: Vec<Option<Version>>,
-    clocks: clocks::Clocks,
-    expiry: expiry::Expiry,
-    memory: memory::Memory,
-    /// The last ID assigned to a local or forwarded operation.
-    last_id: u64,
-    effects: tagged::Outputs,
-    /// Set when a [`CacheEffect::Changed`] is due at the end of the current input.
-    changed: bool,
-    /// The cached result of [`Peers::outvoted`], which every operation checks.
-    outvoted: Option<CacheError>,
-    /// The time at which `members` last changed.
-    members_changed_at: Duration,
 }
 
 // Getters.
@@ -182,61 +147,24 @@ impl CacheNode {
     /// If the cache is reopened within one incarnation of the node, `now` must be later than at the previous
     /// opening, because it distinguishes the two.
     pub fn new(me: Peer, config: Arc<CacheConfig>, shard: Shard, seed: u64, now: Duration) -> Self {
-        // IDs start at 16 times the opening time in microseconds. That counter grows faster than operations
-        // arrive, so IDs never collide with those of an earlier opening.
-        let opened = u64::try_from(now.as_micros()).unwrap_or(u64::MAX >> 4);
         let shard = Shard { index: shard.index, of: shard.of.max(1) };
-        let members = Members::default();
-        let (rules, budget) = (Rules::default(), Budget::default());
-        let ctx = Context { me: &me, config: &config, now, members: &members, rules, budget: &budget };
-        let replicas: Vec<_> = shard.partitions(config.partitions).map(|id| Replica::new(id, ctx)).collect();
-        let count = replicas.len();
-        #[cfg(feature = "consensus")]
-        let strong = (config.write_mode == super::config::WriteMode::Strong).then(|| {
-            let member = super::consensus::Member { peer: me.clone(), opening: opened as u32 };
-            let expected = config.expected_nodes.unwrap_or(usize::MAX);
-            Box::new(strong::Strong::new(member, expected, config.replicas, seed, now))
-        });
-        Self {
-            #[cfg(feature = "consensus")]
-            strong,
-            peers: Peers::new(me.clone(), shard.of, opened as u32),
-            stable: StableView::new(me.clone(), config.loss_grace, !config.require_majority),
-            side: Side::default(),
-            briefings: briefings::Briefings::default(),
-            waivers: waivers::Waivers::default(),
-            members,
-            ring: Vec::new(),
-            replicas,
-            wanted: vec![Vec::new(); count],
-            alarms: BTreeSet::new(),
-            alarm_of: vec![None; count],
-            touched: VecDeque::new(),
-            pending: PendingTable::default(),
-            ready: BTreeSet::new(),
-            forwarded_writes: IdMap::default(),
-            reply_caches: BTreeMap::new(),
-            loads: loads::Loads::new(xxh3_64_with_seed(me.to_string().as_bytes(), seed ^ opened)),
-            uses: uses::UseReports::default(),
-            own_writes: vec![None; count],
-            clocks: clocks::Clocks::new(),
-            expiry: expiry::Expiry::default(),
-            memory: memory::Memory::default(),
-            last_id: opened << 4,
-            effects: tagged::Outputs::default(),
-            changed: false,
-            outvoted: None,
-            members_changed_at: Duration::ZERO,
-            rules,
-            budget,
-            max_message: usize::MAX,
-            closed: false,
-            draining: false,
-            learns_capabilities: true,
+        let settings = Settings {
             me,
             config,
             shard,
-            seed,
+            rules: Rules::default(),
+            budget: Budget::default(),
+            max_message: usize::MAX,
+        };
+        let shared = Shared::new(settings, seed, now);
+        Self {
+            calls: Calls::new(shared.replicas.len(), seed),
+            shared,
+            server: Server::default(),
+            expiry: Expiry::default(),
+            memory: Memory::default(),
+            uses: UseReports::default(),
+            closed: false,
         }
     }
 
@@ -244,7 +172,8 @@ impl CacheNode {
     /// limit in bytes. Operations and responses above the limit fail with [`CacheError::TooLarge`].
     #[must_use]
     pub fn within(mut self, budget: Budget, max_message: usize) -> Self {
-        (self.budget, self.max_message) = (budget, max_message);
+        self.shared.settings.budget = budget;
+        self.shared.settings.max_message = max_message;
         self
     }
 
@@ -252,9 +181,9 @@ impl CacheNode {
     #[cfg(feature = "testing")]
     #[must_use]
     pub fn with_rules(mut self, rules: Rules) -> Self {
-        self.rules = rules;
+        self.shared.settings.rules = rules;
         #[cfg(feature = "consensus")]
-        if let Some(strong) = &mut self.strong {
+        if let Some((strong, _)) = self.shared.strong_mut() {
             strong.set_rules(rules);
         }
         self
@@ -263,29 +192,49 @@ impl CacheNode {
     /// Returns the session number that a [`CacheMessage::Replica`] from `peer` must carry to be accepted.
     #[cfg(feature = "testing")]
     pub fn session(&self, peer: &Peer) -> Option<u32> {
-        self.peers.session(peer)
+        self.shared.peers().session(peer)
     }
 
     /// Returns the identity of this node.
     pub fn me(&self) -> &Peer {
-        &self.me
+        &self.shared.settings.me
     }
 
     /// Returns the configuration of the cache.
     pub fn config(&self) -> &Arc<CacheConfig> {
-        &self.config
+        &self.shared.settings.config
     }
 
     /// Returns the set of partitions that this state machine manages.
     pub fn shard(&self) -> Shard {
-        self.shard
+        self.shared.settings.shard
     }
 
     /// Returns the local store of a partition and whether the replica is active, or `None` if this node holds
     /// no replica of it.
     pub fn store(&self, partition: PartitionId) -> Option<(&Store, bool)> {
-        let replica = self.replica(partition)?;
-        (replica.state() != OwnerState::Absent).then(|| (replica.store(), replica.is_active()))
+        let replica = self.shared.replicas.of(partition)?;
+        if replica.state() == OwnerState::Absent {
+            return None;
+        }
+        Some((replica.store(), replica.is_active()))
+    }
+
+    /// Returns the store of a partition that this node serves.
+    #[cfg(feature = "history")]
+    pub(crate) fn served_store(&self, partition: PartitionId) -> Option<&Store> {
+        self.shared
+            .replicas
+            .of(partition)
+            .filter(|replica| replica.serving().is_some())
+            .map(|replica| replica.store())
+    }
+
+    /// Like [`CacheNode::served_store`], for a caller that takes its record of changes.
+    #[cfg(feature = "history")]
+    pub(crate) fn served_store_mut(&mut self, partition: PartitionId) -> Option<&mut Store> {
+        let index = self.shared.replicas.index_of(partition)?;
+        self.shared.replicas.get_mut(index).filter(|replica| replica.serving().is_some())?.store_mut()
     }
 
     /// Answers a read immediately, if the read mode and the session allow the local replica to do so, and the
@@ -302,7 +251,7 @@ impl CacheNode {
             return None;
         };
         let replica = self.readable(partition, options.read_mode, &options.at_least)?;
-        Some(self.read_replica(replica, read))
+        Some(self.shared.read_replica(replica, read))
     }
 
     /// Like [`CacheNode::try_command`] for a lookup by key, the most common read. Returns only the records.
@@ -323,91 +272,32 @@ impl CacheNode {
         read_mode: ReadMode,
         at_least: &[Version],
     ) -> Option<&Replica> {
-        let replica = self.replica(partition)?;
-        let may = match read_mode {
+        let shared = &self.shared;
+        let replica = shared.replicas.of(partition)?;
+        let mode_allows = match read_mode {
             // A `Strong` primary also needs unexpired leases, which cannot be checked without the time.
             ReadMode::Primary => {
-                let is_refused = self.config.require_majority && self.members.outside.is_some();
+                let is_refused = shared.settings.config.require_majority
+                    && shared.participants().side.shortfall_in_cache_or_scope.is_some();
                 replica.serving().is_some() && !replica.is_strong() && !is_refused
             }
             ReadMode::Local => {
                 replica.serving().is_some()
-                    || (replica.is_active() && replica.end() >= self.own_write(partition))
+                    || (replica.is_active() && replica.end() >= self.calls.own_write(partition, shared))
             }
             ReadMode::Quorum => false,
         };
-        let covered = matches!(self.covers(replica, at_least), None | Some((Coverage::Yes, _)));
-        (may && covered && !self.closed && self.outvoted.is_none()).then_some(replica)
-    }
-
-    /// Returns the worst coverage of `writes` by `replica`, with the write concerned. Returns `None` if
-    /// `writes` is empty.
-    fn covers<'a>(&self, replica: &Replica, writes: &'a [Version]) -> Option<(Coverage, &'a Version)> {
-        let ignored = self.rules.breaks(Mutation::TokenIgnored);
-        let of = |write: &'a Version| match ignored {
-            true => (Coverage::Yes, write),
-            false => (replica.covers(write), write),
-        };
-        let rank = |coverage: &Coverage| match coverage {
-            Coverage::Lost => 0,
-            Coverage::NotYet => 1,
-            Coverage::Yes => 2,
-        };
-        writes.iter().map(of).min_by_key(|(coverage, _)| rank(coverage))
-    }
-
-    /// Returns the index of a partition in `replicas`, or `None` if it is not in this shard.
-    fn index_of(&self, partition: PartitionId) -> Option<usize> {
-        let index = self.shard.index_of(partition);
-        (self.shard.holds(partition) && index < self.replicas.len()).then_some(index)
-    }
-
-    /// Returns `true` unless this is a `Strong` cache whose consensus group lacks a leader or its full set of
-    /// voters.
-    fn is_consensus_healthy(&self) -> bool {
-        #[cfg(feature = "consensus")]
-        return self.strong.as_ref().is_none_or(|strong| strong.consensus().is_whole());
-        #[cfg(not(feature = "consensus"))]
-        true
-    }
-
-    fn is_strong(&self) -> bool {
-        self.config.write_mode == super::config::WriteMode::Strong
-    }
-
-    /// Like [`Self::covers`], but reports a missing write as lost if the replica is a `Strong` primary that
-    /// is certain to have every acknowledged write.
-    fn covers_now<'a>(
-        &self,
-        replica: &Replica,
-        writes: &'a [Version],
-        now: Duration,
-    ) -> Option<(Coverage, &'a Version)> {
-        match self.covers(replica, writes)? {
-            (Coverage::NotYet, write) if replica.can_prove_lost(write, self.context(now)) => {
-                Some((Coverage::Lost, write))
-            }
-            known => Some(known),
+        let covered = matches!(shared.covers(replica, at_least), None | Some((Coverage::Yes, _)));
+        if mode_allows && covered && !self.closed && shared.membership.outvoted().is_none() {
+            Some(replica)
+        } else {
+            None
         }
     }
 
-    /// Returns `true` if the local primary may answer reads now. In a `Strong` cache, this requires valid
-    /// leases.
-    fn may_read(&self, replica: &Replica, now: Duration) -> bool {
-        replica.may_read(self.context(now))
-    }
-
-    fn context(&self, now: Duration) -> InputContext<'_> {
-        let (me, config, members, rules) = (&self.me, &*self.config, &self.members, self.rules);
-        let base = Context { me, config, now, members, rules, budget: &self.budget };
-        #[cfg(feature = "consensus")]
-        return InputContext { base, strong: self.strong.as_deref() };
-        #[cfg(not(feature = "consensus"))]
-        InputContext { base }
-    }
-
-    fn replica(&self, partition: PartitionId) -> Option<&Replica> {
-        self.replicas.get(self.index_of(partition)?)
+    /// Returns `true` if a read that bypasses the inputs must be preceded by [`CacheNode::expire`].
+    pub(crate) fn has_deadlines(&self) -> bool {
+        self.expiry.has_deadlines()
     }
 }
 
@@ -421,7 +311,7 @@ impl CacheNode {
         self.handle_view_and_side(members, settled, Side::default(), now);
     }
 
-    /// Like [`CacheNode::handle_view`], with what the scope knows of a split.
+    /// Like [`CacheNode::handle_view`], with the scope's knowledge of a split.
     pub(crate) fn handle_view_and_side(
         &mut self,
         members: &[Peer],
@@ -429,8 +319,7 @@ impl CacheNode {
         side: Side,
         now: Duration,
     ) {
-        if !self.closed && ((side != self.side) | self.peers.handle_view(members, settled)) {
-            self.side = side;
+        if !self.closed && self.shared.membership.handle_view(members, settled, side) {
             self.members_changed(now);
             self.settle(now);
         }
@@ -439,15 +328,16 @@ impl CacheNode {
     /// Handles a link to `peer` coming up. The driver also calls this for every link that is already up when
     /// the cache is opened.
     pub fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
-        if self.closed || *peer == self.me {
+        let shared = &mut self.shared;
+        if self.closed || *peer == shared.settings.me {
             return;
         }
-        if let Some(hello) = self.peers.handle_up(peer, &self.config) {
-            self.send(peer.clone(), Lane::Control, hello);
+        if let Some(hello) = shared.membership.peers_mut().handle_up(peer, &shared.settings.config) {
+            shared.send(peer.clone(), Lane::Control, hello);
             // The scope may count the peer before its `Hello` arrives.
-            if self.members.missing.contains(peer) {
-                self.await_replicas(peer, now);
-                self.notify_replicas(now);
+            if shared.participants().departed.missing.contains(peer) {
+                shared.membership.await_replicas(peer, &shared.settings.config, now);
+                shared.notify_replicas(now);
             }
         }
         self.settle(now);
@@ -455,15 +345,14 @@ impl CacheNode {
 
     /// Handles the capabilities of a peer whose link is up. They may arrive before or after its `Hello`.
     pub(crate) fn handle_capabilities(&mut self, peer: &Peer, capabilities: Capabilities, now: Duration) {
-        if self.closed || !self.peers.handle_capabilities(peer, capabilities) {
+        if self.closed || !self.shared.membership.peers_mut().handle_capabilities(peer, capabilities) {
             return;
         }
-        self.release_learned(peer, now);
-        self.ask_for_clock(peer, now);
+        self.reconsider_release(peer, now);
+        self.shared.outbox.ask_for_clock(peer, self.shared.membership.peers(), now);
         self.share_departures(&Audience::only(peer), now);
         self.members_changed(now);
-        self.ready.extend(self.pending.waiting());
-        self.changed = true;
+        self.retry_calls_and_notify();
         self.settle(now);
     }
 
@@ -472,19 +361,73 @@ impl CacheNode {
         if self.closed {
             return;
         }
-        self.clocks.remove(peer);
-        self.stable.handle_link_down(peer);
-        if self.peers.handle_down(peer, now) {
+        self.shared.outbox.forget_clock(peer);
+        if self.shared.membership.handle_link_down(peer, now) {
             self.on_peer_down(peer, now);
         }
         self.members_changed(now);
         self.settle(now);
     }
 
+    /// Handles a message from a peer whose link is up.
+    #[inline(always)]
+    pub(crate) fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
+        self.expire(now);
+        if self.closed {
+            return;
+        }
+        match message {
+            Message::Base(message) => self.handle_base(from, message, now),
+            Message::Departures(departures) => self.handle_departures(from, *departures, None, now),
+            Message::Ballot(body) => {
+                let (departures, ballot) = *body;
+                self.handle_departures(from, departures, Some(ballot), now);
+            }
+            #[cfg(feature = "consensus")]
+            Message::Inheritance(mut configs) => {
+                configs.retain(|(partition, _)| self.shared.replicas.index_of(*partition).is_some());
+                if let Some((strong, _)) = self.shared.strong_mut() {
+                    strong.handle_inheritance(configs);
+                }
+            }
+            #[cfg(feature = "consensus")]
+            Message::Defunct(notice) => {
+                if self.shared.peers().opening_of(from).is_some()
+                    && let Some((strong, _)) = self.shared.strong_mut()
+                {
+                    strong.handle_defunct(*notice, now);
+                    self.settle(now);
+                }
+            }
+            Message::Briefing(briefing) => {
+                if self.shared.membership.handle_briefing(from, *briefing) {
+                    self.members_changed(now);
+                    self.settle(now);
+                }
+            }
+            Message::Clock(clock) => {
+                self.shared.outbox.handle_clock(from, clock, self.shared.membership.peers(), now)
+            }
+            Message::Evict(request) => self.handle_evict(from, &request, now),
+            Message::Shrink(request) => {
+                if let Some(request) = request.to_eviction(&self.shared) {
+                    self.handle_evict(from, &request, now);
+                }
+            }
+            Message::Uses(report) => self.uses.handle_report(from, &report, now, &mut self.shared),
+            Message::Command(forward) => {
+                if *from != self.shared.settings.me {
+                    self.server.handle_forward(from, forward, now, &mut self.shared);
+                    self.settle(now);
+                }
+            }
+        }
+    }
+
     /// The part of [`CacheNode::receive`] for the messages that release 0.1.0 knows.
     #[inline(always)]
     fn handle_base(&mut self, from: &Peer, message: CacheMessage, now: Duration) {
-        if self.closed || *from == self.me {
+        if *from == self.shared.settings.me {
             return;
         }
         match message {
@@ -492,56 +435,105 @@ impl CacheNode {
                 self.handle_hello(from, Hello { terms, shards, opening, draining, heard }, now);
             }
             CacheMessage::NotOpen | CacheMessage::Bye => {
-                let outcome = self.peers.handle_not_open(from);
-                self.apply_peer_update(from, outcome, now);
+                let update = self.shared.membership.peers_mut().handle_not_open(from);
+                self.apply_peer_update(from, update, now);
             }
             CacheMessage::Replica { partition, session, message } => {
-                if self.peers.session(from) == Some(session) {
-                    if self.peers.handle_session(from) {
-                        self.on_peer_up(from, now);
-                    }
-                    if let Some(index) = self.index_of(partition) {
-                        let message = AnyMessage::Plain(message);
-                        self.with_replica(index, now, |replica, context| {
-                            replica.handle_message(from, message, context)
-                        });
-                    }
+                if self.accept_session(from, session, now)
+                    && let Some(index) = self.shared.replicas.index_of(partition)
+                {
+                    self.shared.with_replica(index, now, |replica, context| {
+                        replica.handle_message(from, message, context)
+                    });
                 }
             }
             #[cfg(feature = "consensus")]
             CacheMessage::Strong { session, message } => {
-                if self.peers.session(from) == Some(session) {
-                    if self.peers.handle_session(from) {
-                        self.on_peer_up(from, now);
-                    }
+                if self.accept_session(from, session, now) {
                     self.handle_strong(from, message, now);
                 }
             }
             CacheMessage::Forward { request, partition, operation, options, epoch } => {
                 let command = operation.into();
-                self.handle_forward(
-                    from,
-                    ForwardCommand { request, partition, command, options, epoch, expires_us: None },
-                    now,
-                );
+                let forward =
+                    ForwardCommand { request, partition, command, options, epoch, expires_us: None };
+                self.server.handle_forward(from, forward, now, &mut self.shared);
             }
             CacheMessage::Answer { request, attempt, result } => {
-                self.handle_answer(from, request, attempt, result, now);
+                self.calls.handle_answer(from, request, attempt, result, now, &mut self.shared);
             }
             CacheMessage::Copy { request, epoch, owners, covers, end, result } => {
-                self.handle_read_response(
-                    from,
-                    request,
-                    quorum::ReadResponse { epoch, owners, covers, end, result },
-                    now,
-                );
+                let response = ReadResponse { epoch, owners, covers, end, result };
+                self.calls.handle_read_response(from, request, response, now, &mut self.shared);
             }
             CacheMessage::Nudge { partition, owner } => {
-                if self.peers.takes_part(from) {
-                    self.catch_up(partition, &owner, now);
+                if self.shared.peers().takes_part(from) {
+                    self.shared.catch_up(partition, &owner, now);
                 }
             }
         }
+        self.settle(now);
+    }
+
+    /// Returns `true` if a message with this session number is for the current openings of the cache on both nodes. Such a
+    /// message also completes the handshake.
+    #[inline(always)]
+    fn accept_session(&mut self, from: &Peer, session: u32, now: Duration) -> bool {
+        let peers = self.shared.membership.peers_mut();
+        if peers.session(from) != Some(session) {
+            return false;
+        }
+        if peers.handle_session(from) {
+            self.on_peer_up(from, now);
+        }
+        true
+    }
+
+    #[cfg(feature = "consensus")]
+    fn handle_strong(&mut self, from: &Peer, message: strong::StrongMessage, now: Duration) {
+        use strong::StrongMessage;
+
+        let Some((strong, mut shard)) = self.shared.strong_mut() else { return };
+        match message {
+            StrongMessage::Consensus(message) => strong.handle_consensus(from, message, now, &shard),
+            StrongMessage::Ask { asked } => strong.handle_ask(from, asked, now, &mut shard),
+            StrongMessage::Grant { asked, heard } => {
+                strong.handle_grant(from, asked, heard, now, &mut shard);
+                // The lease may unblock waiting reads.
+                self.calls.retry_all();
+            }
+            StrongMessage::Copy { partition, message } => {
+                if let Some(index) = self.shared.replicas.index_of(partition) {
+                    self.shared.with_replica(index, now, |replica, context| {
+                        replica.handle_strong_message(from, message, context)
+                    });
+                }
+            }
+        }
+    }
+
+    fn handle_departures(
+        &mut self,
+        from: &Peer,
+        departures: Departures,
+        ballot: Option<Ballot>,
+        now: Duration,
+    ) {
+        if self.shared.membership.handle_departures(from, departures, ballot, &self.shared.settings, now) {
+            self.members_changed(now);
+            self.settle(now);
+        }
+    }
+
+    fn handle_evict(&mut self, from: &Peer, request: &Evict, now: Duration) {
+        if self.memory.handle_evict(from, request, now, &mut self.shared, &mut self.uses) {
+            self.settle(now);
+        }
+    }
+
+    /// Handles a `Forward` that the driver dropped because the send queue to `to` was full.
+    pub fn not_sent(&mut self, to: &Peer, request: u64, now: Duration) {
+        self.calls.not_sent(to, request, now, &mut self.shared);
         self.settle(now);
     }
 
@@ -550,87 +542,192 @@ impl CacheNode {
         if self.closed {
             return;
         }
-        self.handle_expiry_timeout(now);
-        self.handle_memory_timeout(now);
-        self.handle_uses_timeout(now);
+        self.expire(now);
+        self.expiry.handle_timeout(now);
+        self.memory.handle_timeout(now, &mut self.shared);
+        self.uses.handle_timeout(now, &mut self.shared);
         #[cfg(feature = "consensus")]
-        self.strong_timeout(now);
-        if self.peers.handle_timeout(now) {
+        if let Some((strong, mut shard)) = self.shared.strong_mut() {
+            strong.handle_timeout(now, &mut shard);
+        }
+        if self.shared.membership.peers_mut().handle_timeout(now) {
             self.members_changed(now);
         }
-        self.expire_absences(now);
-        let due: Vec<(Duration, usize)> = self.alarms.range(..=(now, usize::MAX)).copied().collect();
-        for (at, index) in due {
-            self.alarms.remove(&(at, index));
-            self.alarm_of.get_mut(index).map(Option::take);
-            self.with_replica(index, now, |replica, context| {
-                if replica.poll_timeout().is_some_and(|wanted| wanted <= now) {
-                    replica.handle_timeout(context);
-                }
-            });
+        if self.shared.membership.stable().poll_timeout().is_some_and(|due| due <= now) {
+            self.members_changed(now);
+            // The drain may have waited for this timeout.
+            if self.shared.peers().has_begun_drain() {
+                self.shared.outbox.mark_changed();
+            }
         }
+        let base = self.shared.settings.context(self.shared.membership.participants(), now);
+        self.shared.replicas.handle_timeout(base);
         // Process the replicas' results first: their `NotEnoughAcks` is more informative than the plain
         // timeout with which the operation would end below.
         self.settle(now);
-        for id in self.pending.due(now) {
-            self.handle_wake(id, now);
-        }
+        self.calls.handle_timeout(now, &mut self.shared);
         self.settle(now);
     }
+}
 
-    /// Passes an input to a replica, and marks the replica so that [`Self::settle`] polls its effects.
-    #[inline(always)]
-    fn with_replica<R>(
-        &mut self,
-        index: usize,
-        now: Duration,
-        input: impl FnOnce(&mut Replica, InputContext<'_>) -> R,
-    ) -> Option<R> {
-        let result = self.input_replica(index, now, input)?;
-        if self.touched.back() != Some(&index) {
-            self.touched.push_back(index);
+// Passing a change among the peers on to all parts.
+impl CacheNode {
+    /// Handles a `Hello`, which may also switch the data format.
+    fn handle_hello(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
+        let config = &self.shared.settings.config;
+        let peers = self.shared.membership.peers_mut();
+        let screening = peers.screen_hello(from, &mut hello, config);
+        if screening.asks_for_switch() {
+            if peers.must_refuse_switch(screening) {
+                let update = peers.refuse_switch(from, hello, config);
+                return self.apply_peer_update(from, update, now);
+            }
+            self.switch_format(now);
         }
-        Some(result)
+        let peers = self.shared.membership.peers_mut();
+        match peers.handle_screened_hello(from, hello, screening, &self.shared.settings.config) {
+            HelloOutcome::Deferred => {}
+            HelloOutcome::Greet(greeting) => self.shared.send(from.clone(), Lane::Control, greeting),
+            HelloOutcome::Handled(update) => {
+                self.apply_peer_update(from, update, now);
+                self.exclude_if_too_old(from, now);
+            }
+        }
     }
 
-    /// Passes an input that causes no effect and sets no timer to a replica.
-    #[inline(always)]
-    fn input_replica<R>(
-        &mut self,
-        index: usize,
-        now: Duration,
-        input: impl FnOnce(&mut Replica, InputContext<'_>) -> R,
-    ) -> Option<R> {
-        let replica = self.replicas.get_mut(index)?;
-        let (me, config, members, rules) = (&self.me, &*self.config, &self.members, self.rules);
-        let base = Context { me, config, now, members, rules, budget: &self.budget };
+    /// Handles a peer's deferred `Hello`, and excludes the peer if its release cannot read the data format.
+    fn reconsider_release(&mut self, peer: &Peer, now: Duration) {
+        match self.shared.membership.peers_mut().take_deferred_hello(peer) {
+            Some(hello) => self.handle_hello(peer, hello, now),
+            None => self.exclude_if_too_old(peer, now),
+        }
+    }
+
+    fn exclude_if_too_old(&mut self, peer: &Peer, now: Duration) {
+        let peers = self.shared.membership.peers_mut();
+        if let Some(update) = peers.check_release(peer, &self.shared.settings.config) {
+            self.apply_peer_update(peer, update, now);
+        }
+    }
+
+    /// Acts on a change of a peer's handshake state.
+    fn apply_peer_update(&mut self, peer: &Peer, update: PeerUpdate, now: Duration) {
+        if let Some(reply) = update.reply {
+            self.shared.send(peer.clone(), Lane::Control, reply);
+        }
+        if let Some(error) = update.mismatch {
+            self.shared.outbox.push(CacheEffect::Event(CacheEvent::Disagrees { error }));
+        }
+        if update.ended {
+            self.shared.membership.handle_goodbye(peer, now);
+        }
+        if update.down {
+            self.on_peer_down(peer, now);
+        }
+        if (update.changed || update.up) && self.shared.peers().can_answer(peer) {
+            self.shared.membership.await_replicas(peer, &self.shared.settings.config, now);
+        }
+        if update.changed || update.down || update.up {
+            self.members_changed(now);
+        }
+        // A node that has never met the peer may have to take over one of its partitions.
+        if update.ended {
+            self.share_departures(&Audience::All, now);
+        }
+        if update.up {
+            self.on_peer_up(peer, now);
+        }
+    }
+
+    /// Notifies the replicas that the handshake with `peer` is complete, and retries the waiting operations.
+    fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
+        let shared = &mut self.shared;
+        shared.membership.handle_peer_up(peer);
+        // Forwarded writes expire on the peer's clock, except those of a `Strong` cache and the appends of a history.
+        if !shared.settings.is_strong() && !shared.settings.config.name.starts_with(CACHE_PREFIX) {
+            shared.outbox.track_clock(peer, shared.membership.peers(), now);
+        }
+        self.share_departures(&Audience::only(peer), now);
         #[cfg(feature = "consensus")]
-        let context = InputContext { base, strong: self.strong.as_deref() };
-        #[cfg(not(feature = "consensus"))]
-        let context = InputContext { base };
-        Some(input(replica, context))
+        if let Some((strong, _)) = self.shared.strong_mut() {
+            strong.handle_peer_up(peer, now);
+        }
+        self.shared.with_each_replica(now, |replica, context| replica.handle_peer_up(peer, context));
+        self.retry_calls_and_notify();
     }
 
+    /// Notifies the replicas and the pending operations that all messages in flight to or from `peer` are
+    /// lost.
+    fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
+        self.shared.membership.handle_peer_down(peer);
+        self.shared.outbox.forget_clock(peer);
+        self.uses.forget_peer(peer);
+        #[cfg(feature = "consensus")]
+        if let Some((strong, _)) = self.shared.strong_mut() {
+            strong.handle_peer_down(peer, now);
+        }
+        self.shared.with_each_replica(now, |replica, context| replica.handle_peer_down(peer, context));
+        self.calls.lose_peer(peer, now, &mut self.shared);
+        self.shared.outbox.mark_changed();
+    }
+
+    /// Recomputes the participants. If they changed, recomputes the placement and notifies every replica.
+    fn members_changed(&mut self, now: Duration) {
+        let (membership, mut ctx) = self.shared.membership_mut(now);
+        let changes = membership.refresh(&mut ctx);
+        if changes.outvoted {
+            self.retry_calls_and_notify();
+        }
+        #[cfg(feature = "consensus")]
+        if let Some((strong, shard)) = self.shared.strong_mut() {
+            strong.handle_members(now, &shard);
+        }
+        if !changes.participants {
+            return;
+        }
+        let shared = &mut self.shared;
+        shared.replicas.place_on_ring(shared.membership.participants(), &shared.settings.config);
+        shared.notify_replicas(now);
+        self.calls.lose_departed_peers(now, shared);
+        self.server.expire_reply_caches(now);
+        self.retry_calls_and_notify();
+    }
+
+    fn share_departures(&mut self, audience: &Audience, now: Duration) {
+        let (membership, mut ctx) = self.shared.membership_mut(now);
+        membership.share_departures(audience, &mut ctx);
+    }
+
+    /// Retries all waiting operations, and tells the driver that the status may have changed.
+    fn retry_calls_and_notify(&mut self) {
+        self.calls.retry_all();
+        self.shared.outbox.mark_changed();
+    }
+}
+
+// Executing the consequences of an input.
+impl CacheNode {
     /// Runs to quiescence: processes replica effects, consensus effects and ready operations, in that order
     /// of priority.
     fn settle(&mut self, now: Duration) {
         loop {
             self.expire(now);
-            if let Some(index) = self.touched.pop_front() {
+            if let Some(index) = self.shared.replicas.pop_touched() {
                 self.process_replica_effects(index, now);
-            } else if self.process_strong_effect(now) {
-            } else if let Some(id) = self.ready.pop_first() {
-                self.attempt(id, now);
-            } else {
-                break;
+                continue;
             }
+            #[cfg(feature = "consensus")]
+            if self.shared.replicas.strong().is_some() && self.process_consensus_effect(now) {
+                continue;
+            }
+            let Some(id) = self.calls.pop_ready() else { break };
+            self.calls.attempt(id, now, &mut self.shared);
         }
-        if self.briefings.is_due {
-            self.send_briefings();
+        if self.shared.membership.owes_briefings() && !self.closed {
+            let (membership, mut ctx) = self.shared.membership_mut(now);
+            membership.send_briefings(&mut ctx);
         }
-        if std::mem::take(&mut self.changed) && !self.effects.ends_with_changed() {
-            self.effects.push_back(CacheEffect::Changed);
-        }
+        self.shared.outbox.flush_changed();
         self.debug_check();
     }
 
@@ -638,87 +735,107 @@ impl CacheNode {
     // Not inlined, because its large stack frame would slow down the inputs that touch no replica.
     #[inline(never)]
     fn process_replica_effects(&mut self, index: usize, now: Duration) {
-        while let Some(effect) = self.replicas.get_mut(index).and_then(Replica::poll_effect) {
+        while let Some(effect) = self.shared.replicas.get_mut(index).and_then(Replica::poll_effect) {
             match effect {
-                AnyEffect::Send { to, lane, message } => {
-                    let partition = self.partition_at(index);
-                    if message.ends_snapshot() {
+                ReplicaEffect::Send { to, lane, message } => {
+                    if matches!(message, ReplicaMessage::SnapshotChunk { last: true, .. }) {
                         self.uses.forget_snapshot_receiver(index, &to);
                     }
                     // Messages to a peer that is not up are dropped. The replica resynchronizes with the peer
                     // when it comes up.
-                    if let Some(session) = self.peers.session_up(&to) {
-                        let message = match message {
-                            AnyMessage::Plain(message) => {
-                                CacheMessage::Replica { partition, session, message }
-                            }
-                            #[cfg(feature = "consensus")]
-                            AnyMessage::Strong(message) => {
-                                let message = strong::StrongMessage::Copy { partition, message };
-                                CacheMessage::Strong { session, message }
-                            }
-                        };
-                        self.send(to, lane, message);
+                    if let Some(session) = self.shared.peers().session_up(&to) {
+                        let partition = self.shared.replicas.partition_at(index);
+                        self.shared.send(to, lane, CacheMessage::Replica { partition, session, message });
                     }
                 }
                 #[cfg(feature = "consensus")]
-                AnyEffect::Propose(change) => self.propose(change, now),
-                #[cfg(feature = "consensus")]
-                AnyEffect::Withdraw(change) => self.withdraw(&change),
-                AnyEffect::Written { ticket, result } => self.handle_written(ticket, result, now),
-                AnyEffect::Event(mut event) => {
-                    if let CacheEvent::Stalled { .. } = event {
-                        self.await_owners(index, now);
+                ReplicaEffect::SendStrong { to, lane, message } => {
+                    if matches!(message, CopyMessage::Piece { last: true, .. }) {
+                        self.uses.forget_snapshot_receiver(index, &to);
                     }
-                    if let CacheEvent::Conflict { loser, .. } = &mut event {
-                        scope::restore_loser(loser, &self.config);
+                    if let Some(session) = self.shared.peers().session_up(&to) {
+                        let partition = self.shared.replicas.partition_at(index);
+                        let message = strong::StrongMessage::Copy { partition, message };
+                        self.shared.send(to, lane, CacheMessage::Strong { session, message });
                     }
-                    self.effects.push_back(CacheEffect::Event(event));
                 }
-                AnyEffect::Changed => {
-                    self.changed = true;
-                    let partition = self.partition_at(index);
-                    self.ready.extend(self.pending.waiting_for(partition));
-                    if self.replicas.get(index).is_some_and(Replica::is_merging) {
-                        // The other side may have invalidated any key.
-                        self.loads.invalidate_if(partition, |_| true);
+                #[cfg(feature = "consensus")]
+                ReplicaEffect::Propose(change) => {
+                    if let Some((strong, _)) = self.shared.strong_mut() {
+                        strong.propose(change, now);
                     }
-                    self.report_uses_to_new_owners(index);
+                }
+                #[cfg(feature = "consensus")]
+                ReplicaEffect::Withdraw(change) => {
+                    if let Some((strong, _)) = self.shared.strong_mut() {
+                        strong.withdraw(&change);
+                    }
+                }
+                ReplicaEffect::Written { ticket: id, result } => match self.calls.partition_of(id) {
+                    Some(partition) => {
+                        self.calls.handle_written(id, partition, result, now, &mut self.shared)
+                    }
+                    None => self.server.finish_forwarded_write(id, result, now, &mut self.shared),
+                },
+                ReplicaEffect::Event(event) => self.publish_event(index, event, now),
+                ReplicaEffect::Changed => self.on_replica_changed(index),
+            }
+        }
+        let next_deadline =
+            self.shared.replicas.get(index).and_then(|replica| replica.store().next_deadline());
+        self.expiry.schedule(next_deadline);
+        self.memory.account(index, now, &mut self.shared, &mut self.uses);
+        self.shared.replicas.set_alarm(index);
+    }
+
+    /// Passes an event of the replica at `index` on to the application.
+    fn publish_event(&mut self, index: usize, mut event: CacheEvent, now: Duration) {
+        let shared = &mut self.shared;
+        if let CacheEvent::Stalled { .. } = event
+            && let Some(stalled) = shared.replicas.get(index).and_then(Replica::config)
+        {
+            shared.membership.await_owners(stalled, shared.settings.config.loss_policy, now);
+        }
+        if let CacheEvent::Conflict { loser, .. } = &mut event {
+            scope::restore_loser(loser, &shared.settings.config);
+        }
+        shared.outbox.push(CacheEffect::Event(event));
+    }
+
+    /// Handles a possible change of a partition's primary, owners or state.
+    fn on_replica_changed(&mut self, index: usize) {
+        let shared = &mut self.shared;
+        shared.outbox.mark_changed();
+        let partition = shared.replicas.partition_at(index);
+        self.calls.retry_partition(partition);
+        if shared.replicas.get(index).is_some_and(Replica::is_merging) {
+            // The other side of the split may have invalidated any key.
+            shared.invalidate_loads(partition);
+        }
+        self.uses.report_to_new_owners(index, shared);
+    }
+
+    /// Executes one effect of the consensus group. Returns `false` if there was none.
+    #[cfg(feature = "consensus")]
+    fn process_consensus_effect(&mut self, now: Duration) -> bool {
+        let shared = &mut self.shared;
+        let Some((strong, mut shard)) = shared.strong_mut() else { return false };
+        match strong.step(now, &mut shard) {
+            strong::Step::Idle => return false,
+            strong::Step::Handled => {}
+            strong::Step::GroupReplaced => {
+                shared.with_each_replica(now, |replica, context| replica.handle_new_group(context));
+            }
+            strong::Step::Decided(partition) => {
+                if let Some(index) = shared.replicas.index_of(partition) {
+                    shared.with_replica(index, now, |replica, context| replica.handle_decided(context));
+                }
+                if let Some((strong, _)) = shared.strong_mut() {
+                    strong.renew_leases(now);
                 }
             }
         }
-        self.expiry.schedule(self.replicas.get(index).and_then(|replica| replica.store().next_deadline()));
-        self.account_memory(index, now);
-        self.set_alarm(index);
-    }
-
-    /// Executes one consensus effect. Returns `false` if there was none.
-    fn process_strong_effect(&mut self, now: Duration) -> bool {
-        #[cfg(feature = "consensus")]
-        return self.process_consensus_effect(now);
-        #[cfg(not(feature = "consensus"))]
-        {
-            let _ = now;
-            false
-        }
-    }
-
-    fn set_alarm(&mut self, index: usize) {
-        let Some(wanted) = self.replicas.get(index).and_then(Replica::poll_timeout) else { return };
-        let Some(alarm) = self.alarm_of.get_mut(index) else { return };
-        if alarm.is_some_and(|at| at <= wanted) {
-            return;
-        }
-        if let Some(old) = alarm.replace(wanted) {
-            self.alarms.remove(&(old, index));
-        }
-        self.alarms.insert((wanted, index));
-    }
-
-    /// Returns the partition of the replica at an index.
-    fn partition_at(&self, index: usize) -> PartitionId {
-        let number = u32::try_from(index).unwrap_or(u32::MAX).saturating_mul(self.shard.of);
-        PartitionId::new(number.saturating_add(self.shard.index))
+        true
     }
 }
 
@@ -736,18 +853,43 @@ impl CacheNode {
         mut options: Options,
         now: Duration,
     ) {
-        if self.config.write_mode == WriteMode::Strong {
+        if self.shared.settings.is_strong() {
             options.write_mode = WriteMode::Strong;
         }
         self.expire(now);
-        self.begin(ticket, partition, operation, options, now);
+        if self.closed {
+            self.shared.outbox.push(CacheEffect::Done { ticket, result: Err(CacheError::Stopped) });
+        } else {
+            self.calls.begin(ticket, partition, operation, options, now, &mut self.shared);
+        }
         self.settle(now);
     }
 
     /// Cancels an operation, so that no `Done` follows. A write that has already started may still be
     /// applied.
     pub fn cancel(&mut self, ticket: u64) {
-        self.abandon(ticket);
+        self.calls.abandon(ticket, &mut self.shared);
+    }
+
+    /// Removes the records whose deadline has passed. This produces no output, and the timer that is already
+    /// set covers its consequences.
+    #[inline]
+    pub(crate) fn expire(&mut self, now: Duration) {
+        self.shared.outbox.set_time(now);
+        self.expiry.expire(now, &mut self.shared);
+    }
+
+    /// Shrinks every replica by `fraction` of its size, but its records not below `floor` bytes. Returns `false` if a
+    /// further call could not free more before other nodes have responded.
+    pub(crate) fn evict(&mut self, fraction: f64, floor: u64, now: Duration) -> bool {
+        if self.closed {
+            return false;
+        }
+        self.expire(now);
+        self.server.shrink(memory::share_of_limit(&self.shared) / 8);
+        let progress = self.memory.evict(fraction, floor, now, &mut self.shared, &mut self.uses);
+        self.settle(now);
+        progress
     }
 
     /// Lets a stalled partition resume with the reachable replicas, or empty if there are none. The operator
@@ -757,21 +899,49 @@ impl CacheNode {
     /// Returns [`CacheError::NoQuorum`] if this is a `Strong` cache whose consensus group cannot currently
     /// decide. The request then has no effect.
     pub fn accept_loss(&mut self, partition: PartitionId, now: Duration) -> Result<(), CacheError> {
-        let index = self.index_of(partition).filter(|_| !self.closed);
-        let result = index
-            .and_then(|index| self.with_replica(index, now, |replica, context| replica.accept_loss(context)));
+        let mut result = None;
+        if !self.closed
+            && let Some(index) = self.shared.replicas.index_of(partition)
+        {
+            result = self.shared.with_replica(index, now, |replica, context| replica.accept_loss(context));
+        }
         self.settle(now);
         result.unwrap_or(Ok(()))
     }
 
-    /// Starts handing over all partitions. The node keeps serving meanwhile; see [`CacheNode::is_drained`].
-    pub fn drain(&mut self, now: Duration) {
-        if self.closed || self.draining {
+    /// Gives up all absent participants, which makes this side the majority.
+    pub(crate) fn give_up_absent(&mut self, now: Duration) {
+        if !self.closed {
+            self.shared.membership.give_up_absent(now);
+            self.members_changed(now);
+            self.settle(now);
+        }
+    }
+
+    /// Switches to the data format that release 0.1.0 cannot read, tells the peers, and excludes the old ones.
+    pub(crate) fn switch_format(&mut self, now: Duration) {
+        let shared = &mut self.shared;
+        if self.closed || shared.peers().has_new_format() {
             return;
         }
-        self.draining = true;
-        for (peer, hello) in self.peers.drain(&self.config) {
-            self.send(peer, Lane::Control, hello);
+        for (peer, hello) in shared.membership.peers_mut().switch_format(&shared.settings.config) {
+            shared.send(peer, Lane::Control, hello);
+        }
+        for peer in shared.peers().known() {
+            self.reconsider_release(&peer, now);
+        }
+        self.shared.outbox.mark_changed();
+        self.settle(now);
+    }
+
+    /// Starts handing over all partitions. The node keeps serving meanwhile; see [`CacheNode::is_drained`].
+    pub fn drain(&mut self, now: Duration) {
+        let shared = &mut self.shared;
+        if self.closed || shared.peers().has_begun_drain() {
+            return;
+        }
+        for (peer, hello) in shared.membership.peers_mut().drain(&shared.settings.config) {
+            shared.send(peer, Lane::Control, hello);
         }
         self.members_changed(now);
         self.settle(now);
@@ -787,14 +957,17 @@ impl CacheNode {
         }
         self.settle(now);
         self.closed = true;
-        let linked: Vec<Peer> = self.peers.linked().cloned().collect();
-        linked.into_iter().for_each(|peer| self.send(peer, Lane::Control, CacheMessage::Bye));
-        self.fail_all();
-        self.alarms.clear();
-        self.replicas.clear();
-        self.clocks.clear();
-        self.memory = memory::Memory::default();
-        self.effects.push_back(CacheEffect::Changed);
+        let shared = &mut self.shared;
+        let linked: Vec<Peer> = shared.peers().linked().cloned().collect();
+        for peer in linked {
+            shared.send(peer, Lane::Control, CacheMessage::Bye);
+        }
+        self.calls.fail_all(shared);
+        self.server = Server::default();
+        self.memory = Memory::default();
+        shared.replicas.close();
+        shared.outbox.forget_all_clocks();
+        shared.outbox.push(CacheEffect::Changed);
     }
 }
 
@@ -806,10 +979,31 @@ impl CacheNode {
         if self.closed {
             return None;
         }
-        let mut next = earliest(self.alarms.first().map(|(at, _)| *at), self.pending.next_wake());
-        next = earliest(next, earliest(self.peers.next_wake(), self.stable.poll_timeout()));
+        let mut next = earliest(self.shared.replicas.next_alarm(), self.calls.poll_timeout());
+        next = earliest(next, self.shared.membership.poll_timeout());
         #[cfg(feature = "consensus")]
-        let next = earliest(next, self.strong_wake());
-        earliest(next, earliest(self.expiry.wake, earliest(self.memory.wake, self.uses.wake)))
+        if let Some(strong) = self.shared.replicas.strong() {
+            next = earliest(next, strong.poll_timeout());
+        }
+        next = earliest(next, self.expiry.poll_timeout());
+        next = earliest(next, self.memory.poll_timeout());
+        earliest(next, self.uses.poll_timeout())
+    }
+
+    #[inline]
+    pub(crate) fn has_outputs(&self) -> bool {
+        self.shared.outbox.len() > 0
+    }
+
+    /// Passes each output to `visit` in place, and then drops them all. That is cheaper than moving each one out
+    /// with [`CacheNode::poll_output`].
+    #[inline]
+    pub(crate) fn drain_outputs(&mut self, visit: impl FnMut(&mut Output)) {
+        self.shared.outbox.drain(visit);
+    }
+
+    /// Returns the next output. Call it until it returns `None` after every input and command.
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
+        self.shared.outbox.pop()
     }
 }

@@ -29,6 +29,8 @@ use super::message::CacheMessage;
 
 mod format;
 
+pub(super) use format::HelloOutcome;
+
 /// How long to wait for a joining node whose link failed before it entered the view. This is also how long a
 /// link may stall before it becomes suspect.
 ///
@@ -74,9 +76,9 @@ struct PeerState {
     hello_acked: bool,
     /// The conflicting option, if any.
     mismatch: Option<CacheError>,
-    /// `None` until the peer has answered. They belong to its incarnation, so they outlast a link.
+    /// The peer's capabilities; `None` until it has reported them. They belong to its incarnation, so they outlast a link.
     capabilities: Option<Capabilities>,
-    /// A `Hello` that waits for the capabilities or for a switch; see [`format`](mod@format).
+    /// A `Hello` that waits for the peer's capabilities or for a switch of the data format; see [`format`](mod@format).
     deferred: Option<Hello>,
     /// The opening number and drain flag of the peer's last answer without the marker on the current link; see
     /// [`format`](mod@format).
@@ -138,14 +140,14 @@ pub(super) struct Peers {
     settled: bool,
     view: BTreeSet<Peer>,
     known: BTreeMap<Peer, PeerState>,
-    /// The capabilities that all nodes in the view are known to have, which saves a write the pass over them.
+    /// The capabilities that all nodes in the view are known to have, so that a write need not check each node.
     common: Capabilities,
     /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
     lingering: BTreeMap<Peer, Duration>,
     /// Some peer has announced matching options since the cache was opened.
-    pub(super) met_participant: bool,
+    met_participant: bool,
     /// Some peer has announced conflicting options since the cache was opened.
-    pub(super) met_mismatch: bool,
+    met_mismatch: bool,
     /// `true` once the shard may hold data that release 0.1.0 cannot read.
     new_format: bool,
     /// `true` once a node of release 0.1.0 has participated.
@@ -155,17 +157,16 @@ pub(super) struct Peers {
 // Getters.
 impl Peers {
     pub(super) fn new(me: Peer, shards: u32, opening: u32) -> Self {
-        let (view, known, lingering) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
         Self {
             me,
             opening,
             shards,
             draining: false,
             settled: false,
-            view,
-            known,
+            view: BTreeSet::new(),
+            known: BTreeMap::new(),
             common: Capabilities::current(),
-            lingering,
+            lingering: BTreeMap::new(),
             new_format: false,
             met_old_release: false,
             met_participant: false,
@@ -208,6 +209,21 @@ impl Peers {
         self.view.contains(peer) && (*peer == self.me || self.opening_of(peer).is_some())
     }
 
+    /// Returns `true` if this node is draining.
+    pub(super) fn has_begun_drain(&self) -> bool {
+        self.draining
+    }
+
+    /// Returns `true` if some peer has announced matching options since the cache was opened.
+    pub(super) fn has_met_participant(&self) -> bool {
+        self.met_participant
+    }
+
+    /// Returns `true` if some peer has announced conflicting options since the cache was opened.
+    pub(super) fn has_met_mismatch(&self) -> bool {
+        self.met_mismatch
+    }
+
     pub(super) fn is_draining(&self, peer: &Peer) -> bool {
         if *peer == self.me {
             return self.draining;
@@ -239,7 +255,7 @@ impl Peers {
         }
         for peer in self.view.iter().filter(|peer| **peer != self.me) {
             let known = self.known.get(peer);
-            let has = known.and_then(|known| known.capabilities).map(|it| it.has(capability));
+            let has = known.and_then(|known| known.capabilities).map(|theirs| theirs.has(capability));
             match (known.map_or(Announcement::Nothing, |known| known.announced), has) {
                 (Announcement::NotOpen | Announcement::Differs { .. }, _) | (_, Some(true)) => {}
                 (Announcement::Open { .. }, Some(false)) => support.lacking.push(peer.clone()),
@@ -247,6 +263,19 @@ impl Peers {
             }
         }
         support
+    }
+
+    /// Returns `Ok(true)` if every participant has been upgraded, and `Ok(false)` while that is unknown.
+    ///
+    /// # Errors
+    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant runs release 0.1.0.
+    pub(super) fn is_upgraded(&self, feature: &str) -> Result<bool, CacheError> {
+        let support = self.support(Capability::CacheCommands);
+        if support.lacking.is_empty() {
+            return Ok(support.unknown.is_empty());
+        }
+        let nodes = support.lacking.into_iter().map(|peer| peer.node).collect();
+        Err(CacheError::NeedsUpgrade { feature: feature.into(), nodes })
     }
 
     /// Returns this node's opening number.
@@ -284,12 +313,16 @@ impl Peers {
     /// That is the case if the nodes with conflicting options, whether or not they agree with each other,
     /// outnumber the participants. In a tie, the side that has the lowest incarnation keeps serving.
     pub(super) fn outvoted(&self) -> Option<CacheError> {
-        let (theirs, ours) = (self.differing().count(), self.participants().count());
+        let theirs = self.differing().count();
+        let ours = self.participants().count();
         let since = |peer: &&Peer| (peer.incarnation, peer.node.clone());
         let oldest = self.differing().min_by_key(since)?;
         let older = || self.participants().min_by_key(since).is_none_or(|own| since(&oldest) < since(&own));
-        let outvoted = theirs > ours || (theirs == ours && older());
-        self.known.get(oldest).filter(|_| outvoted)?.mismatch.clone()
+        let is_outvoted = theirs > ours || (theirs == ours && older());
+        if !is_outvoted {
+            return None;
+        }
+        self.known.get(oldest)?.mismatch.clone()
     }
 
     /// Returns `true` if the set of participants is fully known: the view is settled, every member has
@@ -339,7 +372,8 @@ impl Peers {
         if view == self.view && settled == self.settled {
             return false;
         }
-        (self.view, self.settled) = (view, settled);
+        self.view = view;
+        self.settled = settled;
         let view = &self.view;
         self.lingering.retain(|peer, _| !view.contains(peer));
         self.prune_departed();
@@ -364,14 +398,20 @@ impl Peers {
         // The node has reconnected, possibly in a later incarnation, so stop waiting for it.
         self.lingering.retain(|lingering, _| lingering.node != peer.node);
         let known = self.known.entry(peer.clone()).or_default();
-        let new = !std::mem::replace(&mut known.link, true);
-        new.then(|| self.hello(config.terms(), false))
+        if known.link {
+            return None;
+        }
+        known.link = true;
+        Some(self.hello(config.terms(), false))
     }
 
     /// Records the capabilities of a known peer. Returns `true` if they are new.
     pub(super) fn handle_capabilities(&mut self, peer: &Peer, capabilities: Capabilities) -> bool {
-        let are_new =
-            self.known.get_mut(peer).is_some_and(|it| it.capabilities.replace(capabilities).is_none());
+        let mut are_new = false;
+        if let Some(known) = self.known.get_mut(peer) {
+            are_new = known.capabilities.is_none();
+            known.capabilities = Some(capabilities);
+        }
         self.update_common();
         are_new
     }
@@ -386,7 +426,9 @@ impl Peers {
         }
         let Some(known) = self.known.get_mut(peer) else { return false };
         let was_up = known.is_up();
-        (known.link, known.has_our_hello, known.hello_acked) = (false, false, false);
+        known.link = false;
+        known.has_our_hello = false;
+        known.hello_acked = false;
         known.deferred = None;
         known.unmarked_answer = None;
         self.prune_departed();
@@ -421,7 +463,8 @@ impl Peers {
         }
         self.met_participant |= disagreement.is_none();
         self.met_mismatch |= disagreement.is_some();
-        let (was_up, before) = (known.is_up(), known.announced);
+        let was_up = known.is_up();
+        let before = known.announced;
         known.announced = match &disagreement {
             Some(_) => Announcement::Differs { opening: hello.opening },
             None => Announcement::Open { opening: hello.opening, draining: hello.draining },
@@ -475,10 +518,12 @@ impl Peers {
     /// Handles `NotOpen` or `Bye`.
     pub(super) fn handle_not_open(&mut self, from: &Peer) -> PeerUpdate {
         let Some(known) = self.known.get_mut(from) else { return PeerUpdate::default() };
-        let (down, changed) = (known.is_up(), known.announced != Announcement::NotOpen);
+        let down = known.is_up();
+        let changed = known.announced != Announcement::NotOpen;
         known.announced = Announcement::NotOpen;
         known.deferred = None;
-        (known.has_our_hello, known.hello_acked) = (false, false);
+        known.has_our_hello = false;
+        known.hello_acked = false;
         PeerUpdate { down, changed, ended: changed && known.was_up, ..PeerUpdate::default() }
     }
 

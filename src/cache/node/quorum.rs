@@ -74,10 +74,15 @@ pub(super) struct Quorum {
     /// The newest known epoch and its owners.
     config: Option<(Epoch, Vec<Peer>)>,
     /// Accepts a single response as a quorum. Set only by mutation tests.
-    pub(super) accept_single_response: bool,
+    accept_single_response: bool,
 }
 
 impl Quorum {
+    /// Breaks the quorum rule, for a mutation test.
+    pub(super) fn accept_single_response(&mut self) {
+        self.accept_single_response = true;
+    }
+
     /// Adopts an epoch and its owners, if the epoch is the newest so far.
     pub(super) fn learn(&mut self, epoch: &Epoch, owners: &[Peer]) {
         if !owners.is_empty() && self.config.as_ref().is_none_or(|(known, _)| known < epoch) {

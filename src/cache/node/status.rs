@@ -1,19 +1,20 @@
-//! Read-only reports of a shard: partition status, readiness, drain progress and invariant checks.
+//! Read-only reports of a shard: partition status, readiness, drain progress, membership, memory and invariant checks.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cache::config::WriteMode;
+use crate::cache::error::CacheError;
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::{Config, OwnerState};
+use crate::cache::replica::{Config, OwnerState, Participants};
 use crate::cache::store::Store;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
-use super::CacheNode;
 use super::any_replica::Replica;
 use super::effect::{PartitionStatus, Readiness};
 use super::peers::Support;
-use super::reply_cache::ReplyCache;
+use super::{CacheNode, memory};
 
 /// The time allowed for creating a partition or replacing its lost owners. The slowest case is a `Strong` cache, which
 /// waits about 2 s for leases and an election.
@@ -28,14 +29,23 @@ pub(crate) enum Availability {
     Complete,
 }
 
+/// The participants of a cache, as a partitioned service reads them. The fields are those of [`Participants`].
+#[derive(Clone, Debug)]
+pub(crate) struct ParticipantSummary {
+    pub(crate) live: BTreeSet<Peer>,
+    pub(crate) draining: BTreeSet<Peer>,
+    pub(crate) ended: BTreeSet<Peer>,
+    pub(crate) complete: bool,
+    pub(crate) has_joined: bool,
+}
+
 impl CacheNode {
     /// Returns this node's view of a partition. A partition of another shard is reported as `Absent`.
     pub fn status(&self, partition: PartitionId) -> PartitionStatus {
-        let index = self.index_of(partition);
-        let replica = index.and_then(|index| self.replicas.get(index));
+        let replica = self.shared.replicas.of(partition);
         let known = replica.and_then(Replica::config);
         let state = replica.map_or(OwnerState::Absent, Replica::state);
-        let held = replica.filter(|_| state != OwnerState::Absent).map(Replica::store);
+        let held = if state == OwnerState::Absent { None } else { replica.map(Replica::store) };
         let serving = replica.is_some_and(|replica| replica.serving().is_some());
         let behind = replica.and_then(Replica::lagging_owners);
         PartitionStatus {
@@ -45,7 +55,7 @@ impl CacheNode {
             epoch: known.map(|known| known.epoch.clone()),
             primary: known.map(|known| known.epoch.primary.clone()),
             owners: known.map(|known| known.owners.clone()).unwrap_or_default(),
-            wanted: index.and_then(|index| self.wanted.get(index)).cloned().unwrap_or_default(),
+            wanted: self.shared.replicas.wanted(partition).to_vec(),
             records: held.map_or(0, Store::len),
             bytes: held.map_or(0, Store::bytes),
             lag: behind.as_ref().map(|behind| behind.iter().map(|(_, writes)| *writes).max().unwrap_or(0)),
@@ -66,17 +76,16 @@ impl CacheNode {
     /// view.
     pub fn readiness_without(&self, suspect: &[Peer]) -> Readiness {
         let mut readiness = Readiness {
-            unknown: self.peers.unknown().cloned().collect(),
-            differs: self.peers.differing().cloned().collect(),
-            suspect: suspect.iter().filter(|peer| self.peers.takes_part(peer)).cloned().collect(),
-            nodes: u32::try_from(self.peers.participants().count()).unwrap_or(u32::MAX),
+            unknown: self.shared.peers().unknown().cloned().collect(),
+            differs: self.shared.peers().differing().cloned().collect(),
+            suspect: suspect.iter().filter(|peer| self.shared.peers().takes_part(peer)).cloned().collect(),
+            nodes: u32::try_from(self.shared.peers().participants().count()).unwrap_or(u32::MAX),
             ..Readiness::default()
         };
-        for (index, partition) in self.shard.partitions(self.config.partitions).enumerate() {
+        for (index, partition) in self.shared.settings.partitions().enumerate() {
             readiness.partitions += 1;
-            let (Some(replica), Some(wanted)) = (self.replicas.get(index), self.wanted.get(index)) else {
-                continue;
-            };
+            let Some(replica) = self.shared.replicas.get(index) else { continue };
+            let wanted = self.shared.replicas.wanted_at(index);
             let known = self.served_config(replica, suspect);
             readiness.served += u32::from(known.is_some());
             if known.is_some_and(|known| self.is_complete(replica, known, wanted, suspect)) {
@@ -90,58 +99,68 @@ impl CacheNode {
 
     /// Returns the state of each partition, without counting the replicas on the `suspect` peers.
     pub(crate) fn availability(&self, suspect: &[Peer]) -> Vec<(PartitionId, Availability)> {
-        let of = |(replica, wanted): (&Replica, &Vec<Peer>)| match self
-            .served_config(replica, suspect)
-            .filter(|known| self.is_writable(known, suspect))
-        {
-            Some(known) if self.is_complete(replica, known, wanted, suspect) => Availability::Complete,
-            Some(_) => Availability::Degraded,
-            None => Availability::Unavailable,
+        let availability = |(replica, wanted): (&Replica, &[Peer])| {
+            let Some(known) = self.served_config(replica, suspect) else { return Availability::Unavailable };
+            if !self.is_writable(known, suspect) {
+                Availability::Unavailable
+            } else if self.is_complete(replica, known, wanted, suspect) {
+                Availability::Complete
+            } else {
+                Availability::Degraded
+            }
         };
-        self.shard
-            .partitions(self.config.partitions)
-            .zip(self.replicas.iter().zip(&self.wanted).map(of))
-            .collect()
+        let states = self.shared.replicas.iter_with_wanted().map(availability);
+        self.shared.settings.partitions().zip(states).collect()
     }
 
     /// Returns the number of partitions none of whose owners is a participant on this side.
     pub(crate) fn partitions_without_owners(&self) -> usize {
-        let configs = self.replicas.iter().filter_map(Replica::config);
-        configs.filter(|known| !known.owners.iter().any(|owner| self.members.live.contains(owner))).count()
+        let configs = self.shared.replicas.configs();
+        configs
+            .filter(|known| !known.owners.iter().any(|owner| self.shared.participants().live.contains(owner)))
+            .count()
     }
 
     /// Returns `false` if a served partition has too few owners, or the cache too few nodes, to confirm a write.
     fn is_writable(&self, known: &Config, suspect: &[Peer]) -> bool {
-        let (config, owners) = (&self.config, known.owners.len());
+        let config = &self.shared.settings.config;
+        let owners = known.owners.len();
         let reachable = known.owners.iter().filter(|owner| self.is_reachable(owner, suspect)).count();
-        // A write outlasts the removal of the other owners, where that is possible.
+        // A waiting write is committed once the unreachable owners have been removed, if enough remain to remove them.
         let can_commit = match config.write_mode {
             WriteMode::Async => true,
             WriteMode::Sync => {
-                2 * reachable >= owners && 2 * self.members.live.len() > config.expected_nodes.unwrap_or(0)
+                2 * reachable >= owners
+                    && 2 * self.shared.participants().live.len() > config.expected_nodes.unwrap_or(0)
             }
             WriteMode::Strong => reachable == owners || self.may_change_owners(),
         };
-        let is_outside = config.require_majority && self.members.outside.is_some();
-        can_commit && reachable >= config.min_copies && !is_outside && self.outvoted.is_none()
+        let is_outside =
+            config.require_majority && self.shared.participants().side.shortfall_in_cache_or_scope.is_some();
+        can_commit
+            && reachable >= config.min_copies
+            && !is_outside
+            && self.shared.membership.outvoted().is_none()
     }
 
     fn is_reachable(&self, peer: &Peer, suspect: &[Peer]) -> bool {
-        *peer == self.me || (self.members.up.contains(peer) && !suspect.contains(peer))
+        *peer == self.shared.settings.me
+            || (self.shared.participants().up.contains(peer) && !suspect.contains(peer))
     }
 
     /// Returns the partition's config if it has a reachable primary.
     fn served_config<'a>(&self, replica: &'a Replica, suspect: &[Peer]) -> Option<&'a Config> {
-        let serves = |primary: &Peer| match *primary == self.me {
+        let serves = |primary: &Peer| match *primary == self.shared.settings.me {
             true => replica.serving().is_some(),
-            false => self.members.live.contains(primary) && self.is_reachable(primary, suspect),
+            false => self.shared.participants().live.contains(primary) && self.is_reachable(primary, suspect),
         };
         replica.config().filter(|known| serves(&known.epoch.primary))
     }
 
     /// Returns `true` if a served partition has its full number of reachable owners.
     fn is_complete(&self, replica: &Replica, known: &Config, wanted: &[Peer], suspect: &[Peer]) -> bool {
-        let in_step = (replica.is_active() || !known.owners.contains(&self.me)) && !replica.is_merging();
+        let in_step = (replica.is_active() || !known.owners.contains(&self.shared.settings.me))
+            && !replica.is_merging();
         let reachable = known.owners.iter().filter(|owner| self.is_reachable(owner, suspect)).count();
         in_step && !wanted.is_empty() && reachable >= wanted.len() && self.is_consensus_healthy()
     }
@@ -153,34 +172,51 @@ impl CacheNode {
     /// only the node that would take it over knows that. It counts until [`TAKEOVER_TIME`] after the last change of
     /// the participants.
     pub(crate) fn moving_partitions(&self, now: Duration) -> usize {
-        let may_take_over =
-            !self.members.complete || now < self.members_changed_at.saturating_add(TAKEOVER_TIME);
+        let participants = self.shared.participants();
+        let changed_at = self.shared.membership.changed_at();
+        let may_take_over = !participants.complete || now < changed_at.saturating_add(TAKEOVER_TIME);
         let may_change_owners = self.may_change_owners();
-        let is_moving = |(replica, wanted): &(&Replica, &Vec<Peer>)| {
-            let is_placed = self.served_config(replica, &[]).is_some_and(|known| {
-                // The ends of a broken link place the partitions by other rings, and may have too few nodes for a copy.
-                if self.side.joined_in_dispute {
-                    let has_copy = replica.is_active() && known.owners.contains(&self.me);
-                    return has_copy || (!wanted.contains(&self.me) && known.owners.len() >= wanted.len());
-                }
-                known.owners.len() == wanted.len()
-                    && wanted.iter().all(|peer| known.owners.contains(peer))
-                    && self.is_complete(replica, known, wanted, &[])
-            });
-            let has_owners = |known: &Config| known.owners.iter().all(|it| self.members.live.contains(it));
-            !is_placed && (may_take_over || (may_change_owners && replica.config().is_some_and(has_owners)))
+        let has_owners = |known: &Config| known.owners.iter().all(|owner| participants.live.contains(owner));
+        let is_moving = |(replica, wanted): &(&Replica, &[Peer])| {
+            let may_move = may_take_over || (may_change_owners && replica.config().is_some_and(has_owners));
+            may_move && !self.is_placed(replica, wanted)
         };
-        self.replicas.iter().zip(&self.wanted).filter(is_moving).count()
+        self.shared.replicas.iter_with_wanted().filter(is_moving).count()
+    }
+
+    /// Returns `true` if a partition is served, and complete on the `wanted` owners.
+    fn is_placed(&self, replica: &Replica, wanted: &[Peer]) -> bool {
+        let Some(known) = self.served_config(replica, &[]) else { return false };
+        // While a link is broken, its two ends see different rings, and may see too few nodes for all replicas. So only
+        // this node's own replica is judged.
+        if self.shared.membership.scope_side().joined_in_dispute {
+            let has_replica = replica.is_active() && known.owners.contains(&self.shared.settings.me);
+            return has_replica
+                || (!wanted.contains(&self.shared.settings.me) && known.owners.len() >= wanted.len());
+        }
+        known.owners.len() == wanted.len()
+            && wanted.iter().all(|peer| known.owners.contains(peer))
+            && self.is_complete(replica, known, wanted, &[])
+    }
+
+    /// Returns `true` unless this is a `Strong` cache whose consensus group lacks a leader or its full set of
+    /// voters.
+    fn is_consensus_healthy(&self) -> bool {
+        #[cfg(feature = "consensus")]
+        return self.shared.replicas.strong().is_none_or(|strong| strong.consensus().is_whole());
+        #[cfg(not(feature = "consensus"))]
+        true
     }
 
     /// Returns `false` if a change of owners needs a majority that is not present.
     fn may_change_owners(&self) -> bool {
         #[cfg(feature = "consensus")]
-        if let Some(consensus) = self.strong.as_ref().map(|strong| strong.consensus()) {
+        if let Some(consensus) = self.shared.replicas.strong().map(|strong| strong.consensus()) {
             let (present, majority) = consensus.quorum();
             return consensus.is_viable() && present >= majority;
         }
-        !self.config.require_majority || self.members.outside.is_none()
+        !self.shared.settings.config.require_majority
+            || self.shared.participants().side.shortfall_in_cache_or_scope.is_none()
     }
 
     /// Returns `true` if the shard is closed, or has nothing left to hand over after [`CacheNode::drain`].
@@ -190,19 +226,23 @@ impl CacheNode {
     pub fn is_drained(&self) -> bool {
         let taker = self.has_taker();
         #[cfg(feature = "consensus")]
-        if self.draining && !self.closed && self.is_needed_as_voter(taker) {
+        if self.shared.peers().has_begun_drain()
+            && !self.closed
+            && let Some(strong) = self.shared.replicas.strong()
+            && strong.is_needed_as_voter(taker, &self.shared.membership, &self.shared.settings)
+        {
             return false;
         }
         let done = |replica: &Replica| {
             replica.state() == OwnerState::Absent || (!taker && replica.store().is_empty())
         };
-        // A peer that has just returned is about to merge them.
-        let may_merge = || !self.members.complete && self.has_unmerged_deletes();
+        // While the participants are unsettled, a peer may be returning that would merge this node's deletes.
+        let may_merge = || !self.shared.participants().complete && self.has_unmerged_deletes();
         self.closed
-            || (self.draining
-                && self.replicas.iter().all(done)
+            || (self.shared.peers().has_begun_drain()
+                && self.shared.replicas.iter().all(done)
                 && !self.is_needed_for_majority()
-                && !self.stable.delays_drain()
+                && !self.shared.membership.stable().delays_drain()
                 && !may_merge())
     }
 
@@ -210,49 +250,156 @@ impl CacheNode {
     pub(crate) fn has_unmerged_deletes(&self) -> bool {
         let has_deletes =
             |store: &Store| store.spares_deletes() && (store.tombstones() > 0 || store.floor().is_some());
-        !self.closed && !self.has_taker() && self.replicas.iter().map(Replica::store).any(has_deletes)
+        !self.closed && !self.has_taker() && self.shared.replicas.iter().map(Replica::store).any(has_deletes)
     }
 
     /// Returns `true` if this node is draining and holds records that no peer can take: every member of the
     /// view has announced its status, and all participants are draining.
     pub fn has_no_taker(&self) -> bool {
         let keeps = |replica: &Replica| replica.state() != OwnerState::Absent && !replica.store().is_empty();
-        let no_peers = self.draining && self.members.complete && !self.has_taker();
-        !self.closed && no_peers && self.replicas.iter().any(keeps)
+        let no_peers =
+            self.shared.peers().has_begun_drain() && self.shared.participants().complete && !self.has_taker();
+        !self.closed && no_peers && self.shared.replicas.iter().any(keeps)
     }
 
     /// Returns `true` if another participant is not draining.
     fn has_taker(&self) -> bool {
-        let stays = |peer: &Peer| !self.members.draining.contains(peer) && *peer != self.me;
-        self.members.live.iter().any(stays)
+        let stays = |peer: &Peer| {
+            !self.shared.participants().draining.contains(peer) && *peer != self.shared.settings.me
+        };
+        self.shared.participants().live.iter().any(stays)
     }
 
     /// Returns `false` if no peer can rely on this opening of the cache, and it has not served as a cluster of
     /// its own: it has met only peers with other options, or has not started any partition.
     pub(crate) fn took_part(&self) -> bool {
-        let started = self.replicas.iter().any(|replica| replica.config().is_some());
-        self.peers.met_participant || (started && !self.peers.met_mismatch)
+        let started = self.shared.replicas.iter().any(|replica| replica.config().is_some());
+        self.shared.peers().has_met_participant() || (started && !self.shared.peers().has_met_mismatch())
     }
 
     /// Returns the participants that lack a capability or have not answered.
     pub(crate) fn support(&self, capability: Capability) -> Support {
-        self.peers.support(capability)
+        self.shared.peers().support(capability)
+    }
+
+    /// If a participant on this side is outside the majority, returns the number of voters in its view and the number
+    /// that it needs. The writes to its partitions may lose, whichever node they come from.
+    pub(crate) fn shortfall(&self) -> Option<(usize, usize)> {
+        self.shared.membership.shortfall()
+    }
+
+    /// Returns `true` if the cache requires a majority, and the nodes that stay would lose it without this one. That
+    /// ends when the absent nodes return or lose their votes.
+    pub(crate) fn is_needed_for_majority(&self) -> bool {
+        self.shared.settings.config.require_majority
+            && self.shared.membership.stable().is_needed_for_majority()
+    }
+
+    /// Returns the voters of a `Strong` shard's consensus group, as far as this node knows them.
+    pub(crate) fn voters(&self) -> Vec<Peer> {
+        self.shared.replicas.consensus_voters()
+    }
+
+    /// Returns `true` if the consensus group would lose its majority if one more voter stopped.
+    #[cfg(feature = "consensus")]
+    pub(crate) fn lacks_spare_voter(&self) -> bool {
+        self.shared.replicas.strong().is_some_and(|strong| strong.consensus().lacks_spare_voter())
+    }
+
+    /// Returns the participants, and whether this node is excluded because its options are not the cluster's.
+    pub(crate) fn membership(&self) -> (ParticipantSummary, bool) {
+        let Participants { live, draining, complete, departed, side, .. } = self.shared.participants();
+        let summary = ParticipantSummary {
+            live: live.clone(),
+            draining: draining.clone(),
+            ended: departed.ended.clone(),
+            complete: *complete,
+            has_joined: side.has_joined,
+        };
+        (summary, self.shared.membership.outvoted().is_some())
+    }
+
+    /// Returns `true` if fewer than a majority of the cache's voters are in the view.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_in_minority(&self) -> bool {
+        self.shared.participants().side.shortfall_in_cache.is_some()
+    }
+
+    /// Returns the primary of each partition's latest known epoch.
+    pub(crate) fn primaries(&self) -> impl Iterator<Item = (PartitionId, &Peer)> {
+        let replicas = self.shared.settings.partitions().zip(self.shared.replicas.iter());
+        replicas.filter_map(|(partition, replica)| Some((partition, &replica.config()?.epoch.primary)))
+    }
+
+    /// Returns `Ok(true)` if every participant has been upgraded, and `Ok(false)` while that is unknown.
+    ///
+    /// # Errors
+    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant runs release 0.1.0.
+    pub(crate) fn is_upgraded(&self, feature: &str) -> Result<bool, CacheError> {
+        self.shared.peers().is_upgraded(feature)
+    }
+
+    /// Returns `true` if the shard is in the old data format and has been shared with a node of release 0.1.0.
+    pub(crate) fn is_mid_upgrade(&self) -> bool {
+        self.shared.peers().is_mid_upgrade()
+    }
+
+    /// Returns `Ok(true)` if the data format can be switched, and `Ok(false)` while there may be participants that
+    /// this node does not know.
+    ///
+    /// # Errors
+    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant is old, and
+    /// [`CacheError::ConfigMismatch`] if this node does not share the cluster's options.
+    pub(crate) fn may_switch_format(&self, feature: &str) -> Result<bool, CacheError> {
+        if let Some(error) = self.shared.membership.outvoted() {
+            return Err(error.clone());
+        }
+        let is_majority = self.shared.participants().live.len() * 2
+            > self.shared.settings.config.expected_nodes.unwrap_or(0);
+        Ok(self.shared.peers().has_new_format()
+            || (self.is_upgraded(feature)? && self.shared.participants().complete && is_majority))
+    }
+
+    /// Estimates the heap memory of this shard, in bytes. Visits every partition.
+    pub(crate) fn heap_bytes(&self) -> u64 {
+        self.shared.replicas.iter().map(Replica::heap_bytes).sum::<u64>() + self.overhead_bytes()
+    }
+
+    /// Returns the heap memory that the shard needs once its evictions in progress are complete.
+    pub(crate) fn memory_demand(&self) -> u64 {
+        self.memory.demand() + self.overhead_bytes()
+    }
+
+    fn overhead_bytes(&self) -> u64 {
+        memory::overhead_bytes(self.server.heap_bytes(), &self.shared)
+    }
+
+    /// Returns the number of replicas that share the demand.
+    pub(crate) fn held_replicas(&self) -> u64 {
+        self.memory.held_replicas()
+    }
+
+    /// Returns the number of keys that this shard's primaries have evicted.
+    pub(crate) fn evictions(&self) -> u64 {
+        self.memory.evicted()
+    }
+
+    /// Returns the number of records that have expired in this shard's replicas.
+    pub(crate) fn expirations(&self) -> u64 {
+        self.expiry.expired()
     }
 
     /// Returns the number of this node's operations in flight, and the number of forwarded writes being
     /// executed.
     pub fn in_flight(&self) -> (usize, usize) {
-        (self.pending.len(), self.forwarded_writes.len())
+        (self.calls.len(), self.server.executing())
     }
 
     /// Returns the total number of entries in the shard's queues and tables, excluding the replicas. Tests
     /// use it to detect unbounded growth.
     pub fn footprint(&self) -> usize {
-        let remembered: usize = self.reply_caches.values().map(ReplyCache::len).sum();
-        let calls = self.pending.len() + self.forwarded_writes.len() + self.ready.len() + remembered;
-        #[cfg(feature = "consensus")]
-        let calls = calls + self.strong.as_ref().map_or(0, |strong| strong.len());
-        calls + self.effects.len() + self.alarms.len() + self.peers.len()
+        let operations = self.calls.footprint() + self.server.footprint();
+        operations + self.shared.outbox.len() + self.shared.replicas.footprint() + self.shared.peers().len()
     }
 
     /// Checks the invariants of the shard and of all its replicas. Intended for tests, as it visits every
@@ -264,25 +411,11 @@ impl CacheNode {
         if self.closed {
             return Ok(());
         }
-        for (index, partition) in self.shard.partitions(self.config.partitions).enumerate() {
-            let Some(replica) = self.replicas.get(index) else {
-                return Err(format!("partition {partition} has no replica"));
-            };
-            let sound = replica.check_invariants();
-            sound.map_err(|broken| format!("partition {partition} of {}: {broken}", self.me))?;
-            let alarm = self.alarm_of.get(index).copied().flatten();
-            if replica.poll_timeout().is_some_and(|wanted| alarm.is_none_or(|at| at > wanted)) {
-                return Err(format!("late timer for partition {partition} on {}", self.me));
-            }
-        }
-        let executing: usize = self.reply_caches.values().map(ReplyCache::executing).sum();
-        if executing != self.forwarded_writes.len() {
-            return Err(format!(
-                "{} forwarded writes but {executing} deduplication entries",
-                self.forwarded_writes.len()
-            ));
-        }
-        self.pending.check().map_err(|broken| format!("operations of {}: {broken}", self.me))
+        self.shared.replicas.check_invariants(&self.shared.settings)?;
+        self.server.check_invariants()?;
+        self.calls
+            .check_invariants()
+            .map_err(|broken| format!("operations of {}: {broken}", self.shared.settings.me))
     }
 
     /// Checks the invariants in debug builds, if the shard is small enough to do so after every input.
@@ -291,7 +424,7 @@ impl CacheNode {
         #[cfg(debug_assertions)]
         let entries = |replica: &Replica| replica.store().len() + replica.store().tombstones();
         #[cfg(debug_assertions)]
-        if self.replicas.len() <= 32 && self.replicas.iter().map(entries).sum::<u64>() <= 64 {
+        if self.shared.replicas.len() <= 32 && self.shared.replicas.iter().map(entries).sum::<u64>() <= 64 {
             let checked = self.check_invariants();
             debug_assert!(checked.is_ok(), "{}", checked.err().unwrap_or_default());
         }

@@ -12,15 +12,21 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::any_replica::Replica;
-use super::{CacheMessage, CacheNode, Message, Shard};
+use super::effect::Shard;
+use super::membership::Membership;
+use super::message::CacheMessage;
+use super::outbox::Outbox;
+use super::settings::Settings;
+use super::tagged::Message;
 use crate::cache::consensus::{
     Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Defunct, Leases, Member,
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::partition::PartitionId;
+use crate::cache::replica::Mutation;
 #[cfg(feature = "testing")]
 use crate::cache::replica::Rules;
-use crate::cache::replica::{Config, Mutation};
+use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
@@ -62,8 +68,8 @@ pub(super) struct Strong {
     leases: Leases,
     /// Set by any input that may have changed `health`.
     touched: bool,
-    /// The last observed values of [`Consensus::is_whole`] and [`Consensus::needs_me`].
-    health: (bool, bool),
+    /// The health as last reported.
+    health: Health,
     /// When this node announced its drain.
     draining_since: Option<Duration>,
     /// The peers that have granted a lease which was requested after that, each with its applied index. The
@@ -71,17 +77,87 @@ pub(super) struct Strong {
     drain_confirmed: BTreeMap<Peer, u64>,
 }
 
+/// The state of the consensus group on which readiness and drains depend.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Health {
+    /// See [`Consensus::is_whole`].
+    is_whole: bool,
+    /// See [`Consensus::needs_me`].
+    needs_me: bool,
+}
+
+/// The other parts of the shard, which [`Strong`] borrows for an input.
+#[derive(Debug)]
+pub(super) struct Surroundings<'a> {
+    pub(super) settings: &'a Settings,
+    pub(super) membership: &'a Membership,
+    pub(super) replicas: &'a [Replica],
+    pub(super) outbox: &'a mut Outbox,
+}
+
+impl Surroundings<'_> {
+    fn send(&mut self, to: Peer, message: Message) {
+        self.outbox.send(to, Lane::Control, message, self.membership.peers());
+    }
+
+    /// Sends a message of the consensus group or about a lease, unless the handshake with `to` is incomplete.
+    fn send_strong(&mut self, to: Peer, message: StrongMessage) {
+        if let Some(session) = self.membership.peers().session_up(&to) {
+            self.send(to, CacheMessage::Strong { session, message }.into());
+        }
+    }
+
+    /// Sends this node's configs to a founder, ahead of `Joined` and on the same lane.
+    fn send_inheritance(&mut self, to: &Peer) {
+        let peers = self.membership.peers();
+        let configs: Inheritance = inheritance(self.replicas, self.settings.shard).collect();
+        let can_read = peers.has(to, Capability::CacheHeals) == Some(true);
+        if can_read && peers.is_up(to) && !configs.is_empty() {
+            self.send(to.clone(), Message::Inheritance(configs));
+        }
+    }
+}
+
+/// The result of [`Strong::step`].
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Step {
+    /// The group had no effect to execute.
+    Idle,
+    /// A message has been sent or dropped.
+    Handled,
+    /// A new group has replaced the former one. Every replica must be told.
+    GroupReplaced,
+    /// The group has decided on a config of this partition, whose replica must be told.
+    Decided(PartitionId),
+}
+
+/// Returns the newest config that each replica knows. A replica can learn it from its primary before the log.
+fn inheritance(replicas: &[Replica], shard: Shard) -> impl Iterator<Item = (PartitionId, Decided)> {
+    let configs = shard.partitions(u32::MAX).zip(replicas);
+    configs.filter_map(|(partition, replica)| Some((partition, replica.decided()?.clone())))
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+// Getters.
 impl Strong {
-    pub(super) fn new(me: Member, expected: usize, replicas: usize, seed: u64, now: Duration) -> Self {
-        let consensus = Consensus::new(me, expected, replicas, seed, now);
-        Self {
-            consensus,
+    /// Returns `None` unless the cache is `Strong`.
+    pub(super) fn new(settings: &Settings, opening: u32, seed: u64, now: Duration) -> Option<Box<Self>> {
+        if !settings.is_strong() {
+            return None;
+        }
+        let me = Member { peer: settings.me.clone(), opening };
+        let expected = settings.config.expected_nodes.unwrap_or(usize::MAX);
+        Some(Box::new(Self {
+            consensus: Consensus::new(me, expected, settings.config.replicas, seed, now),
             leases: Leases::default(),
             touched: false,
-            health: (false, false),
+            health: Health::default(),
             draining_since: None,
             drain_confirmed: BTreeMap::new(),
-        }
+        }))
     }
 
     #[cfg(feature = "testing")]
@@ -104,306 +180,290 @@ impl Strong {
     pub(super) fn len(&self) -> usize {
         self.consensus.footprint() + self.leases.len() + self.drain_confirmed.len()
     }
-}
 
-/// Returns the newest config that each replica knows. A replica can learn it from its primary before the log.
-fn inheritance(replicas: &[Replica], shard: Shard) -> impl Iterator<Item = (PartitionId, Decided)> {
-    let configs = shard.partitions(u32::MAX).zip(replicas);
-    configs.filter_map(|(partition, replica)| Some((partition, replica.decided()?.clone())))
-}
-
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
-impl CacheNode {
-    /// Passes the current participants to the consensus group.
-    pub(super) fn update_consensus_members(&mut self, now: Duration) {
-        let Some(strong) = &mut self.strong else { return };
-        let opening = |peer: &Peer| match *peer == self.me {
-            true => Some(self.peers.own_opening()),
-            false => self.peers.opening_of(peer),
-        };
-        let member = |peer: &Peer| Some(Member { peer: peer.clone(), opening: opening(peer)? });
-        let members: BTreeSet<Member> = self.peers.participants().filter_map(member).collect();
-        let all_upgraded = self.peers.support(Capability::CacheHeals).is_unanimous();
-        let support = self.peers.support(Capability::CacheSplits);
-        let outdated = support.lacking.into_iter().map(|peer| peer.node).collect();
-        let (ended, outdated) = (
-            all_upgraded.then(|| self.members.ended.clone()),
-            support.unknown.is_empty().then_some(outdated),
-        );
-        strong.consensus.set_evidence(ended, outdated);
-        strong.consensus.set_draining(self.members.draining.iter().cloned().collect());
-        strong.drain_confirmed.retain(|peer, _| self.members.live.contains(peer));
-        if self.draining && strong.draining_since.is_none() {
-            strong.draining_since = Some(now);
-            // Strictly later, to tell this request from one that preceded the announcement.
-            strong.leases.renew_now(now + Duration::from_millis(1));
-        }
-        strong.consensus.inherit(inheritance(&self.replicas, self.shard));
-        strong.touched = true;
-        strong.consensus.handle_members(&members, self.peers.is_complete(), now);
+    /// Returns the voters of the group, as far as this node knows them.
+    pub(super) fn voters(&self) -> Vec<Peer> {
+        self.consensus.voters().into_iter().map(|voter| voter.peer).collect()
     }
 
     /// Returns `true` if a drain must wait for the consensus group to do without this node. A leader of release
     /// 0.1.0 never arranges that. Nor is it needed if all nodes leave, but a missing node may be one that stays, and a
     /// successor group inherits only the decisions that its founders know.
-    pub(super) fn is_needed_as_voter(&self, has_taker: bool) -> bool {
-        let Some(strong) = self.strong.as_ref().filter(|strong| strong.needs_me()) else { return false };
-        let is_missing = |peer: &Peer| !self.members.live.contains(peer) && !self.members.has_ended(peer);
+    pub(super) fn is_needed_as_voter(
+        &self,
+        has_taker: bool,
+        membership: &Membership,
+        settings: &Settings,
+    ) -> bool {
+        if !self.needs_me() {
+            return false;
+        }
+        let participants = membership.participants();
+        let is_missing = |peer: &Peer| !participants.live.contains(peer) && !participants.has_ended(peer);
         // The group still waits for an owner that has been given up, and has yet to remove one that has ended.
         let is_undecided = |(_, Decided { owners, .. }): (_, &Decided)| {
-            let live = owners.iter().filter(|owner| self.members.live.contains(owner)).count();
-            let may_run = owners.iter().any(|it| is_missing(it) && !self.side.dead.contains(it));
-            (may_run && !self.rules.breaks(Mutation::MissingOwnerAbandoned))
-                || ((1..owners.len()).contains(&live) && !self.rules.breaks(Mutation::LostOwnerAbandoned))
+            let live = owners.iter().filter(|owner| participants.live.contains(owner)).count();
+            let may_run = |owner: &Peer| is_missing(owner) && !membership.scope_side().dead.contains(owner);
+            if owners.iter().any(may_run) && !settings.rules.breaks(Mutation::MissingOwnerAbandoned) {
+                return true;
+            }
+            (1..owners.len()).contains(&live) && !settings.rules.breaks(Mutation::LostOwnerAbandoned)
         };
-        let misses_any = self.voters().iter().any(is_missing) || strong.consensus.configs().any(is_undecided);
-        (has_taker || self.is_any_absent() || misses_any || self.is_ahead())
-            && self
-                .peers
-                .participants()
-                .all(|peer| self.peers.has(peer, Capability::CacheHeals) != Some(false))
+        let misses_any = self.voters().iter().any(is_missing) || self.consensus.configs().any(is_undecided);
+        let peers = membership.peers();
+        let is_old = |peer: &Peer| peers.has(peer, Capability::CacheHeals) == Some(false);
+        (has_taker || membership.is_any_absent() || misses_any || self.is_ahead(membership, &settings.me))
+            && !peers.participants().any(is_old)
     }
 
-    /// Returns `true` until every other participant has reported that it has applied as much as this node.
-    fn is_ahead(&self) -> bool {
-        let Some(Strong { consensus, leases, .. }) = self.strong.as_deref() else {
-            return false;
-        };
-        let lags = |peer: &Peer| *peer != self.me && leases.applied_by(peer) < Some(consensus.heard());
-        self.draining && self.members.live.iter().any(lags)
-    }
-
-    /// Returns `true` if the consensus group would lose its majority if one more voter stopped.
-    pub(crate) fn lacks_spare_voter(&self) -> bool {
-        self.strong.as_ref().is_some_and(|strong| strong.consensus.lacks_spare_voter())
-    }
-
-    pub(super) fn handle_inheritance(&mut self, mut configs: Inheritance) {
-        configs.retain(|(partition, _)| self.index_of(*partition).is_some());
-        if let Some(strong) = &mut self.strong {
-            strong.consensus.inherit(configs);
-        }
-    }
-
-    pub(super) fn handle_defunct(&mut self, from: &Peer, notice: Defunct, now: Duration) {
-        let is_open = !self.closed && self.peers.opening_of(from).is_some();
-        if let Some(strong) = self.strong.as_mut().filter(|_| is_open) {
-            strong.touched = true;
-            strong.consensus.handle_defunct(notice, now);
-            self.settle(now);
-        }
-    }
-
-    /// Sends the notice of a defunct group, if `to` is owed one and can read it.
-    fn send_notice(&mut self, to: &Peer) {
-        let is_known = self.peers.has(to, Capability::CacheSplits) == Some(true) && self.peers.is_up(to);
-        let strong = self.strong.as_mut().filter(|_| is_known);
-        if let Some(notice) = strong.and_then(|strong| strong.consensus.take_notice(to)) {
-            self.send(to.clone(), Lane::Control, Message::Defunct(Box::new(notice)));
-        }
+    /// Returns `true` during a drain, until every other participant has reported that it has applied as much of the log as
+    /// this node.
+    fn is_ahead(&self, membership: &Membership, me: &Peer) -> bool {
+        let lags = |peer: &Peer| peer != me && self.leases.applied_by(peer) < Some(self.consensus.heard());
+        membership.peers().has_begun_drain() && membership.participants().live.iter().any(lags)
     }
 
     /// Replaces the error of an operation that found no primary with the state of the consensus group, if that is
     /// the cause.
-    pub(super) fn blame_consensus(&self, error: CacheError) -> CacheError {
+    pub(super) fn explain(&self, error: CacheError) -> CacheError {
         let found_no_primary = matches!(
             error,
             CacheError::NotActive { .. }
                 | CacheError::WrongOwner { .. }
                 | CacheError::Unreachable { applied: Applied::No, .. }
         );
-        let strong = self.strong.as_ref().filter(|_| found_no_primary);
-        strong.and_then(|strong| strong.consensus.obstacle()).unwrap_or(error)
+        if found_no_primary { self.consensus.obstacle().unwrap_or(error) } else { error }
     }
 
-    /// Sends this node's configs to a founder, ahead of `Joined` and on the same lane.
-    fn send_inheritance(&mut self, to: &Peer) {
-        let configs: Inheritance = inheritance(&self.replicas, self.shard).collect();
-        let is_known = self.peers.has(to, Capability::CacheHeals) == Some(true);
-        if is_known && self.peers.is_up(to) && !configs.is_empty() {
-            self.send(to.clone(), Lane::Control, Message::Inheritance(configs));
+    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+        earliest(self.consensus.poll_timeout(), self.leases.next_renewal())
+    }
+}
+
+// Inputs.
+impl Strong {
+    /// Passes the current participants to the consensus group.
+    pub(super) fn handle_members(&mut self, now: Duration, shard: &Surroundings<'_>) {
+        let peers = shard.membership.peers();
+        let participants = shard.membership.participants();
+        let opening = |peer: &Peer| match *peer == shard.settings.me {
+            true => Some(peers.own_opening()),
+            false => peers.opening_of(peer),
+        };
+        let member = |peer: &Peer| Some(Member { peer: peer.clone(), opening: opening(peer)? });
+        let members: BTreeSet<Member> = peers.participants().filter_map(member).collect();
+        let all_upgraded = peers.support(Capability::CacheHeals).is_unanimous();
+        let ended = if all_upgraded { Some(participants.departed.ended.clone()) } else { None };
+        let support = peers.support(Capability::CacheSplits);
+        let outdated = if support.unknown.is_empty() {
+            Some(support.lacking.into_iter().map(|peer| peer.node).collect())
+        } else {
+            None
+        };
+        self.consensus.set_evidence(ended, outdated);
+        self.consensus.set_draining(participants.draining.iter().cloned().collect());
+        self.drain_confirmed.retain(|peer, _| participants.live.contains(peer));
+        if peers.has_begun_drain() && self.draining_since.is_none() {
+            self.draining_since = Some(now);
+            // Strictly later, to tell this request from one that preceded the announcement.
+            self.leases.renew_now(now + Duration::from_millis(1));
         }
+        self.consensus.inherit(inheritance(shard.replicas, shard.settings.shard));
+        self.touched = true;
+        self.consensus.handle_members(&members, peers.is_complete(), now);
     }
 
-    pub(super) fn strong_peer_up(&mut self, peer: &Peer, now: Duration) {
-        if let Some(strong) = &mut self.strong {
-            strong.touched = true;
-            strong.consensus.handle_peer_up(peer, now);
-            strong.leases.renew_now(now);
-        }
+    /// Records the configs that a peer knows, in case this node founds a new group.
+    pub(super) fn handle_inheritance(&mut self, configs: Inheritance) {
+        self.consensus.inherit(configs);
     }
 
-    pub(super) fn strong_peer_down(&mut self, peer: &Peer, now: Duration) {
-        if let Some(strong) = &mut self.strong {
-            strong.touched = true;
-            strong.consensus.handle_peer_down(peer, now);
-        }
+    pub(super) fn handle_defunct(&mut self, notice: Defunct, now: Duration) {
+        self.touched = true;
+        self.consensus.handle_defunct(notice, now);
     }
 
-    pub(super) fn handle_strong(&mut self, from: &Peer, message: StrongMessage, now: Duration) {
-        let Some(strong) = &mut self.strong else { return };
-        match message {
-            StrongMessage::Consensus(message) => {
-                if let ConsensusMessage::Joined { .. } = message {
-                    strong.consensus.inherit(inheritance(&self.replicas, self.shard));
-                }
-                strong.touched = true;
-                strong.consensus.handle_message(from, message, now);
-            }
-            StrongMessage::Ask { asked } => self.handle_ask(from, asked, now),
-            StrongMessage::Grant { asked, heard } => {
-                let heard = if self.rules.breaks(Mutation::LeaseUnheard) { 0 } else { heard };
-                let asked = Duration::from_micros(asked);
-                strong.leases.handle_grant(from, asked, heard, now);
-                if strong.draining_since.is_some_and(|since| since < asked) {
-                    strong.drain_confirmed.entry(from.clone()).or_insert(heard);
-                    strong.touched = true;
-                    self.changed = true;
-                }
-                // The lease may unblock waiting reads.
-                self.ready.extend(self.pending.waiting());
-            }
-            StrongMessage::Copy { partition, message } => {
-                if let Some(index) = self.index_of(partition) {
-                    self.with_replica(index, now, |replica, context| {
-                        replica.handle_message(from, super::any_replica::AnyMessage::Strong(message), context)
-                    });
-                }
-            }
+    pub(super) fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
+        self.touched = true;
+        self.consensus.handle_peer_up(peer, now);
+        self.leases.renew_now(now);
+    }
+
+    pub(super) fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
+        self.touched = true;
+        self.consensus.handle_peer_down(peer, now);
+    }
+
+    pub(super) fn handle_consensus(
+        &mut self,
+        from: &Peer,
+        message: ConsensusMessage,
+        now: Duration,
+        shard: &Surroundings<'_>,
+    ) {
+        if let ConsensusMessage::Joined { .. } = message {
+            self.consensus.inherit(inheritance(shard.replicas, shard.settings.shard));
         }
+        self.touched = true;
+        self.consensus.handle_message(from, message, now);
     }
 
     /// Grants a lease, unless the requester is not a participant or this node has an undecided proposal to
     /// replace it as primary. A takeover that is already decided is covered by the log index in the grant.
-    fn handle_ask(&mut self, from: &Peer, asked: u64, now: Duration) {
-        let Some(strong) = &mut self.strong else { return };
-        let against = |change: &Change| {
+    pub(super) fn handle_ask(
+        &mut self,
+        from: &Peer,
+        asked: u64,
+        now: Duration,
+        shard: &mut Surroundings<'_>,
+    ) {
+        let deposes_requester = |change: &Change| {
             let primary = change.expect.as_ref().map(|epoch| &epoch.primary);
-            change.config.epoch.primary == self.me && primary == Some(from)
+            change.config.epoch.primary == shard.settings.me && primary == Some(from)
         };
-        let consensus = &strong.consensus;
-        if !self.members.live.contains(from)
-            || consensus.wishes().any(against)
-            || consensus.is_between_groups()
+        if !shard.membership.participants().live.contains(from)
+            || self.consensus.wishes().any(deposes_requester)
+            || self.consensus.is_between_groups()
         {
             return;
         }
-        strong.leases.grant(from, now);
-        let heard = strong.consensus.heard();
-        self.send_strong(from.clone(), Lane::Control, StrongMessage::Grant { asked, heard });
+        self.leases.grant(from, now);
+        let heard = self.consensus.heard();
+        shard.send_strong(from.clone(), StrongMessage::Grant { asked, heard });
     }
 
-    pub(super) fn send_strong(&mut self, to: Peer, lane: Lane, message: StrongMessage) {
-        if let Some(session) = self.peers.session(&to).filter(|_| self.peers.is_up(&to)) {
-            self.send(to, lane, CacheMessage::Strong { session, message });
+    /// Handles a [`StrongMessage::Grant`].
+    pub(super) fn handle_grant(
+        &mut self,
+        from: &Peer,
+        asked: u64,
+        mut heard: u64,
+        now: Duration,
+        shard: &mut Surroundings<'_>,
+    ) {
+        if shard.settings.rules.breaks(Mutation::LeaseUnheard) {
+            heard = 0;
+        }
+        let asked = Duration::from_micros(asked);
+        self.leases.handle_grant(from, asked, heard, now);
+        if self.draining_since.is_some_and(|since| since < asked) {
+            self.drain_confirmed.entry(from.clone()).or_insert(heard);
+            self.touched = true;
+            shard.outbox.mark_changed();
         }
     }
 
-    pub(super) fn strong_timeout(&mut self, now: Duration) {
-        let Some(strong) = &mut self.strong else { return };
-        if strong.consensus.poll_timeout().is_some_and(|at| at <= now) {
-            strong.touched = true;
-            strong.consensus.handle_timeout(now);
+    pub(super) fn handle_timeout(&mut self, now: Duration, shard: &mut Surroundings<'_>) {
+        if self.consensus.poll_timeout().is_some_and(|at| at <= now) {
+            self.touched = true;
+            self.consensus.handle_timeout(now);
         }
-        if strong.leases.next_renewal().is_some_and(|at| at <= now) {
-            self.ask_for_leases(now);
+        if self.leases.next_renewal().is_some_and(|at| at <= now) {
+            self.ask_for_leases(now, shard);
         }
     }
+}
 
+// Commands and outputs.
+impl Strong {
     /// Requests a lease from every other owner of the partitions that this node leads or has a proposal for.
     /// A draining node asks all participants, whose grants confirm the drain and report their progress.
-    fn ask_for_leases(&mut self, now: Duration) {
-        let leads =
-            |replica: &&Replica| replica.config().is_some_and(|config| config.epoch.primary == self.me);
-        let owners =
-            self.replicas.iter().filter(leads).filter_map(Replica::config).flat_map(|c: &Config| &c.owners);
-        let proposed = self
-            .strong
-            .iter()
-            .flat_map(|strong| strong.consensus.wishes())
-            .flat_map(|proposal| &proposal.config.owners);
-        let all = self.members.live.iter().filter(|_| self.draining);
-        let asked: BTreeSet<Peer> =
-            owners.chain(proposed).chain(all).filter(|owner| **owner != self.me).cloned().collect();
-        let Some(strong) = &mut self.strong else { return };
-        strong.leases.remove_expired(now);
-        strong.leases.schedule_renewal(now);
-        for owner in asked {
-            self.send_strong(owner, Lane::Control, StrongMessage::Ask { asked: micros(now) });
+    fn ask_for_leases(&mut self, now: Duration, shard: &mut Surroundings<'_>) {
+        let me = &shard.settings.me;
+        let led =
+            shard.replicas.iter().filter_map(Replica::config).filter(|config| config.epoch.primary == *me);
+        let mut asked: BTreeSet<Peer> = led.flat_map(|config| &config.owners).cloned().collect();
+        for proposal in self.consensus.wishes() {
+            asked.extend(proposal.config.owners.iter().cloned());
         }
+        if shard.membership.peers().has_begun_drain() {
+            asked.extend(shard.membership.participants().live.iter().cloned());
+        }
+        asked.remove(me);
+        self.leases.remove_expired(now);
+        self.leases.schedule_renewal(now);
+        for owner in asked {
+            shard.send_strong(owner, StrongMessage::Ask { asked: micros(now) });
+        }
+    }
+
+    /// Makes the next timeout request leases, because the set of grantors may have changed.
+    pub(super) fn renew_leases(&mut self, now: Duration) {
+        self.leases.renew_now(now);
     }
 
     pub(super) fn propose(&mut self, change: Change, now: Duration) {
-        if let Some(strong) = &mut self.strong {
-            strong.consensus.propose(change, now);
-            strong.leases.renew_now(now);
-        }
+        self.consensus.propose(change, now);
+        self.leases.renew_now(now);
     }
 
     pub(super) fn withdraw(&mut self, change: &Change) {
-        if let Some(strong) = &mut self.strong {
-            strong.consensus.withdraw(change);
+        self.consensus.withdraw(change);
+    }
+
+    /// Executes one effect of the consensus group, as far as it does not concern a replica.
+    pub(super) fn step(&mut self, now: Duration, shard: &mut Surroundings<'_>) -> Step {
+        if self.consensus.take_replaced() {
+            self.leases.renew_now(now);
+            return Step::GroupReplaced;
+        }
+        match self.consensus.poll_effect() {
+            Some(ConsensusEffect::Send { to, message }) => {
+                self.send_consensus(to, message, shard);
+                Step::Handled
+            }
+            Some(ConsensusEffect::Decided(partition)) => Step::Decided(partition),
+            None => {
+                if std::mem::take(&mut self.touched) {
+                    self.report_health(shard);
+                }
+                Step::Idle
+            }
         }
     }
 
-    /// Executes one consensus effect. Returns `false` if there was none.
-    pub(super) fn process_consensus_effect(&mut self, now: Duration) -> bool {
-        let Some(strong) = &mut self.strong else { return false };
-        if strong.consensus.take_replaced() {
-            strong.leases.renew_now(now);
-            for index in 0..self.replicas.len() {
-                self.with_replica(index, now, |replica, context| replica.handle_new_group(context));
-            }
-            return true;
+    /// Reports a change of the group's health, which no effect announces, and sends the notices that are owed.
+    fn report_health(&mut self, shard: &mut Surroundings<'_>) {
+        let health = Health { is_whole: self.consensus.is_whole(), needs_me: self.needs_me() };
+        if health != self.health {
+            self.health = health;
+            shard.outbox.mark_changed();
         }
-        let Some(effect) = strong.consensus.poll_effect() else {
-            // Readiness and drains depend on the group's health, and no effect announces a change of it.
-            if std::mem::take(&mut strong.touched) {
-                let health = (strong.consensus.is_whole(), strong.needs_me());
-                self.changed |= std::mem::replace(&mut strong.health, health) != health;
-                let owed: Vec<Peer> =
-                    self.peers.up().filter(|peer| strong.consensus.owes_notice(peer)).cloned().collect();
-                owed.iter().for_each(|peer| self.send_notice(peer));
-            }
-            return false;
-        };
-        match effect {
-            ConsensusEffect::Send { to, message } => {
-                // The notice must come first, and has to wait for the peer's capabilities. All senders retry.
-                let is_owed = strong.consensus.owes_notice(&to) && !strong.consensus.is_viable();
-                if is_owed && self.peers.has(&to, Capability::CacheSplits).is_none() {
-                    return true;
-                }
-                self.send_notice(&to);
-                if let ConsensusMessage::Joined { .. } = message {
-                    // Until the founder's capabilities are known, this node cannot send the configs that the
-                    // founder needs. The founder repeats its request.
-                    let knows_configs = self.replicas.iter().any(|replica| replica.decided().is_some());
-                    if knows_configs && self.peers.has(&to, Capability::CacheHeals).is_none() {
-                        return true;
-                    }
-                    self.send_inheritance(&to);
-                }
-                self.send_strong(to, Lane::Control, StrongMessage::Consensus(message));
-            }
-            ConsensusEffect::Decided(partition) => {
-                if let Some(index) = self.index_of(partition) {
-                    self.with_replica(index, now, |replica, context| replica.handle_decided(context));
-                }
-                if let Some(strong) = &mut self.strong {
-                    strong.leases.renew_now(now);
-                }
-            }
+        let peers = shard.membership.peers();
+        let owed: Vec<&Peer> = peers.up().filter(|peer| self.consensus.owes_notice(peer)).collect();
+        for peer in owed {
+            self.send_notice(peer, shard);
         }
-        true
     }
 
-    pub(super) fn strong_wake(&self) -> Option<Duration> {
-        let strong = self.strong.as_ref()?;
-        strong.consensus.poll_timeout().into_iter().chain(strong.leases.next_renewal()).min()
+    /// Sends a message of the group after the messages that must precede it. Drops it if they cannot be sent yet.
+    fn send_consensus(&mut self, to: Peer, message: ConsensusMessage, shard: &mut Surroundings<'_>) {
+        let peers = shard.membership.peers();
+        // The notice of a defunct group must come first, and has to wait for the peer's capabilities. All senders retry.
+        let is_owed = self.consensus.owes_notice(&to) && !self.consensus.is_viable();
+        if is_owed && peers.has(&to, Capability::CacheSplits).is_none() {
+            return;
+        }
+        self.send_notice(&to, shard);
+        if let ConsensusMessage::Joined { .. } = message {
+            // Until the founder's capabilities are known, this node cannot send the configs that the
+            // founder needs. The founder repeats its request.
+            let knows_configs = shard.replicas.iter().any(|replica| replica.decided().is_some());
+            if knows_configs && peers.has(&to, Capability::CacheHeals).is_none() {
+                return;
+            }
+            shard.send_inheritance(&to);
+        }
+        shard.send_strong(to, StrongMessage::Consensus(message));
+    }
+
+    /// Sends the notice of a defunct group, if `to` is owed one and can read it.
+    fn send_notice(&mut self, to: &Peer, shard: &mut Surroundings<'_>) {
+        let peers = shard.membership.peers();
+        let can_read = peers.has(to, Capability::CacheSplits) == Some(true) && peers.is_up(to);
+        if can_read && let Some(notice) = self.consensus.take_notice(to) {
+            shard.send(to.clone(), Message::Defunct(Box::new(notice)));
+        }
     }
 }
 

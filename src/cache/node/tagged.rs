@@ -7,19 +7,16 @@
 //! Invariant: a new message goes only to a peer that has its capability, or in response to a message that
 //! implies the capability. The receiver therefore knows it, and it may stand anywhere in a group.
 
-use std::collections::VecDeque;
-use std::time::Duration;
-
 use super::briefings::Briefing;
 use super::clocks::ClockMessage;
 use super::codec::{self, CodecError, compact};
 use super::commands::ForwardCommand;
+use super::effect::CacheEffect;
 use super::memory::{Evict, Shrink};
+use super::message::CacheMessage;
 use super::uses::Uses;
-use super::{CacheEffect, CacheMessage, CacheNode};
 use crate::cache::term::Reader;
 use crate::majority::{Ballot, Departures};
-use crate::node::hashing::shrink_queue;
 use crate::transport::Lane;
 use crate::types::Peer;
 
@@ -94,12 +91,14 @@ impl Message {
                 Ok((compact::read(&mut reader).map_err(codec::malformed)?, reader.rest()))
             }
             Some((&ClockMessage::TAG, rest)) => {
-                codec::read(rest).map(|(it, rest)| (Message::Clock(it), rest))
+                codec::read(rest).map(|(body, rest)| (Message::Clock(body), rest))
             }
-            Some((&Briefing::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Briefing(it), rest)),
-            Some((&Evict::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Evict(it), rest)),
+            Some((&Briefing::TAG, rest)) => {
+                codec::read(rest).map(|(body, rest)| (Message::Briefing(body), rest))
+            }
+            Some((&Evict::TAG, rest)) => codec::read(rest).map(|(body, rest)| (Message::Evict(body), rest)),
             Some((&Shrink::TAG, rest)) => codec::read(rest).map(|(body, rest)| (Message::Shrink(body), rest)),
-            Some((&Uses::TAG, rest)) => codec::read(rest).map(|(it, rest)| (Message::Uses(it), rest)),
+            Some((&Uses::TAG, rest)) => codec::read(rest).map(|(body, rest)| (Message::Uses(body), rest)),
             Some((&ForwardCommand::TAG, rest)) => {
                 codec::read(rest).map(|(forward, rest)| (Message::Command(forward), rest))
             }
@@ -108,7 +107,7 @@ impl Message {
                 codec::read(rest).map(|(body, rest)| (Message::Inheritance(body), rest))
             }
             #[cfg(feature = "consensus")]
-            Some((&DEFUNCT, rest)) => codec::read(rest).map(|(it, rest)| (Message::Defunct(it), rest)),
+            Some((&DEFUNCT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Defunct(body), rest)),
             Some((&BALLOT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Ballot(body), rest)),
             Some((&DEPARTURES, rest)) => {
                 codec::read(rest).map(|(body, rest)| (Message::Departures(body), rest))
@@ -164,84 +163,4 @@ pub(crate) enum Output {
     Send { to: Peer, lane: Lane, message: Message },
     /// Any effect other than [`CacheEffect::Send`].
     Effect(CacheEffect),
-}
-
-/// The outputs that have not been polled, in order.
-#[derive(Debug, Default)]
-pub(super) struct Outputs(VecDeque<Output>);
-
-impl Outputs {
-    #[inline]
-    pub(super) fn push_back(&mut self, effect: CacheEffect) {
-        self.0.push_back(Output::Effect(effect));
-    }
-
-    #[inline]
-    pub(super) fn send(&mut self, to: Peer, lane: Lane, message: Message) {
-        self.0.push_back(Output::Send { to, lane, message });
-    }
-
-    pub(super) fn last_mut(&mut self) -> Option<&mut Output> {
-        self.0.back_mut()
-    }
-
-    pub(super) fn pop_back(&mut self) -> Option<Output> {
-        self.0.pop_back()
-    }
-
-    pub(super) fn ends_with_changed(&self) -> bool {
-        matches!(self.0.back(), Some(Output::Effect(CacheEffect::Changed)))
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
-    }
-}
-
-impl CacheNode {
-    /// Handles a message from a peer whose link is up.
-    #[inline(always)]
-    pub(crate) fn receive(&mut self, from: &Peer, message: Message, now: Duration) {
-        self.expire(now);
-        match message {
-            Message::Base(message) => self.handle_base(from, message, now),
-            Message::Departures(departures) => self.handle_departures(from, *departures, None, now),
-            Message::Ballot(body) => {
-                let (departures, ballot) = *body;
-                self.handle_departures(from, departures, Some(ballot), now);
-            }
-            #[cfg(feature = "consensus")]
-            Message::Inheritance(configs) => self.handle_inheritance(configs),
-            #[cfg(feature = "consensus")]
-            Message::Defunct(notice) => self.handle_defunct(from, *notice, now),
-            Message::Briefing(briefing) => self.handle_briefing(from, *briefing, now),
-            Message::Clock(clock) => self.handle_clock(from, clock, now),
-            Message::Evict(request) => self.handle_evict(from, &request, now),
-            Message::Shrink(request) => self.handle_shrink(from, &request, now),
-            Message::Uses(report) => self.handle_uses(from, &report, now),
-            Message::Command(forward) => self.handle_command(from, forward, now),
-        }
-    }
-
-    #[inline]
-    pub(crate) fn has_outputs(&self) -> bool {
-        !self.effects.0.is_empty()
-    }
-
-    /// Passes each output to `visit` in place, and then drops them all. That is cheaper than moving each one out
-    /// with [`CacheNode::poll_output`].
-    #[inline]
-    pub(crate) fn drain_outputs(&mut self, mut visit: impl FnMut(&mut Output)) {
-        for output in &mut self.effects.0 {
-            visit(output);
-        }
-        // This also rewinds the ring, so that the next output goes to memory that is still in the CPU cache.
-        self.effects.0.clear();
-        shrink_queue(&mut self.effects.0);
-    }
-
-    /// Returns the next output. Call it until it returns `None` after every input and command.
-    pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        self.effects.0.pop_front()
-    }
 }

@@ -3,6 +3,8 @@
 //! The adapter calls the same entry points as the driver, and passes messages through the real codec. The
 //! node named "old" announces the capabilities of release 0.1.0, and all others those of this release.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::*;
 use crate::cache::config::Table;
 use crate::cache::error::Applied;
@@ -10,12 +12,14 @@ use crate::cache::operation::{Operation, Outcome, ReadOp, WriteOp};
 use crate::cache::term::{Record, Term};
 use crate::cache::tests::network::{Adapter, Filter, Network};
 use crate::record;
-use crate::types::Incarnation;
+use crate::types::{Incarnation, NodeId};
 
 mod briefings;
 mod calls;
 mod clocks;
+mod commands;
 mod corpus;
+mod golden;
 mod membership;
 mod replication;
 

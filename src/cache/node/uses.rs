@@ -1,5 +1,5 @@
-//! Reports of the keys in use. A backup's tell the primary of the reads that it has served. The primary's let a backup
-//! evict the right keys as soon as it takes over.
+//! Reports of the keys in use. A backup reports the reads that it has served to the primary. The primary reports to the
+//! backups, so that a backup can evict the right keys as soon as it takes over.
 //!
 //! Each owner sends the changes of its eviction marks at a fixed interval, and all marks to an owner that is new, has
 //! reconnected or has received a snapshot. Reports are hints: they are not acknowledged, and a congested link drops
@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CacheNode, Message};
+use super::any_replica::Replica;
+use super::shared::Shared;
+use super::tagged::Message;
 use crate::cache::partition::PartitionId;
 use crate::cache::store::KeyUse;
 use crate::transport::Lane;
@@ -38,74 +40,95 @@ pub(super) struct UseReports {
     /// By replica index, the owners that have been sent every report since they got their replica.
     informed: BTreeMap<usize, Vec<Peer>>,
     /// When the next reports are due; `None` while the shard tracks no uses or has no peer.
-    pub(super) wake: Option<Duration>,
+    wake: Option<Duration>,
 }
 
 impl UseReports {
+    /// Starts the timer, unless it is running.
     pub(super) fn schedule(&mut self, now: Duration) {
         self.wake.get_or_insert(now.saturating_add(REPORT_INTERVAL));
     }
 
     pub(super) fn forget_peer(&mut self, peer: &Peer) {
-        self.informed.values_mut().for_each(|owners| owners.retain(|owner| owner != peer));
-    }
-
-    pub(super) fn forget_snapshot_receiver(&mut self, index: usize, peer: &Peer) {
-        self.informed.entry(index).and_modify(|owners| owners.retain(|owner| owner != peer));
-    }
-}
-
-impl CacheNode {
-    /// Returns a primary's backups or a backup's primary, as far as they accept reports.
-    fn report_receivers(&self, index: usize) -> Vec<Peer> {
-        let config = self.replicas.get(index).and_then(|replica| replica.config());
-        let Some(config) = config.filter(|config| config.owners.contains(&self.me)) else {
-            return Vec::new();
-        };
-        let owners = config.owners.iter().filter(|owner| [*owner, &self.me].contains(&&config.epoch.primary));
-        let accepts = |owner: &&Peer| {
-            self.peers.is_up(owner) && self.peers.has(owner, Capability::CacheLoads) == Some(true)
-        };
-        owners.filter(|owner| **owner != self.me).filter(accepts).cloned().collect()
-    }
-
-    /// Reports without waiting for the interval if the owners have changed, because a hand-over may follow.
-    pub(super) fn report_uses_to_new_owners(&mut self, index: usize) {
-        let informed = self.uses.informed.get(&index).map_or(&[][..], Vec::as_slice);
-        if self.uses.wake.is_some() && self.report_receivers(index) != informed {
-            self.report_uses(index);
+        for owners in self.informed.values_mut() {
+            owners.retain(|owner| owner != peer);
         }
     }
 
-    fn report_uses(&mut self, index: usize) {
-        let (receivers, partition) = (self.report_receivers(index), self.partition_at(index));
-        let informed = self.uses.informed.insert(index, receivers.clone()).unwrap_or_default();
-        let store = self.replicas.get_mut(index).and_then(|replica| replica.store_mut());
-        let Some(store) = store.filter(|_| !receivers.is_empty()) else { return };
+    pub(super) fn forget_snapshot_receiver(&mut self, index: usize, peer: &Peer) {
+        if let Some(owners) = self.informed.get_mut(&index) {
+            owners.retain(|owner| owner != peer);
+        }
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+        self.wake
+    }
+
+    /// Reports without waiting for the interval if the owners have changed, because a hand-over may follow.
+    pub(super) fn report_to_new_owners(&mut self, index: usize, shared: &mut Shared) {
+        let informed = self.informed.get(&index).map_or(&[][..], Vec::as_slice);
+        if self.wake.is_some() && receivers(index, shared) != informed {
+            self.report(index, shared);
+        }
+    }
+
+    fn report(&mut self, index: usize, shared: &mut Shared) {
+        let receivers = receivers(index, shared);
+        let partition = shared.replicas.partition_at(index);
+        let informed = self.informed.insert(index, receivers.clone()).unwrap_or_default();
+        let Some(store) = shared.replicas.get_mut(index).and_then(Replica::store_mut) else { return };
+        if receivers.is_empty() {
+            return;
+        }
         let has_new_receiver = receivers.iter().any(|owner| !informed.contains(owner));
         if has_new_receiver {
             store.repeat_uses();
         }
-        let keys = store.take_uses(self.config.chunk_bytes.min(MAX_REPORT_BYTES));
-        for owner in receivers.into_iter().filter(|_| has_new_receiver || !keys.is_empty()) {
-            self.send(owner, Lane::Bulk, Message::Uses(Uses { partition, keys: keys.clone() }));
+        let keys = store.take_uses(shared.settings.config.chunk_bytes.min(MAX_REPORT_BYTES));
+        if has_new_receiver || !keys.is_empty() {
+            for owner in receivers {
+                shared.send(owner, Lane::Bulk, Message::Uses(Uses { partition, keys: keys.clone() }));
+            }
         }
     }
 
-    pub(super) fn handle_uses_timeout(&mut self, now: Duration) {
-        if self.uses.wake.take_if(|wake| *wake <= now).is_some() && !self.members.up.is_empty() {
-            (0..self.replicas.len()).for_each(|index| self.report_uses(index));
-            self.uses.schedule(now);
+    pub(super) fn handle_timeout(&mut self, now: Duration, shared: &mut Shared) {
+        let is_due = self.wake.take_if(|wake| *wake <= now).is_some();
+        if is_due && !shared.participants().up.is_empty() {
+            for index in 0..shared.replicas.len() {
+                self.report(index, shared);
+            }
+            self.schedule(now);
         }
     }
 
-    pub(super) fn handle_uses(&mut self, from: &Peer, report: &Uses, now: Duration) {
-        let config = self.replica(report.partition).and_then(|replica| replica.config());
-        let is_primary = config.is_some_and(|config| config.epoch.primary == self.me);
-        let index = self.index_of(report.partition).filter(|_| self.peers.takes_part(from));
-        if let Some(store) = index.and_then(|index| self.replicas.get_mut(index)?.store_mut()) {
+    pub(super) fn handle_report(&mut self, from: &Peer, report: &Uses, now: Duration, shared: &mut Shared) {
+        if !shared.peers().takes_part(from) {
+            return;
+        }
+        let Some(index) = shared.replicas.index_of(report.partition) else { return };
+        let Some(replica) = shared.replicas.get_mut(index) else { return };
+        let is_primary = replica.config().is_some_and(|config| config.epoch.primary == shared.settings.me);
+        if let Some(store) = replica.store_mut() {
             store.adopt_uses(&report.keys, is_primary);
-            self.uses.schedule(now);
+            self.schedule(now);
         }
     }
+}
+
+/// Returns a primary's backups or a backup's primary, as far as they accept reports.
+fn receivers(index: usize, shared: &Shared) -> Vec<Peer> {
+    let me = &shared.settings.me;
+    let peers = shared.peers();
+    let config = shared.replicas.get(index).and_then(Replica::config);
+    let Some(config) = config.filter(|config| config.owners.contains(me)) else {
+        return Vec::new();
+    };
+    let primary = &config.epoch.primary;
+    let is_receiver = |owner: &&Peer| {
+        let is_counterpart = *owner != me && (me == primary || *owner == primary);
+        is_counterpart && peers.is_up(owner) && peers.has(owner, Capability::CacheLoads) == Some(true)
+    };
+    config.owners.iter().filter(is_receiver).cloned().collect()
 }

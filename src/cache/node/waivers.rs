@@ -1,6 +1,6 @@
 //! When the `Majority` loss policy continues without absent participants although this side ranks as a minority.
 //!
-//! The [`StableView`] decides who wins a merge, so it trusts no restart while an absent node may be running. The loss
+//! The [`StableView`] decides which side wins a merge, so it trusts no restart while an absent node may be running. The loss
 //! policy only decides whether to keep serving, and counts by name: three of five nodes continue even if one of them has
 //! restarted. A node that is *waived* in this way remains a voter, and its side can still win the merge.
 
@@ -23,13 +23,17 @@ impl Waivers {
         self.waived.iter()
     }
 
-    /// Handles the `live` participants, after `stable` has.
+    /// Handles a change of the `live` participants, which `stable` must have observed already.
     pub(super) fn handle_members(&mut self, stable: &StableView, live: &BTreeSet<Peer>) {
         let absent: BTreeSet<&Peer> = stable.absent().map(|(peer, _)| peer).collect();
         self.waived.retain(|peer| absent.contains(peer));
         self.uncounted.retain(|peer| absent.contains(peer));
         if self.uncounted.len() == absent.len() {
-            self.counted = (!absent.is_empty()).then(|| live.iter().map(|peer| peer.node.clone()).collect());
+            self.counted = if absent.is_empty() {
+                None
+            } else {
+                Some(live.iter().map(|peer| peer.node.clone()).collect())
+            };
         }
     }
 

@@ -8,6 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Context;
+use super::log::entry_len;
+use crate::cache::store::{Cursor, Entry, Store};
 use crate::sync::Mutex;
 
 /// How far a sender may run ahead of the rate.
@@ -25,7 +28,7 @@ fn time_of(bytes: usize, rate: u64) -> Duration {
 
 impl Budget {
     /// Reserves the next free slot for an estimated `bytes`, at `rate` bytes per second.
-    pub(crate) fn reserve(&self, now: Duration, bytes: usize, rate: u64) -> Slot {
+    fn reserve(&self, now: Duration, bytes: usize, rate: u64) -> Slot {
         let time = time_of(bytes, rate);
         let mut spent = self.0.lock();
         let at = spent.saturating_sub(BURST);
@@ -36,16 +39,16 @@ impl Budget {
 
 /// A reservation in a [`Budget`]. Dropping it unused refunds its time.
 #[derive(Debug)]
-pub(crate) struct Slot {
+struct Slot {
     /// The earliest time at which the chunk may be sent.
-    pub(crate) at: Duration,
+    at: Duration,
     time: Duration,
     budget: Budget,
 }
 
 impl Slot {
     /// Consumes the slot, replacing the estimate with the `bytes` actually sent.
-    pub(crate) fn spend(mut self, bytes: usize, rate: u64) {
+    fn spend(mut self, bytes: usize, rate: u64) {
         let used = time_of(bytes, rate);
         let mut spent = self.budget.0.lock();
         *spent = spent.saturating_sub(self.time).saturating_add(used);
@@ -58,6 +61,49 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let mut spent = self.budget.0.lock();
         *spent = spent.saturating_sub(self.time);
+    }
+}
+
+/// Reads the chunks of one snapshot, no faster than the [`Budget`] allows.
+#[derive(Debug, Default)]
+pub(crate) struct PacedSnapshot {
+    /// The position after the last chunk.
+    cursor: Option<Cursor>,
+    /// The reservation for the next chunk, while it is not due.
+    slot: Option<Slot>,
+    finished: bool,
+}
+
+impl PacedSnapshot {
+    /// Returns true once the final chunk has been read.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.finished
+    }
+
+    /// Returns the time at which to call [`Self::next_chunk`] again, if the rate limit has deferred a chunk.
+    pub(crate) fn poll_timeout(&self) -> Option<Duration> {
+        self.slot.as_ref().map(|slot| slot.at)
+    }
+
+    /// Returns the entries of the next chunk, or `None` if the snapshot is finished or the rate limit defers the chunk.
+    pub(crate) fn next_chunk(&mut self, store: &Store, ctx: Context<'_>) -> Option<Vec<Entry>> {
+        if self.finished {
+            return None;
+        }
+        let rate = ctx.config.transfer_rate;
+        let slot = self.slot.take().unwrap_or_else(|| {
+            let store_bytes = usize::try_from(store.bytes()).unwrap_or(usize::MAX);
+            ctx.budget.reserve(ctx.now, store_bytes.min(ctx.config.chunk_bytes), rate)
+        });
+        if slot.at > ctx.now {
+            self.slot = Some(slot);
+            return None;
+        }
+        let chunk = store.chunk(self.cursor.as_ref(), ctx.config.chunk_bytes);
+        slot.spend(chunk.entries.iter().map(entry_len).sum(), rate);
+        self.finished = chunk.next.is_none();
+        self.cursor = chunk.next;
+        Some(chunk.entries)
     }
 }
 

@@ -4,6 +4,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::message::ReplicaMessage;
+#[cfg(feature = "consensus")]
+use crate::cache::consensus::{Change, CopyMessage};
 use crate::cache::error::CacheError;
 use crate::cache::operation::Reply;
 use crate::cache::partition::PartitionId;
@@ -111,7 +113,7 @@ pub enum CacheEvent {
     LogMerged { group: crate::types::Group, reappended: u64, lost: u64 },
 }
 
-/// An action for the replica's caller to execute, in the order of emission.
+/// An action for the caller of either kind of replica to execute, in the order of emission.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ReplicaEffect {
     /// Send `message` to the peer `to`.
@@ -121,6 +123,15 @@ pub(crate) enum ReplicaEffect {
         lane: Lane,
         message: ReplicaMessage,
     },
+    /// Like `Send`, between the replicas of a `Strong` cache.
+    #[cfg(feature = "consensus")]
+    SendStrong { to: Peer, lane: Lane, message: CopyMessage },
+    /// Submit the change to the Raft group of a `Strong` cache.
+    #[cfg(feature = "consensus")]
+    Propose(Change),
+    /// Stop resubmitting the change.
+    #[cfg(feature = "consensus")]
+    Withdraw(Change),
     /// A write has finished. Emitted exactly once for each [`write`](super::Replica::write) that returned
     /// `Ok(None)`, unless its ticket was forgotten.
     Written {

@@ -15,9 +15,9 @@
 use std::time::Duration;
 
 use super::effect::Coverage;
-use super::history::contains;
 use super::log::Log;
 use super::message::{Config, ReplicaMessage, Writes, next_counter};
+use super::quorum::contains;
 use super::snapshot::IncomingSnapshot;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::{SnapshotHeader, Step, Store, Write};
@@ -107,14 +107,14 @@ impl Replica {
         self.step_down(ctx);
         self.promised = Some(epoch.clone());
         self.inquiry = None;
-        self.nominated = None;
-        self.awaited_successor = None;
+        self.candidacy.end();
         self.offer = None;
         self.init_if_new_partition(&args, ctx);
-        let (goes_on, stream) = (args.goes_on, args.stream);
+        let goes_on = args.goes_on;
+        let stream = args.stream;
         let lineage = args.lineage;
         self.learn(args.config, args.effective);
-        self.changed = true;
+        self.outputs.mark_changed();
         match &mut self.role {
             Role::Following(following)
                 if goes_on && following.epoch == args.since && following.stream == stream =>
@@ -170,8 +170,10 @@ impl Replica {
             Role::Following(following) if following.epoch == epoch => Some(following.stream),
             Role::Following(_) | Role::Idle | Role::Leading(_) => None,
         };
-        let (header, whole) = (self.header(), self.whole);
-        let (follows, stream) = (stream.is_some(), stream.unwrap_or(0));
+        let header = self.header();
+        let whole = self.whole;
+        let follows = stream.is_some();
+        let stream = stream.unwrap_or(0);
         self.send(to, Lane::Control, ReplicaMessage::Position { epoch, header, whole, follows, stream });
     }
 
@@ -195,7 +197,7 @@ impl Replica {
                 let primary = following.epoch.primary.clone();
                 self.acknowledge(&primary);
             }
-            Some(at) => self.wake_at(at),
+            Some(at) => self.outputs.wake_at(at),
             None => {}
         }
     }
@@ -244,7 +246,7 @@ impl Replica {
             self.store = Store::new(ctx.config);
             self.log = Log::default();
             self.whole = true;
-            self.changed = true;
+            self.outputs.mark_changed();
         }
         let Role::Following(following) = &mut self.role else { return false };
         let own = following.incoming.is_none();
@@ -271,13 +273,13 @@ impl Replica {
         if all_have.is_some() && all_have != following.all_have {
             following.all_have = all_have.clone();
         }
-        if let Some(all_have) = all_have.filter(|_| own) {
+        if own && let Some(all_have) = all_have {
             self.purge_through(&all_have, ctx);
             self.make_room(0, ctx);
             self.log.evict_through(all_have.seq, Some(&epoch), ctx.config.max_log_bytes);
         }
         self.finish_snapshot();
-        let fast_path = fast_path && own && !self.changed;
+        let fast_path = fast_path && own && !self.outputs.is_changed();
         match &mut self.role {
             Role::Following(following) if fast_path && !awaited => {
                 following.ack_due.get_or_insert_with(|| delayed_ack_deadline(ctx.now));
@@ -351,7 +353,7 @@ impl Replica {
     /// Begins the next epoch at the primary's request, unless this node has promised a later epoch in the
     /// meantime.
     pub(super) fn on_hand_over(&mut self, from: &Peer, ended: &Epoch, epoch: Epoch, ctx: Context<'_>) {
-        let follows = matches!(&self.role, Role::Following(f) if f.epoch == *ended && f.incoming.is_none());
+        let follows = matches!(&self.role, Role::Following(following) if following.epoch == *ended && following.incoming.is_none());
         let next = epoch.primary == *ctx.me && Some(epoch.counter) == next_counter(ended.counter);
         if !follows || !next || !self.whole || ended.primary != *from {
             return;

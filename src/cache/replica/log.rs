@@ -11,7 +11,7 @@ use crate::cache::term::Record;
 use crate::cache::version::{Epoch, Version};
 
 /// The estimated bytes per write, in memory and on the wire, in addition to its records.
-const OVERHEAD_BYTES: usize = 128;
+pub(crate) const OVERHEAD_BYTES: usize = 128;
 /// The estimated heap memory of a decoded key, in addition to its encoding.
 const KEY_BYTES: usize = 112;
 /// Writes that all owners have are retained only while the log is within `max_log_bytes` divided by this.
@@ -44,7 +44,7 @@ fn keys_in(write: &Write) -> usize {
 }
 
 /// Estimates the size of a write on the wire, in bytes.
-pub(super) fn write_len(write: &Write) -> usize {
+pub(crate) fn write_len(write: &Write) -> usize {
     OVERHEAD_BYTES
         + match write {
             Write::Put(record) => record.encoded_len(),
@@ -56,7 +56,7 @@ pub(super) fn write_len(write: &Write) -> usize {
 }
 
 /// Estimates the size of a snapshot or merge entry on the wire, in bytes.
-pub(crate) fn entry_len(entry: &Entry) -> usize {
+pub(super) fn entry_len(entry: &Entry) -> usize {
     OVERHEAD_BYTES
         + match entry {
             Entry::Put { record, .. } | Entry::DeletedRecord { record, .. } => record.encoded_len(),
@@ -163,7 +163,8 @@ impl Log {
         let from = if version == self.start.as_ref() {
             0
         } else {
-            let (version, first) = (version?, self.entries.front()?);
+            let version = version?;
+            let first = self.entries.front()?;
             let index = usize::try_from(version.seq.checked_sub(first.version.seq)?).ok()?;
             if self.entries.get(index)?.version != *version {
                 return None;

@@ -28,10 +28,10 @@
 
 use std::collections::BTreeSet;
 
-use super::history::is_prefix;
 use super::message::ReplicaMessage;
+use super::quorum::is_prefix;
 use super::stream::Phase;
-use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role};
+use super::{CacheEvent, Context, Mutation, Replica, Role};
 use crate::cache::error::CacheError;
 use crate::cache::operation::WriteOp;
 use crate::cache::operation::log::{self, CACHE_PREFIX};
@@ -56,9 +56,16 @@ pub(super) struct IncomingMerge {
     is_ranked: bool,
     /// The number of the next chunk.
     next_chunk_number: u64,
-    /// For the chunk that awaits its commit: the sequence number that a majority must have, and whether the
-    /// chunk is the final one.
-    pending: Option<(u64, bool)>,
+    pending: Option<UncommittedChunk>,
+}
+
+/// An offered chunk that has been merged, and awaits its commit.
+#[derive(Debug)]
+struct UncommittedChunk {
+    /// The sequence number that a majority must have.
+    seq: u64,
+    /// True for the final chunk of the offer.
+    last: bool,
 }
 
 impl IncomingMerge {
@@ -145,12 +152,13 @@ impl Replica {
             match &plan {
                 MergePlan::Merge { .. } => {}
                 MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }
-                    if ctx.members.all_rank_sides =>
+                    if ctx.members.all_support_splits =>
                 {
                     let theirs_are_known = merging.header.purged_through <= *common;
                     let is_complete = theirs_are_known && self.store.knows_deletes_after(common.as_ref());
-                    discarded
-                        .extend((!is_complete && !holds_logs(ctx)).then(|| (peer.clone(), common.clone())));
+                    if !is_complete && !holds_logs(ctx) {
+                        discarded.push((peer.clone(), common.clone()));
+                    }
                 }
                 MergePlan::KeepOurs { common } => discarded.push((peer.clone(), common.clone())),
                 MergePlan::KeepTheirs { .. } => {
@@ -160,7 +168,7 @@ impl Replica {
             }
             commons.push(common_write(&plan).cloned());
             merging.plan = Some(plan);
-            merging.is_ranked = ctx.members.all_rank_sides;
+            merging.is_ranked = ctx.members.all_support_splits;
             wanted.push(peer.clone());
         }
         if let Some(peer) = replaced_by {
@@ -168,7 +176,8 @@ impl Replica {
             return self.nominate(&peer, true, ctx);
         }
         let Some(common) = commons.into_iter().min() else { return };
-        let (epoch, lineage) = (leading.config.epoch.clone(), leading.history(&self.store));
+        let epoch = leading.config.epoch.clone();
+        let lineage = leading.history(&self.store);
         if self.delete_loaded(common.as_ref(), ctx).is_err() {
             return self.step_down(ctx);
         }
@@ -176,7 +185,9 @@ impl Replica {
             self.emit(CacheEvent::Discarded { partition: self.id, owner, common });
         }
         for peer in wanted {
-            let (epoch, lineage, end) = (epoch.clone(), lineage.clone(), self.end().cloned());
+            let epoch = epoch.clone();
+            let lineage = lineage.clone();
+            let end = self.end().cloned();
             self.send(&peer, Lane::Control, ReplicaMessage::Want { epoch, lineage, end });
         }
     }
@@ -199,8 +210,8 @@ impl Replica {
             return;
         }
         let Some(merging) = leading.merges.get_mut(from) else { return };
-        let Some(plan) = merging.plan.as_ref().filter(|_| merging.pending.is_none()) else { return };
-        if merging.next_chunk_number != offered.number {
+        let Some(plan) = &merging.plan else { return };
+        if merging.pending.is_some() || merging.next_chunk_number != offered.number {
             return;
         }
         self.store.unload(&mut offered.entries);
@@ -233,9 +244,11 @@ impl Replica {
         for loser in unreported {
             self.emit(CacheEvent::Conflict { partition: self.id, loser });
         }
-        // Before the merge, which may replace the only other copy.
-        if rescued.into_iter().any(|write| self.append(write, ctx).is_err()) {
-            return;
+        // Log the rescued writes first, because the merge may replace the only other copy of their records.
+        for write in rescued {
+            if self.append(write, ctx).is_err() {
+                return;
+            }
         }
         let changes_store = !matches!(&write, Write::Merge(entries) if entries.is_empty());
         if changes_store && self.append(write, ctx).is_err() {
@@ -245,7 +258,7 @@ impl Replica {
         if let Role::Leading(leading) = &mut self.role
             && let Some(merging) = leading.merges.get_mut(from)
         {
-            merging.pending = Some((end, offered.last));
+            merging.pending = Some(UncommittedChunk { seq: end, last: offered.last });
         }
     }
 
@@ -254,12 +267,13 @@ impl Replica {
     pub(super) fn acknowledge_offers(&mut self, committed: u64) {
         let Role::Leading(leading) = &mut self.role else { return };
         leading.merges.retain(|peer, merging| {
-            let Some((_, last)) = merging.pending.take_if(|(seq, _)| *seq <= committed) else { return true };
-            let (epoch, number) = (leading.config.epoch.clone(), merging.next_chunk_number);
+            let Some(chunk) = merging.pending.take_if(|chunk| chunk.seq <= committed) else { return true };
+            let epoch = leading.config.epoch.clone();
+            let number = merging.next_chunk_number;
             merging.next_chunk_number += 1;
             let message = ReplicaMessage::OfferAck { epoch, number };
-            self.effects.push_back(ReplicaEffect::Send { to: peer.clone(), lane: Lane::Control, message });
-            !last
+            self.outputs.send(peer, Lane::Control, message);
+            !chunk.last
         });
     }
 
@@ -302,7 +316,10 @@ impl Replica {
                 break;
             }
         }
-        let (to, epoch, number, last) = (offer.to.clone(), offer.epoch.clone(), offer.number, offer.last);
+        let to = offer.to.clone();
+        let epoch = offer.epoch.clone();
+        let number = offer.number;
+        let last = offer.last;
         self.send(&to, Lane::Bulk, ReplicaMessage::Offer { epoch, number, entries, last });
     }
 

@@ -66,6 +66,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the owners, followed by those of the preceding sets. A node may appear more than once.
+    pub(crate) fn all_owners(&self) -> impl Iterator<Item = &Peer> {
+        self.owners.iter().chain(self.before.iter().flatten())
+    }
+
     fn is_bounded(&self) -> bool {
         in_range(&self.epoch) && self.base.iter().all(is_bounded)
     }

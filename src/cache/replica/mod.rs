@@ -84,7 +84,7 @@
 //! committing), `stream` and `snapshot` (replication), `follower` (fencing), `reconfigure` (owner changes,
 //! hand-over, purging tombstones), `split` (which side survives) and `merge`.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::config::{CacheConfig, WriteMode};
@@ -93,19 +93,21 @@ use super::operation::{Reply, WriteCommand};
 use super::partition::PartitionId;
 use super::store::Store;
 use super::version::{Epoch, Version};
-use crate::majority::Voters;
 use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 
 mod budget;
+mod candidacy;
 mod effect;
 mod follower;
-mod history;
 mod log;
 mod merge;
 mod message;
+mod outputs;
+mod participants;
 mod primary;
+mod quorum;
 mod reconfigure;
 mod rules;
 mod snapshot;
@@ -119,98 +121,29 @@ mod waiters;
 
 pub use budget::Budget;
 #[cfg(feature = "consensus")]
-pub(crate) use budget::Slot;
+pub(crate) use budget::PacedSnapshot;
+use candidacy::{Candidacy, Nomination};
 pub use effect::{CacheEvent, OwnerState};
 pub(crate) use effect::{Coverage, ReplicaEffect};
 use follower::Following;
-pub(crate) use history::contains;
-use history::is_prefix;
 use log::Log;
 #[cfg(feature = "consensus")]
-pub(crate) use log::entry_len;
+pub(crate) use log::{OVERHEAD_BYTES, write_len};
 use merge::OutgoingOffer;
 pub use message::{Config, ReplicaMessage, Report, Writes};
+use outputs::Outputs;
+pub(crate) use participants::{Arrival, CacheSide, Departed, Participants};
 use primary::Leading;
+pub(crate) use quorum::contains;
+use quorum::is_prefix;
 pub use rules::{Mutation, Rules};
-pub(crate) use split::{Arrival, check_majority};
-use takeover::{Inquiry, Nomination};
+use split::Rivals;
+pub(crate) use split::check_majority;
+use takeover::{Inquiry, StalePromise};
 
 /// The modulus that reduces an incarnation to an initial epoch counter. A Unix time in nanoseconds stays
 /// below it until the year 2116.
 const INITIAL_COUNTER_LIMIT: u64 = 1 << 62;
-
-/// One node's view of the nodes that have the cache open.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Members {
-    /// The participants in the committed view, including this node and draining nodes.
-    pub(crate) live: BTreeSet<Peer>,
-    /// The peers whose link is up.
-    pub(crate) up: BTreeSet<Peer>,
-    /// The participants that are handing their partitions over in order to leave.
-    pub(crate) draining: BTreeSet<Peer>,
-    /// True if membership is settled: the view is stable, and every node in it has announced whether it
-    /// participates.
-    pub(crate) complete: bool,
-    /// True if every participant has reported the same participants.
-    pub(crate) confirmed: bool,
-    /// Former participants that are known to have restarted or closed the cache.
-    pub(crate) ended: BTreeSet<Peer>,
-    /// Former participants that stayed away for the grace period, if this side may continue without them.
-    pub(crate) given_up: BTreeSet<Peer>,
-    /// True if the loss policy lets a partition continue without an operator, and every participant runs a
-    /// release that reports such a loss.
-    pub(crate) heals: bool,
-    /// True if a partition whose missing owners have all ended continues once a remaining one drains. Waiting for an
-    /// operator would then lose that replica too.
-    pub(crate) rescues: bool,
-    /// Former participants that have not ended, and so may be across a network split.
-    pub(crate) missing: BTreeSet<Peer>,
-    /// True unless all missing participants have been given up.
-    pub(crate) has_absent: bool,
-    /// How often a participant has gone missing.
-    pub(crate) absence_count: u64,
-    /// The peers that have just connected.
-    pub(crate) returning: BTreeMap<Peer, Arrival>,
-    pub(crate) voters: Voters,
-    /// Outside the majority: the number of voters in the view, and the number that a majority needs.
-    pub(crate) minority: Option<(usize, usize)>,
-    /// Like `minority`, or else the scope's numbers if it is a minority and the other side may have opened the cache.
-    pub(crate) outside: Option<(usize, usize)>,
-    /// True if this side has continued as a replaced minority, and must lose a merge with the former majority.
-    pub(crate) is_provisional: bool,
-    /// True once this node has joined the cluster.
-    pub(crate) has_joined: bool,
-    /// True unless a participant runs a release in which versions alone decide a merge.
-    pub(crate) all_rank_sides: bool,
-    /// True unless a participant runs a release whose strides are all short.
-    pub(crate) all_take_long_strides: bool,
-}
-
-impl Members {
-    /// Returns true if `peer` is in the view and its link is up.
-    fn can_reach(&self, peer: &Peer) -> bool {
-        self.live.contains(peer) && self.up.contains(peer)
-    }
-
-    /// Returns true if `peer` is certainly dead, not just unreachable: it has restarted or closed the cache.
-    pub(crate) fn has_ended(&self, peer: &Peer) -> bool {
-        self.ended.contains(peer)
-            || self.live.iter().any(|live| live.node == peer.node && live.incarnation > peer.incarnation)
-    }
-
-    /// Returns true if the loss policy lets a partition with these owners continue with the replicas in the
-    /// view.
-    pub(crate) fn may_continue<'a>(&self, owners: impl IntoIterator<Item = &'a Peer>) -> bool {
-        let mut is_leaving = false;
-        let is_settled = |owner: &Peer| {
-            is_leaving |= self.draining.contains(owner);
-            self.live.contains(owner)
-                || self.has_ended(owner)
-                || (self.heals && self.given_up.contains(owner))
-        };
-        (self.heals || self.rescues) && owners.into_iter().all(is_settled) && (self.heals || is_leaving)
-    }
-}
 
 /// The node-wide state that a replica borrows for each input.
 #[derive(Clone, Copy, Debug)]
@@ -219,7 +152,7 @@ pub(crate) struct Context<'a> {
     pub(crate) config: &'a CacheConfig,
     /// The time since the node started.
     pub(crate) now: Duration,
-    pub(crate) members: &'a Members,
+    pub(crate) members: &'a Participants,
     /// The protocol rule, if any, that a mutation test has disabled.
     pub(crate) rules: Rules,
     /// The rate limiter for snapshots.
@@ -262,38 +195,16 @@ pub(crate) struct Replica {
     known: Option<Box<KnownConfig>>,
     role: Role,
     inquiry: Option<Box<Inquiry>>,
-    nominated: Option<Box<Nomination>>,
+    candidacy: Candidacy,
     /// The transfer of this replica's divergent writes to the primary, during a merge.
     offer: Option<Box<OutgoingOffer>>,
-    /// The successor of a hand-over, and the deadline for it to begin its epoch.
-    awaited_successor: Option<(Peer, Duration)>,
-    /// The candidate and the epoch of the last `Known` message, so that it is sent only once.
-    notified_candidate: Option<(Peer, Epoch)>,
-    /// A primary that a later config has left out. It may not know that, if it cannot reach its successor.
-    deposed: Option<Peer>,
-    /// When this node learned of a majority's stride, if that majority does not count it as a member.
-    outranked_at: Option<Duration>,
-    /// A promise above the followed epoch, and when to report it to the primary. `Duration::MAX` once it has
-    /// been reported.
-    stale_promise: Option<(Epoch, Duration)>,
+    rivals: Rivals,
+    stale_promise: Option<StalePromise>,
     /// The number of streams that this node has opened as primary, and so the ID of the latest.
     last_stream_id: u64,
     /// The highest epoch counter seen.
     highest_counter: u64,
-    /// The earliest time for the next inquiry.
-    retry_at: Duration,
-    /// Back-offs since the last new config; the exponent of the next one.
-    attempts: u32,
-    /// The `(got, need)` of the last `Stalled` event, to suppress duplicates.
-    stalled: Option<(usize, usize)>,
-    state: OwnerState,
-    /// The last value of [`Self::is_merging`], to announce a change of it.
-    was_merging: bool,
-    /// The earliest timer, apart from write deadlines.
-    wake: Option<Duration>,
-    /// True if a [`ReplicaEffect::Changed`] is due once the other effects are drained.
-    changed: bool,
-    effects: VecDeque<ReplicaEffect>,
+    outputs: Outputs,
 }
 
 impl Replica {
@@ -309,26 +220,16 @@ impl Replica {
             known: None,
             role: Role::Idle,
             inquiry: None,
-            nominated: None,
+            candidacy: Candidacy::default(),
             offer: None,
-            awaited_successor: None,
-            notified_candidate: None,
-            deposed: None,
-            outranked_at: None,
+            rivals: Rivals::default(),
             stale_promise: None,
             last_stream_id: 0,
             // A reopened cache is the same peer and must not reuse an epoch, so the counter grows with the
             // node's uptime. Where incarnations are timestamps, a partition that is recreated after the loss
             // of all replicas also gets later epochs than the lost ones.
             highest_counter: initial_counter(ctx),
-            retry_at: Duration::ZERO,
-            attempts: 0,
-            stalled: None,
-            state: OwnerState::Absent,
-            was_merging: false,
-            wake: None,
-            changed: false,
-            effects: VecDeque::new(),
+            outputs: Outputs::default(),
         }
     }
 
@@ -344,11 +245,11 @@ impl Replica {
 
     /// Returns true if this node is an owner with a complete replica in the current history.
     pub(crate) fn is_active(&self) -> bool {
-        self.state == OwnerState::Active
+        self.outputs.state() == OwnerState::Active
     }
 
     pub(crate) fn state(&self) -> OwnerState {
-        self.state
+        self.outputs.state()
     }
 
     /// Returns the newest config known here, which may not be effective.
@@ -476,7 +377,7 @@ impl Replica {
         match message {
             M::Append { .. } | M::Ack { .. } => {}
             M::Inquire { attempt, known } => self.on_inquire(from, attempt, known, ctx),
-            M::Promise { attempt, report } => self.on_promise(from, &attempt, report, ctx),
+            M::Promise { attempt, report } => self.on_promise(from, &attempt, report),
             M::Refuse { attempt, promised, config, effective } => {
                 self.on_refuse(from, &attempt, promised, config, effective, ctx);
             }
@@ -549,8 +450,7 @@ impl Replica {
         if let Role::Leading(leading) = &mut self.role {
             leading.waiters.forget(ticket);
         }
-        self.effects
-            .retain(|effect| !matches!(effect, ReplicaEffect::Written { ticket: of, .. } if *of == ticket));
+        self.outputs.forget_result(ticket);
     }
 
     /// Lets the partition continue with the reachable replicas, at the risk of losing committed writes. The
@@ -565,12 +465,7 @@ impl Replica {
     /// Returns the next effect. `Changed` comes last, once for any number of changes.
     #[inline]
     pub(crate) fn poll_effect(&mut self) -> Option<ReplicaEffect> {
-        if self.effects.is_empty() {
-            // Rewinds the ring, so that a partition keeps few lines of the CPU cache in use.
-            self.effects.clear();
-            return std::mem::take(&mut self.changed).then_some(ReplicaEffect::Changed);
-        }
-        self.effects.pop_front()
+        self.outputs.poll()
     }
 
     /// Returns when to call [`Replica::handle_timeout`] next.
@@ -579,24 +474,24 @@ impl Replica {
             Role::Leading(leading) => leading.waiters.deadline(),
             Role::Idle | Role::Following(_) => None,
         };
-        earliest(self.wake, waiters)
+        earliest(self.outputs.wake(), waiters)
     }
 
     // ---- internals
 
     #[inline]
     fn send(&mut self, to: &Peer, lane: Lane, message: ReplicaMessage) {
-        self.effects.push_back(ReplicaEffect::Send { to: to.clone(), lane, message });
+        self.outputs.send(to, lane, message);
     }
 
     fn emit(&mut self, event: CacheEvent) {
-        self.effects.push_back(ReplicaEffect::Event(event));
+        self.outputs.push(ReplicaEffect::Event(event));
     }
 
     /// Re-evaluates the role, the timers and the owner state. Runs after every input that does not take the
     /// fast path, [`Self::advance_replication`].
     fn reconcile(&mut self, ctx: Context<'_>) {
-        self.wake = None;
+        self.outputs.cancel_wake();
         match self.role {
             Role::Leading(_) => self.run_primary(ctx),
             Role::Idle | Role::Following(_) => self.advance_takeover(ctx),
@@ -607,13 +502,8 @@ impl Replica {
         self.plan_purge(ctx);
         self.acknowledge_if_due(ctx);
         let state = self.compute_state(ctx);
-        if state != self.state {
-            self.state = state;
-            self.changed = true;
-            self.emit(CacheEvent::State { partition: self.id, state });
-        }
-        let merging = self.is_merging();
-        self.changed |= std::mem::replace(&mut self.was_merging, merging) != merging;
+        self.outputs.report_state(self.id, state);
+        self.outputs.report_merging(self.is_merging());
     }
 
     /// The fast path after a write, `Append` or `Ack` that only advanced a replica's position. The role, the
@@ -625,10 +515,6 @@ impl Replica {
             self.evict_large_log(ctx);
         }
         self.plan_purge(ctx);
-    }
-
-    fn wake_at(&mut self, at: Duration) {
-        self.wake = earliest(self.wake, Some(at));
     }
 
     fn compute_state(&self, ctx: Context<'_>) -> OwnerState {
@@ -651,7 +537,8 @@ impl Replica {
     /// that the history lacks.
     fn is_in_history(&self, following: &Following) -> bool {
         let Some(config) = self.config() else { return false };
-        let (lineage, end) = (self.store.lineage(), self.end());
+        let lineage = self.store.lineage();
+        let end = self.end();
         let base = config.base.as_ref();
         following.epoch == config.epoch
             && base.is_none_or(|base| contains(lineage, end, base) == Coverage::Yes)
@@ -662,25 +549,18 @@ impl Replica {
 
     /// Drops the per-peer state of every peer that is unreachable.
     fn forget_unreachable(&mut self, ctx: Context<'_>) {
-        let mut gone: BTreeSet<Peer> = BTreeSet::new();
-        let mut look = |peer: &Peer| {
-            if !ctx.members.can_reach(peer) && peer != ctx.me {
-                gone.insert(peer.clone());
-            }
-        };
+        let is_unreachable = |peer: &&Peer| !ctx.members.can_reach(peer) && *peer != ctx.me;
+        let mut unreachable: BTreeSet<Peer> =
+            self.candidacy.peers().filter(is_unreachable).cloned().collect();
         if let Role::Leading(leading) = &self.role {
-            leading.peers().for_each(&mut look);
+            unreachable.extend(leading.peers().filter(is_unreachable).cloned());
         }
         if let Some(inquiry) = &self.inquiry {
-            inquiry.peers().for_each(&mut look);
+            unreachable.extend(inquiry.peers().filter(is_unreachable).cloned());
         }
-        if let Some((to, _)) = &self.awaited_successor {
-            look(to);
+        for peer in &unreachable {
+            self.forget_peer(peer, ctx);
         }
-        if let Some((of, _)) = &self.notified_candidate {
-            look(of);
-        }
-        gone.iter().for_each(|peer| self.forget_peer(peer, ctx));
     }
 
     fn forget_peer(&mut self, peer: &Peer, ctx: Context<'_>) {
@@ -691,14 +571,9 @@ impl Replica {
         if let Some(inquiry) = &mut self.inquiry {
             inquiry.forget_peer(peer);
         }
-        if self.awaited_successor.as_ref().is_some_and(|(to, _)| to == peer) {
-            self.awaited_successor = None;
-        }
+        self.candidacy.forget_peer(peer);
         if self.offer.as_ref().is_some_and(|offer| offer.to == *peer) {
             self.offer = None;
-        }
-        if self.notified_candidate.as_ref().is_some_and(|(of, _)| of == peer) {
-            self.notified_candidate = None;
         }
     }
 
@@ -711,17 +586,18 @@ impl Replica {
             Some(known) if known.config.epoch == config.epoch => {
                 let is_new = effective && !known.effective;
                 known.effective |= effective;
-                self.changed |= is_new;
+                if is_new {
+                    self.outputs.mark_changed();
+                }
                 is_new
             }
             _ => {
                 let former = self.config().map(|known| known.epoch.primary.clone());
-                self.deposed = self.deposed.take().or(former).filter(|it| !config.owners.contains(it));
+                self.rivals.handle_new_config(former, &config);
                 self.known = Some(Box::new(KnownConfig { config, effective }));
-                self.attempts = 0;
-                self.retry_at = Duration::ZERO;
-                self.stalled = None;
-                self.changed = true;
+                self.candidacy.reset_back_off();
+                self.outputs.end_stall();
+                self.outputs.mark_changed();
                 true
             }
         }
@@ -741,7 +617,7 @@ impl Replica {
         self.store = Store::new(ctx.config);
         self.log = Log::default();
         self.whole = false;
-        self.changed = true;
+        self.outputs.mark_changed();
     }
 }
 

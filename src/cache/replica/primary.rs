@@ -18,12 +18,12 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::history::{majority, quorum, with_epoch};
+use super::candidacy::BACK_OFF;
 use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage};
+use super::quorum::{majority, quorum, with_epoch};
 use super::split::{Contest, check_majority};
 use super::stream::{Phase, Stream};
-use super::takeover::BACK_OFF;
 use super::waiters::{Waiter, Waiters};
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role, Rules};
 use crate::cache::config::WriteMode;
@@ -195,13 +195,12 @@ impl Replica {
         }
         self.promised = Some(epoch);
         self.inquiry = None;
-        self.nominated = None;
-        self.awaited_successor = None;
+        self.candidacy.end();
         self.offer = None;
         self.learn(config.clone(), false);
-        self.stalled = None;
+        self.outputs.end_stall();
         self.role = Role::Leading(Box::new(Leading::new(config, since)));
-        self.changed = true;
+        self.outputs.mark_changed();
     }
 
     /// Moves this primary to a later epoch, with new owners. Returns false if this node is not the primary
@@ -226,10 +225,12 @@ impl Replica {
         leading.announced.clear();
         // Offers are tied to the epoch that ends, so the merges restart.
         leading.merges.clear();
-        leading.streams.values_mut().for_each(Stream::next_epoch);
+        for stream in leading.streams.values_mut() {
+            stream.next_epoch();
+        }
         self.promised = Some(epoch);
         self.learn(config, false);
-        self.changed = true;
+        self.outputs.mark_changed();
         true
     }
 
@@ -271,10 +272,10 @@ impl Replica {
         // A node that follows this epoch, or is dead, acknowledges no write of an older epoch.
         let fenced = |peer: &&Peer| follows(peer) || ctx.members.has_ended(peer);
         let before = &leading.config.before;
-        let old = before.iter().all(|set| set.iter().filter(fenced).count() >= quorum(set.len()));
+        let is_fenced = before.iter().all(|set| set.iter().filter(fenced).count() >= quorum(set.len()));
         let base = seq_of(leading.config.base.as_ref());
-        let new = leading.count(base, ctx.me, end) >= majority(leading.config.owners.len());
-        if !(old && new) || leading.lacks_witnesses(ctx) {
+        let has_base = leading.count(base, ctx.me, end) >= majority(leading.config.owners.len());
+        if !(is_fenced && has_base) || leading.lacks_witnesses(ctx) {
             // If too many owners have left in the meantime, a new inquiry must find the survivors.
             let lives = |peer: &&Peer| ctx.members.live.contains(*peer);
             let known = |peer: &&Peer| lives(peer) || ctx.members.has_ended(peer);
@@ -290,7 +291,7 @@ impl Replica {
                 if accepted {
                     self.accept_loss_here(ctx);
                 }
-                self.retry_at = ctx.now.saturating_add(BACK_OFF);
+                self.candidacy.defer_until(ctx.now.saturating_add(BACK_OFF));
             }
             return;
         }
@@ -302,7 +303,7 @@ impl Replica {
         if let Some(known) = &mut self.known {
             known.effective = true;
         }
-        self.changed = true;
+        self.outputs.mark_changed();
         if is_new {
             self.emit(CacheEvent::Primary { partition: self.id, epoch });
         }
@@ -314,7 +315,8 @@ impl Replica {
         if !leading.effective {
             return;
         }
-        let (config, settled) = (leading.config.clone(), leading.settled);
+        let config = leading.config.clone();
+        let settled = leading.settled;
         let mut to = Vec::new();
         for peer in ctx.members.live.iter().filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)) {
             let announced = leading.announced.get(peer);
@@ -349,12 +351,14 @@ impl Replica {
             removed += self.log_write(write, ctx)?;
         }
         self.evict_replicated(ctx);
-        if let (WriteCommand::Log(command), Tally { reappended, lost }) = (op, plan.tally)
+        if let WriteCommand::Log(command) = op
             && plan.tally != Tally::default()
         {
+            let Tally { reappended, lost } = plan.tally;
             self.emit(CacheEvent::LogMerged { group: command.log.clone().into(), reappended, lost });
         }
-        let (outcome, version) = (plan.outcome.unwrap_or_else(|| op.outcome(removed)), self.end().cloned());
+        let outcome = plan.outcome.unwrap_or_else(|| op.outcome(removed));
+        let version = self.end().cloned();
         let at_once = mode == WriteMode::Async || ctx.rules.breaks(Mutation::AckBeforeMajority);
         let reply = match (&mut self.role, version) {
             (Role::Leading(leading), Some(version)) if !at_once => {
@@ -376,18 +380,19 @@ impl Replica {
             }
         };
         // An owner that has yet to confirm a new epoch still has its replica. The commit waits for it.
-        let owners = |has: fn(&Stream) -> bool| {
-            1 + leading.config.owners.iter().filter_map(|o| leading.streams.get(o)).filter(|s| has(s)).count()
+        let count_owners = |counts: fn(&Stream) -> bool| {
+            let streams = leading.config.owners.iter().filter_map(|owner| leading.streams.get(owner));
+            1 + streams.filter(|stream| counts(stream)).count()
         };
-        let (got, need) = (owners(|stream| stream.whole), ctx.config.min_copies);
+        let got = count_owners(|stream| stream.whole);
+        let need = ctx.config.min_copies;
         if got < need {
             // After a hand-over or a reconnection, an owner's position arrives within a round trip.
-            return Err(
-                match owners(|stream| stream.whole || stream.phase == Phase::AwaitingPosition) < need {
-                    true => CacheError::NoQuorum { got, need },
-                    false => CacheError::NotActive { partition: self.id },
-                },
-            );
+            let expected = count_owners(|stream| stream.whole || stream.phase == Phase::AwaitingPosition);
+            if expected < need {
+                return Err(CacheError::NoQuorum { got, need });
+            }
+            return Err(CacheError::NotActive { partition: self.id });
         }
         match check_expected_nodes(ctx) {
             // A minority purges no tombstones, so `max_memory` can be kept only by refusing writes.
@@ -398,7 +403,9 @@ impl Replica {
 
     /// Applies and logs the next write of the epoch. Returns the number of records removed.
     pub(super) fn append(&mut self, write: Write, ctx: Context<'_>) -> Result<u64, CacheError> {
-        self.log_write(write, ctx).inspect(|_| self.evict_replicated(ctx))
+        let removed = self.log_write(write, ctx)?;
+        self.evict_replicated(ctx);
+        Ok(removed)
     }
 
     /// Like [`Self::append`], but leaves the replicated entries in the log.
@@ -406,7 +413,8 @@ impl Replica {
         let Role::Leading(leading) = &self.role else {
             return Err(CacheError::NotActive { partition: self.id });
         };
-        let (epoch, base) = (&leading.config.epoch, leading.config.base.as_ref());
+        let epoch = &leading.config.epoch;
+        let base = leading.config.base.as_ref();
         if self.store.epoch() != Some(epoch) {
             // An epoch is opened by its first write, not earlier: see `with_epoch`.
             if self.store.open_epoch(epoch, base).is_err() {
@@ -440,16 +448,16 @@ impl Replica {
         let has = |owner: &Peer| leading.acked_by(owner, ctx.me, end).unwrap_or(0);
         let mut ends: SmallVec<[u64; 8]> = leading.config.owners.iter().map(has).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
-        let of = |copies: usize| ends.get(copies.saturating_sub(1)).copied().unwrap_or(0);
-        let merges = of(majority(ends.len()));
+        let held_by = |copies: usize| ends.get(copies.saturating_sub(1)).copied().unwrap_or(0);
+        let on_majority = held_by(majority(ends.len()));
         let may_answer = check_expected_nodes(ctx).is_ok() && !leading.awaits_stride(&self.wanted, ctx);
-        let committed = if may_answer { of(required_acks(&leading.config, ctx)) } else { 0 };
+        let committed = if may_answer { held_by(required_acks(&leading.config, ctx)) } else { 0 };
         while let Some(Waiter { version, ticket, outcome, .. }) = leading.waiters.pop_through(committed) {
             let result = Ok(Reply { outcome, version: Some(version) });
-            self.effects.push_back(ReplicaEffect::Written { ticket, result });
+            self.outputs.push(ReplicaEffect::Written { ticket, result });
         }
         if !leading.merges.is_empty() {
-            self.acknowledge_offers(merges);
+            self.acknowledge_offers(on_majority);
         }
     }
 
@@ -460,7 +468,7 @@ impl Replica {
         let Role::Leading(leading) = &mut self.role else { return };
         while let Some(Waiter { version, ticket, .. }) = leading.waiters.pop_expired(ctx.now) {
             let result = Err(leading.not_enough_acks(&version, ctx, end));
-            self.effects.push_back(ReplicaEffect::Written { ticket, result });
+            self.outputs.push(ReplicaEffect::Written { ticket, result });
         }
     }
 
@@ -470,10 +478,10 @@ impl Replica {
         let Role::Leading(leading) = &mut self.role else { return };
         while let Some(Waiter { version, ticket, .. }) = leading.waiters.pop_through(u64::MAX) {
             let result = Err(leading.not_enough_acks(&version, ctx, end));
-            self.effects.push_back(ReplicaEffect::Written { ticket, result });
+            self.outputs.push(ReplicaEffect::Written { ticket, result });
         }
         self.role = Role::Idle;
-        self.changed = true;
+        self.outputs.mark_changed();
     }
 
     /// Handles a node's refusal to follow `epoch` because it has promised `promised`.
@@ -498,7 +506,7 @@ impl Replica {
                 }
             }
             // The rival may be behind a broken link. Immediate inquiries would let the two depose each other forever.
-            if matches!(self.role, Role::Idle) && !ctx.members.missing.is_empty() {
+            if matches!(self.role, Role::Idle) && !ctx.members.departed.missing.is_empty() {
                 self.back_off(ctx);
             }
         }
@@ -509,7 +517,8 @@ impl Replica {
 impl Leading {
     /// Builds the error for a write that was applied but not committed.
     fn not_enough_acks(&self, version: &Version, ctx: Context<'_>, end: u64) -> CacheError {
-        let (got, need) = (self.count(version.seq, ctx.me, end), required_acks(&self.config, ctx));
+        let got = self.count(version.seq, ctx.me, end);
+        let need = required_acks(&self.config, ctx);
         match check_expected_nodes(ctx) {
             // Enough owners have the write, but too few nodes are in the view. Report the same numbers as for
             // a write that is refused at the start.
@@ -531,7 +540,8 @@ fn required_acks(config: &Config, ctx: Context<'_>) -> usize {
 
 /// Fails with `NoQuorum` unless `expected_nodes` is unset or more than half of them are in the view.
 pub(super) fn check_expected_nodes(ctx: Context<'_>) -> Result<(), CacheError> {
-    let (got, expected) = (ctx.members.live.len(), ctx.config.expected_nodes.unwrap_or(0));
+    let got = ctx.members.live.len();
+    let expected = ctx.config.expected_nodes.unwrap_or(0);
     if got * 2 <= expected && expected > 0 && !ctx.rules.breaks(Mutation::ExpectedIgnored) {
         return Err(CacheError::NoQuorum { got, need: expected / 2 + 1 });
     }

@@ -18,9 +18,10 @@
 
 use std::time::Duration;
 
-use super::history::quorum;
 use super::message::{ReplicaMessage, next_counter};
+use super::outputs::Stall;
 use super::primary::PendingHandOver;
+use super::quorum::quorum;
 use super::split::may_begin_epochs;
 use super::stream::Stream;
 use super::{Context, Mutation, Replica, Role};
@@ -37,8 +38,10 @@ const HAND_OVER_RETRY_DELAY: Duration = Duration::from_secs(2);
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of tombstones purged in one step.
 const PURGE_BATCH: usize = 4096;
-/// The minimum and maximum interval between purges. Within these bounds it is `tombstone_ttl / 4`.
-const PURGE_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+/// The interval between purges is `tombstone_ttl / 4`, but at least this.
+const MIN_PURGE_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest interval between purges.
+const MAX_PURGE_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Replica {
     /// Begins a new epoch if the owners should change or the epoch must be renewed. Returns true if it did.
@@ -60,11 +63,11 @@ impl Replica {
         let live = |peer: &&Peer| ctx.members.live.contains(*peer);
         let all_ready = ctx.members.complete && !self.wanted.is_empty() && self.wanted.iter().all(ready);
         let wanted = self.wanted.iter().filter(|peer| ready(peer));
-        let early = ctx.rules.breaks(Mutation::OwnersDroppedEarly);
-        let kept = owners.iter().filter(live).filter(|_| !all_ready && !early);
+        let keeps_owners = !all_ready && !ctx.rules.breaks(Mutation::OwnersDroppedEarly);
+        let kept: &[Peer] = if keeps_owners { owners } else { &[] };
         let mut target = Vec::with_capacity(owners.len().max(self.wanted.len()) + 1);
         target.push(ctx.me.clone());
-        for peer in kept.chain(wanted) {
+        for peer in kept.iter().filter(live).chain(wanted) {
             if !target.contains(peer) {
                 target.push(peer.clone());
             }
@@ -72,20 +75,20 @@ impl Replica {
         let has_all = |some: &[Peer], of: &[Peer]| of.iter().all(|peer| some.contains(peer));
         if has_all(&target, owners) && has_all(owners, &target) && !leading.renew {
             let settled = all_ready && self.wanted.contains(ctx.me) && owners.iter().all(ready);
-            self.changed |= settled;
+            if settled {
+                self.outputs.mark_changed();
+            }
             leading.settled = settled;
             // The partition is not stalled. An `accept_loss` must not carry over to a later stall.
             leading.accept_loss = false;
-            self.stalled = None;
+            self.outputs.end_stall();
             return false;
         }
         // Count the owners that follow this epoch, and the dead ones, which cannot follow another.
         let dead = |peer: &&Peer| ctx.members.has_ended(peer);
         let agree = |peer: &&Peer| *peer == ctx.me || stream(peer).is_some_and(|stream| stream.adopted);
-        let (got, need) = (
-            owners.iter().filter(|peer| dead(peer) || (live(peer) && agree(peer))).count(),
-            quorum(owners.len()),
-        );
+        let got = owners.iter().filter(|peer| dead(peer) || (live(peer) && agree(peer))).count();
+        let need = quorum(owners.len());
         let forced = got < need;
         if forced {
             let living = owners.iter().filter(|peer| dead(peer) || live(peer)).count();
@@ -94,7 +97,7 @@ impl Replica {
                 return false;
             }
             if !leading.accept_loss && !ctx.members.may_continue(owners) {
-                self.stall(living, need);
+                self.outputs.report_stall(self.id, Stall { got: living, need });
                 return false;
             }
         }
@@ -107,7 +110,7 @@ impl Replica {
         if forced {
             self.report_loss(missing);
         }
-        self.stalled = None;
+        self.outputs.end_stall();
         self.begin_next_epoch(counter, target, before)
     }
 
@@ -115,15 +118,18 @@ impl Replica {
     pub(super) fn hand_over(&mut self, ctx: Context<'_>) {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return };
-        // The successor would not know that the majority has yet to get ahead.
-        let is_free = may_begin_epochs(ctx) && (!leading.contest.open || ctx.members.outside.is_some());
-        let may = ctx.members.complete && leading.effective && is_free;
-        let successor = self.wanted.first().filter(|first| *first != ctx.me && may);
+        // A contested primary in the majority keeps the partition: its successor would not know that it must still
+        // skip ahead of the other side's epochs.
+        let is_free = may_begin_epochs(ctx)
+            && (!leading.contest.open || ctx.members.side.shortfall_in_cache_or_scope.is_some());
+        let may_hand_over = ctx.members.complete && leading.effective && is_free;
+        let successor =
+            if may_hand_over { self.wanted.first().filter(|first| *first != ctx.me) } else { None };
         if let Some(pending_hand_over) = &leading.pending_hand_over {
             if successor != Some(&pending_hand_over.to) || pending_hand_over.until <= ctx.now {
                 leading.pending_hand_over = None;
                 leading.next_hand_over = ctx.now.saturating_add(HAND_OVER_RETRY_DELAY);
-                self.changed = true;
+                self.outputs.mark_changed();
             }
         }
         let Some(to) = successor else { return };
@@ -141,11 +147,11 @@ impl Replica {
             }
             if ctx.now < leading.next_hand_over {
                 let at = leading.next_hand_over;
-                return self.wake_at(at);
+                return self.outputs.wake_at(at);
             }
             let until = ctx.now.saturating_add(HAND_OVER_TIMEOUT);
             leading.pending_hand_over = Some(PendingHandOver { to: to.clone(), until });
-            self.changed = true;
+            self.outputs.mark_changed();
             // The successor may be delaying its acknowledgement, so probe it.
             if let Some(stream) = leading.streams.get_mut(to) {
                 stream.probe |= !stream.has_all(end);
@@ -159,7 +165,7 @@ impl Replica {
         let flushed = has_all && leading.waiters.is_empty();
         if !flushed && !skip_checks {
             self.send_pending(ctx);
-            return self.wake_at(until);
+            return self.outputs.wake_at(until);
         }
         let to = to.clone();
         let from = leading.config.epoch.clone();
@@ -170,8 +176,8 @@ impl Replica {
         self.step_down(ctx);
         self.send(&to, Lane::Bulk, ReplicaMessage::HandOver { from, epoch });
         let until = ctx.now.saturating_add(SUCCESSOR_TIMEOUT);
-        self.awaited_successor = Some((to, until));
-        self.wake_at(until);
+        self.candidacy.await_successor(to, until);
+        self.outputs.wake_at(until);
     }
 
     // ---- purging tombstones
@@ -186,26 +192,28 @@ impl Replica {
         };
         if let Some(at) = planned {
             // Already armed. The conditions are checked again when it fires.
-            return self.wake_at(at);
+            return self.outputs.wake_at(at);
         }
         let all_have = self.low_watermark(ctx).cloned();
         let has_garbage = self.store.tombstones() > 0 || self.unneeded_log(ctx).is_some();
-        let now =
-            ctx.now.saturating_add((ctx.config.tombstone_ttl / 4).clamp(PURGE_INTERVAL.0, PURGE_INTERVAL.1));
         let purge_at = match &mut self.role {
             Role::Leading(leading) => {
-                let watermark_due =
-                    all_have.is_some() && leading.streams.values().any(|s| s.lacks_watermark(&all_have));
-                (has_garbage || watermark_due).then_some(&mut leading.purge_at)
+                let is_watermark_due = all_have.is_some()
+                    && leading.streams.values().any(|stream| stream.lacks_watermark(&all_have));
+                if !has_garbage && !is_watermark_due {
+                    return;
+                }
+                &mut leading.purge_at
             }
-            Role::Following(following) => {
-                (has_garbage && following.all_have.is_some()).then_some(&mut following.purge_at)
+            Role::Following(following) if has_garbage && following.all_have.is_some() => {
+                &mut following.purge_at
             }
-            Role::Idle => None,
+            Role::Following(_) | Role::Idle => return,
         };
-        let Some(purge_at) = purge_at else { return };
-        let at = *purge_at.get_or_insert(now);
-        self.wake_at(at);
+        let interval = (ctx.config.tombstone_ttl / 4).clamp(MIN_PURGE_INTERVAL, MAX_PURGE_INTERVAL);
+        let at = ctx.now.saturating_add(interval);
+        *purge_at = Some(at);
+        self.outputs.wake_at(at);
     }
 
     /// Purges the expired tombstones and the log up to the low watermark, if the timer is due. The primary also
@@ -228,8 +236,11 @@ impl Replica {
             Role::Leading(_) => {
                 let all_have = self.low_watermark(ctx).cloned();
                 self.probe_for_watermark(&all_have);
-                let early = ctx.rules.breaks(Mutation::TombstoneDroppedEarly);
-                self.end().cloned().filter(|_| early).or(all_have)
+                if ctx.rules.breaks(Mutation::TombstoneDroppedEarly) {
+                    self.end().cloned().or(all_have)
+                } else {
+                    all_have
+                }
             }
         };
         if let Some(all_have) = all_have {
@@ -242,13 +253,13 @@ impl Replica {
         let purged = self.store.purge_older(ctx.now, self.tombstone_lifetime(ctx), all_have, PURGE_BATCH);
         if purged >= PURGE_BATCH {
             // More may be due. Continue soon, or tombstones could accumulate faster than they are purged.
-            let soon = ctx.now.saturating_add(PURGE_INTERVAL.0);
+            let soon = ctx.now.saturating_add(MIN_PURGE_INTERVAL);
             match &mut self.role {
                 Role::Leading(leading) => leading.purge_at = Some(soon),
                 Role::Following(following) => following.purge_at = Some(soon),
                 Role::Idle => {}
             }
-            self.wake_at(soon);
+            self.outputs.wake_at(soon);
         }
         if early && purged > 0 {
             // The mutation also erases the record of the purge, which a merge would check.

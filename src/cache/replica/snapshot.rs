@@ -9,11 +9,11 @@
 //! from it would preserve a state that never existed. The follower keeps its previous replica until the new
 //! one is complete.
 
-use super::budget::Slot;
-use super::log::{Log, entry_len};
+use super::budget::PacedSnapshot;
+use super::log::Log;
 use super::message::ReplicaMessage;
 use super::{Context, Mutation, Replica, Role};
-use crate::cache::store::{Cursor, Entry, SnapshotHeader, Store};
+use crate::cache::store::{Entry, SnapshotHeader, Store};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -26,18 +26,14 @@ pub(super) struct OutgoingSnapshot {
     began: Epoch,
     /// True once `SnapshotBegin` has been sent.
     begun: bool,
-    cursor: Option<Cursor>,
+    chunks: PacedSnapshot,
     /// The number of the unacknowledged chunk.
     in_flight: Option<u64>,
-    /// The rate limiter's reservation for the next chunk.
-    slot: Option<Slot>,
-    /// True once the final chunk has been sent.
-    finished: bool,
 }
 
 impl OutgoingSnapshot {
     pub(super) fn new(began: Epoch) -> Self {
-        Self { began, begun: false, cursor: None, in_flight: None, slot: None, finished: false }
+        Self { began, begun: false, chunks: PacedSnapshot::default(), in_flight: None }
     }
 }
 
@@ -67,46 +63,32 @@ impl Replica {
         let epoch = leading.config.epoch.clone();
         let Some(stream) = leading.streams.get_mut(peer) else { return };
         let Some(sending) = &mut stream.snapshot else { return };
-        let mut messages = Vec::new();
         if !sending.begun {
             sending.begun = true;
             stream.last_sent = self.store.applied().cloned();
             let header = self.store.snapshot_header();
-            messages.push(ReplicaMessage::SnapshotBegin { epoch: epoch.clone(), header });
+            let message = ReplicaMessage::SnapshotBegin { epoch: epoch.clone(), header };
+            self.outputs.send(peer, Lane::Bulk, message);
         }
-        let mut wait = None;
-        if sending.in_flight.is_none() && !sending.finished {
-            let rate = ctx.config.transfer_rate;
-            let slot = sending.slot.take().unwrap_or_else(|| {
-                let left = usize::try_from(self.store.bytes()).unwrap_or(usize::MAX);
-                ctx.budget.reserve(ctx.now, left.min(ctx.config.chunk_bytes), rate)
-            });
-            if slot.at > ctx.now {
-                wait = Some(slot.at);
-                sending.slot = Some(slot);
-            } else {
-                let chunk = self.store.chunk(sending.cursor.as_ref(), ctx.config.chunk_bytes);
-                let bytes = chunk.entries.iter().map(entry_len).sum();
-                slot.spend(bytes, rate);
-                let mut entries = chunk.entries;
-                if ctx.rules.breaks(Mutation::PutsOnly) {
-                    entries.retain(|entry| matches!(entry, Entry::Put { .. }));
-                }
-                let (number, last) = (stream.next_chunk, chunk.next.is_none());
-                stream.next_chunk += 1;
-                sending.in_flight = Some(number);
-                sending.finished = last;
-                sending.cursor = chunk.next;
-                let through = self.store.applied().cloned();
-                messages.push(ReplicaMessage::SnapshotChunk { epoch, number, entries, last, through });
+        if sending.in_flight.is_some() {
+            return;
+        }
+        let Some(mut entries) = sending.chunks.next_chunk(&self.store, ctx) else {
+            if let Some(at) = sending.chunks.poll_timeout() {
+                self.outputs.wake_at(at);
             }
+            return;
+        };
+        if ctx.rules.breaks(Mutation::PutsOnly) {
+            entries.retain(|entry| matches!(entry, Entry::Put { .. }));
         }
-        for message in messages {
-            self.send(peer, Lane::Bulk, message);
-        }
-        if let Some(at) = wait {
-            self.wake_at(at);
-        }
+        let number = stream.next_chunk;
+        stream.next_chunk += 1;
+        sending.in_flight = Some(number);
+        let last = sending.chunks.is_finished();
+        let through = self.store.applied().cloned();
+        let message = ReplicaMessage::SnapshotChunk { epoch, number, entries, last, through };
+        self.outputs.send(peer, Lane::Bulk, message);
     }
 
     pub(super) fn on_snapshot_ack(&mut self, from: &Peer, epoch: &Epoch, number: u64) {
@@ -117,7 +99,7 @@ impl Replica {
             return;
         }
         sending.in_flight = None;
-        if sending.finished {
+        if sending.chunks.is_finished() {
             stream.snapshot = None;
         }
     }
@@ -183,7 +165,7 @@ impl Replica {
         self.store = incoming.store;
         self.log = Log::from(self.store.applied().cloned());
         self.whole = true;
-        self.changed = true;
+        self.outputs.mark_changed();
         true
     }
 }

@@ -16,7 +16,7 @@
 //! * **A node that learns of another side's stride does not take over without that side's owners**, because its epoch
 //!   would be the later one. The loss policy waits for another grace period, and for as long as the node is in a minority.
 //! * **A new partition is contested too**, until all of several members have adopted it. It then skips
-//!   [`ESTABLISHED`] epochs, and so outranks what a node that starts alone creates later.
+//!   [`ESTABLISHED`] epochs, and so outranks a partition that a node creates later when it starts alone.
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
 //!   has reported its position and has been merged. The hold has a deadline, so that it fails no operation.
 //!
@@ -28,9 +28,10 @@ use std::time::Duration;
 
 use super::merge::holds_logs;
 use super::message::{Config, ReplicaMessage, next_counter};
+use super::participants::Arrival;
 use super::primary::Leading;
 use super::stream::Phase;
-use super::{Context, Members, Mutation, Replica, Role, initial_counter};
+use super::{Context, Mutation, Participants, Replica, Role, initial_counter};
 use crate::cache::error::CacheError;
 use crate::cache::version::Epoch;
 use crate::transport::Lane;
@@ -47,26 +48,52 @@ const ESTABLISHED: u64 = 1 << 54;
 
 /// Returns the counter after a stride from `counter`: a multiple of [`STRIDE`], one further for each epoch since the last
 /// multiple. A primary that is cut off just as it strides then stays far behind the successor, which begins later.
-fn after_stride(counter: u64, members: &Members) -> u64 {
+fn after_stride(counter: u64, members: &Participants) -> u64 {
     let short = (counter / STRIDE + counter % STRIDE + 1).saturating_mul(STRIDE);
-    let is_long = members.all_take_long_strides && !members.is_provisional;
+    let is_long = members.all_take_long_strides && !members.side.is_provisional;
     if is_long { short.saturating_add(LONG_STRIDE) } else { short }
 }
 
 /// Returns the counter that a takeover of `config` must exceed because no owner is on this side, or else zero.
 pub(super) fn ownerless_counter(config: &Config, ctx: Context<'_>) -> u64 {
     let has_owner = config.owners.iter().any(|owner| ctx.members.live.contains(owner));
-    let leads = !has_owner && ctx.members.all_rank_sides && !ctx.rules.breaks(Mutation::EmptyStartBehind);
+    let leads = !has_owner && ctx.members.all_support_splits && !ctx.rules.breaks(Mutation::EmptyStartBehind);
     if leads { config.epoch.counter.saturating_add(EMPTY_LEAD) } else { 0 }
 }
 
-/// The connection of a peer that may have writes of another side.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Arrival {
-    /// The deadline of the holds for it.
-    pub(crate) until: Duration,
-    /// True if it had left the view. It may then have continued any partition.
-    pub(crate) was_missing: bool,
+/// A replica's knowledge of the primaries on other sides of a split.
+#[derive(Debug, Default)]
+pub(super) struct Rivals {
+    /// A primary that a later config has left out. It may not know that, if it cannot reach its successor.
+    deposed: Option<Peer>,
+    /// When this node learned of a majority's stride, if that majority does not count it as a member.
+    outranked_at: Option<Duration>,
+}
+
+impl Rivals {
+    /// Handles a newer `config`, which replaces one of the primary `former`.
+    pub(super) fn handle_new_config(&mut self, former: Option<Peer>, config: &Config) {
+        let deposed = self.deposed.take().or(former);
+        self.deposed = deposed.filter(|primary| !config.owners.contains(primary));
+    }
+
+    /// Returns the end of the grace period that began when this node learned of another side's stride.
+    pub(super) fn grace_end(&self, ctx: Context<'_>) -> Option<Duration> {
+        self.outranked_at.map(|at| at.saturating_add(ctx.config.loss_grace))
+    }
+
+    /// Returns `true` if the loss policy must wait for these `owners`, because the takeover would outrank their majority.
+    /// A history's minority continues all the same, since its merge keeps both sides.
+    pub(super) fn would_outrank<'a>(
+        &self,
+        mut owners: impl Iterator<Item = &'a Peer>,
+        ctx: Context<'_>,
+    ) -> bool {
+        let is_minority = ctx.members.side.shortfall_in_cache.is_some() && !holds_logs(ctx);
+        self.grace_end(ctx).is_some_and(|end| is_minority || ctx.now < end)
+            && owners.any(|owner| ctx.members.departed.given_up.contains(owner))
+            && !ctx.rules.breaks(Mutation::StrideInherited)
+    }
 }
 
 /// A primary's state with respect to splits.
@@ -74,7 +101,7 @@ pub(crate) struct Arrival {
 pub(super) struct Contest {
     /// True while another side may have an epoch as late as this one.
     pub(super) open: bool,
-    /// The last value of [`Members::absence_count`](super::Members::absence_count).
+    /// The last value of [`Departed::absence_count`](super::Departed::absence_count).
     absence_count: Option<u64>,
     /// True while the primary accepts no operation, because a merge may be due.
     pub(super) holds: bool,
@@ -82,15 +109,18 @@ pub(super) struct Contest {
 
 /// Fails with `NoQuorum` if the cache requires a majority and this node knows that it is outside it.
 pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
-    match ctx.members.outside.filter(|_| ctx.config.require_majority) {
-        Some((got, need)) => Err(CacheError::NoQuorum { got, need }),
-        None => Ok(()),
+    if ctx.config.require_majority
+        && let Some((got, need)) = ctx.members.side.shortfall_in_cache_or_scope
+    {
+        return Err(CacheError::NoQuorum { got, need });
     }
+    Ok(())
 }
 
 /// Returns `true` unless the cache requires a majority, and this node lacks one or is still joining.
 pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
-    !ctx.config.require_majority || (ctx.members.has_joined && ctx.members.outside.is_none())
+    !ctx.config.require_majority
+        || (ctx.members.side.has_joined && ctx.members.side.shortfall_in_cache_or_scope.is_none())
 }
 
 /// Returns `true` if this side is the majority and has given the missing nodes up. The loss policy proves
@@ -98,22 +128,23 @@ pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
 pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
     let members = ctx.members;
     let trusts_policy = ctx.rules.breaks(Mutation::LossPolicyOutlasts);
-    members.minority.is_none()
-        && !members.is_provisional
-        && members.all_rank_sides
-        && !members.missing.is_empty()
+    members.side.shortfall_in_cache.is_none()
+        && !members.side.is_provisional
+        && members.all_support_splits
+        && !members.departed.missing.is_empty()
         && (ctx.config.require_majority
-            || !members.has_absent
-            || (trusts_policy && members.missing.is_subset(&members.given_up)))
+            || !members.departed.has_absent
+            || (trusts_policy && members.departed.missing.is_subset(&members.departed.given_up)))
 }
 
+/// Returns `true` if a majority of the voters is in the view.
 fn sees_majority(ctx: Context<'_>) -> bool {
-    ctx.members.voters.shortfall(|voter| ctx.members.live.contains(voter)).is_none()
+    ctx.members.side.voters.shortfall(|voter| ctx.members.live.contains(voter)).is_none()
 }
 
 /// Returns the peers that have just connected.
 fn returning(ctx: Context<'_>) -> impl Iterator<Item = (&Peer, &Arrival)> {
-    ctx.members.returning.iter().filter(move |(_, arrival)| ctx.now < arrival.until)
+    ctx.members.departed.returning.iter().filter(move |(_, arrival)| ctx.now < arrival.until)
 }
 
 impl Leading {
@@ -124,19 +155,19 @@ impl Leading {
     /// Returns `true` if a majority of the voters has adopted the current config.
     fn is_witnessed(&self, ctx: Context<'_>) -> bool {
         let has_adopted = |voter: &Peer| ctx.members.live.contains(voter) && self.is_adopted_by(voter, ctx);
-        ctx.members.voters.shortfall(has_adopted).is_none()
+        ctx.members.side.voters.shortfall(has_adopted).is_none()
     }
 
     /// Returns `true` if the config cannot become effective yet for lack of witnesses.
     pub(super) fn lacks_witnesses(&self, ctx: Context<'_>) -> bool {
-        let Members { live, missing, .. } = ctx.members;
+        let live = &ctx.members.live;
         if ctx.config.require_majority {
             // A member that has just returned may be the only one that knows what an earlier majority has decided.
             let has_all = live.iter().all(|peer| self.is_adopted_by(peer, ctx)) && self.is_witnessed(ctx);
             return !has_all && !ctx.rules.breaks(Mutation::UnwitnessedConfig);
         }
         self.contest.open
-            && !missing.is_empty()
+            && !ctx.members.departed.missing.is_empty()
             && sees_majority(ctx)
             && !self.is_witnessed(ctx)
             && !ctx.rules.breaks(Mutation::BothEndsContinue)
@@ -155,10 +186,11 @@ impl Leading {
     /// Returns the members that get a stream whether or not they are to hold a replica.
     pub(super) fn witnesses<'a>(&self, ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> + use<'a> {
         let contested = self.contest.open;
-        let all =
-            (contested && ctx.members.minority.is_none()) || (ctx.config.require_majority && !self.effective);
+        let needs_all = (contested && ctx.members.side.shortfall_in_cache.is_none())
+            || (ctx.config.require_majority && !self.effective);
         let arrived = returning(ctx).filter(move |(_, arrival)| contested || arrival.was_missing);
-        all.then_some(&ctx.members.live).into_iter().flatten().chain(arrived.map(|(peer, _)| peer))
+        let members = if needs_all { Some(&ctx.members.live) } else { None };
+        members.into_iter().flatten().chain(arrived.map(|(peer, _)| peer))
     }
 
     /// Returns `true` if a returning peer may have writes of another side, or has and is being merged.
@@ -168,12 +200,14 @@ impl Leading {
                 || arrival.was_missing
                 || self.config.owners.contains(peer)
                 || wanted.contains(peer);
-            let is_silent = self.streams.get(peer).is_none_or(|it| it.phase == Phase::AwaitingPosition);
+            let is_silent =
+                self.streams.get(peer).is_none_or(|stream| stream.phase == Phase::AwaitingPosition);
             (may_hold && is_silent) || self.merges.contains_key(peer)
         };
         returning(ctx).any(is_awaited)
     }
 
+    /// Returns `true` once the partition has skipped the [`ESTABLISHED`] epochs that follow its adoption by all members.
     fn is_established(&self, ctx: Context<'_>) -> bool {
         self.config.epoch.counter >= initial_counter(ctx).saturating_add(ESTABLISHED / 2)
             || ctx.rules.breaks(Mutation::MinorityOutranks)
@@ -181,26 +215,32 @@ impl Leading {
 
     /// Records that another node may be continuing the partition.
     pub(super) fn contest(&mut self, ctx: Context<'_>) {
-        self.contest.open |= ctx.members.all_rank_sides && !ctx.config.require_majority;
+        self.contest.open |= ctx.members.all_support_splits && !ctx.config.require_majority;
     }
 }
 
 impl Replica {
     /// Opens the contest if the membership calls for it.
     pub(super) fn update_contest(&mut self, ctx: Context<'_>) {
-        let (Role::Leading(leading), members) = (&mut self.role, ctx.members) else { return };
-        let seen = leading.contest.absence_count.replace(members.absence_count);
+        let Role::Leading(leading) = &mut self.role else { return };
+        let members = ctx.members;
+        let seen = leading.contest.absence_count.replace(members.departed.absence_count);
         // Any missing node may be a rival: a former owner, or one whose loss policy continues without a replica.
-        let has_rival = seen.map_or(!members.missing.is_empty(), |seen| seen != members.absence_count)
-            && !ctx.rules.breaks(Mutation::OnlyOwnersRival);
-        if has_rival || members.minority.is_some() {
+        let mut has_rival = match seen {
+            Some(seen) => seen != members.departed.absence_count,
+            None => !members.departed.missing.is_empty(),
+        };
+        if ctx.rules.breaks(Mutation::OnlyOwnersRival) {
+            has_rival = false;
+        }
+        if has_rival || members.side.shortfall_in_cache.is_some() {
             leading.contest(ctx);
         }
-        // Only a config that is adopted after the absence shows who is still here.
+        // Only a config that is adopted after the absence shows which members are still connected.
         leading.renew |= has_rival && leading.contest.open;
         let has_company = members.live.len() > 1 || !members.up.is_empty();
         leading.contest.open |= has_company && !leading.is_established(ctx);
-        leading.contest.open &= members.all_rank_sides;
+        leading.contest.open &= members.all_support_splits;
     }
 
     /// Ends the contest with a much later epoch, once enough members have adopted the current one. Returns `true` if
@@ -215,14 +255,15 @@ impl Replica {
         if leading.awaits_merge(&self.wanted, ctx) {
             return false;
         }
-        let (counter, live) = (leading.config.epoch.counter, &ctx.members.live);
+        let counter = leading.config.epoch.counter;
+        let live = &ctx.members.live;
         let counter = if ctx.rules.breaks(Mutation::MinorityOutranks) {
             counter
         } else if leading.is_established(ctx) && ctx.rules.breaks(Mutation::EqualStrides) {
             counter.saturating_add(STRIDE)
         } else if leading.is_established(ctx) {
             after_stride(counter, ctx.members)
-        } else if ctx.members.outside.is_none()
+        } else if ctx.members.side.shortfall_in_cache_or_scope.is_none()
             && live.len() > 1
             && live.iter().all(|peer| leading.is_adopted_by(peer, ctx))
         {
@@ -245,41 +286,37 @@ impl Replica {
     pub(super) fn update_hold(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let holds = leading.awaits_merge(&self.wanted, ctx) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
-        self.changed |= std::mem::replace(&mut leading.contest.holds, holds) != holds;
-        // Also without a hold, to close the witnesses' streams.
-        returning(ctx).for_each(|(_, arrival)| self.wake_at(arrival.until));
+        if holds != leading.contest.holds {
+            leading.contest.holds = holds;
+            self.outputs.mark_changed();
+        }
+        // The timer is needed without a hold too: a returning peer's stream as a witness is closed at that time.
+        for (_, arrival) in returning(ctx) {
+            self.outputs.wake_at(arrival.until);
+        }
     }
 
     /// Notes a stride since the counter `before`, and forgets it once its primary counts this node as a member. `from`
     /// is the sender of the input, if that was a message.
     pub(super) fn follow_strides(&mut self, before: Option<u64>, from: Option<&Peer>, ctx: Context<'_>) {
         let Some(Epoch { counter, primary, .. }) = self.config().map(|config| &config.epoch) else { return };
-        if ctx.members.confirmed && ctx.members.live.contains(primary) && from.is_none_or(|it| it == primary)
+        if ctx.members.confirmed
+            && ctx.members.live.contains(primary)
+            && from.is_none_or(|sender| sender == primary)
         {
-            self.outranked_at = None;
+            self.rivals.outranked_at = None;
         } else if before.is_some_and(|before| counter.saturating_sub(before) > STRIDE / 2) {
-            self.outranked_at = Some(ctx.now);
+            self.rivals.outranked_at = Some(ctx.now);
         }
-    }
-
-    /// Returns `true` if the loss policy must wait for these `owners`, because the takeover would outrank their majority.
-    /// A history's minority continues all the same, since its merge keeps both sides.
-    pub(super) fn would_outrank<'a>(
-        &self,
-        mut owners: impl Iterator<Item = &'a Peer>,
-        ctx: Context<'_>,
-    ) -> bool {
-        let is_minority = ctx.members.minority.is_some() && !holds_logs(ctx);
-        self.outranked_at.is_some_and(|at| is_minority || ctx.now < at.saturating_add(ctx.config.loss_grace))
-            && owners.any(|owner| ctx.members.given_up.contains(owner))
-            && !ctx.rules.breaks(Mutation::StrideInherited)
     }
 
     /// Passes an effective config on to the primary that it has replaced, which would otherwise serve stale reads for as
     /// long as its link to the successor is broken.
     pub(super) fn inform_deposed(&mut self, ctx: Context<'_>) {
         let Some(known) = self.known.as_ref().filter(|known| known.effective) else { return };
-        if let Some(deposed) = self.deposed.take().filter(|peer| ctx.members.can_reach(peer)) {
+        if let Some(deposed) = self.rivals.deposed.take()
+            && ctx.members.can_reach(&deposed)
+        {
             let message = ReplicaMessage::Known { config: known.config.clone(), effective: true };
             self.send(&deposed, Lane::Control, message);
         }
@@ -292,8 +329,11 @@ impl Replica {
 
     /// Returns the message that tells a peer of the newest config, if a majority may have decided on it.
     pub(crate) fn decided_config(&self) -> Option<ReplicaMessage> {
-        let (config, effective) = self.known_config();
-        config.filter(|_| !self.awaits_effect()).map(|config| ReplicaMessage::Known { config, effective })
+        if self.awaits_effect() {
+            return None;
+        }
+        let known = self.known.as_ref()?;
+        Some(ReplicaMessage::Known { config: known.config.clone(), effective: known.effective })
     }
 
     pub(super) fn is_contested(&self) -> bool {
@@ -306,10 +346,12 @@ impl Replica {
         let is_unheard = |peer: &Peer| peer != ctx.me && !ctx.members.can_reach(peer);
         let may_return = || returning(ctx).next().is_some() || ctx.members.live.iter().any(is_unheard);
         let may_merge = || may_return() || self.awaits_position() || self.is_merging();
-        let remembers = !ctx.members.missing.is_empty() || (self.store.remembers_purges() && may_merge());
-        self.store.remember_purges(remembers.then_some(ctx.members.absence_count));
-        let was_minority = ctx.members.minority.is_some() || self.store.spares_deletes();
-        let spares = remembers && was_minority && ctx.members.all_rank_sides && !has_outlasted(ctx);
+        let remembers =
+            !ctx.members.departed.missing.is_empty() || (self.store.remembers_purges() && may_merge());
+        let absence_count = if remembers { Some(ctx.members.departed.absence_count) } else { None };
+        self.store.remember_purges(absence_count);
+        let was_minority = ctx.members.side.shortfall_in_cache.is_some() || self.store.spares_deletes();
+        let spares = remembers && was_minority && ctx.members.all_support_splits && !has_outlasted(ctx);
         self.store.spare_deletes(spares && !ctx.rules.breaks(Mutation::MinorityPurges));
     }
 }

@@ -16,13 +16,13 @@ use std::collections::VecDeque;
 
 use smallvec::SmallVec;
 
-use super::history::is_prefix;
 use super::log::Log;
 use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage, Writes};
 use super::primary::check_expected_nodes;
+use super::quorum::is_prefix;
 use super::snapshot::OutgoingSnapshot;
-use super::{Context, Mutation, Replica, ReplicaEffect, Role};
+use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::SnapshotHeader;
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
@@ -170,7 +170,8 @@ impl Stream {
 impl Config {
     /// Returns the nodes to which the primary sends its writes.
     fn followers<'a>(&'a self, effective: bool, wanted: &'a [Peer]) -> impl Iterator<Item = &'a Peer> {
-        self.owners.iter().chain(self.before.iter().flatten().filter(move |_| !effective)).chain(wanted)
+        let preceding: &[Vec<Peer>] = if effective { &[] } else { &self.before };
+        self.owners.iter().chain(preceding.iter().flatten()).chain(wanted)
     }
 }
 
@@ -188,22 +189,24 @@ impl Replica {
     pub(super) fn update_streams(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let followers = || leading.config.followers(leading.effective, &self.wanted);
-        for (_, stream) in leading
-            .streams
-            .iter_mut()
-            .filter(|(peer, it)| it.phase == Phase::Witness && followers().any(|of| of == *peer))
-        {
-            (stream.phase, stream.config_sent) = (Phase::AwaitingPosition, false);
+        for (peer, stream) in &mut leading.streams {
+            // A witness that has become a follower needs the writes too, so ask for its position.
+            if stream.phase == Phase::Witness && followers().any(|follower| follower == peer) {
+                stream.phase = Phase::AwaitingPosition;
+                stream.config_sent = false;
+            }
         }
         let peers = followers().chain(leading.witnesses(ctx));
         let mut peers: SmallVec<[&Peer; 8]> =
             peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).collect();
         peers.sort_unstable();
         peers.dedup();
-        let lives = |peer: &Peer| ctx.members.live.contains(peer) && ctx.rules.breaks(Mutation::OutOfOrder);
         let announced = &mut leading.announced;
         leading.streams.retain(|peer, _| {
-            let kept = peers.contains(&peer) || lives(peer);
+            if ctx.rules.breaks(Mutation::OutOfOrder) && ctx.members.live.contains(peer) {
+                return true;
+            }
+            let kept = peers.contains(&peer);
             if !kept {
                 // The peer may have built a replica since its last `Announce`. Announce again once the owners
                 // are settled, so that it asks to be released.
@@ -217,24 +220,24 @@ impl Replica {
             self.last_stream_id += 1;
             leading.streams.insert(peer, Stream::new(self.last_stream_id));
         }
-        let unconfigured: Vec<(Peer, bool, u64)> = leading
-            .streams
-            .iter_mut()
-            .filter(|(_, stream)| !stream.config_sent)
-            .map(|(peer, stream)| {
-                stream.config_sent = true;
-                (peer.clone(), stream.phase == Phase::Open, stream.number)
-            })
-            .collect();
-        if unconfigured.is_empty() {
+        if leading.streams.values().all(|stream| stream.config_sent) {
             return;
         }
-        let (config, since, effective) = (leading.config.clone(), leading.since.clone(), leading.effective);
         let lineage = leading.history(&self.store);
-        for (peer, goes_on, stream) in unconfigured {
-            let (config, since, lineage) = (config.clone(), since.clone(), lineage.clone());
-            let message = ReplicaMessage::NewConfig { config, lineage, since, effective, goes_on, stream };
-            self.send(&peer, Lane::Bulk, message);
+        for (peer, stream) in &mut leading.streams {
+            if stream.config_sent {
+                continue;
+            }
+            stream.config_sent = true;
+            let message = ReplicaMessage::NewConfig {
+                config: leading.config.clone(),
+                lineage: lineage.clone(),
+                since: leading.since.clone(),
+                effective: leading.effective,
+                goes_on: stream.phase == Phase::Open,
+                stream: stream.number,
+            };
+            self.outputs.send(peer, Lane::Bulk, message);
         }
     }
 
@@ -274,12 +277,13 @@ impl Replica {
                     leading.merges.insert(from.clone(), IncomingMerge::new(header));
                 } else if !leading.config.followers(leading.effective, &self.wanted).any(|peer| peer == from)
                 {
-                    (stream.phase, stream.whole) = (Phase::Witness, false);
+                    stream.phase = Phase::Witness;
+                    stream.whole = false;
                     if whole && leading.settled {
                         self.send(from, Lane::Bulk, ReplicaMessage::Release { epoch: epoch.clone() });
                     }
                 } else {
-                    let applied = header.applied.filter(|_| whole);
+                    let applied = if whole { header.applied } else { None };
                     stream.phase = Phase::Open;
                     stream.acked = applied.clone();
                     let by_log = applied.is_some() || self.store.bytes() <= SMALL_PARTITION_BYTES;
@@ -353,7 +357,8 @@ impl Replica {
         let quiet = leading.waiters.is_empty() && leading.is_steady(&self.wanted, ctx.me);
         let all_have = self.low_watermark(ctx).cloned();
         let Role::Leading(leading) = &mut self.role else { return };
-        let (epoch, mut snapshots) = (&leading.config.epoch, Vec::new());
+        let epoch = &leading.config.epoch;
+        let mut snapshots = Vec::new();
         for (peer, stream) in leading.streams.iter_mut().filter(|(_, stream)| stream.has_unsent(end)) {
             while let Some(entries) = stream.next_writes(&self.log, epoch, end, ctx) {
                 let last = entries.last().map(|(version, _)| version.clone());
@@ -367,15 +372,18 @@ impl Replica {
                 if stream.sent_watermark != all_have {
                     stream.sent_watermark.clone_from(&all_have);
                 }
-                let (epoch, all_have) = (epoch.clone(), all_have.clone());
+                let epoch = epoch.clone();
+                let all_have = all_have.clone();
                 let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited };
-                self.effects.push_back(ReplicaEffect::Send { to: peer.clone(), lane: Lane::Bulk, message });
+                self.outputs.send(peer, Lane::Bulk, message);
             }
             if stream.snapshot.is_some() {
                 snapshots.push(peer.clone());
             }
         }
-        snapshots.iter().for_each(|peer| self.send_snapshot(peer, ctx));
+        for peer in &snapshots {
+            self.send_snapshot(peer, ctx);
+        }
     }
 
     /// Returns the low watermark: the last write that every owner has. Tombstones up to it may be purged
@@ -414,7 +422,11 @@ impl Replica {
         if all_have.is_none() {
             return;
         }
-        leading.streams.values_mut().filter(|s| s.lacks_watermark(all_have)).for_each(|s| s.probe = true);
+        for stream in leading.streams.values_mut() {
+            if stream.lacks_watermark(all_have) {
+                stream.probe = true;
+            }
+        }
     }
 }
 
@@ -436,8 +448,9 @@ impl Replica {
         let Role::Leading(leading) = &self.role else { return None };
         let end = self.store.applied().map_or(0, |end| end.seq);
         let others = leading.config.owners.iter().filter(|owner| **owner != leading.config.epoch.primary);
-        let has =
-            |owner: &Peer| leading.streams.get(owner).filter(|s| s.counts()).map_or(0, Stream::acked_seq);
+        let has = |owner: &Peer| {
+            leading.streams.get(owner).filter(|stream| stream.counts()).map_or(0, Stream::acked_seq)
+        };
         let lacks = others.map(|owner| (owner.clone(), end.saturating_sub(has(owner))));
         Some(lacks.filter(|(_, writes)| *writes > 0).collect())
     }
@@ -463,7 +476,9 @@ impl Stream {
             self.snapshot = Some(OutgoingSnapshot::new(epoch.clone()));
             return None;
         };
-        let (mut entries, mut bytes, window) = (Writes::new(), 0, window(ctx));
+        let mut entries = Writes::new();
+        let mut bytes = 0;
+        let window = window(ctx);
         for logged in after {
             // Up to a quarter of the window, no acknowledgement may have been requested. Admit a write of any
             // size then, or a large one would wait for the delayed acknowledgement.
@@ -479,7 +494,7 @@ impl Stream {
             self.in_flight.push_back((logged.version.seq, logged.bytes));
             entries.push((logged.version.clone(), logged.write.clone()));
         }
-        (!entries.is_empty() || self.probe).then_some(entries)
+        if entries.is_empty() && !self.probe { None } else { Some(entries) }
     }
 
     /// Resumes the stream after `at`: from the log if `by_log` allows it and the log reaches back that far,

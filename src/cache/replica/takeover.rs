@@ -43,23 +43,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::history::{is_prefix, quorum};
+use super::candidacy::Nomination;
 use super::message::{Config, ReplicaMessage, Report, next_counter};
+use super::outputs::Stall;
+use super::quorum::{is_prefix, quorum};
 use super::split::{STRIDE, may_begin_epochs, ownerless_counter};
 use super::{CacheEvent, Context, KnownConfig, Mutation, Replica, Role};
 use crate::cache::version::{Epoch, Version};
-use crate::ring::key_hash;
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// The initial back-off of a refused candidate. It doubles up to five times, and jitter adds up to 100%.
-pub(super) const BACK_OFF: Duration = Duration::from_millis(50);
 /// How long a candidate waits for its nominee before it inquires again.
 const NOMINEE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a follower waits for a promised takeover before it reports the promise to its primary.
 const PROMISE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a nomination stays valid.
-const NOMINATION_TTL: Duration = Duration::from_secs(3);
 
 /// A candidate's attempt to begin an epoch.
 #[derive(Debug)]
@@ -125,62 +122,53 @@ impl Inquiry {
         known: &KnownConfig,
         sets: &[Vec<Peer>],
         ctx: Context<'_>,
-    ) -> Result<&Peer, (usize, usize)> {
+    ) -> Result<&Peer, Stall> {
         let config = &known.config;
-        let checked = !ctx.rules.breaks(Mutation::QuorumCountsSilence);
-        let found = |set: &Vec<Peer>| set.iter().filter(|peer| self.has_replica(peer)).count();
-        let counts = sets.iter().map(|set| (found(set), quorum(set.len())));
-        if let Some(short) = counts.filter(|(got, need)| checked && got < need).min() {
-            return Err(short);
+        let is_checked = !ctx.rules.breaks(Mutation::QuorumCountsSilence);
+        if is_checked {
+            let found = |set: &Vec<Peer>| set.iter().filter(|peer| self.has_replica(peer)).count();
+            let counts = sets.iter().map(|set| Stall { got: found(set), need: quorum(set.len()) });
+            if let Some(stall) = counts.filter(|count| count.got < count.need).min() {
+                return Err(stall);
+            }
         }
+        let no_replica = Stall { got: 0, need: 1 };
         let eligible = |peer: &Peer, report: &Report| {
-            all_owners(config).any(|owner| owner == peer) && fits_history(report.end.as_ref(), config)
+            config.all_owners().any(|owner| owner == peer) && fits_history(report.end.as_ref(), config)
         };
-        let (best, report) = self.best_replica(config, ctx.me, eligible).ok_or((0, 1))?;
+        let (best, report) = self.best_replica(config, ctx.me, eligible).ok_or(no_replica)?;
         // The base of an effective config reached a majority, so a replica that ends before it has lost
         // writes.
-        if checked && known.effective && report.end < config.base { Err((0, 1)) } else { Ok(best) }
+        if is_checked && known.effective && report.end < config.base { Err(no_replica) } else { Ok(best) }
     }
 }
 
-/// A request to take over out of turn, from another node or the operator.
-#[derive(Clone, Debug)]
-pub(super) struct Nomination {
-    /// Take over even without a quorum.
-    accept_loss: bool,
-    /// Take over even if another replica is more advanced.
-    replace: bool,
-    until: Duration,
-}
-
-impl Nomination {
-    pub(super) fn new(accept_loss: bool, replace: bool, ctx: Context<'_>) -> Self {
-        Self { accept_loss, replace, until: ctx.now.saturating_add(NOMINATION_TTL) }
-    }
+/// A promise above the followed epoch, whose takeover may have been abandoned.
+#[derive(Debug)]
+pub(super) struct StalePromise {
+    epoch: Epoch,
+    /// When to report the promise to the followed primary. `Duration::MAX` once it has been reported.
+    report_at: Duration,
 }
 
 impl Replica {
     /// Advances the takeover on a node that is not the primary: checks its candidacy, runs the inquiry, and
     /// decides.
     pub(super) fn advance_takeover(&mut self, ctx: Context<'_>) {
-        if self.nominated.as_ref().is_some_and(|nominated| nominated.until <= ctx.now) {
-            self.nominated = None;
-        }
-        if let Some((_, until)) = self.awaited_successor {
-            if ctx.now < until {
-                return self.wake_at(until);
-            }
-            self.awaited_successor = None;
+        self.candidacy.expire(ctx.now);
+        if let Some(until) = self.candidacy.awaits_successor_until() {
+            return self.outputs.wake_at(until);
         }
         if !self.is_candidate(ctx) {
             return self.abandon_inquiry(ctx);
         }
-        if let Some(nominated) = &self.nominated {
-            self.wake_at(nominated.until);
+        if let Some(until) = self.candidacy.nominated_until() {
+            self.outputs.wake_at(until);
         }
         if self.inquiry.is_none() {
-            if ctx.now < self.retry_at {
-                return self.wake_at(self.retry_at);
+            let retry_at = self.candidacy.retry_at();
+            if ctx.now < retry_at {
+                return self.outputs.wake_at(retry_at);
             }
             self.start_inquiry(ctx);
         }
@@ -193,7 +181,7 @@ impl Replica {
 
     /// Returns true while this node is inquiring, is nominated, or awaits its successor after a hand-over.
     pub(super) fn is_taking_over(&self) -> bool {
-        self.inquiry.is_some() || self.nominated.is_some() || self.awaited_successor.is_some()
+        self.inquiry.is_some() || self.candidacy.is_pending()
     }
 
     /// Abandons the inquiry because another node is the candidate. This node's promise to itself still holds,
@@ -214,7 +202,11 @@ impl Replica {
     /// [`PROMISE_TIMEOUT`]. The takeover may have been abandoned, and the primary would otherwise learn of
     /// the promise only when its next write is rejected.
     pub(super) fn report_stale_promise(&mut self, ctx: Context<'_>) {
-        let (Role::Following(following), Some(promised)) = (&self.role, &self.promised) else {
+        let Role::Following(following) = &self.role else {
+            self.stale_promise = None;
+            return;
+        };
+        let Some(promised) = &self.promised else {
             self.stale_promise = None;
             return;
         };
@@ -223,17 +215,21 @@ impl Replica {
             self.stale_promise = None;
             return;
         }
-        match &self.stale_promise {
-            Some((of, until)) if of == promised && *until == Duration::MAX => {}
-            Some((of, until)) if of == promised && *until <= ctx.now => {
-                self.stale_promise = Some((promised.clone(), Duration::MAX));
+        match &mut self.stale_promise {
+            Some(stale) if stale.epoch == *promised => {
+                if stale.report_at == Duration::MAX {
+                    return;
+                }
+                if ctx.now < stale.report_at {
+                    return self.outputs.wake_at(stale.report_at);
+                }
+                stale.report_at = Duration::MAX;
                 self.reject(&epoch.primary.clone(), epoch);
             }
-            Some((of, until)) if of == promised => self.wake_at(*until),
             _ => {
-                let until = ctx.now.saturating_add(PROMISE_TIMEOUT);
-                self.stale_promise = Some((promised.clone(), until));
-                self.wake_at(until);
+                let report_at = ctx.now.saturating_add(PROMISE_TIMEOUT);
+                self.stale_promise = Some(StalePromise { epoch: promised.clone(), report_at });
+                self.outputs.wake_at(report_at);
             }
         }
     }
@@ -245,17 +241,13 @@ impl Replica {
         let KnownConfig { config, effective } = &**known;
         let owner = config.owners.iter().find(|owner| ctx.members.live.contains(*owner));
         let Some(first) = owner.or(self.wanted.first()) else { return };
-        let notified_candidate = (first.clone(), config.epoch.clone());
         if *first == config.epoch.primary || first == ctx.me || !ctx.members.can_reach(first) {
             return;
         }
-        if self.notified_candidate.as_ref() == Some(&notified_candidate) {
-            return;
+        if self.candidacy.record_notification(first, &config.epoch) {
+            let message = ReplicaMessage::Known { config: config.clone(), effective: *effective };
+            self.outputs.send(first, Lane::Control, message);
         }
-        let message = ReplicaMessage::Known { config: config.clone(), effective: *effective };
-        let to = first.clone();
-        self.notified_candidate = Some(notified_candidate);
-        self.send(&to, Lane::Control, message);
     }
 
     /// Returns true if this node is nominated, is the first owner in the view, or is the ring's first owner
@@ -271,9 +263,11 @@ impl Replica {
             return false;
         }
         let owners = self.config().map_or(&[][..], |config| &config.owners);
-        let early = ctx.rules.breaks(Mutation::ServeBeforeActive);
-        let first = owners.iter().find(|owner| live.contains(*owner) && !early).or(self.wanted.first());
-        self.nominated.is_some() || first == Some(ctx.me)
+        let mut first_owner = owners.iter().find(|owner| live.contains(*owner));
+        if ctx.rules.breaks(Mutation::ServeBeforeActive) {
+            first_owner = None;
+        }
+        self.candidacy.nominated_until().is_some() || first_owner.or(self.wanted.first()) == Some(ctx.me)
     }
 
     /// Starts an inquiry for an epoch above all that this node has seen, and promises that epoch itself.
@@ -308,25 +302,20 @@ impl Replica {
     fn send_inquiries(&mut self, ctx: Context<'_>) {
         let known = self.config().map(|config| config.epoch.clone());
         let Some(inquiry) = &mut self.inquiry else { return };
-        let others = ctx.members.live.iter().filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer));
-        let new: Vec<Peer> = others.filter(|peer| inquiry.asked.insert((*peer).clone())).cloned().collect();
-        let attempt = inquiry.attempt.clone();
-        for peer in new {
-            let message = ReplicaMessage::Inquire { attempt: attempt.clone(), known: known.clone() };
-            self.send(&peer, Lane::Control, message);
+        for peer in &ctx.members.live {
+            if peer == ctx.me || !ctx.members.can_reach(peer) || inquiry.asked.contains(peer) {
+                continue;
+            }
+            inquiry.asked.insert(peer.clone());
+            let message = ReplicaMessage::Inquire { attempt: inquiry.attempt.clone(), known: known.clone() };
+            self.outputs.send(peer, Lane::Control, message);
         }
     }
 
+    /// Ends the inquiry, and defers the next one.
     pub(super) fn back_off(&mut self, ctx: Context<'_>) {
         self.inquiry = None;
-        let step = BACK_OFF * (1 << self.attempts.min(5));
-        self.attempts = self.attempts.saturating_add(1);
-        // The jitter is a hash, so it differs between nodes but is reproducible.
-        let mut seed = ctx.me.node.as_bytes().to_vec();
-        seed.extend_from_slice(&self.id.get().to_le_bytes());
-        seed.extend_from_slice(&self.attempts.to_le_bytes());
-        let share = u32::try_from(key_hash(&seed) % 1024).unwrap_or(0);
-        self.retry_at = ctx.now.saturating_add(step + step * share / 1024);
+        self.candidacy.back_off(self.id, ctx);
     }
 
     // ---- message handlers
@@ -364,7 +353,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn on_promise(&mut self, from: &Peer, attempt: &Epoch, report: Report, ctx: Context<'_>) {
+    pub(super) fn on_promise(&mut self, from: &Peer, attempt: &Epoch, report: Report) {
         if report.config.as_ref().is_some_and(|config| !config.is_sound()) {
             return;
         }
@@ -380,7 +369,6 @@ impl Replica {
                 self.learn(config, report.effective);
             }
         }
-        let _ = ctx;
     }
 
     pub(super) fn on_refuse(
@@ -403,7 +391,7 @@ impl Replica {
             }
             // The refusal comes from an effective primary, so no takeover is needed, even on nomination.
             if effective && config.as_ref().is_some_and(leads) {
-                self.nominated = None;
+                self.candidacy.drop_nomination();
             }
             self.back_off(ctx);
         }
@@ -415,7 +403,9 @@ impl Replica {
     /// itself. Only that attempt relied on the promise. Kept, it would make every joining node depose the
     /// primaries of the partitions that it is to receive.
     pub(super) fn retract_creation(&mut self) {
-        if let Some(inquiry) = self.inquiry.take_if(|_| self.known.is_none()) {
+        if self.known.is_none()
+            && let Some(inquiry) = self.inquiry.take()
+        {
             self.promised = inquiry.promised_before;
         }
     }
@@ -433,8 +423,8 @@ impl Replica {
             if !self.follows(&epoch.primary) {
                 self.promised = self.promised.take().max(Some(epoch));
             }
-            let accepted = self.is_loss_accepted(ctx);
-            self.nominated = None;
+            let accepted = self.candidacy.is_loss_accepted(ctx.now);
+            self.candidacy.drop_nomination();
             self.inquiry = None;
             self.step_down(ctx);
             if accepted {
@@ -458,14 +448,7 @@ impl Replica {
         self.observe_config(config, effective, ctx);
         self.highest_counter = self.highest_counter.max(seen.counter);
         self.inquiry = None;
-        self.retry_at = Duration::ZERO;
-        let accept_loss = nomination.accept_loss || self.is_loss_accepted(ctx);
-        self.nominated = Some(Box::new(Nomination { accept_loss, ..nomination }));
-    }
-
-    /// Returns true if this node is acting on an operator's `accept_loss`.
-    fn is_loss_accepted(&self, ctx: Context<'_>) -> bool {
-        self.nominated.as_ref().is_some_and(|nominated| nominated.accept_loss && ctx.now < nominated.until)
+        self.candidacy.nominate(nomination, ctx.now);
     }
 
     /// Routes the operator's `accept_loss` to the first owner in the view, or acts on it if that is this node
@@ -478,21 +461,20 @@ impl Replica {
         let owners = config.as_ref().map_or(&[][..], |config| &config.owners);
         let first = owners.iter().find(|owner| ctx.members.live.contains(*owner));
         let first = first.filter(|first| *first != ctx.me && ctx.members.can_reach(first)).cloned();
-        let (Some(first), Some(config)) = (first, config) else { return self.accept_loss_here(ctx) };
+        let Some((first, config)) = first.zip(config) else { return self.accept_loss_here(ctx) };
         self.send(&first, Lane::Control, ReplicaMessage::Known { config, effective });
         self.send(&first, Lane::Control, ReplicaMessage::AcceptLoss);
     }
 
     /// Acts on `accept_loss`: a primary may drop its missing owners, and any other node nominates itself.
     pub(super) fn accept_loss_here(&mut self, ctx: Context<'_>) {
-        self.stalled = None;
+        self.outputs.end_stall();
         if let Role::Leading(leading) = &mut self.role {
             leading.accept_loss = true;
             return;
         }
-        let replace = self.nominated.as_ref().is_some_and(|nominated| nominated.replace);
-        self.nominated = Some(Box::new(Nomination::new(true, replace, ctx)));
-        self.retry_at = Duration::ZERO;
+        let replace = self.candidacy.may_replace();
+        self.candidacy.nominate(Nomination::new(true, replace, ctx), ctx.now);
     }
 
     // ---- the decision
@@ -519,11 +501,12 @@ impl Replica {
     /// half of `expected_nodes` answered or the operator accepted the loss.
     fn create_partition(&mut self, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
-        let (got, expected) = (inquiry.answers.len(), ctx.config.expected_nodes.unwrap_or(0));
+        let got = inquiry.answers.len();
+        let expected = ctx.config.expected_nodes.unwrap_or(0);
         let ignored = ctx.rules.breaks(Mutation::ExpectedIgnored);
-        let forced = ignored || self.is_loss_accepted(ctx);
+        let forced = ignored || self.candidacy.is_loss_accepted(ctx.now);
         if got * 2 <= expected && !forced {
-            return self.stall(got, expected / 2 + 1);
+            return self.outputs.report_stall(self.id, Stall { got, need: expected / 2 + 1 });
         }
         let others = self.wanted.iter().filter(|peer| *peer != ctx.me && inquiry.answers.contains_key(*peer));
         let owners = std::iter::once(ctx.me).chain(others).take(ctx.config.replicas).cloned().collect();
@@ -541,29 +524,37 @@ impl Replica {
         let sets = inquiry.required_owner_sets(known);
         let early = ctx.rules.breaks(Mutation::ServeBeforeActive);
         let required = || config.owners.iter().chain(sets.iter().flatten());
-        let outranks = self.would_outrank(required(), ctx);
+        let outranks = self.rivals.would_outrank(required(), ctx);
         let (best, missing) = match inquiry.safe_successor(known, &sets, ctx) {
             _ if early => (Some(ctx.me), None),
             Ok(best) => (Some(best), None),
-            Err(_) if self.is_loss_accepted(ctx) || (ctx.members.may_continue(required()) && !outranks) => {
+            Err(_)
+                if self.candidacy.is_loss_accepted(ctx.now)
+                    || (ctx.members.may_continue(required()) && !outranks) =>
+            {
                 let missing: BTreeSet<&Peer> = required().filter(|peer| !inquiry.has_replica(peer)).collect();
                 let best = inquiry.best_replica(config, ctx.me, |_, _| true).map(|(peer, _)| peer);
                 (best, Some(missing.into_iter().cloned().collect::<Vec<_>>()))
             }
-            Err((got, need)) => {
-                let due = self.outranked_at.map(|at| at.saturating_add(ctx.config.loss_grace));
-                due.filter(|due| ctx.now < *due).into_iter().for_each(|due| self.wake_at(due));
-                return self.stall(got, need);
+            Err(stall) => {
+                if let Some(due) = self.rivals.grace_end(ctx)
+                    && ctx.now < due
+                {
+                    self.outputs.wake_at(due);
+                }
+                return self.outputs.report_stall(self.id, stall);
             }
         };
-        let replace = self.nominated.as_ref().is_some_and(|nominated| nominated.replace) && self.whole;
+        let replace = self.candidacy.may_replace() && self.whole;
         match best.cloned() {
             None => self.create_partition(ctx),
             // The nominee applies the loss policy by itself, to its own view.
             Some(best) if best != *ctx.me && !replace => self.nominate(&best, false, ctx),
             Some(_) => self.lead_survivors(config, if missing.is_some() { Vec::new() } else { sets }, ctx),
         }
-        if let (Some(missing), Role::Leading(_)) = (missing, &self.role) {
+        if let Some(missing) = missing
+            && let Role::Leading(_) = self.role
+        {
             self.report_loss(missing);
         }
     }
@@ -572,13 +563,15 @@ impl Replica {
     /// of it.
     fn lead_survivors(&mut self, config: &Config, before: Vec<Vec<Peer>>, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
-        let (lineage, mine) = (self.store.lineage(), self.end());
+        let lineage = self.store.lineage();
+        let mine = self.end();
         let is_compatible = |peer: &&Peer| {
             let report = inquiry.answers.get(*peer);
-            *peer != ctx.me && report.is_some_and(|r| r.whole && is_prefix(lineage, mine, r.end.as_ref()))
+            *peer != ctx.me
+                && report.is_some_and(|report| report.whole && is_prefix(lineage, mine, report.end.as_ref()))
         };
         let mut owners = vec![ctx.me.clone()];
-        for peer in all_owners(config).filter(is_compatible) {
+        for peer in config.all_owners().filter(is_compatible) {
             if !owners.contains(peer) {
                 owners.push(peer.clone());
             }
@@ -598,29 +591,16 @@ impl Replica {
     /// Asks `peer` to take over, and suspends this node's own candidacy for [`NOMINEE_TIMEOUT`].
     pub(super) fn nominate(&mut self, peer: &Peer, replace: bool, ctx: Context<'_>) {
         let seen = self.promised.clone().unwrap_or_else(|| Epoch::new(self.highest_counter, ctx.me.clone()));
-        let accept_loss = self.is_loss_accepted(ctx);
+        let accept_loss = self.candidacy.is_loss_accepted(ctx.now);
         let (config, effective) = self.known_config();
         let message = ReplicaMessage::Nominate { seen, config, effective, accept_loss, replace };
         self.send(peer, Lane::Control, message);
         self.inquiry = None;
-        self.nominated = None;
-        self.retry_at = ctx.now.saturating_add(NOMINEE_TIMEOUT);
-        self.wake_at(self.retry_at);
+        self.candidacy.drop_nomination();
+        let retry_at = ctx.now.saturating_add(NOMINEE_TIMEOUT);
+        self.candidacy.defer_until(retry_at);
+        self.outputs.wake_at(retry_at);
     }
-
-    /// Emits `Stalled`, unless the last such event had the same numbers.
-    pub(super) fn stall(&mut self, got: usize, need: usize) {
-        if self.stalled != Some((got, need)) {
-            self.stalled = Some((got, need));
-            self.changed = true;
-            self.emit(CacheEvent::Stalled { partition: self.id, got, need });
-        }
-    }
-}
-
-/// Returns the config's owners, followed by those of the preceding sets.
-fn all_owners(config: &Config) -> impl Iterator<Item = &Peer> {
-    config.owners.iter().chain(config.before.iter().flatten())
 }
 
 /// Returns true if a replica that ends at `end` can belong to the config's history: it has writes of that

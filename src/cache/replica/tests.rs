@@ -24,7 +24,7 @@ mod tombstones;
 
 struct Node {
     replica: Replica,
-    members: Members,
+    members: Participants,
     wanted: Vec<Peer>,
 }
 
@@ -123,7 +123,7 @@ impl Net {
     }
 
     fn start(&mut self, me: Peer) {
-        let members = Members { live: BTreeSet::from([me.clone()]), ..Members::default() };
+        let members = Participants { live: BTreeSet::from([me.clone()]), ..Participants::default() };
         let (config, now, rules, budget) = (&self.config, self.now, self.rules, &self.budget);
         let ctx = Context { me: &me, config, now, members: &members, rules, budget };
         let replica = Replica::new(PartitionId::new(7), ctx);
@@ -156,6 +156,10 @@ impl Net {
                 ReplicaEffect::Event(CacheEvent::Conflict { loser, .. }) => self.losers.push(loser),
                 ReplicaEffect::Event(CacheEvent::Discarded { .. }) => self.discarded += 1,
                 ReplicaEffect::Event(_) | ReplicaEffect::Changed => {}
+                #[cfg(feature = "consensus")]
+                ReplicaEffect::SendStrong { .. } | ReplicaEffect::Propose(_) | ReplicaEffect::Withdraw(_) => {
+                    unreachable!("an effect of a `Strong` replica")
+                }
             }
         }
         result
@@ -237,7 +241,7 @@ impl Net {
             text.push_str(&format!(
                 "{me}: {:?} serving {:?} end {:?} whole {} promised {:?} known {:?} wanted {:?} \
                  live {:?} complete {} role {:?} inquiry {:?}\n\n",
-                r.state,
+                r.state(),
                 r.serving(),
                 r.end(),
                 r.whole,

@@ -25,7 +25,9 @@ impl Replica {
             Role::Following(following) => following.incoming.as_ref(),
             Role::Idle | Role::Leading(_) => None,
         };
-        self.store.heap_bytes() + self.log.heap_bytes() + incoming.map_or(0, |it| it.store.heap_bytes())
+        self.store.heap_bytes()
+            + self.log.heap_bytes()
+            + incoming.map_or(0, |incoming| incoming.store.heap_bytes())
     }
 
     /// Removes the records whose deadline has passed.
@@ -58,7 +60,7 @@ impl Replica {
 
     /// Returns `true` if a node is missing, or has returned and may still offer its writes.
     fn may_merge(&self, ctx: Context<'_>) -> bool {
-        self.store.remembers_purges() || !ctx.members.missing.is_empty()
+        self.store.remembers_purges() || !ctx.members.departed.missing.is_empty()
     }
 
     pub(super) fn tombstone_lifetime(&self, ctx: Context<'_>) -> TombstoneLifetime {
@@ -136,14 +138,14 @@ impl Replica {
     /// node that has been given up gets a snapshot when it returns.
     pub(super) fn unneeded_log(&self, ctx: Context<'_>) -> Option<u64> {
         let all_have = match &self.role {
-            Role::Leading(leading) => self.stream_watermark(ctx).filter(|_| leading.settled),
-            Role::Following(following) => {
-                following.all_have.as_ref().filter(|_| following.incoming.is_none())
-            }
-            Role::Idle => None,
+            Role::Leading(leading) if leading.settled => self.stream_watermark(ctx),
+            Role::Following(following) if following.incoming.is_none() => following.all_have.as_ref(),
+            Role::Leading(_) | Role::Following(_) | Role::Idle => None,
         };
-        let is_unneeded =
-            |seq: &u64| self.log.is_releasable(*seq) && ctx.members.missing.is_subset(&ctx.members.given_up);
+        let is_unneeded = |seq: &u64| {
+            self.log.is_releasable(*seq)
+                && ctx.members.departed.missing.is_subset(&ctx.members.departed.given_up)
+        };
         all_have.map(|all_have| all_have.seq).filter(is_unneeded)
     }
 

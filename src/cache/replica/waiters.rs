@@ -78,7 +78,9 @@ impl Waiters {
         if let Some((&first, _)) = self.by_seq.first_key_value() {
             return if first <= seq { self.remove_indexed(first) } else { None };
         }
-        self.queue.front().filter(|first| first.version.seq <= seq)?;
+        if self.queue.front()?.version.seq > seq {
+            return None;
+        }
         if self.queue.len() == 1 {
             self.queue_deadline = None;
             shrink_queue(&mut self.queue);

@@ -17,7 +17,7 @@ use crate::types::Peer;
 /// A run that takes more steps than this is a livelock.
 pub(in crate::cache) const MAX_STEPS: usize = 200_000;
 
-/// Connects one kind of core to the network, and holds what its tests configure and observe.
+/// Connects one kind of core to the network, and holds the settings and observations of its tests.
 pub(in crate::cache) trait Adapter: Sized {
     type Node;
     type Message;

@@ -33,10 +33,10 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     let open = |cluster: &Cluster, place: usize| cluster.is_open(place) && !cluster.is_draining(place);
     if !(0..cluster.len()).any(|place| open(cluster, place)) {
         // Draining cannot be undone within an incarnation, so restart every node.
-        (0..cluster.len()).try_for_each(|place| {
+        for place in 0..cluster.len() {
             cluster.apply(Step::Crash(place as Place))?;
-            cluster.apply(Step::Start(place as Place))
-        })?;
+            cluster.apply(Step::Start(place as Place))?;
+        }
     }
     let took = until_at_rest(cluster, all)?;
 
@@ -60,7 +60,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
         // A minority keeps some for the merge, until the operator declares the crashed nodes gone.
         for place in (0..cluster.len()).filter(|place| cluster.is_open(*place)).collect::<Vec<_>>() {
             cluster.input(place, |node, now| {
-                if node.membership().0.minority.is_some() {
+                if node.is_in_minority() {
                     node.give_up_absent(now);
                 }
             })?;
@@ -94,7 +94,8 @@ fn check_between_messages(cluster: &mut Cluster) -> Result<(), Violation> {
 /// Advances time until the cluster is at rest, and returns how long that took. With `all`, restarts every
 /// node that stops.
 fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
-    let (since, setup) = (cluster.now(), cluster.setup());
+    let since = cluster.now();
+    let setup = cluster.setup();
     let heals = setup.heals() && (all || setup.config.loss_policy == LossPolicy::AnySide);
     // A `Strong` cache refuses to accept a loss until its consensus group can decide.
     let rounds = match (setup.kind, setup.is_strong()) {
@@ -116,8 +117,8 @@ fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation
         cluster.apply(Step::Time(50))?;
         // A node that was draining at the time of healing has now left, but the creation of a partition may
         // need it to reach `expected_nodes`.
-        for place in (0..cluster.len()).filter(|_| all) {
-            if !cluster.is_running(place) {
+        for place in 0..cluster.len() {
+            if all && !cluster.is_running(place) {
                 cluster.apply(Step::Start(place as Place))?;
                 cluster.apply(Step::Open(place as Place))?;
             }
@@ -136,7 +137,8 @@ fn probe(cluster: &mut Cluster, random: &mut Random) -> Result<(), Violation> {
     let keys = cluster.setup().keys;
     for place in places {
         let key = random.below(keys.into()) as u8;
-        let (place, session) = (place as Place, random.below(cluster.setup().sessions.into()) as u8);
+        let place = place as Place;
+        let session = random.below(cluster.setup().sessions.into()) as u8;
         let mut steps = vec![Step::Write(place, session, WriteKind::Put(key), WriteMode::Sync)];
         for mode in [ReadMode::Local, ReadMode::Primary, ReadMode::Quorum] {
             steps.push(Step::Read(place, session, ReadKind::Get(key), mode, true));

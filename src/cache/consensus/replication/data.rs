@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
+use crate::cache::replica::write_len;
 use crate::cache::store::{Entry, SnapshotHeader, Step, Store, TOMBSTONE_DIVISOR, TombstoneLifetime, Write};
 use crate::cache::version::{Epoch, Version};
 
@@ -41,21 +42,6 @@ pub(super) struct ReplicaData {
     purge_at: Option<Duration>,
     /// False while a snapshot is being received.
     pub(super) whole: bool,
-}
-
-/// The estimated bytes per write in addition to its payload. The store charges the same for a record or a
-/// tombstone.
-pub(super) const OVERHEAD_BYTES: usize = 128;
-
-/// Estimates the size of a write, in bytes.
-pub(super) fn write_len(write: &Write) -> usize {
-    OVERHEAD_BYTES
-        + match write {
-            Write::Put(record) => record.encoded_len(),
-            Write::DeleteKeys(keys) => keys.iter().map(|key| key.encoded_len()).sum(),
-            Write::DeleteRecords(records) => records.iter().map(|record| record.encoded_len()).sum(),
-            Write::DeleteAll | Write::Nothing | Write::Merge(_) => 0,
-        }
 }
 
 impl ReplicaData {

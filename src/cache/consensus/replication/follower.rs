@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use super::data::ReplicaData;
-use super::{CopyMessage, Decided, StrongContext, StrongEffect, StrongReplica};
+use super::{CopyMessage, Decided, StrongContext, StrongReplica};
+use crate::cache::replica::ReplicaEffect;
 use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::Version;
 use crate::transport::Lane;
@@ -37,7 +38,7 @@ impl StrongReplica {
     }
 
     fn reply(&mut self, to: &Peer, message: CopyMessage) {
-        self.effects.push_back(StrongEffect::Send { to: to.clone(), lane: Lane::Control, message });
+        self.effects.push_back(ReplicaEffect::SendStrong { to: to.clone(), lane: Lane::Control, message });
     }
 
     pub(super) fn handle_open(&mut self, from: &Peer, stream: u64, config: Decided, ctx: StrongContext<'_>) {

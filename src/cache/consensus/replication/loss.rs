@@ -4,9 +4,9 @@
 //! view. The proposer is an operator's node, or the ring's first owner if the loss policy allows it or the
 //! owners ended together with the previous group. A last owner without a complete replica proposes in its place.
 
-use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongEffect, StrongReplica};
+use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongReplica};
 use crate::cache::error::CacheError;
-use crate::cache::replica::CacheEvent;
+use crate::cache::replica::{CacheEvent, ReplicaEffect};
 use crate::cache::version::Epoch;
 
 impl StrongReplica {
@@ -63,7 +63,7 @@ impl StrongReplica {
         if ctx.consensus.can_decide() && !self.has_available_owner(ctx) {
             return true;
         }
-        self.effects.push_back(StrongEffect::Withdraw(proposal.clone()));
+        self.effects.push_back(ReplicaEffect::Withdraw(proposal.clone()));
         false
     }
 
@@ -91,7 +91,7 @@ impl StrongReplica {
             current.is_inherited() && missing.iter().any(|owner| ctx.base.members.has_ended(owner));
         if next.born == next.epoch.counter || lost_owner {
             let event = CacheEvent::DataLoss { partition: self.id, missing, records: self.store().len() };
-            self.effects.push_back(StrongEffect::Event(event));
+            self.effects.push_back(ReplicaEffect::Event(event));
         }
     }
 
@@ -111,7 +111,7 @@ impl StrongReplica {
         if !self.config.as_ref().is_none_or(is_current) {
             if self.is_active() {
                 let event = CacheEvent::DataLoss { partition: self.id, missing: Vec::new(), records: 0 };
-                self.effects.push_back(StrongEffect::Event(event));
+                self.effects.push_back(ReplicaEffect::Event(event));
             }
             self.stop_leading();
             self.config = None;
@@ -119,7 +119,7 @@ impl StrongReplica {
             self.creation = None;
             self.data = None;
             self.follow = None;
-            self.effects.push_back(StrongEffect::Changed);
+            self.effects.push_back(ReplicaEffect::Changed);
         }
         self.handle_decided(ctx);
         if let Some(open) = self.refused_open.take() {

@@ -43,13 +43,13 @@ use std::time::Duration;
 
 use super::lease::Leases;
 use super::{Change, Consensus, Decided};
-use crate::cache::error::CacheError;
-use crate::cache::operation::Reply;
+
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::{CacheEvent, Config, Context, Coverage, Mutation, OwnerState, contains};
+use crate::cache::replica::{
+    CacheEvent, Config, Context, Coverage, Mutation, OwnerState, ReplicaEffect, contains,
+};
 use crate::cache::store::Store;
 use crate::cache::version::{Epoch, Version};
-use crate::transport::Lane;
 use crate::types::Peer;
 
 mod data;
@@ -77,23 +77,6 @@ pub(crate) struct StrongContext<'a> {
     pub(crate) base: Context<'a>,
     pub(crate) consensus: &'a Consensus,
     pub(crate) leases: &'a Leases,
-}
-
-/// An action for the replica's caller to execute, in the order of emission.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum StrongEffect {
-    /// Send `message` to the peer `to`.
-    Send { to: Peer, lane: Lane, message: CopyMessage },
-    /// Submit the change to the Raft group.
-    Propose(Change),
-    /// Stop resubmitting the change.
-    Withdraw(Change),
-    /// The write with this ticket has finished.
-    Written { ticket: u64, result: Result<Reply, CacheError> },
-    /// Deliver an event to the application.
-    Event(CacheEvent),
-    /// The primary, the owners or this node's state may have changed.
-    Changed,
 }
 
 /// The state machine of one `Strong` partition on one node; see the [module](self). Methods are grouped:
@@ -128,7 +111,7 @@ pub(crate) struct StrongReplica {
     reported_state: OwnerState,
     /// The epoch counter for which `Stalled` was last emitted.
     stalled: Option<u64>,
-    effects: VecDeque<StrongEffect>,
+    effects: VecDeque<ReplicaEffect>,
 }
 
 // Getters.
@@ -356,7 +339,7 @@ impl StrongReplica {
             self.follow = None;
             self.start_leading(ctx);
         }
-        self.effects.push_back(StrongEffect::Changed);
+        self.effects.push_back(ReplicaEffect::Changed);
     }
 
     /// Takes the next step for this node's role, and arms the retry timer if anything remains pending.
@@ -379,7 +362,7 @@ impl StrongReplica {
         let expect = self.config.as_ref().map(|config| config.epoch.clone());
         let change = Change { partition: self.id, expect, by: ctx.base.me.clone(), config };
         if ctx.consensus.wish(self.id) != Some(&change) {
-            self.effects.push_back(StrongEffect::Propose(change));
+            self.effects.push_back(ReplicaEffect::Propose(change));
         }
     }
 
@@ -467,7 +450,7 @@ impl StrongReplica {
         let counter = self.config.as_ref().map(|config| config.epoch.counter);
         if self.stalled != counter {
             self.stalled = counter;
-            self.effects.push_back(StrongEffect::Event(CacheEvent::Stalled {
+            self.effects.push_back(ReplicaEffect::Event(CacheEvent::Stalled {
                 partition: self.id,
                 got: 0,
                 need: 1,
@@ -498,15 +481,15 @@ impl StrongReplica {
         };
         if state != self.reported_state {
             self.reported_state = state;
-            self.effects.push_back(StrongEffect::Event(CacheEvent::State { partition: self.id, state }));
-            self.effects.push_back(StrongEffect::Changed);
+            self.effects.push_back(ReplicaEffect::Event(CacheEvent::State { partition: self.id, state }));
+            self.effects.push_back(ReplicaEffect::Changed);
         }
     }
 }
 
 // Outputs.
 impl StrongReplica {
-    pub(crate) fn poll_effect(&mut self) -> Option<StrongEffect> {
+    pub(crate) fn poll_effect(&mut self) -> Option<ReplicaEffect> {
         self.effects.pop_front()
     }
 

@@ -14,12 +14,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::data::{OVERHEAD_BYTES, write_len};
-use super::{CopyMessage, StrongContext, StrongEffect, StrongReplica};
+use super::{CopyMessage, StrongContext, StrongReplica};
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::operation::{Outcome, Reply, WriteCommand};
-use crate::cache::replica::{CacheEvent, Mutation, Slot, entry_len};
-use crate::cache::store::{Cursor, Write};
+use crate::cache::replica::{CacheEvent, Mutation, OVERHEAD_BYTES, PacedSnapshot, ReplicaEffect, write_len};
+use crate::cache::store::Write;
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -91,9 +90,8 @@ struct UncommittedWrite {
 enum Phase {
     /// Waiting for `Opened`.
     AwaitingPosition,
-    /// Sending a snapshot. `chunk_in_flight`: a chunk is unacknowledged. `done`: the final chunk has been
-    /// sent. `slot`: the rate limiter's reservation for the next chunk.
-    SendingSnapshot { cursor: Option<Cursor>, chunk_in_flight: bool, done: bool, slot: Option<Slot> },
+    /// Sending a snapshot. `chunk_in_flight` is true while a chunk is unacknowledged.
+    SendingSnapshot { chunks: PacedSnapshot, chunk_in_flight: bool },
     /// The follower has a complete replica.
     Whole,
 }
@@ -170,8 +168,8 @@ impl PrimaryState {
         let queued = self.queue.writes.iter().filter(|op| op.ticket.is_some()).map(|op| op.deadline);
         let running = self.running.iter().filter(|op| op.ticket.is_some()).map(|op| op.deadline);
         let chunk_slots = self.streams.values().filter_map(|stream| match &stream.phase {
-            Phase::SendingSnapshot { slot: Some(slot), .. } => Some(slot.at),
-            Phase::SendingSnapshot { .. } | Phase::AwaitingPosition | Phase::Whole => None,
+            Phase::SendingSnapshot { chunks, .. } => chunks.poll_timeout(),
+            Phase::AwaitingPosition | Phase::Whole => None,
         });
         queued.chain(running).chain(chunk_slots).min()
     }
@@ -191,7 +189,7 @@ impl StrongReplica {
         // would keep its data for good.
         for (to, stream) in self.abandoned_streams.drain(..).filter(|(peer, _)| !config.has(peer)) {
             let message = CopyMessage::Drop { stream };
-            self.effects.push_back(StrongEffect::Send { to, lane: Lane::Bulk, message });
+            self.effects.push_back(ReplicaEffect::SendStrong { to, lane: Lane::Bulk, message });
         }
         let first_seq = data.end() + 1;
         data.log(Version::new(config.epoch.clone(), first_seq), Arc::new(Write::Nothing));
@@ -226,11 +224,11 @@ impl StrongReplica {
         for ticket in lead.running.into_iter().filter_map(|op| op.ticket) {
             // The outcome is unknown: the next primary may have logged the write, and would then commit it.
             let result = Err(CacheError::NotEnoughAcks { got: 1, need });
-            self.effects.push_back(StrongEffect::Written { ticket, result });
+            self.effects.push_back(ReplicaEffect::Written { ticket, result });
         }
         for ticket in lead.queue.writes.into_iter().filter_map(|op| op.ticket) {
             let result = Err(CacheError::NotActive { partition: self.id });
-            self.effects.push_back(StrongEffect::Written { ticket, result });
+            self.effects.push_back(ReplicaEffect::Written { ticket, result });
         }
     }
 }
@@ -288,7 +286,7 @@ impl StrongReplica {
                 let mut owners = vec![successor.clone()];
                 owners.extend(config.owners.iter().filter(|owner| **owner != successor).cloned());
                 self.propose_next(&successor, owners, ctx);
-                self.effects.push_back(StrongEffect::Changed);
+                self.effects.push_back(ReplicaEffect::Changed);
             }
             return true;
         }
@@ -320,7 +318,7 @@ impl StrongReplica {
         for peer in unneeded {
             let Some(stream) = lead.streams.remove(&peer) else { continue };
             let message = CopyMessage::Drop { stream: stream.number };
-            self.effects.push_back(StrongEffect::Send { to: peer, lane: Lane::Bulk, message });
+            self.effects.push_back(ReplicaEffect::SendStrong { to: peer, lane: Lane::Bulk, message });
         }
         let missing: Vec<_> = desired
             .into_iter()
@@ -339,7 +337,7 @@ impl StrongReplica {
             };
             lead.streams.insert(peer.clone(), stream);
             let message = CopyMessage::Open { stream: number, config: config.clone() };
-            self.effects.push_back(StrongEffect::Send { to: peer.clone(), lane: Lane::Bulk, message });
+            self.effects.push_back(ReplicaEffect::SendStrong { to: peer.clone(), lane: Lane::Bulk, message });
         }
     }
 }
@@ -374,11 +372,11 @@ impl StrongReplica {
             stream.phase = Phase::Whole;
         } else {
             stream.phase =
-                Phase::SendingSnapshot { cursor: None, chunk_in_flight: false, done: false, slot: None };
+                Phase::SendingSnapshot { chunks: PacedSnapshot::default(), chunk_in_flight: false };
             stream.sent = base;
             stream.logged = base;
             let message = CopyMessage::Snapshot { stream: number, header };
-            self.effects.push_back(StrongEffect::Send { to: from.clone(), lane: Lane::Bulk, message });
+            self.effects.push_back(ReplicaEffect::SendStrong { to: from.clone(), lane: Lane::Bulk, message });
         }
         self.advance(ctx);
         self.reconcile(ctx);
@@ -386,11 +384,11 @@ impl StrongReplica {
 
     pub(super) fn handle_piece_in(&mut self, from: &Peer, number: u64, ctx: StrongContext<'_>) {
         let Some(stream) = self.stream(from, number) else { return };
-        let Phase::SendingSnapshot { chunk_in_flight, done, .. } = &mut stream.phase else { return };
+        let Phase::SendingSnapshot { chunks, chunk_in_flight } = &mut stream.phase else { return };
         if !std::mem::take(chunk_in_flight) {
             return;
         }
-        if *done {
+        if chunks.is_finished() {
             stream.phase = Phase::Whole;
             self.advance(ctx);
             self.reconcile(ctx);
@@ -473,7 +471,7 @@ impl StrongReplica {
                     Ok(Reply { outcome, version: Some(version) })
                 };
                 if let Some(ticket) = done.ticket {
-                    self.effects.push_back(StrongEffect::Written { ticket, result });
+                    self.effects.push_back(ReplicaEffect::Written { ticket, result });
                 }
             }
         }
@@ -481,8 +479,8 @@ impl StrongReplica {
             lead.effective = true;
             let partition = self.id;
             let epoch = config.epoch.clone();
-            self.effects.push_back(StrongEffect::Event(CacheEvent::Primary { partition, epoch }));
-            self.effects.push_back(StrongEffect::Changed);
+            self.effects.push_back(ReplicaEffect::Event(CacheEvent::Primary { partition, epoch }));
+            self.effects.push_back(ReplicaEffect::Changed);
             // Streams to learners can be opened now.
             self.reconcile_at = Some(ctx.base.now);
         }
@@ -497,10 +495,13 @@ impl StrongReplica {
         };
         let end = data.end();
         let commit = data.applied();
-        let now = ctx.base.now;
         for (peer, stream) in &mut lead.streams {
             let mut send = |message| {
-                self.effects.push_back(StrongEffect::Send { to: peer.clone(), lane: Lane::Bulk, message })
+                self.effects.push_back(ReplicaEffect::SendStrong {
+                    to: peer.clone(),
+                    lane: Lane::Bulk,
+                    message,
+                })
             };
             match &mut stream.phase {
                 Phase::AwaitingPosition => continue,
@@ -511,28 +512,14 @@ impl StrongReplica {
                         send(CopyMessage::Open { stream: stream.number, config: config.clone() });
                     }
                 }
-                Phase::SendingSnapshot { cursor, chunk_in_flight, done, slot } => {
-                    if !*chunk_in_flight && !*done {
-                        let chunk = ctx.base.config.chunk_bytes;
-                        let rate = ctx.base.config.transfer_rate;
-                        let turn = slot.take().unwrap_or_else(|| {
-                            let left = usize::try_from(data.store.bytes()).unwrap_or(usize::MAX);
-                            ctx.base.budget.reserve(now, left.min(chunk), rate)
+                Phase::SendingSnapshot { chunks, chunk_in_flight } => {
+                    if !*chunk_in_flight && let Some(entries) = chunks.next_chunk(&data.store, ctx.base) {
+                        *chunk_in_flight = true;
+                        send(CopyMessage::Piece {
+                            stream: stream.number,
+                            entries,
+                            last: chunks.is_finished(),
                         });
-                        if turn.at > now {
-                            *slot = Some(turn);
-                        } else {
-                            let next_chunk = data.store.chunk(cursor.as_ref(), chunk);
-                            turn.spend(next_chunk.entries.iter().map(entry_len).sum(), rate);
-                            *done = next_chunk.next.is_none();
-                            *chunk_in_flight = true;
-                            *cursor = next_chunk.next;
-                            send(CopyMessage::Piece {
-                                stream: stream.number,
-                                entries: next_chunk.entries,
-                                last: *done,
-                            });
-                        }
                     }
                 }
             }
@@ -558,7 +545,7 @@ impl StrongReplica {
 
 // Writes.
 impl StrongReplica {
-    /// Queues a write. The result follows as [`StrongEffect::Written`].
+    /// Queues a write. The result follows as [`ReplicaEffect::Written`].
     ///
     /// # Errors
     /// In each case the write has not been applied:
@@ -635,7 +622,7 @@ impl StrongReplica {
                 Ok(plan) => (plan.writes, plan.outcome),
                 Err(error) => {
                     if let Some(ticket) = ticket {
-                        self.effects.push_back(StrongEffect::Written { ticket, result: Err(error) });
+                        self.effects.push_back(ReplicaEffect::Written { ticket, result: Err(error) });
                     }
                     continue;
                 }
@@ -678,7 +665,7 @@ impl StrongReplica {
             let has_expired = op.deadline <= now;
             if has_expired && let Some(ticket) = op.ticket {
                 let result = Err(CacheError::Timeout { applied: Applied::No });
-                self.effects.push_back(StrongEffect::Written { ticket, result });
+                self.effects.push_back(ReplicaEffect::Written { ticket, result });
             }
             !has_expired
         });
@@ -690,7 +677,7 @@ impl StrongReplica {
                 |owner: &&Peer| lead.streams.get(*owner).is_some_and(|stream| stream.logged >= op.last);
             let got = 1 + config.owners.iter().filter(has_logged).count();
             let result = Err(CacheError::NotEnoughAcks { got, need });
-            self.effects.push_back(StrongEffect::Written { ticket, result });
+            self.effects.push_back(ReplicaEffect::Written { ticket, result });
         }
     }
 }

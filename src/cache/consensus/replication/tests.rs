@@ -7,8 +7,9 @@ use super::*;
 use crate::cache::config::{CacheConfig, WriteMode};
 use crate::cache::consensus::{ConsensusEffect, Member, Proposal};
 use crate::cache::error::Applied;
-use crate::cache::operation::WriteOp;
-use crate::cache::replica::{Budget, Members, Rules};
+use crate::cache::error::CacheError;
+use crate::cache::operation::{Reply, WriteOp};
+use crate::cache::replica::{Budget, Participants, Rules};
 use crate::cache::store::{SnapshotHeader, Write};
 use crate::cache::tests::network::{Adapter, Network};
 use crate::cache::version::MAX_LINEAGE;
@@ -32,7 +33,7 @@ struct Replicas {
     group: Consensus,
     /// A member without a group, which never decides.
     leaderless: Consensus,
-    members: BTreeMap<Peer, Members>,
+    members: BTreeMap<Peer, Participants>,
     /// The nodes that use `leaderless` instead of `group`.
     without_leader: BTreeSet<Peer>,
     /// If true, proposals stay pending.
@@ -70,7 +71,8 @@ impl Net {
         group.handle_members(&BTreeSet::from([member(0)]), true, now);
         let config = config.write_mode(WriteMode::Strong).replicas(owners);
         let all: BTreeSet<Peer> = (0..count).map(peer).collect();
-        let view = Members { live: all.clone(), up: all.clone(), complete: true, ..Members::default() };
+        let view =
+            Participants { live: all.clone(), up: all.clone(), complete: true, ..Participants::default() };
         let members = all.iter().map(|me| (me.clone(), view.clone())).collect();
         let leaderless = Consensus::new(member(count), 3, 2, 7, now);
         let (without_leader, stuck, leases, budget, written) = Default::default();
@@ -118,16 +120,19 @@ impl Net {
         let mut sends = Vec::new();
         while let Some(effect) = copy.poll_effect() {
             match effect {
-                StrongEffect::Send { to, lane, message } if members.up.contains(&to) => {
+                ReplicaEffect::SendStrong { to, lane, message } if members.up.contains(&to) => {
                     sends.push((to, lane, message))
                 }
-                StrongEffect::Propose(change) if shared.stuck => {
+                ReplicaEffect::Propose(change) if shared.stuck => {
                     group.proposals.insert(id(), Proposal { change, retry_at: Duration::MAX });
                 }
-                StrongEffect::Propose(change) => group.propose(change, now),
-                StrongEffect::Withdraw(change) => group.withdraw(&change),
-                StrongEffect::Written { ticket, result } => shared.written.push((ticket, result)),
-                StrongEffect::Send { .. } | StrongEffect::Event(_) | StrongEffect::Changed => {}
+                ReplicaEffect::Propose(change) => group.propose(change, now),
+                ReplicaEffect::Withdraw(change) => group.withdraw(&change),
+                ReplicaEffect::Written { ticket, result } => shared.written.push((ticket, result)),
+                ReplicaEffect::Send { .. }
+                | ReplicaEffect::SendStrong { .. }
+                | ReplicaEffect::Event(_)
+                | ReplicaEffect::Changed => {}
             }
         }
         sends.into_iter().for_each(|(to, lane, message)| self.send(me, &to, lane, message));

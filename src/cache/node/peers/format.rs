@@ -12,13 +12,10 @@
 //! * An upgraded peer has refused the switch only if it answers twice without the marker. An answer does not name
 //!   the `Hello` that it answers, so the first may be to the one that this node sent before its own switch.
 
-use std::time::Duration;
-
 use super::{Announcement, Hello, PeerState, PeerUpdate, Peers};
 use crate::cache::config::{CacheConfig, CacheTerms};
 use crate::cache::error::CacheError;
-use crate::cache::node::CacheNode;
-use crate::transport::Lane;
+use crate::cache::node::message::CacheMessage;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
@@ -26,6 +23,34 @@ use crate::wire::capabilities::Capability;
 const MARKER: (&str, &str) = ("data format", "2 (needs a release after 0.1.0)");
 /// The format of an upgraded node that has refused the switch, as shown in the error.
 const REFUSED: &str = "1 (shared with a node of release 0.1.0)";
+
+/// How a received `Hello` relates to the switch, as judged before this node acts on it.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::cache::node) struct Screening {
+    /// The `Hello` had the marker.
+    marked: bool,
+    /// Its other options are compatible with this node's.
+    agrees: bool,
+    /// It comes from an opening of the cache that does not participate yet.
+    is_new: bool,
+}
+
+impl Screening {
+    /// Returns `true` if the sender has switched, and would share the cache with this node.
+    pub(in crate::cache::node) fn asks_for_switch(self) -> bool {
+        self.marked && self.agrees
+    }
+}
+
+/// The result of [`Peers::handle_screened_hello`].
+#[derive(Debug)]
+pub(in crate::cache::node) enum HelloOutcome {
+    /// The `Hello` waits for the sender's capabilities, or its sender is unknown.
+    Deferred,
+    /// The sender must answer this greeting before its `Hello` counts.
+    Greet(CacheMessage),
+    Handled(PeerUpdate),
+}
 
 impl PeerState {
     /// Records a `Hello` without the marker. Returns `true` if it repeats an earlier answer, and so answers the marker.
@@ -39,20 +64,24 @@ impl PeerState {
 impl Peers {
     /// Adds the marker to this node's options if the shard is in the new format.
     pub(super) fn marked(&self, mut terms: CacheTerms) -> CacheTerms {
-        terms.0.extend(self.new_format.then(|| (MARKER.0.into(), MARKER.1.into())));
+        if self.new_format {
+            terms.0.push((MARKER.0.into(), MARKER.1.into()));
+        }
         terms
     }
 
     /// Returns the error for a peer that cannot read this shard's data.
     pub(super) fn format_mismatch(&self, peer: &Peer, config: &CacheConfig) -> Option<CacheError> {
-        (self.new_format && self.has(peer, Capability::CacheCommands) == Some(false)).then(|| {
-            CacheError::ConfigMismatch {
-                name: config.name.clone(),
-                option: MARKER.0.into(),
-                here: MARKER.1.into(),
-                there: "1".into(),
-                peer: peer.clone(),
-            }
+        let is_too_old = self.new_format && self.has(peer, Capability::CacheCommands) == Some(false);
+        if !is_too_old {
+            return None;
+        }
+        Some(CacheError::ConfigMismatch {
+            name: config.name.clone(),
+            option: MARKER.0.into(),
+            here: MARKER.1.into(),
+            there: "1".into(),
+            peer: peer.clone(),
         })
     }
 
@@ -62,7 +91,11 @@ impl Peers {
     }
 
     /// Notes an old peer that has the cache open, and excludes it if the shard is in the new format.
-    fn check_release(&mut self, peer: &Peer, config: &CacheConfig) -> Option<PeerUpdate> {
+    pub(in crate::cache::node) fn check_release(
+        &mut self,
+        peer: &Peer,
+        config: &CacheConfig,
+    ) -> Option<PeerUpdate> {
         let opening = self.opening_of(peer)?;
         self.met_old_release |= self.has(peer, Capability::CacheCommands) == Some(false);
         let mismatch = Some(self.format_mismatch(peer, config)?);
@@ -72,105 +105,102 @@ impl Peers {
         known.mismatch.clone_from(&mismatch);
         Some(PeerUpdate { down, changed: true, mismatch, ..PeerUpdate::default() })
     }
-}
 
-impl CacheNode {
     /// Returns `true` if the shard is in the old format and has been shared with a node of release 0.1.0.
-    pub(crate) fn is_mid_upgrade(&self) -> bool {
-        self.peers.met_old_release && !self.peers.new_format
+    pub(in crate::cache::node) fn is_mid_upgrade(&self) -> bool {
+        self.met_old_release && !self.new_format
     }
 
-    /// Returns `Ok(true)` if the format can be switched, and `Ok(false)` while there may be participants that
-    /// this node does not know.
-    ///
-    /// # Errors
-    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant is old, and
-    /// [`CacheError::ConfigMismatch`] if this node does not share the cluster's options.
-    pub(crate) fn may_switch_format(&self, feature: &str) -> Result<bool, CacheError> {
-        if let Some(error) = &self.outvoted {
-            return Err(error.clone());
-        }
-        let is_majority = self.members.live.len() * 2 > self.config.expected_nodes.unwrap_or(0);
-        Ok(self.peers.new_format || (self.is_upgraded(feature)? && self.members.complete && is_majority))
+    pub(in crate::cache::node) fn has_new_format(&self) -> bool {
+        self.new_format
     }
 
-    /// Switches to the new format, tells the peers, and excludes the old ones.
-    pub(crate) fn switch_format(&mut self, now: Duration) {
-        if self.closed || std::mem::replace(&mut self.peers.new_format, true) {
-            return;
-        }
-        for (peer, hello) in self.peers.greet_again(&self.config) {
-            self.send(peer, Lane::Control, hello);
-        }
-        for peer in self.peers.known.keys().cloned().collect::<Vec<_>>() {
-            self.release_learned(&peer, now);
-        }
-        self.changed = true;
-        self.settle(now);
+    /// Switches to the new format. Returns the messages that announce it.
+    pub(in crate::cache::node) fn switch_format(
+        &mut self,
+        config: &CacheConfig,
+    ) -> Vec<(Peer, CacheMessage)> {
+        self.new_format = true;
+        self.greet_again(config)
     }
 
-    pub(in crate::cache::node) fn handle_hello(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
-        let marked =
-            hello.terms.0.pop_if(|(name, value)| (name.as_str(), value.as_str()) == MARKER).is_some();
-        let agrees = self.peers.disagreement(from, &hello, &self.config).is_none()
-            || self.config.differs_only_in_limits(&hello.terms);
-        let is_new = self.peers.opening_of(from) != Some(hello.opening);
-        if marked && agrees {
-            if is_new && !self.peers.new_format && self.peers.has_old_participant() {
-                return self.refuse_new_format(from, hello, now);
-            }
-            self.switch_format(now);
+    /// Returns the peers that have a handshake state.
+    pub(in crate::cache::node) fn known(&self) -> Vec<Peer> {
+        self.known.keys().cloned().collect()
+    }
+
+    pub(in crate::cache::node) fn take_deferred_hello(&mut self, peer: &Peer) -> Option<Hello> {
+        self.known.get_mut(peer)?.deferred.take()
+    }
+
+    /// Removes the marker from a received `Hello`, and compares the remaining options.
+    pub(in crate::cache::node) fn screen_hello(
+        &self,
+        from: &Peer,
+        hello: &mut Hello,
+        config: &CacheConfig,
+    ) -> Screening {
+        let marker = hello.terms.0.pop_if(|(name, value)| (name.as_str(), value.as_str()) == MARKER);
+        let agrees =
+            self.disagreement(from, hello, config).is_none() || config.differs_only_in_limits(&hello.terms);
+        let is_new = self.opening_of(from) != Some(hello.opening);
+        Screening { marked: marker.is_some(), agrees, is_new }
+    }
+
+    /// Returns `true` if following the sender's switch would exclude an old node that shares the cache with this one.
+    pub(in crate::cache::node) fn must_refuse_switch(&self, screening: Screening) -> bool {
+        screening.is_new && !self.new_format && self.has_old_participant()
+    }
+
+    /// Treats a newcomer's marker as a conflicting option, and keeps its `Hello` in case this shard switches later.
+    pub(in crate::cache::node) fn refuse_switch(
+        &mut self,
+        from: &Peer,
+        mut hello: Hello,
+        config: &CacheConfig,
+    ) -> PeerUpdate {
+        hello.terms.0.push((MARKER.0.into(), MARKER.1.into()));
+        let update = self.handle_hello(from, hello.clone(), config);
+        if let Some(known) = self.known.get_mut(from) {
+            // The peer has refused this node in turn, so the handshake must be repeated after a switch.
+            known.has_our_hello = false;
+            known.deferred = Some(Hello { heard: false, ..hello });
         }
-        let unmarked = self.peers.new_format && !marked;
-        let Some(known) = self.peers.known.get_mut(from) else { return };
+        update
+    }
+
+    /// Handles a `Hello` after [`Self::screen_hello`], and after any switch that it has caused.
+    pub(in crate::cache::node) fn handle_screened_hello(
+        &mut self,
+        from: &Peer,
+        mut hello: Hello,
+        screening: Screening,
+        config: &CacheConfig,
+    ) -> HelloOutcome {
+        let Screening { marked, agrees, is_new } = screening;
+        let unmarked = self.new_format && !marked;
+        let Some(known) = self.known.get_mut(from) else { return HelloOutcome::Deferred };
         if unmarked && known.capabilities.is_none() {
             known.deferred = Some(hello);
-            return;
+            return HelloOutcome::Deferred;
         }
         known.deferred = None;
         let is_upgraded = known.capabilities.is_some_and(|theirs| theirs.has(Capability::CacheCommands));
         if unmarked && agrees && is_new && is_upgraded {
             // The peer's answer to the marker shows whether it has switched or refused.
             if !known.confirms_refusal(&hello) {
-                let greeting = self.peers.hello(self.config.terms(), false);
-                return self.send(from.clone(), Lane::Control, greeting);
+                return HelloOutcome::Greet(self.hello(config.terms(), false));
             }
             hello.terms.0.push((MARKER.0.into(), REFUSED.into()));
         }
-        let update = self.peers.handle_hello(from, hello, &self.config);
-        self.apply_peer_update(from, update, now);
-        self.check_release(from, now);
-    }
-
-    /// Treats a newcomer's marker as a conflicting option, and keeps its `Hello` in case this shard switches later.
-    fn refuse_new_format(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
-        hello.terms.0.push((MARKER.0.into(), MARKER.1.into()));
-        let update = self.peers.handle_hello(from, hello.clone(), &self.config);
-        if let Some(known) = self.peers.known.get_mut(from) {
-            // The peer has refused this node in turn, so the handshake must be repeated then.
-            (known.has_our_hello, known.deferred) = (false, Some(Hello { heard: false, ..hello }));
-        }
-        self.apply_peer_update(from, update, now);
-    }
-
-    /// Handles a peer's deferred `Hello`, and excludes the peer if it is too old.
-    pub(in crate::cache::node) fn release_learned(&mut self, peer: &Peer, now: Duration) {
-        match self.peers.known.get_mut(peer).and_then(|known| known.deferred.take()) {
-            Some(hello) => self.handle_hello(peer, hello, now),
-            None => self.check_release(peer, now),
-        }
-    }
-
-    fn check_release(&mut self, peer: &Peer, now: Duration) {
-        if let Some(update) = self.peers.check_release(peer, &self.config) {
-            self.apply_peer_update(peer, update, now);
-        }
+        HelloOutcome::Handled(self.handle_hello(from, hello, config))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cache::node::CacheNode;
     use crate::cache::node::tests::{Net, SECOND, config};
     use crate::cache::replica::CacheEvent;
 
@@ -203,8 +233,8 @@ mod tests {
             assert_eq!(disagreements(&net), [""; 0], "seed {seed}");
             for name in names {
                 let node = net.node(name);
-                assert!(node.peers.new_format, "seed {seed}");
-                assert_eq!(node.peers.up().count(), 2, "seed {seed}");
+                assert!(node.shared.peers().new_format, "seed {seed}");
+                assert_eq!(node.shared.peers().up().count(), 2, "seed {seed}");
             }
         }
     }
@@ -222,6 +252,6 @@ mod tests {
         net.with("b", CacheNode::drain);
         net.run_for(SECOND);
         assert_eq!(disagreements(&net), [""; 0]);
-        assert!(net.node("a").peers.is_draining(&b));
+        assert!(net.node("a").shared.peers().is_draining(&b));
     }
 }

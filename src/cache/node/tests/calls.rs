@@ -121,11 +121,7 @@ fn a_write_whose_answer_was_lost_is_not_applied_twice() {
 
 /// Returns the request ID and the send count of an operation that "a" has forwarded.
 fn request_and_attempt(net: &Net, ticket: u64) -> (u64, u32) {
-    let node = net.node("a");
-    let request = node.pending.id_of(ticket).unwrap();
-    let pending = node.pending.get(request).unwrap();
-    assert!(matches!(pending.state, pending::State::Sent { .. }), "{pending:?}");
-    (request, pending.send_count)
+    net.node("a").calls.forwarded(ticket).unwrap()
 }
 
 // Catches: attributing the rejection of one send attempt to the next (simulation seed 10007453).
@@ -141,7 +137,7 @@ fn a_stale_rejection_does_not_affect_the_next_attempt() {
         let (request, first) = request_and_attempt(&net, ticket);
         // a considers b lost and resends. Only then does the rejection of the first attempt arrive.
         net.with("a", |node, now| {
-            node.lose_peer(&peer("b"), now);
+            node.calls.lose_peer(&peer("b"), now, &mut node.shared);
             node.handle_timeout(now + SECOND / 10);
         });
         let (same, second) = request_and_attempt(&net, ticket);
@@ -172,7 +168,7 @@ fn each_operation_ends_at_its_own_deadline() {
             let expected = timeouts.map(|seconds| (seconds <= elapsed).then(|| timeout.clone()));
             assert_eq!(tickets.map(|ticket| net.answer(ticket)), expected, "after {elapsed} s");
         }
-        assert_eq!(net.node("a").pending.next_wake(), None);
+        assert_eq!(net.node("a").calls.poll_timeout(), None);
     });
 }
 
@@ -189,7 +185,7 @@ fn an_unsent_retry_does_not_resolve_an_in_doubt_write() {
             let (request, _) = request_and_attempt(&net, ticket);
             net.with("a", |node, now| {
                 if doubt {
-                    node.lose_peer(&peer("b"), now);
+                    node.calls.lose_peer(&peer("b"), now, &mut node.shared);
                     node.handle_timeout(now + SECOND / 10);
                 }
                 node.not_sent(&peer("b"), request, now);

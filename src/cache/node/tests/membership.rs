@@ -244,5 +244,5 @@ fn a_closed_cache_fails_its_operations_and_ignores_messages() {
     assert_eq!(node.poll_timeout(), None);
     assert_eq!(node.in_flight(), (0, 0));
     net.run_for(SECOND);
-    assert_eq!(net.node("a").footprint(), net.node("a").peers.len());
+    assert_eq!(net.node("a").footprint(), net.node("a").shared.peers().len());
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CacheMessage, CacheNode, ForwardCommand, Message, Output, Shard};
+use crate::cache::node::{CacheMessage, CacheNode, ForwardCommand, Message, Output, Shard};
 use crate::cache::operation::{Command, WriteCommand, WriteOp};
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::{Entry, Write};

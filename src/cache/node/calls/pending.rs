@@ -25,15 +25,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use crate::cache::error::CacheError;
+use super::doubts::Doubts;
+use crate::cache::error::{Applied, CacheError};
 use crate::cache::id_map::IdMap;
-use crate::cache::operation::{Command, Options};
+use crate::cache::node::message::ForwardOptions;
+use crate::cache::node::quorum::{Quorum, Verdict};
+use crate::cache::node::settings::Settings;
+use crate::cache::operation::{Command, Options, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::{Epoch, Version};
 use crate::timing::earliest;
 use crate::types::Peer;
 
-use super::quorum::Quorum;
+/// The most time that is reserved for a response to travel back before the origin's deadline. The reserve is
+/// an eighth of the remaining time, up to this limit.
+const RESPONSE_RESERVE: Duration = Duration::from_millis(500);
 
 /// The state of an operation. See the [module documentation](self) for the transitions.
 #[derive(Debug)]
@@ -48,15 +54,56 @@ pub(super) enum State {
     Quorum(Box<Quorum>),
 }
 
-/// The destination of a write whose response was lost, so that it may or may not have been executed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct InDoubtWrite {
+/// A primary to try next.
+#[derive(Debug)]
+pub(super) struct Hint {
     pub(super) peer: Peer,
-    pub(super) opening: u32,
-    /// The epoch in which the peer was believed to be primary.
+    /// The epoch in which `peer` is said to be primary.
     pub(super) epoch: Option<Epoch>,
-    /// The time from which the peer refuses the write.
+}
+
+/// The redirects that an operation has received.
+#[derive(Debug, Default)]
+pub(super) struct Redirects {
+    /// The hint of the last redirect, until it has been followed.
+    hint: Option<Hint>,
+    /// The highest epoch named by any redirect.
+    highest: Option<Epoch>,
+}
+
+impl Redirects {
+    pub(super) fn hinted_peer(&self) -> Option<&Peer> {
+        self.hint.as_ref().map(|hint| &hint.peer)
+    }
+
+    pub(super) fn set_hint(&mut self, peer: &Peer, epoch: Option<&Epoch>) {
+        self.hint = Some(Hint { peer: peer.clone(), epoch: epoch.cloned() });
+    }
+
+    pub(super) fn take_hint(&mut self) -> Option<Hint> {
+        self.hint.take()
+    }
+
+    /// Returns `true` if the hint names a higher epoch than all earlier hints, and remembers that epoch.
+    pub(super) fn advance(&mut self) -> bool {
+        let Some(hint) = &self.hint else { return false };
+        if hint.epoch <= self.highest {
+            return false;
+        }
+        self.highest.clone_from(&hint.epoch);
+        true
+    }
+}
+
+/// The times of the last attempt that was forwarded.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct LastSend {
+    pub(super) at: Duration,
+    /// The time from which the receiver refuses the attempt; see [`doubts`](super::doubts).
     pub(super) expires: Duration,
+    /// A lower bound on the receiver's deadline. A failure that arrives later may be a timeout rather than a
+    /// step-down.
+    pub(super) remote_deadline: Duration,
 }
 
 /// An operation in flight.
@@ -71,24 +118,9 @@ pub(super) struct Pending {
     pub(super) attempts: u32,
     /// The number of times that the operation was forwarded. It identifies the current send attempt.
     pub(super) send_count: u32,
-    /// The primary and epoch named by the last redirect.
-    pub(super) hint: Option<(Peer, Option<Epoch>)>,
-    /// The highest epoch named by any redirect.
-    pub(super) highest_hint: Option<Epoch>,
-    pub(super) doubt: Option<InDoubtWrite>,
-    /// The `NotEnoughAcks` of an earlier execution whose primary stepped down. The next epoch may or may not
-    /// contain that execution.
-    pub(super) unconfirmed: Option<CacheError>,
-    /// Set if `doubt` replaced a doubt about another destination. That earlier doubt can never be resolved.
-    pub(super) earlier_doubt: bool,
-    /// Set if the write may have been executed more than once. Its counts cover only the last execution.
-    pub(super) repeated: bool,
-    /// A lower bound on the remote primary's deadline. A failure that arrives later may be a timeout rather
-    /// than a step-down.
-    pub(super) remote_deadline: Duration,
-    /// The time of the last send, and the time from which its receiver refuses it; see [`doubts`](super::doubts).
-    pub(super) sent_at: Duration,
-    pub(super) expires: Duration,
+    pub(super) redirects: Redirects,
+    pub(super) doubts: Doubts,
+    pub(super) last_send: LastSend,
     /// The longest time that a peer has taken to refuse the operation.
     pub(super) slowest_refusal: Duration,
     /// The reason for the last backoff, reported if the deadline expires.
@@ -111,16 +143,10 @@ impl Pending {
             state: State::Waiting,
             attempts: 0,
             send_count: 0,
-            hint: None,
-            highest_hint: None,
-            doubt: None,
-            unconfirmed: None,
-            remote_deadline: Duration::ZERO,
-            sent_at: Duration::ZERO,
-            expires: Duration::ZERO,
+            redirects: Redirects::default(),
+            doubts: Doubts::default(),
+            last_send: LastSend::default(),
             slowest_refusal: Duration::ZERO,
-            earlier_doubt: false,
-            repeated: false,
             last_error: None,
             own_write: None,
             wake: None,
@@ -130,6 +156,98 @@ impl Pending {
 
     pub(super) fn is_write(&self) -> bool {
         self.operation.is_write()
+    }
+
+    /// Returns the most specific error to report when the deadline expires.
+    pub(super) fn deadline_error(&self) -> CacheError {
+        let sent = match &self.state {
+            State::AtReplica | State::Sent { .. } => true,
+            State::Waiting | State::Quorum(_) => false,
+        };
+        if let Some(unconfirmed) = self.doubts.unconfirmed() {
+            return unconfirmed.clone();
+        }
+        if self.is_write() && (sent || self.doubts.has_lost_response()) {
+            return CacheError::Timeout { applied: Applied::Unknown };
+        }
+        if let State::Quorum(quorum) = &self.state
+            && let Verdict::Open { got, need, .. } = quorum.verdict()
+        {
+            return CacheError::NoQuorum { got, need };
+        }
+        match (&self.last_error, sent) {
+            (Some(why), false) => why.clone(),
+            (None, false) => CacheError::NotActive { partition: self.partition },
+            (_, true) => CacheError::Timeout { applied: Applied::No },
+        }
+    }
+
+    /// Builds the options of a `Forward`, reserving part of the remaining time for the response.
+    pub(super) fn forward_options(&self, now: Duration, again: bool) -> ForwardOptions {
+        let left = self.options.deadline.saturating_sub(now);
+        let left = left.saturating_sub((left / 8).min(RESPONSE_RESERVE));
+        ForwardOptions {
+            write_mode: self.options.write_mode,
+            read_mode: self.options.read_mode,
+            at_least: self.options.at_least.clone(),
+            patience_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
+            again,
+            attempt: self.send_count,
+        }
+    }
+
+    /// Returns `true` if a repeated operation's outcome is certain to be complete. For a delete, that is
+    /// known only in a set, and only if it removed a record for every key.
+    fn is_exact(&self, outcome: &Outcome, is_set: bool) -> bool {
+        match (&self.operation, outcome) {
+            (Command::Write(WriteCommand::Basic(WriteOp::DeleteKeys(keys))), Outcome::Removed(removed)) => {
+                is_set && *removed == keys.len() as u64
+            }
+            (Command::Write(WriteCommand::Delete(keys)), Outcome::Removed(removed)) => {
+                is_set && *removed == keys.len() as u64
+            }
+            (_, Outcome::Removed(_)) => false,
+            (_, Outcome::Written(_) | Outcome::Records(_) | Outcome::Bindings(_) | Outcome::Nothing) => true,
+        }
+    }
+
+    /// Corrects a result for the earlier attempts that may have taken effect: a repeated delete's count becomes
+    /// `Uncounted`, and an error never claims that nothing changed.
+    pub(super) fn reconcile(
+        &self,
+        result: Result<Reply, CacheError>,
+        settings: &Settings,
+    ) -> Result<Reply, CacheError> {
+        match result {
+            Ok(reply)
+                if self.doubts.is_repeated()
+                    && !self.is_exact(&reply.outcome, settings.config.table.is_set()) =>
+            {
+                // The delete succeeded. Keep its version, so that a session can record it.
+                let at_least = match reply.outcome {
+                    Outcome::Removed(removed) => removed,
+                    Outcome::Written(_) | Outcome::Records(_) | Outcome::Bindings(_) | Outcome::Nothing => 0,
+                };
+                Err(CacheError::Uncounted { at_least, version: reply.version })
+            }
+            Err(error) if error.applied() == Applied::No => {
+                if let Some(unconfirmed) = self.doubts.unconfirmed() {
+                    return Err(unconfirmed.clone());
+                }
+                if !self.doubts.has_lost_response() {
+                    return Err(error);
+                }
+                let node = self.doubts.current().map_or(&settings.me, |doubt| &doubt.peer).node.clone();
+                Err(CacheError::Unreachable { partition: self.partition, node, applied: Applied::Unknown })
+            }
+            other => other,
+        }
+    }
+
+    /// Returns `true` if this is a write that some node may have executed.
+    pub(super) fn may_have_written(&self) -> bool {
+        let has_begun = self.doubts.has_lost_response() || self.doubts.unconfirmed().is_some();
+        self.is_write() && (has_begun || !matches!(self.state, State::Waiting))
     }
 
     /// Returns `true` if the current attempt has sent a request to `peer`.
@@ -187,7 +305,8 @@ impl PendingTable {
     pub(super) fn insert(&mut self, id: u64, pending: Box<Pending>) {
         let deadline = pending.options.deadline;
         let shared = self.shared.get_or_insert(SharedTimer { deadline, ids: id..=id });
-        (shared.deadline, shared.ids) = (shared.deadline.min(deadline), *shared.ids.start()..=id);
+        shared.deadline = shared.deadline.min(deadline);
+        shared.ids = *shared.ids.start()..=id;
         self.by_ticket.insert(pending.ticket, id);
         self.all.insert(id, pending);
     }
@@ -195,7 +314,8 @@ impl PendingTable {
     /// Adds an operation to the waiting index if its state is `Waiting`.
     pub(super) fn wait(&mut self, id: u64) {
         let Some(pending) = self.all.get_mut(id) else { return };
-        if matches!(pending.state, State::Waiting) && !std::mem::replace(&mut pending.listed, true) {
+        if matches!(pending.state, State::Waiting) && !pending.listed {
+            pending.listed = true;
             self.waiting.entry(pending.partition).or_default().insert(id);
         }
     }
@@ -288,7 +408,9 @@ impl PendingTable {
             match &pending.state {
                 State::Waiting | State::AtReplica => {}
                 State::Sent { to, .. } if live.contains(to) => {}
-                State::Sent { to, .. } => drop(gone.insert(to.clone())),
+                State::Sent { to, .. } => {
+                    gone.insert(to.clone());
+                }
                 State::Quorum(quorum) => {
                     gone.extend(quorum.asked().filter(|asked| !live.contains(*asked)).cloned());
                 }
@@ -306,11 +428,11 @@ impl PendingTable {
 
     /// Returns the operations whose timers have expired.
     pub(super) fn due(&mut self, now: Duration) -> Vec<u64> {
-        for id in
-            self.shared.take_if(|shared| shared.deadline <= now).into_iter().flat_map(|shared| shared.ids)
-        {
-            if let Some(pending) = self.all.get_mut(id).filter(|pending| pending.wake.is_none()) {
-                Self::set_timer(&mut self.wakes, id, pending, Duration::MAX);
+        if let Some(expired) = self.shared.take_if(|shared| shared.deadline <= now) {
+            for id in expired.ids {
+                if let Some(pending) = self.all.get_mut(id).filter(|pending| pending.wake.is_none()) {
+                    Self::set_timer(&mut self.wakes, id, pending, Duration::MAX);
+                }
             }
         }
         self.wakes.range(..=(now, u64::MAX)).map(|(_, id)| *id).collect()

@@ -1,12 +1,8 @@
 //! New commands and the new data format among nodes of both releases.
 
-use std::sync::Arc;
-
-use super::super::Shard;
-use super::super::tests::{Net, SECOND, encode, peer, sent_by};
-use super::super::uses::Uses;
 use super::*;
 use crate::cache::config::{CacheConfig, ReadMode, WriteMode};
+use crate::cache::node::uses::Uses;
 use crate::cache::operation::{
     CompareAndSet, Fill, Increment, Key, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd, Operation, Outcome,
     Page, ReadCommand, ReadOp, WriteCommand, WriteOp, scope,

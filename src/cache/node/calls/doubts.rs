@@ -1,0 +1,210 @@
+//! Writes *in doubt*: those whose response was lost, so that the origin does not know whether they were executed.
+//!
+//! # Invariants
+//! * A write in doubt is resent only to the opening of the cache that may have received it, which deduplicates it. It
+//!   goes elsewhere only if it is idempotent, the cache is not `Strong`, and that opening is gone or has been
+//!   superseded as primary.
+//! * No attempt is executed after the call has succeeded. In a split, the former primary keeps running, and a delayed
+//!   attempt would overwrite later writes there. So each attempt of a repeatable write *expires*, on the
+//!   [receiver's clock](crate::cache::node::clocks), and the origin repeats it elsewhere only after that time or once the receiver has
+//!   ended. Releases up to 0.1.1 know no expiry, and are not waited for.
+
+use std::time::Duration;
+
+use super::pending::Pending;
+use crate::cache::config::WriteMode;
+use crate::cache::error::CacheError;
+use crate::cache::node::any_replica::Replica;
+use crate::cache::node::clocks::micros;
+use crate::cache::node::commands::lane_for;
+use crate::cache::node::shared::Shared;
+use crate::cache::operation::{Command, WriteCommand};
+use crate::cache::replica::Mutation;
+use crate::cache::version::Epoch;
+use crate::transport::Lane;
+use crate::types::Peer;
+use crate::wire::capabilities::Capability;
+
+/// The time in which an attempt must arrive, beyond a round trip. A longer one would delay a failover.
+const LIFETIME: Duration = Duration::from_millis(500);
+/// The lifetime of a large write.
+const LONG_LIFETIME: Duration = Duration::from_secs(2);
+
+/// The destination of a write whose response was lost, so that it may or may not have been executed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct InDoubtWrite {
+    pub(super) peer: Peer,
+    pub(super) opening: u32,
+    /// The epoch in which the peer was believed to be primary.
+    pub(super) epoch: Option<Epoch>,
+    /// The time from which the peer refuses the write.
+    pub(super) expires: Duration,
+}
+
+impl InDoubtWrite {
+    /// Returns `true` if waiting for the doubted peer is pointless: it has left, has reopened the cache, or
+    /// has been superseded as primary.
+    pub(super) fn is_unresolvable(&self, replica: &Replica, shared: &Shared) -> bool {
+        let gone = !shared.peers().takes_part(&self.peer)
+            || shared.peers().opening_of(&self.peer) != Some(self.opening);
+        let later = |known: &Epoch| self.epoch.as_ref().is_none_or(|sent| known > sent);
+        let other = |known: &Epoch| known.primary != self.peer && later(known);
+        gone || replica.config().is_some_and(|known| other(&known.epoch))
+    }
+
+    /// Returns `true` if the doubted peer can still execute the write. One that the majority takes for dead could do so
+    /// only in a minority, whose writes lose the merge.
+    fn may_still_arrive(&self, now: Duration, shared: &Shared) -> bool {
+        now < self.expires
+            && !shared.participants().has_ended(&self.peer)
+            && !shared.membership.scope_side().dead.contains(&self.peer)
+            && !shared.settings.rules.breaks(Mutation::RepeatedBeforeExpiry)
+    }
+}
+
+/// The earlier attempts of a write that may have taken effect.
+#[derive(Debug, Default)]
+pub(super) struct Doubts {
+    /// The latest attempt whose response was lost.
+    current: Option<InDoubtWrite>,
+    /// Set if `current` replaced a doubt about another destination. That earlier doubt can never be resolved.
+    has_earlier: bool,
+    /// The `NotEnoughAcks` of an earlier execution whose primary stepped down. The next epoch may or may not
+    /// contain that execution.
+    unconfirmed: Option<CacheError>,
+    /// Set if the write may have been executed more than once. Its counts cover only the last execution.
+    repeated: bool,
+}
+
+impl Doubts {
+    pub(super) fn current(&self) -> Option<&InDoubtWrite> {
+        self.current.as_ref()
+    }
+
+    /// Returns `true` if some node may have executed the write without the origin learning the result.
+    pub(super) fn has_lost_response(&self) -> bool {
+        self.current.is_some() || self.has_earlier
+    }
+
+    /// Returns the error of an earlier execution whose primary stepped down before enough owners confirmed it.
+    pub(super) fn unconfirmed(&self) -> Option<&CacheError> {
+        self.unconfirmed.as_ref()
+    }
+
+    /// Returns `true` if the write may have been executed more than once.
+    pub(super) fn is_repeated(&self) -> bool {
+        self.repeated
+    }
+
+    /// Records a new attempt. `is_resend` is `true` if its receiver deduplicates it against the current doubt.
+    pub(super) fn handle_attempt(&mut self, is_resend: bool) {
+        self.repeated |= self.has_earlier || (self.current.is_some() && !is_resend);
+    }
+
+    /// Records that the response to an attempt is lost.
+    pub(super) fn handle_lost_response(&mut self, doubt: InDoubtWrite) {
+        if let Some(before) = &self.current {
+            self.has_earlier |= before.peer != doubt.peer || before.opening != doubt.opening;
+        }
+        self.current = Some(doubt);
+    }
+
+    /// Records a rejection by one opening of the cache on `peer`. The peer deduplicates writes. Had it executed an
+    /// earlier attempt, it would have returned that result, so a doubt about it is resolved.
+    pub(super) fn handle_refusal(&mut self, peer: &Peer, opening: u32) {
+        if self.current.as_ref().is_some_and(|doubt| doubt.peer == *peer && doubt.opening == opening) {
+            self.current = None;
+        }
+    }
+
+    /// Records that a primary executed the write, but stepped down and failed it with `error`.
+    pub(super) fn handle_step_down(&mut self, error: CacheError) {
+        self.repeated = true;
+        self.current = None;
+        self.unconfirmed = Some(error);
+    }
+}
+
+/// The expiry of one attempt.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AttemptExpiry {
+    /// The time from which the origin may repeat the write at another primary.
+    pub(super) repeatable_from: Duration,
+    /// The same time in microseconds, if the receiver is to refuse the attempt from then on.
+    pub(super) expires_us: Option<i64>,
+}
+
+impl AttemptExpiry {
+    /// Creates an expiry that the receiver is not told of.
+    fn unenforced(repeatable_from: Duration) -> Self {
+        Self { repeatable_from, expires_us: None }
+    }
+}
+
+/// Whether an operation may be sent to a destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Clearance {
+    /// It may, and the destination treats it as new.
+    New,
+    /// It may, and the destination must deduplicate it.
+    Resend,
+    /// It may not, because another node may still execute it, or it must not be executed twice.
+    Denied,
+}
+
+impl Pending {
+    /// Returns `true` if the operation may be executed at a second primary.
+    pub(super) fn is_repeatable(&self, shared: &Shared) -> bool {
+        ![self.options.write_mode, shared.settings.config.write_mode].contains(&WriteMode::Strong)
+            && self.operation.is_idempotent(&shared.settings.config)
+    }
+
+    /// Returns the expiry of an attempt that is sent to `to` now.
+    pub(super) fn expiry_of(&self, to: &Peer, now: Duration, shared: &Shared) -> AttemptExpiry {
+        let overwrites = match &self.operation {
+            Command::Read(_) => false,
+            // The merge recognizes an append that both sides have executed.
+            Command::Write(WriteCommand::Log(log)) => log.is_edit(),
+            Command::Write(_) => true,
+        };
+        if !overwrites || !self.is_repeatable(shared) {
+            return AttemptExpiry::unenforced(now);
+        }
+        match shared.peers().has(to, Capability::CacheSplits) {
+            Some(true) => {}
+            None if shared.membership.learns_capabilities() => {
+                return AttemptExpiry::unenforced(Duration::MAX);
+            }
+            Some(false) | None => return AttemptExpiry::unenforced(now),
+        }
+        let round_trip = match shared.outbox.clocks().round_trip(to) {
+            Some(Some(round_trip)) => round_trip,
+            // The link is new. Waiting for the peer's clock would delay every write, and help only if this link fails too.
+            Some(None) => return AttemptExpiry::unenforced(Duration::MAX),
+            None => LIFETIME,
+        };
+        let is_small = lane_for(self.operation.wire_len()) == Lane::Control;
+        let usual = if is_small { LIFETIME } else { LONG_LIFETIME };
+        // Leave time for the repetition, unless the peer has proved to be slower than that.
+        let lifetime = usual.min(self.options.deadline.saturating_sub(now) / 2);
+        let expires = now.saturating_add(lifetime + round_trip + 2 * self.slowest_refusal);
+        AttemptExpiry { repeatable_from: expires, expires_us: Some(micros(expires)) }
+    }
+
+    /// Decides whether the operation may be sent to `target`, a peer with its opening number, or to the local replica
+    /// if `target` is `None`.
+    pub(super) fn may_send(
+        &self,
+        target: Option<(&Peer, u32)>,
+        replica: &Replica,
+        now: Duration,
+        shared: &Shared,
+    ) -> Clearance {
+        let Some(doubt) = self.doubts.current() else { return Clearance::New };
+        if target == Some((&doubt.peer, doubt.opening)) {
+            return Clearance::Resend;
+        }
+        let is_over = doubt.is_unresolvable(replica, shared) && !doubt.may_still_arrive(now, shared);
+        if is_over && self.is_repeatable(shared) { Clearance::New } else { Clearance::Denied }
+    }
+}

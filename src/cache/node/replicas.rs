@@ -1,0 +1,304 @@
+//! The replicas of a shard, with their placement on the ring and their timers.
+//!
+//! The shard refers to a replica by its *index*, the position of its partition among the shard's partitions.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::any_replica::{InputContext, Replica};
+use super::effect::Shard;
+use super::settings::Settings;
+#[cfg(feature = "consensus")]
+use super::strong::Strong;
+use crate::cache::config::CacheConfig;
+use crate::cache::partition::PartitionId;
+use crate::cache::replica::{Config, Context, Participants};
+use crate::ring::{Ring, RingConfig};
+use crate::types::{NodeId, Peer};
+
+/// One replica for each partition of the shard. See the [module documentation](self).
+#[derive(Debug)]
+pub(super) struct Replicas {
+    shard: Shard,
+    /// By index. Empty once the shard is closed.
+    replicas: Vec<Replica>,
+    /// By index, the owners that the ring assigns to the partition, the preferred primary first.
+    wanted: Vec<Vec<Peer>>,
+    /// The nodes from which `wanted` was last computed.
+    ring: Vec<NodeId>,
+    /// The replicas' timers, as deadline and index. A timer is only ever moved to an earlier time, so it may
+    /// expire before its replica has anything to do.
+    alarms: BTreeSet<(Duration, usize)>,
+    /// By index, the deadline under which the replica is listed in `alarms`.
+    alarm_of: Vec<Option<Duration>>,
+    /// The indices of the replicas that may have effects to poll. May contain duplicates.
+    touched: VecDeque<usize>,
+    /// The consensus group and the leases, which the replicas of a `Strong` cache consult at every input.
+    #[cfg(feature = "consensus")]
+    strong: Option<Box<Strong>>,
+}
+
+// Getters.
+impl Replicas {
+    pub(super) fn new(settings: &Settings, now: Duration) -> Self {
+        let participants = Participants::default();
+        let ctx = settings.context(&participants, now);
+        let replicas: Vec<_> = settings.partitions().map(|id| Replica::new(id, ctx)).collect();
+        let count = replicas.len();
+        Self {
+            shard: settings.shard,
+            replicas,
+            wanted: vec![Vec::new(); count],
+            ring: Vec::new(),
+            alarms: BTreeSet::new(),
+            alarm_of: vec![None; count],
+            touched: VecDeque::new(),
+            #[cfg(feature = "consensus")]
+            strong: None,
+        }
+    }
+
+    /// Adds the consensus state, if the cache is `Strong`.
+    #[cfg(feature = "consensus")]
+    pub(super) fn with_strong(self, strong: Option<Box<Strong>>) -> Self {
+        Self { strong, ..self }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.replicas.len()
+    }
+
+    pub(super) fn iter(&self) -> std::slice::Iter<'_, Replica> {
+        self.replicas.iter()
+    }
+
+    /// Returns each replica with the owners that the ring assigns to its partition.
+    pub(super) fn iter_with_wanted(&self) -> impl Iterator<Item = (&Replica, &[Peer])> {
+        self.replicas.iter().zip(self.wanted.iter().map(Vec::as_slice))
+    }
+
+    /// Returns the latest known config of each partition that has one.
+    pub(super) fn configs(&self) -> impl Iterator<Item = &Config> {
+        self.replicas.iter().filter_map(Replica::config)
+    }
+
+    #[inline]
+    pub(super) fn get(&self, index: usize) -> Option<&Replica> {
+        self.replicas.get(index)
+    }
+
+    /// Returns a replica for a change that causes no effect. Use [`Self::input`] for any other.
+    #[inline]
+    pub(super) fn get_mut(&mut self, index: usize) -> Option<&mut Replica> {
+        self.replicas.get_mut(index)
+    }
+
+    /// Returns the replica of a partition, or `None` if it is not in this shard.
+    #[inline]
+    pub(super) fn of(&self, partition: PartitionId) -> Option<&Replica> {
+        self.replicas.get(self.index_of(partition)?)
+    }
+
+    /// Returns the index of a partition, or `None` if it is not in this shard.
+    #[inline]
+    pub(super) fn index_of(&self, partition: PartitionId) -> Option<usize> {
+        let index = self.shard.index_of(partition);
+        (self.shard.holds(partition) && index < self.replicas.len()).then_some(index)
+    }
+
+    /// Returns the partition of the replica at an index.
+    pub(super) fn partition_at(&self, index: usize) -> PartitionId {
+        let number = u32::try_from(index).unwrap_or(u32::MAX).saturating_mul(self.shard.of);
+        PartitionId::new(number.saturating_add(self.shard.index))
+    }
+
+    /// Returns the owners that the ring assigns to a partition, the preferred primary first.
+    pub(super) fn wanted(&self, partition: PartitionId) -> &[Peer] {
+        self.index_of(partition).map_or(&[], |index| self.wanted_at(index))
+    }
+
+    /// Like [`Self::wanted`], by index.
+    pub(super) fn wanted_at(&self, index: usize) -> &[Peer] {
+        self.wanted.get(index).map_or(&[], Vec::as_slice)
+    }
+
+    /// Completes the context for either kind of replica.
+    #[inline(always)]
+    pub(super) fn context<'a>(&'a self, base: Context<'a>) -> InputContext<'a> {
+        InputContext {
+            base,
+            #[cfg(feature = "consensus")]
+            strong: self.strong.as_deref(),
+        }
+    }
+
+    #[cfg(feature = "consensus")]
+    #[inline]
+    pub(super) fn strong(&self) -> Option<&Strong> {
+        self.strong.as_deref()
+    }
+
+    /// Returns the consensus state, together with the replicas that it reads.
+    #[cfg(feature = "consensus")]
+    #[inline]
+    pub(super) fn strong_mut(&mut self) -> Option<(&mut Strong, &[Replica])> {
+        Some((self.strong.as_deref_mut()?, &self.replicas))
+    }
+
+    /// Returns the voters of a `Strong` shard's consensus group, as far as this node knows them.
+    pub(super) fn consensus_voters(&self) -> Vec<Peer> {
+        #[cfg(feature = "consensus")]
+        if let Some(strong) = &self.strong {
+            return strong.voters();
+        }
+        Vec::new()
+    }
+
+    /// Returns the time at which to call [`Self::handle_timeout`].
+    pub(super) fn next_alarm(&self) -> Option<Duration> {
+        self.alarms.first().map(|(at, _)| *at)
+    }
+
+    /// Returns the number of timers and of entries in the consensus state.
+    pub(super) fn footprint(&self) -> usize {
+        #[cfg(feature = "consensus")]
+        if let Some(strong) = &self.strong {
+            return self.alarms.len() + strong.len();
+        }
+        self.alarms.len()
+    }
+
+    /// Checks the invariants of each replica, and that its timer is not late.
+    pub(super) fn check_invariants(&self, settings: &Settings) -> Result<(), String> {
+        let me = &settings.me;
+        for (index, partition) in settings.partitions().enumerate() {
+            let Some(replica) = self.replicas.get(index) else {
+                return Err(format!("partition {partition} has no replica"));
+            };
+            let sound = replica.check_invariants();
+            sound.map_err(|broken| format!("partition {partition} of {me}: {broken}"))?;
+            let alarm = self.alarm_of.get(index).copied().flatten();
+            if replica.poll_timeout().is_some_and(|wanted| alarm.is_none_or(|at| at > wanted)) {
+                return Err(format!("late timer for partition {partition} on {me}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+// Inputs.
+impl Replicas {
+    /// Passes an input to a replica, and queues the replica for [`Self::pop_touched`].
+    #[inline(always)]
+    pub(super) fn input<R>(
+        &mut self,
+        index: usize,
+        base: Context<'_>,
+        input: impl FnOnce(&mut Replica, InputContext<'_>) -> R,
+    ) -> Option<R> {
+        let result = self.input_without_effects(index, base, input)?;
+        if self.touched.back() != Some(&index) {
+            self.touched.push_back(index);
+        }
+        Some(result)
+    }
+
+    /// Passes an input that causes no effect and sets no timer to a replica.
+    #[inline(always)]
+    pub(super) fn input_without_effects<R>(
+        &mut self,
+        index: usize,
+        base: Context<'_>,
+        input: impl FnOnce(&mut Replica, InputContext<'_>) -> R,
+    ) -> Option<R> {
+        let replica = self.replicas.get_mut(index)?;
+        let context = InputContext {
+            base,
+            #[cfg(feature = "consensus")]
+            strong: self.strong.as_deref(),
+        };
+        Some(input(replica, context))
+    }
+
+    /// Returns the index of the next replica that may have effects to poll.
+    #[inline]
+    pub(super) fn pop_touched(&mut self) -> Option<usize> {
+        self.touched.pop_front()
+    }
+
+    /// Lets every replica act on the participants and on its wanted owners.
+    pub(super) fn handle_members(&mut self, base: Context<'_>) {
+        for index in 0..self.replicas.len() {
+            let wanted = self.wanted_at(index).to_vec();
+            self.input(index, base, |replica, context| replica.handle_members(&wanted, context));
+        }
+    }
+
+    /// Passes the timeout to each replica whose timer has expired.
+    pub(super) fn handle_timeout(&mut self, base: Context<'_>) {
+        let now = base.now;
+        let due: Vec<(Duration, usize)> = self.alarms.range(..=(now, usize::MAX)).copied().collect();
+        for (at, index) in due {
+            self.alarms.remove(&(at, index));
+            if let Some(alarm) = self.alarm_of.get_mut(index) {
+                *alarm = None;
+            }
+            self.input(index, base, |replica, context| {
+                if replica.poll_timeout().is_some_and(|wanted| wanted <= now) {
+                    replica.handle_timeout(context);
+                }
+            });
+        }
+    }
+
+    /// Moves a replica's timer forward if the replica needs an earlier timeout.
+    pub(super) fn set_alarm(&mut self, index: usize) {
+        let Some(wanted) = self.replicas.get(index).and_then(Replica::poll_timeout) else { return };
+        let Some(alarm) = self.alarm_of.get_mut(index) else { return };
+        if alarm.is_some_and(|at| at <= wanted) {
+            return;
+        }
+        if let Some(old) = alarm.replace(wanted) {
+            self.alarms.remove(&(old, index));
+        }
+        self.alarms.insert((wanted, index));
+    }
+
+    /// Tells a replica that no caller waits for the write `id` any more.
+    pub(super) fn forget_write(&mut self, partition: PartitionId, id: u64) {
+        let Some(index) = self.index_of(partition) else { return };
+        if let Some(replica) = self.replicas.get_mut(index) {
+            replica.forget(id);
+        }
+        self.set_alarm(index);
+    }
+
+    /// Recomputes `wanted` from a ring of the participants that are not draining, or of all participants if
+    /// all are draining.
+    pub(super) fn place_on_ring(&mut self, participants: &Participants, config: &CacheConfig) {
+        let stays = |peer: &&Peer| !participants.draining.contains(*peer);
+        let mut on_ring: Vec<&Peer> = participants.live.iter().filter(stays).collect();
+        if on_ring.is_empty() {
+            on_ring = participants.live.iter().collect();
+        }
+        let peers: BTreeMap<NodeId, Peer> =
+            on_ring.into_iter().map(|peer| (peer.node.clone(), peer.clone())).collect();
+        let same = self.ring.len() == peers.len() && self.ring.iter().eq(peers.keys());
+        let placed = self.wanted.iter().flatten().all(|owner| peers.get(&owner.node) == Some(owner));
+        if same && placed {
+            return;
+        }
+        self.ring = peers.keys().cloned().collect();
+        let ring = Ring::of(self.ring.iter().cloned(), RingConfig::default());
+        for (partition, wanted) in self.shard.partitions(config.partitions).zip(&mut self.wanted) {
+            let owners = ring.owners(partition.ring_key(&config.name), config.replicas);
+            *wanted = owners.into_iter().filter_map(|node| peers.get(node).cloned()).collect();
+        }
+    }
+
+    /// Drops all replicas and their timers.
+    pub(super) fn close(&mut self) {
+        self.alarms.clear();
+        self.replicas.clear();
+    }
+}

@@ -1,0 +1,110 @@
+//! The membership as a replica sees it: the current participants, the departed ones, and this node's side of a split.
+//!
+//! The shard computes these values, and lends them to each input of a replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::majority::Voters;
+use crate::types::Peer;
+
+/// One node's view of the nodes that have the cache open.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Participants {
+    /// The participants in the committed view, including this node and draining nodes.
+    pub(crate) live: BTreeSet<Peer>,
+    /// The peers whose link is up.
+    pub(crate) up: BTreeSet<Peer>,
+    /// The participants that are handing their partitions over in order to leave.
+    pub(crate) draining: BTreeSet<Peer>,
+    /// True if membership is settled: the view is stable, and every node in it has announced whether it
+    /// participates.
+    pub(crate) complete: bool,
+    /// True if every participant has reported the same participants.
+    pub(crate) confirmed: bool,
+    /// True if the loss policy lets a partition continue without an operator, and every participant runs a
+    /// release that reports such a loss.
+    pub(crate) continues_after_loss: bool,
+    /// True if a partition whose missing owners have all ended continues once a remaining one drains. Waiting for an
+    /// operator would then lose that replica too.
+    pub(crate) continues_on_drain: bool,
+    /// True unless a participant lacks the capability `CacheSplits`. In its release, versions alone decide a merge, and
+    /// the majority's writes have no precedence.
+    pub(crate) all_support_splits: bool,
+    /// True unless a participant lacks the capability `VoterTerms`. In its release, a majority always skips the smaller
+    /// number of epochs; see [`split`](super::split).
+    pub(crate) all_take_long_strides: bool,
+    pub(crate) departed: Departed,
+    pub(crate) side: CacheSide,
+}
+
+impl Participants {
+    /// Returns true if `peer` is in the view and its link is up.
+    pub(super) fn can_reach(&self, peer: &Peer) -> bool {
+        self.live.contains(peer) && self.up.contains(peer)
+    }
+
+    /// Returns true if `peer` is certainly dead, not just unreachable: it has restarted or closed the cache.
+    pub(crate) fn has_ended(&self, peer: &Peer) -> bool {
+        self.departed.ended.contains(peer)
+            || self.live.iter().any(|live| live.node == peer.node && live.incarnation > peer.incarnation)
+    }
+
+    /// Returns true if the loss policy lets a partition with these owners continue with the replicas in the
+    /// view.
+    pub(crate) fn may_continue<'a>(&self, owners: impl IntoIterator<Item = &'a Peer>) -> bool {
+        if !self.continues_after_loss && !self.continues_on_drain {
+            return false;
+        }
+        let mut is_any_draining = false;
+        for owner in owners {
+            let is_given_up = self.continues_after_loss && self.departed.given_up.contains(owner);
+            if !self.live.contains(owner) && !self.has_ended(owner) && !is_given_up {
+                return false;
+            }
+            is_any_draining |= self.draining.contains(owner);
+        }
+        self.continues_after_loss || is_any_draining
+    }
+}
+
+/// The former participants, and the peers that are returning.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Departed {
+    /// Former participants that are known to have restarted or closed the cache.
+    pub(crate) ended: BTreeSet<Peer>,
+    /// Former participants that stayed away for the grace period, if this side may continue without them.
+    pub(crate) given_up: BTreeSet<Peer>,
+    /// Former participants that have not ended, and so may be across a network split.
+    pub(crate) missing: BTreeSet<Peer>,
+    /// True unless all missing participants have been given up.
+    pub(crate) has_absent: bool,
+    /// How often a participant has gone missing.
+    pub(crate) absence_count: u64,
+    /// The peers that have just connected.
+    pub(crate) returning: BTreeMap<Peer, Arrival>,
+}
+
+/// The connection of a peer that may have writes of another side of a split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Arrival {
+    /// The time until which a primary may delay its operations in order to merge that peer's writes first.
+    pub(crate) until: Duration,
+    /// True if the peer had left the view. It may then have continued any partition.
+    pub(crate) was_missing: bool,
+}
+
+/// Whether this node is among the majority of the cache's voters.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CacheSide {
+    pub(crate) voters: Voters,
+    /// Outside the majority: the number of voters in the view, and the number that a majority needs.
+    pub(crate) shortfall_in_cache: Option<(usize, usize)>,
+    /// Like `shortfall_in_cache`, or else the scope's numbers if it is a minority and the other side may have opened the
+    /// cache.
+    pub(crate) shortfall_in_cache_or_scope: Option<(usize, usize)>,
+    /// True if this side has continued as a replaced minority, and must lose a merge with the former majority.
+    pub(crate) is_provisional: bool,
+    /// True once this node has joined the cluster.
+    pub(crate) has_joined: bool,
+}
