@@ -109,6 +109,15 @@ impl Setup {
     }
 }
 
+/// An operation that awaits its response.
+#[derive(Clone, Copy, Debug)]
+struct PendingOp {
+    /// Its index in the oracle.
+    op: usize,
+    /// In global time.
+    deadline: Duration,
+}
+
 /// One place: a node name, and the incarnation that runs under it.
 #[derive(Debug)]
 struct Slot {
@@ -127,16 +136,18 @@ struct Slot {
     draining: bool,
     view: BTreeSet<Peer>,
     settled: bool,
-    /// By ticket: the oracle's index of each pending operation, and its deadline.
-    waiting: BTreeMap<u64, (usize, Duration)>,
+    /// The pending operations, by ticket.
+    waiting: BTreeMap<u64, PendingOp>,
     /// The partitions that this node serves, with their epochs.
     serves: BTreeMap<u32, Epoch>,
     /// The partitions for which this node has seen another primary.
     knows: BTreeSet<u32>,
     /// The largest view of this incarnation.
     most_seen: usize,
-    /// The instant of the last input, and the number of inputs at that instant.
-    inputs: (Duration, u32),
+    /// The global time of the last input.
+    last_input: Duration,
+    /// The number of inputs at that instant.
+    inputs_at_once: u32,
 }
 
 impl Slot {
@@ -170,12 +181,16 @@ pub(super) struct Cluster {
     events: BTreeMap<(Duration, u64), Event>,
     oracle: Oracle,
     now: Duration,
+    /// The number of events scheduled so far, which orders the events of one instant.
     order: u64,
+    /// The last ticket assigned to an operation.
     tickets: u64,
+    /// A hash of every delivered message and every response.
     trace: u64,
-    /// In a `Whole` run: the crashes allowed until the cluster is next at rest, and the crashes so far.
-    budget: usize,
-    spent: usize,
+    /// In a `Whole` run, the number of crashes allowed until the cluster is next at rest.
+    crash_budget: usize,
+    /// The number of crashes since the cluster was last at rest.
+    crashes_spent: usize,
     /// The number of inputs that the nodes have handled.
     inputs: u64,
     /// The partitions for which the operator has accepted data loss.
@@ -223,7 +238,8 @@ impl Cluster {
                 serves: BTreeMap::new(),
                 knows: BTreeSet::new(),
                 most_seen: 0,
-                inputs: (Duration::ZERO, 0),
+                last_input: Duration::ZERO,
+                inputs_at_once: 0,
             })
         };
         let config = &setup.config;
@@ -238,8 +254,8 @@ impl Cluster {
             order: 0,
             tickets: 0,
             trace: 0,
-            budget: 0,
-            spent: 0,
+            crash_budget: 0,
+            crashes_spent: 0,
             inputs: 0,
             loss_accepted: BTreeSet::new(),
             loss_reported: BTreeMap::new(),
@@ -331,6 +347,7 @@ impl Cluster {
         Peer::new(slot.id.clone(), Incarnation::new(slot.incarnation).unwrap_or(Incarnation::MIN))
     }
 
+    /// Returns the time on the clock of the node at `place`.
     fn local(&self, place: usize) -> Duration {
         let slot = &self.slots[place];
         let nanos = self.now.saturating_sub(slot.clock_origin).as_nanos() * slot.clock_rate / EXACT_RATE;
@@ -357,8 +374,8 @@ impl Cluster {
         self.node(place, partition)?.store(partition)
     }
 
-    /// Returns a number in `0..=most` that depends only on the seed and the arguments. `what` separates the
-    /// uses.
+    /// Returns a number in `0..=most` that depends only on the seed and the arguments. `what` is a different
+    /// constant for each kind of delay or choice.
     fn draw(&self, what: u64, a: usize, b: usize, n: u64, most: u64) -> u64 {
         let mut bytes = [0; 32];
         for (at, number) in [what, a as u64, b as u64, n].into_iter().enumerate() {

@@ -57,7 +57,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     // A tombstone expires once every owner has it and its time to live has passed.
     let ttl = cluster.setup().config.tombstone_ttl;
     if ttl < Duration::from_secs(30) {
-        // A minority keeps some for the merge, until the operator declares the crashed nodes gone.
+        // A minority keeps tombstones for the merge, until the operator declares the crashed nodes gone.
         for place in (0..cluster.len()).filter(|place| cluster.is_open(*place)).collect::<Vec<_>>() {
             cluster.input(place, |node, now| {
                 if node.is_in_minority() {

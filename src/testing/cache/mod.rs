@@ -204,7 +204,7 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
     if random.one_in(6) {
         config = config.expected_nodes(Some(places.max(replicas)));
     }
-    // These too follow from the seed without a draw.
+    // The loss policy, its grace period and `Strong` also follow from the seed without a draw, to keep known seeds valid.
     let policies =
         [LossPolicy::Wait, LossPolicy::Auto, LossPolicy::Auto, LossPolicy::Majority, LossPolicy::AnySide];
     config = config.loss_grace(Duration::from_millis([300, 2_000, 6_000][(options.seed % 3) as usize]));

@@ -43,8 +43,12 @@ impl Cluster {
         if let Err(what) = node.check_invariants() {
             return broken("invariant", format!("n{place}: {what}"));
         }
-        slot.inputs = if slot.inputs.0 == self.now { (self.now, slot.inputs.1 + 1) } else { (self.now, 1) };
-        if slot.inputs.1 > MAX_INPUTS_PER_INSTANT {
+        if slot.last_input != self.now {
+            slot.last_input = self.now;
+            slot.inputs_at_once = 0;
+        }
+        slot.inputs_at_once += 1;
+        if slot.inputs_at_once > MAX_INPUTS_PER_INSTANT {
             return broken(
                 "loop",
                 format!("n{place} has had {MAX_INPUTS_PER_INSTANT} inputs in one instant"),
@@ -88,7 +92,7 @@ impl Cluster {
                 Ok(())
             }
             CacheEffect::Done { ticket, result } => match self.slots[place].waiting.remove(&ticket) {
-                Some((op, _)) => self.answered(op, result),
+                Some(pending) => self.answered(pending.op, result),
                 None => {
                     broken("answers", format!("n{place} answers {ticket}, which is not pending: {result:?}"))
                 }
@@ -186,8 +190,8 @@ impl Cluster {
             let Some(status) = self.status(place, partition) else { continue };
             let number = partition.get();
             if status.owners.contains(&self.peer(place)) {
-                // A smaller cluster tolerates fewer crashes, and those already spent still count.
-                self.budget = self.budget.min(status.wanted.len() / 2);
+                // A smaller cluster tolerates fewer crashes, and the crashes since the last rest still count.
+                self.crash_budget = self.crash_budget.min(status.wanted.len() / 2);
             }
             if status.primary.as_ref().is_some_and(|primary| *primary != self.peer(place)) {
                 self.slots[place].knows.insert(number);
@@ -246,13 +250,8 @@ impl Cluster {
     }
 
     pub(super) fn check_deadlines(&self) -> Checked {
-        let late = self.slots.iter().flat_map(|slot| slot.waiting.values());
-        match late.filter(|(_, deadline)| *deadline + ms(1) < self.now).map(|(op, _)| *op).next() {
-            Some(op) => broken(
-                "deadline",
-                format!("{} is pending after its deadline", describe_op(self.oracle.op(op))),
-            ),
-            None => Ok(()),
-        }
+        let mut waiting = self.slots.iter().flat_map(|slot| slot.waiting.values());
+        let Some(late) = waiting.find(|pending| pending.deadline + ms(1) < self.now) else { return Ok(()) };
+        broken("deadline", format!("{} is pending after its deadline", describe_op(self.oracle.op(late.op))))
     }
 }

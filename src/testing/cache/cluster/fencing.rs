@@ -36,7 +36,10 @@ pub fn written_behind_a_promise(rules: Rules) -> Result<(), Violation> {
     let partition = PartitionId::new(0);
     cluster.healing = true;
     cluster.boot()?;
-    let (&[old, next, third], true) = (&cluster.wanted(partition)[..], cluster.is_fully_replicated()) else {
+    if !cluster.is_fully_replicated() {
+        return broken("schedule", cluster.describe_unrest());
+    }
+    let [old, next, third] = cluster.wanted(partition)[..] else {
         return broken("schedule", cluster.describe_unrest());
     };
     cluster.report_down(old, next)?;

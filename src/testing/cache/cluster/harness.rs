@@ -344,7 +344,7 @@ impl Harness {
     fn record_serving(&mut self) {
         let cluster = &self.cluster;
         let nodes =
-            cluster.slots.iter().filter(|slot| slot.inputs.0 == cluster.now).flat_map(|slot| &slot.nodes);
+            cluster.slots.iter().filter(|slot| slot.last_input == cluster.now).flat_map(|slot| &slot.nodes);
         for (node, partition) in nodes.flat_map(|node| cluster.partitions().map(move |id| (node, id))) {
             let status = node.status(partition);
             let me = node.me();

@@ -174,8 +174,8 @@ impl Cluster {
                 self.renew_budget();
                 // A draining node reduces the number of owners.
                 let owners = self.partitions().map(|partition| self.wanted(partition).len()).min();
-                let allowed = self.spent < self.budget && owners.unwrap_or(0) > 1;
-                self.spent += usize::from(allowed);
+                let allowed = self.crashes_spent < self.crash_budget && owners.unwrap_or(0) > 1;
+                self.crashes_spent += usize::from(allowed);
                 allowed
             }
         }
@@ -189,8 +189,8 @@ impl Cluster {
         self.oracle.settle();
         if self.setup.kind == Kind::Whole {
             let owners = self.partitions().map(|partition| self.wanted(partition).len()).min();
-            self.budget = owners.unwrap_or(0) / 2;
-            self.spent = 0;
+            self.crash_budget = owners.unwrap_or(0) / 2;
+            self.crashes_spent = 0;
         }
     }
 
@@ -209,7 +209,7 @@ impl Cluster {
         self.slots.iter().flat_map(|slot| &slot.nodes).all(|node| node.readiness().is_ready())
     }
 
-    /// Ignores links to stopped nodes, whose frames are never delivered.
+    /// True if only periodic messages are in flight. Ignores links to stopped nodes, whose frames are never delivered.
     pub(in crate::testing::cache) fn links_are_empty(&self) -> bool {
         let running = |(a, b): &(usize, usize)| self.slots[*a].running && self.slots[*b].running;
         self.links.pairs().filter(running).all(|(a, b)| self.links.link(a, b).0.is_idle())
@@ -230,8 +230,8 @@ impl Cluster {
         let incarnation = slot.incarnation;
         self.oracle.broke();
         let waiting = std::mem::take(&mut slot.waiting);
-        for (op, _) in waiting.into_values() {
-            self.oracle.abandon(op);
+        for pending in waiting.into_values() {
+            self.oracle.abandon(pending.op);
         }
         for other in (0..self.len()).filter(|other| *other != place) {
             let lost = self.draw(5, place, other, incarnation, 1) == 0;
@@ -283,7 +283,7 @@ impl Cluster {
         self.slots[place].serves.clear();
         self.slots[place].draining = false;
         match std::mem::take(&mut self.slots[place].waiting).into_values().next() {
-            Some((op, _)) => {
+            Some(PendingOp { op, .. }) => {
                 let text =
                     format!("{} was not answered when the cache closed", describe_op(self.oracle.op(op)));
                 broken("answers", text)
@@ -453,7 +453,8 @@ impl Cluster {
         let id = self.oracle.begin(op);
         self.note(|| format!("n{place} asks #{id} {operation:?}"));
         self.tickets += 1;
-        self.slots[place].waiting.insert(self.tickets, (id, self.now + ms(self.setup.timeout_ms)));
+        let pending = PendingOp { op: id, deadline: self.now + ms(self.setup.timeout_ms) };
+        self.slots[place].waiting.insert(self.tickets, pending);
         self.submit(place, self.tickets, partition, operation.into(), options)
     }
 
@@ -494,7 +495,9 @@ impl Cluster {
     }
 
     pub(super) fn cancel(&mut self, place: usize) -> Checked {
-        let Some((ticket, (op, _))) = self.slots[place].waiting.pop_first() else { return Ok(()) };
+        let Some((ticket, PendingOp { op, .. })) = self.slots[place].waiting.pop_first() else {
+            return Ok(());
+        };
         let shard = (self.oracle.op(op).partition % self.setup.shards) as usize;
         self.oracle.abandon(op);
         self.input_of(place, shard, |node, _| node.cancel(ticket))

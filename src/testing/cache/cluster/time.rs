@@ -258,7 +258,7 @@ impl Cluster {
         self.slots[at].most_seen = self.slots[at].most_seen.max(view.len());
         let settled = self.slots[at].settled;
         self.note(|| format!("n{at} view {view:?} settled {settled}"));
-        // The view is agreed once all its members have it, which only their links can tell.
+        // A node takes its view for agreed once all members have the same view and a working link to it.
         for place in (0..self.len()).filter(|place| self.is_running(*place)).collect::<Vec<_>>() {
             let slot = &self.slots[place];
             let others =
@@ -270,7 +270,8 @@ impl Cluster {
                 && others().all(|other| is_heard(other) && is_same(other));
             let is_told = others().any(|other| other == at && is_heard(other) && (agreed || !is_same(other)));
             if place == at || (is_told && !self.is_paused(place)) {
-                let (view, settled): (Vec<Peer>, _) = (slot.view.iter().cloned().collect(), slot.settled);
+                let view: Vec<Peer> = slot.view.iter().cloned().collect();
+                let settled = slot.settled;
                 let side = Side { disputed: !agreed, dead: self.dead_to(place, agreed), ..Side::default() };
                 self.input(place, |node, now| node.handle_view_and_side(&view, settled, side.clone(), now))?;
             }
@@ -340,7 +341,8 @@ impl Cluster {
             };
             self.message(to, shard, forwarded, |node, now| node.receive(&peer, message, now))?;
             let node = self.slots[to].nodes.get(shard);
-            if let (Some((partition, entries, before)), Some(node)) = (offered, node)
+            if let Some((partition, entries, before)) = offered
+                && let Some(node) = node
                 && let Some((store, _)) = node.store(partition)
             {
                 self.oracle.merges(partition.get(), &entries, store, before.as_ref());
