@@ -61,11 +61,18 @@ pub(super) struct Clocks {
     by_peer: BTreeMap<Peer, PeerClock>,
 }
 
+/// A lower bound of a peer's clock minus ours.
+#[derive(Clone, Copy, Debug)]
+struct OffsetBound {
+    micros: i64,
+    /// When the bound was established.
+    since: Duration,
+}
+
 /// The estimate of one peer's clock, and the messages that wait for it.
 #[derive(Debug, Default)]
 struct PeerClock {
-    /// The lower bound of the peer's clock minus ours, in microseconds, and when it was established.
-    offset: Option<(i64, Duration)>,
+    offset: Option<OffsetBound>,
     /// The time of the unanswered `Ask`.
     asked: Option<i64>,
     /// True if the unanswered `Ask` repeats one whose answer was slow.
@@ -83,12 +90,12 @@ pub(super) fn micros(time: Duration) -> i64 {
 impl PeerClock {
     /// Returns the lower bound of the offset, if it is younger than `max_age`.
     fn offset(&self, now: Duration, max_age: Duration) -> Option<i64> {
-        let (offset, since) = self.offset?;
-        let age = now.saturating_sub(since);
+        let bound = self.offset?;
+        let age = now.saturating_sub(bound.since);
         if age >= max_age {
             return None;
         }
-        Some(offset.saturating_sub(micros(age) / DRIFT_DIVISOR))
+        Some(bound.micros.saturating_sub(micros(age) / DRIFT_DIVISOR))
     }
 
     /// Returns `true` if a message must wait, behind others or for a precise bound.
@@ -104,7 +111,7 @@ impl PeerClock {
         // paused.
         let earlier = self.offset(now, MAX_AGE).filter(|earlier| *earlier <= upper);
         let best = earlier.map_or(lower, |earlier| earlier.max(lower));
-        self.offset = Some((best, now));
+        self.offset = Some(OffsetBound { micros: best, since: now });
         self.round_trip = Some(Duration::from_micros(micros(now).abs_diff(asked)));
         upper.saturating_sub(best)
     }

@@ -34,6 +34,25 @@ pub(super) enum Lookup {
     Evicted,
 }
 
+/// A write that has not finished.
+#[derive(Debug)]
+struct Executing {
+    /// The latest send attempt, which the response must answer.
+    attempt: u32,
+    /// The expiry time for its result.
+    until: Duration,
+}
+
+/// The low watermark of the results that were evicted early.
+#[derive(Clone, Copy, Debug, Default)]
+struct Watermark {
+    /// The highest evicted request ID.
+    request: u64,
+    /// The time at which all evicted results would have expired.
+    until: Duration,
+}
+
+/// The retained result of a finished write.
 #[derive(Debug)]
 struct Answered {
     request: u64,
@@ -44,13 +63,11 @@ struct Answered {
 /// The deduplication state for one origin.
 #[derive(Debug, Default)]
 pub(super) struct ReplyCache {
-    /// The latest send attempt of each executing write, and the expiry time for its result.
-    executing: BTreeMap<u64, (u32, Duration)>,
+    /// By request ID.
+    executing: BTreeMap<u64, Executing>,
     /// The results, in order of completion.
     answered: VecDeque<Answered>,
-    /// The low watermark: the highest evicted request ID, and the time at which all evicted results would
-    /// have expired.
-    evicted: Option<(u64, Duration)>,
+    evicted: Option<Watermark>,
 }
 
 impl ReplyCache {
@@ -70,8 +87,8 @@ impl ReplyCache {
     /// Looks up an incoming write. If it is still executing, notes `attempt` so that the response answers the
     /// latest attempt.
     pub(super) fn lookup(&mut self, request: u64, again: bool, attempt: u32) -> Lookup {
-        if let Some((last, _)) = self.executing.get_mut(&request) {
-            *last = attempt.max(*last);
+        if let Some(executing) = self.executing.get_mut(&request) {
+            executing.attempt = executing.attempt.max(attempt);
             return Lookup::InFlight;
         }
         // Only a resend can have a stored result. Resends are rare, so a linear search is sufficient.
@@ -80,13 +97,13 @@ impl ReplyCache {
         }
         match self.answered.iter().find(|answer| answer.request == request) {
             Some(answer) => Lookup::Answered(answer.result.clone()),
-            None if self.evicted.as_ref().is_some_and(|(last, _)| request <= *last) => Lookup::Evicted,
+            None if self.evicted.is_some_and(|evicted| request <= evicted.request) => Lookup::Evicted,
             None => Lookup::New,
         }
     }
 
     pub(super) fn begin(&mut self, request: u64, attempt: u32, until: Duration) {
-        self.executing.insert(request, (attempt, until));
+        self.executing.insert(request, Executing { attempt, until });
     }
 
     /// Stores the result of an executing write. Returns the send attempt to answer, or `None` if the write is
@@ -97,7 +114,7 @@ impl ReplyCache {
         result: &Result<Reply, CacheError>,
         now: Duration,
     ) -> Option<u32> {
-        let (attempt, until) = self.executing.remove(&request)?;
+        let Executing { attempt, until } = self.executing.remove(&request)?;
         self.store(request, until, result, now);
         Some(attempt)
     }
@@ -130,8 +147,9 @@ impl ReplyCache {
         while self.answered.len() > max
             && let Some(oldest) = self.answered.pop_front()
         {
-            let (last, long) = self.evicted.unwrap_or_default();
-            self.evicted = Some((last.max(oldest.request), long.max(oldest.until)));
+            let evicted = self.evicted.get_or_insert_default();
+            evicted.request = evicted.request.max(oldest.request);
+            evicted.until = evicted.until.max(oldest.until);
         }
     }
 
@@ -153,7 +171,7 @@ impl ReplyCache {
         while self.answered.front().is_some_and(|answer| answer.until < now) {
             self.answered.pop_front();
         }
-        self.evicted = self.evicted.filter(|(_, until)| *until >= now);
+        self.evicted = self.evicted.filter(|evicted| evicted.until >= now);
     }
 }
 

@@ -140,7 +140,7 @@ impl Replica {
     /// Plans each new merge and sends `Want`, or steps down if the other replica must replace this one.
     pub(super) fn request_offers(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
-        if !leading.effective || leading.pending_hand_over.is_some() {
+        if !leading.effective || leading.hand_over.is_running() {
             return;
         }
         let mut wanted = Vec::new();

@@ -22,6 +22,7 @@ use super::candidacy::BACK_OFF;
 use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage};
 use super::quorum::{majority, quorum, with_epoch};
+use super::reconfigure::HandOver;
 use super::split::{Contest, check_majority};
 use super::stream::{Phase, Stream};
 use super::waiters::{Waiter, Waiters};
@@ -34,14 +35,6 @@ use crate::cache::store::{Step, Store, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
-
-/// A hand-over in progress. The primary accepts no operations until it completes or is aborted, at `until` at
-/// the latest.
-#[derive(Debug)]
-pub(super) struct PendingHandOver {
-    pub(super) to: Peer,
-    pub(super) until: Duration,
-}
 
 /// The state of a primary.
 #[derive(Debug)]
@@ -59,9 +52,7 @@ pub(super) struct Leading {
     /// The members that were sent this config, each with the `settled` flag that was sent.
     pub(super) announced: BTreeMap<Peer, bool>,
     pub(super) waiters: Waiters,
-    pub(super) pending_hand_over: Option<PendingHandOver>,
-    /// The earliest time for the next hand-over, after one was aborted.
-    pub(super) next_hand_over: Duration,
+    pub(super) hand_over: HandOver,
     pub(super) merges: BTreeMap<Peer, IncomingMerge>,
     /// The version and content hash of each write reported as a conflict. Other replicas from the same side
     /// of the split offer the same writes again.
@@ -86,8 +77,7 @@ impl Leading {
             streams: BTreeMap::new(),
             announced: BTreeMap::new(),
             waiters: Waiters::default(),
-            pending_hand_over: None,
-            next_hand_over: Duration::ZERO,
+            hand_over: HandOver::default(),
             merges: BTreeMap::new(),
             reported: BTreeSet::new(),
             accept_loss: false,
@@ -101,15 +91,12 @@ impl Leading {
     /// hand-over or merge is in progress. An acknowledgement can then only commit writes and open the send
     /// window.
     pub(super) fn is_steady(&self, wanted: &[Peer], me: &Peer) -> bool {
-        self.settled
-            && self.pending_hand_over.is_none()
-            && self.merges.is_empty()
-            && wanted.first() == Some(me)
+        self.settled && !self.hand_over.is_running() && self.merges.is_empty() && wanted.first() == Some(me)
     }
 
     /// Returns true if the primary accepts operations now.
     pub(super) fn accepts(&self) -> bool {
-        self.serving && self.pending_hand_over.is_none() && !self.contest.holds
+        self.serving && !self.hand_over.is_running() && !self.contest.holds
     }
 
     pub(super) fn peers(&self) -> impl Iterator<Item = &Peer> {
@@ -133,9 +120,7 @@ impl Leading {
         }
         self.announced.remove(peer);
         self.merges.remove(peer);
-        if self.pending_hand_over.as_ref().is_some_and(|pending_hand_over| pending_hand_over.to == *peer) {
-            self.pending_hand_over = None;
-        }
+        self.hand_over.forget_peer(peer);
     }
 
     /// Returns the store's lineage, extended by the current epoch.

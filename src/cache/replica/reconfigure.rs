@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use super::message::{ReplicaMessage, next_counter};
 use super::outputs::Stall;
-use super::primary::PendingHandOver;
 use super::quorum::quorum;
 use super::split::may_begin_epochs;
 use super::stream::Stream;
@@ -43,13 +42,62 @@ const MIN_PURGE_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest interval between purges.
 const MAX_PURGE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// A primary's attempts to hand the partition over.
+#[derive(Debug, Default)]
+pub(super) struct HandOver {
+    running: Option<Attempt>,
+    /// The earliest time for the next attempt, after one was aborted.
+    retry_at: Duration,
+}
+
+/// A hand-over in progress. The primary accepts no operations until it completes or is aborted, at `until` at
+/// the latest.
+#[derive(Debug)]
+struct Attempt {
+    to: Peer,
+    until: Duration,
+}
+
+impl HandOver {
+    #[inline]
+    pub(super) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Returns the time at which the running attempt is aborted.
+    fn deadline(&self) -> Option<Duration> {
+        self.running.as_ref().map(|attempt| attempt.until)
+    }
+
+    fn begin(&mut self, to: &Peer, now: Duration) {
+        self.running = Some(Attempt { to: to.clone(), until: now.saturating_add(HAND_OVER_TIMEOUT) });
+    }
+
+    /// Aborts the running attempt if it has timed out, or if its receiver is no longer the `successor`. Returns true if
+    /// it did.
+    fn abort_if_outdated(&mut self, successor: Option<&Peer>, now: Duration) -> bool {
+        let Some(attempt) = &self.running else { return false };
+        if successor == Some(&attempt.to) && now < attempt.until {
+            return false;
+        }
+        self.running = None;
+        self.retry_at = now.saturating_add(HAND_OVER_RETRY_DELAY);
+        true
+    }
+
+    /// Drops an attempt whose receiver is `peer`, without delaying the next one.
+    pub(super) fn forget_peer(&mut self, peer: &Peer) {
+        self.running.take_if(|attempt| attempt.to == *peer);
+    }
+}
+
 impl Replica {
     /// Begins a new epoch if the owners should change or the epoch must be renewed. Returns true if it did.
     pub(super) fn change_owners(&mut self, ctx: Context<'_>) -> bool {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return false };
         leading.settled = false;
-        if !leading.effective || leading.pending_hand_over.is_some() || !may_begin_epochs(ctx) {
+        if !leading.effective || leading.hand_over.is_running() || !may_begin_epochs(ctx) {
             return false;
         }
         let owners = &leading.config.owners;
@@ -125,16 +173,12 @@ impl Replica {
         let may_hand_over = ctx.members.complete && leading.effective && is_free;
         let successor =
             if may_hand_over { self.wanted.first().filter(|first| *first != ctx.me) } else { None };
-        if let Some(pending_hand_over) = &leading.pending_hand_over {
-            if successor != Some(&pending_hand_over.to) || pending_hand_over.until <= ctx.now {
-                leading.pending_hand_over = None;
-                leading.next_hand_over = ctx.now.saturating_add(HAND_OVER_RETRY_DELAY);
-                self.outputs.mark_changed();
-            }
+        if leading.hand_over.abort_if_outdated(successor, ctx.now) {
+            self.outputs.mark_changed();
         }
         let Some(to) = successor else { return };
         let skip_checks = ctx.rules.breaks(Mutation::HandOverUnflushed);
-        if leading.pending_hand_over.is_none() {
+        if !leading.hand_over.is_running() {
             let counts = |peer: &Peer| {
                 peer == ctx.me || leading.streams.get(peer).is_some_and(Stream::counts) || skip_checks
             };
@@ -145,22 +189,17 @@ impl Replica {
             if !are_owners || !caught_up || !leading.merges.is_empty() {
                 return;
             }
-            if ctx.now < leading.next_hand_over {
-                let at = leading.next_hand_over;
-                return self.outputs.wake_at(at);
+            if ctx.now < leading.hand_over.retry_at {
+                return self.outputs.wake_at(leading.hand_over.retry_at);
             }
-            let until = ctx.now.saturating_add(HAND_OVER_TIMEOUT);
-            leading.pending_hand_over = Some(PendingHandOver { to: to.clone(), until });
+            leading.hand_over.begin(to, ctx.now);
             self.outputs.mark_changed();
             // The successor may be delaying its acknowledgement, so probe it.
             if let Some(stream) = leading.streams.get_mut(to) {
                 stream.probe |= !stream.has_all(end);
             }
         }
-        let Some(until) = leading.pending_hand_over.as_ref().map(|pending_hand_over| pending_hand_over.until)
-        else {
-            return;
-        };
+        let Some(until) = leading.hand_over.deadline() else { return };
         let has_all = leading.streams.get(to).is_some_and(|stream| stream.has_all(end));
         let flushed = has_all && leading.waiters.is_empty();
         if !flushed && !skip_checks {

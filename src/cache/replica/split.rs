@@ -247,7 +247,7 @@ impl Replica {
     /// it did.
     pub(super) fn outrank_other_sides(&mut self, ctx: Context<'_>) -> bool {
         let Role::Leading(leading) = &self.role else { return false };
-        let is_steady = leading.effective && !leading.renew && leading.pending_hand_over.is_none();
+        let is_steady = leading.effective && !leading.renew && !leading.hand_over.is_running();
         if !leading.contest.open || !is_steady || !leading.is_witnessed(ctx) {
             return false;
         }

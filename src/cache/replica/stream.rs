@@ -51,6 +51,13 @@ pub(super) enum Phase {
     Witness,
 }
 
+/// A write that occupies the send window until it is acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct SentWrite {
+    seq: u64,
+    bytes: usize,
+}
+
 /// The primary's state for one follower.
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -71,8 +78,8 @@ pub(super) struct Stream {
     acked: Option<Version>,
     /// True if the follower's replica is complete and has not diverged.
     pub(super) whole: bool,
-    /// The sequence number and size of each unacknowledged write.
-    in_flight: VecDeque<(u64, usize)>,
+    /// The unacknowledged writes, in order.
+    in_flight: VecDeque<SentWrite>,
     /// The sum of the sizes in `in_flight`.
     bytes: usize,
     pub(super) snapshot: Option<OutgoingSnapshot>,
@@ -152,11 +159,11 @@ impl Stream {
     }
 
     pub(super) fn check(&self, end: Option<&Version>) -> Result<(), String> {
-        let bytes: usize = self.in_flight.iter().map(|(_, bytes)| bytes).sum();
+        let bytes: usize = self.in_flight.iter().map(|sent| sent.bytes).sum();
         if bytes != self.bytes {
             return Err(format!("counted {} bytes in flight, but the entries sum to {bytes}", self.bytes));
         }
-        let largest = self.in_flight.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        let largest = self.in_flight.iter().map(|sent| sent.bytes).max().unwrap_or(0);
         if bytes > WINDOW_BYTES + largest {
             return Err(format!("{bytes} bytes in flight exceed the window"));
         }
@@ -332,8 +339,10 @@ impl Replica {
         }
         stream.whole = whole;
         let seq = end.as_ref().map_or(0, |end| end.seq);
-        while let Some((_, bytes)) = stream.in_flight.front().filter(|(first, _)| *first <= seq) {
-            stream.bytes -= bytes;
+        while let Some(oldest) = stream.in_flight.front()
+            && oldest.seq <= seq
+        {
+            stream.bytes -= oldest.bytes;
             stream.in_flight.pop_front();
         }
         stream.acked = end;
@@ -491,7 +500,7 @@ impl Stream {
             }
             bytes += logged.bytes;
             self.bytes += logged.bytes;
-            self.in_flight.push_back((logged.version.seq, logged.bytes));
+            self.in_flight.push_back(SentWrite { seq: logged.version.seq, bytes: logged.bytes });
             entries.push((logged.version.clone(), logged.write.clone()));
         }
         if entries.is_empty() && !self.probe { None } else { Some(entries) }
