@@ -43,8 +43,12 @@ impl Cluster {
         if let Err(what) = node.check_invariants() {
             return broken("invariant", format!("n{place}: {what}"));
         }
-        slot.inputs = if slot.inputs.0 == self.now { (self.now, slot.inputs.1 + 1) } else { (self.now, 1) };
-        if slot.inputs.1 > MAX_INPUTS_PER_INSTANT {
+        if slot.last_input != self.now {
+            slot.last_input = self.now;
+            slot.inputs_at_once = 0;
+        }
+        slot.inputs_at_once += 1;
+        if slot.inputs_at_once > MAX_INPUTS_PER_INSTANT {
             return broken(
                 "loop",
                 format!("n{place} has had {MAX_INPUTS_PER_INSTANT} inputs in one instant"),
@@ -88,7 +92,7 @@ impl Cluster {
                 Ok(())
             }
             CacheEffect::Done { ticket, result } => match self.slots[place].waiting.remove(&ticket) {
-                Some((op, _)) => self.answered(op, result),
+                Some(pending) => self.answered(pending.op, result),
                 None => {
                     broken("answers", format!("n{place} answers {ticket}, which is not pending: {result:?}"))
                 }
@@ -117,7 +121,9 @@ impl Cluster {
         if records.is_some() == self.oracle.op(op).kind.is_write() {
             return broken("answers", format!("#{op} is answered by {reply:?}"));
         }
-        if let Some(version) = reply.version.as_ref().filter(|_| records.is_none()) {
+        if records.is_none()
+            && let Some(version) = &reply.version
+        {
             // Record the lineage now: a network split may later discard the side that holds this epoch.
             let partition = self.oracle.op(op).partition;
             let place = self.slots.iter().position(|slot| slot.id == version.epoch.primary.node);
@@ -142,8 +148,10 @@ impl Cluster {
 
     /// Returns the replication requirements for an acknowledged write.
     fn requirement(&self, op: usize, version: Option<&Version>) -> Requirement {
-        let (place, partition) = (self.oracle.op(op).place, PartitionId::new(self.oracle.op(op).partition));
-        let (min_copies, expected_nodes) = (self.setup.config.min_copies, self.setup.config.expected_nodes);
+        let place = self.oracle.op(op).place;
+        let partition = PartitionId::new(self.oracle.op(op).partition);
+        let min_copies = self.setup.config.min_copies;
+        let expected_nodes = self.setup.config.expected_nodes;
         let own = version.is_some_and(|version| version.epoch.primary == self.peer(place));
         let status = self.status(place, partition).filter(|status| own && status.serving);
         let here = status.map(|status| (status.owners.len(), self.slots[place].view.len()));
@@ -155,7 +163,8 @@ impl Cluster {
         match event {
             CacheEvent::Conflict { partition, loser } => {
                 let store = self.store(place, partition).map(|(store, _)| store);
-                let survives = store.is_some_and(|it| it.lineage().surely_contains(it.applied(), &loser.by));
+                let survives =
+                    store.is_some_and(|store| store.lineage().surely_contains(store.applied(), &loser.by));
                 self.oracle.conflict(partition.get(), loser, survives)
             }
             CacheEvent::DataLoss { partition, missing, records } => {
@@ -181,8 +190,8 @@ impl Cluster {
             let Some(status) = self.status(place, partition) else { continue };
             let number = partition.get();
             if status.owners.contains(&self.peer(place)) {
-                // A smaller cluster tolerates fewer crashes, and those already spent still count.
-                self.budget = self.budget.min(status.wanted.len() / 2);
+                // A smaller cluster tolerates fewer crashes, and the crashes since the last rest still count.
+                self.crash_budget = self.crash_budget.min(status.wanted.len() / 2);
             }
             if status.primary.as_ref().is_some_and(|primary| *primary != self.peer(place)) {
                 self.slots[place].knows.insert(number);
@@ -199,16 +208,21 @@ impl Cluster {
             if before.as_ref() == Some(epoch) {
                 continue;
             }
-            let (me, slot) = (self.peer(place), &self.slots[place]);
+            let me = self.peer(place);
+            let slot = &self.slots[place];
             self.oracle.serves(number, epoch, (place, slot.incarnation, slot.openings), &me)?;
             let also = (0..self.len()).find(|other| {
                 *other != place && self.status(*other, partition).is_some_and(|status| status.serving)
             });
-            if let Some(other) = also.filter(|_| self.setup.kind == Kind::Whole) {
+            if self.setup.kind == Kind::Whole
+                && let Some(other) = also
+            {
                 return broken("two primaries", format!("n{place} and n{other} serve partition {partition}"));
             }
-            let node = self.slots[place].nodes.get(shard).filter(|_| self.setup.oracle_knows_writes);
-            if let Some((store, _)) = node.and_then(|node| node.store(partition)) {
+            let node = self.slots[place].nodes.get(shard);
+            if self.setup.oracle_knows_writes
+                && let Some((store, _)) = node.and_then(|node| node.store(partition))
+            {
                 self.oracle.check_replica(number, &format!("n{place}, which begins to serve,"), store)?;
                 // Across a split, a `Strong` primary may learn of its epoch when it has already been deposed.
                 // Its leases keep it from answering, which the checks of reads cover.
@@ -226,7 +240,8 @@ impl Cluster {
     fn check_creation(&self, place: usize, partition: u32, is_new: bool) -> Checked {
         let slot = &self.slots[place];
         let creates = is_new && !slot.knows.contains(&partition) && !self.loss_accepted.contains(&partition);
-        let (seen, expected) = (slot.most_seen, self.setup.config.expected_nodes.unwrap_or(0));
+        let seen = slot.most_seen;
+        let expected = self.setup.config.expected_nodes.unwrap_or(0);
         if creates && seen * 2 <= expected {
             let text = format!("n{place} creates partition {partition} with {seen} of {expected} nodes");
             return broken("expected nodes", text);
@@ -235,13 +250,8 @@ impl Cluster {
     }
 
     pub(super) fn check_deadlines(&self) -> Checked {
-        let late = self.slots.iter().flat_map(|slot| slot.waiting.values());
-        match late.filter(|(_, deadline)| *deadline + ms(1) < self.now).map(|(op, _)| *op).next() {
-            Some(op) => broken(
-                "deadline",
-                format!("{} is pending after its deadline", describe_op(self.oracle.op(op))),
-            ),
-            None => Ok(()),
-        }
+        let mut waiting = self.slots.iter().flat_map(|slot| slot.waiting.values());
+        let Some(late) = waiting.find(|pending| pending.deadline + ms(1) < self.now) else { return Ok(()) };
+        broken("deadline", format!("{} is pending after its deadline", describe_op(self.oracle.op(late.op))))
     }
 }
