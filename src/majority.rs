@@ -68,7 +68,7 @@ use message::{Proposal, Vote};
 use older::OlderVoters;
 use replacement::Replacement;
 use statements::Statements;
-pub(crate) use voters::Voters;
+pub(crate) use voters::{Shortfall, Voters};
 
 /// The number of the latest ended nodes that each message names.
 const ALWAYS_NAMED_ENDED: usize = 64;
@@ -85,8 +85,8 @@ pub(crate) struct Side {
     pub(crate) disputed: bool,
     /// True if this node has joined although the others disagree, because a link between them is broken.
     pub(crate) joined_in_dispute: bool,
-    /// Outside the majority: the number of voters in the view, and the number that a majority needs.
-    pub(crate) minority: Option<(usize, usize)>,
+    /// `None` in the majority.
+    pub(crate) minority: Option<Shortfall>,
     /// The absent nodes. A minority that has started alone knows none.
     pub(crate) absent: Vec<Peer>,
     /// The former peers that the majority takes for dead, because their addresses refuse dials.
@@ -218,8 +218,8 @@ impl StableView {
         self.seen.view.iter().find(|peer| peer.node == *name)
     }
 
-    /// Outside the majority, returns the number of voters in the view and the number that a majority needs.
-    pub(crate) fn minority(&self) -> Option<(usize, usize)> {
+    /// Returns `None` if the view has a majority of the voters.
+    pub(crate) fn minority(&self) -> Option<Shortfall> {
         // A node that is still joining has heard of voters that it is about to meet.
         if !self.was_agreed && self.absences.is_empty() {
             return None;
@@ -267,7 +267,7 @@ impl StableView {
     /// Returns the scope's minority, unless all its absent nodes are known here. The others may have become members on
     /// their side, so this view cannot count them.
     #[cfg(feature = "cache")]
-    pub(crate) fn minority_of_scope(&self, scope: &Side) -> Option<(usize, usize)> {
+    pub(crate) fn minority_of_scope(&self, scope: &Side) -> Option<Shortfall> {
         let is_known = |peer: &Peer| self.absences.is_absent(peer) || self.absences.fate(peer).is_some();
         let knows_all = !scope.absent.is_empty() && scope.absent.iter().all(is_known);
         if knows_all { None } else { scope.minority }

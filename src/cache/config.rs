@@ -456,7 +456,7 @@ impl CacheConfig {
     }
 
     /// Returns `true` if a stalled partition continues without an operator rather than lose a draining owner's replica.
-    pub(crate) fn continues_for_a_drain(&self) -> bool {
+    pub(crate) fn continues_on_drain(&self) -> bool {
         self.loss_policy == LossPolicy::Auto && self.write_mode != WriteMode::Strong
     }
 

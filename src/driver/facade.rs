@@ -18,7 +18,7 @@ use super::receipts::Outcome;
 use super::session::Session;
 use super::stats::Counters;
 use crate::error::BroadcastError;
-use crate::node::relay::NewCast;
+use crate::node::relay::{NewCast, Reach};
 use crate::types::{BroadcastId, Group, NodeId, Peer};
 use crate::wire::calls::Service;
 
@@ -207,10 +207,9 @@ impl Driver {
     /// Returns the driver's counters together with those that the relay keeps.
     pub(crate) fn counters(&self) -> Counters {
         let drops = self.node.drops();
-        let (targeted, flooded) = self.node.reach_counts();
         let mut counters = self.stats.read();
-        counters.targeted += targeted;
-        counters.flooded += flooded;
+        counters.targeted += self.node.settled_as(Reach::Targeted);
+        counters.flooded += self.node.settled_as(Reach::Flooded);
         counters.at_most_once_dropped += drops.at_most_once;
         counters.unconfirmed += drops.given_up;
         counters.forwards_dropped += drops.orphaned;

@@ -14,7 +14,7 @@ use super::events::Event;
 use super::readiness::Reason;
 use super::session::Session;
 use crate::delivery::gaps::Support;
-use crate::majority::{Audience, Ballot, Departures, Fate, Observation, StableView, Voting};
+use crate::majority::{Audience, Ballot, Departures, Fate, Observation, Shortfall, StableView, Voting};
 use crate::node::{Published, Settings, Status};
 use crate::sync::Mutex;
 use crate::transport::Lane;
@@ -142,7 +142,7 @@ impl Majority {
         if self.started_alone.load(Ordering::Acquire) {
             return Some(Reason::StartedAlone);
         }
-        let (present, needed) = stable.minority()?;
+        let Shortfall { present, needed } = stable.minority()?;
         if !stable.was_agreed() {
             return None;
         }
@@ -178,9 +178,11 @@ impl Majority {
         let mut stable = self.stable.lock();
         let published = self.follow_view(driver, &mut stable);
         let (minority, absent) = match self.reason_while_running(driver, &stable) {
-            Some(Reason::Minority { present, needed, absent }) => (Some((present, needed)), absent),
+            Some(Reason::Minority { present, needed, absent }) => {
+                (Some(Shortfall { present, needed }), absent)
+            }
             // A node that has started alone counts as one of two.
-            Some(_) => (Some((1, 2)), Vec::new()),
+            Some(_) => (Some(Shortfall { present: 1, needed: 2 }), Vec::new()),
             None => (None, Vec::new()),
         };
         let disputed = !stable.is_agreed();

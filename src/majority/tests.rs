@@ -190,7 +190,7 @@ fn a_cluster_that_is_stuck_when_it_is_upgraded_recovers() {
     let stuck =
         Departures { stable: vec![dead.node.clone()], absent: vec![dead.clone()], ..Departures::default() };
     stable.handle_message(&old, stuck, None, Duration::ZERO);
-    assert_eq!(stable.minority(), Some((0, 1)));
+    assert_eq!(stable.minority(), Some(Shortfall { present: 0, needed: 1 }));
     stable.handle_observation(seen, 60 * SECOND);
     assert_eq!(stable.poll_audience(), Some(Audience::All));
     assert!(stable.has_majority());

@@ -12,6 +12,15 @@ const MAX_SETS: usize = 64;
 /// The least increase of the term by a vote.
 const TERM_STEP: u64 = 2;
 
+/// The numbers of a side that lacks a majority. Caches send it in their briefings, so its fields must not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Shortfall {
+    /// The voters on this side.
+    pub(crate) present: usize,
+    /// The voters that a majority needs.
+    pub(crate) needed: usize,
+}
+
 /// A set of nodes that is, or may have become, the voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct VoterSet {
@@ -67,15 +76,15 @@ impl Voters {
         self.sets.iter().any(|set| set.peers.contains(peer))
     }
 
-    /// Unless the nodes that `is_chosen` selects are a majority, returns their number and the number that would be one.
-    /// Half suffice if they include the lowest name.
-    pub(crate) fn shortfall(&self, is_chosen: impl Fn(&Peer) -> bool) -> Option<(usize, usize)> {
+    /// Returns `None` if the nodes that `is_chosen` selects are a majority of each set. Half of a set suffice if they
+    /// include its lowest name.
+    pub(crate) fn shortfall(&self, is_chosen: impl Fn(&Peer) -> bool) -> Option<Shortfall> {
         for VoterSet { peers, .. } in &self.sets {
             let wins_ties = peers.first().is_none_or(&is_chosen);
             let needed = if wins_ties { peers.len().div_ceil(2) } else { peers.len() / 2 + 1 };
             let chosen = peers.iter().filter(|peer| is_chosen(peer)).count();
             if chosen < needed {
-                return Some((chosen, needed));
+                return Some(Shortfall { present: chosen, needed });
             }
         }
         None

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::message::{Cast, DataMessage, SelectiveProgress};
 use super::outputs::Actions;
 use super::relay::{
-    Arrival, Attempt, DeliveredSet, Destination, Drops, Features, FrameId, NewCast, Places, Received, Relay,
-    Wire,
+    Arrival, Attempt, DeliveredSet, Destination, Drops, Features, FrameId, NewCast, Places, Reach, Received,
+    Relay, Wire,
 };
 use super::{Node, Time};
 use crate::types::{Group, NodeId, Peer};
@@ -104,9 +104,9 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.handle_selective(from, progress, self, wire));
     }
 
-    /// Returns how many of this node's acknowledged broadcasts have settled as targeted and as flooded.
-    pub(crate) fn reach_counts(&self) -> (u64, u64) {
-        self.relay.with(|relay| relay.reach_counts())
+    /// Returns how many of this node's acknowledged broadcasts have settled with this reach.
+    pub(crate) fn settled_as(&self, reach: Reach) -> u64 {
+        self.relay.with(|relay| relay.settled_as(reach))
     }
 
     /// Returns the sequence number of this node's next broadcast.

@@ -118,9 +118,9 @@ impl<M: Clone> Node<M> {
         claims + rows + outboxes + self.relay.with(|relay| relay.footprint())
     }
 
-    /// Returns the part of the footprint that is in deduplication windows, and the size of the largest window.
+    /// Returns the number of entries in each deduplication window. They are a part of the footprint.
     #[cfg(feature = "testing")]
-    pub(crate) fn window_entries(&self) -> (usize, usize) {
-        self.relay.with(|relay| relay.window_entries())
+    pub(crate) fn window_lengths(&self) -> Vec<usize> {
+        self.relay.with(|relay| relay.window_lengths())
     }
 }

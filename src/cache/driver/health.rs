@@ -8,6 +8,7 @@ use crate::cache::{PartitionStatus, Readiness, WriteMode};
 use crate::driver::Driver;
 use crate::driver::extension::HealthCheck;
 use crate::driver::readiness::Reason;
+use crate::majority::Shortfall;
 
 /// The state that the health checks of one cache keep between calls.
 #[derive(Default)]
@@ -64,7 +65,7 @@ fn check_majority(hosted: &HostedCache) -> Option<Reason> {
         return None;
     }
     let shortfalls = hosted.inspect_all(|node| node.shortfall());
-    let (present, needed) = shortfalls.into_iter().flatten().next()?;
+    let Shortfall { present, needed } = shortfalls.into_iter().flatten().next()?;
     Some(Reason::CacheMinority { cache: hosted.name.to_string(), present, needed })
 }
 

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::peers::Peers;
+use crate::majority::Shortfall;
 use crate::ring::key_hash;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
@@ -26,8 +27,8 @@ pub(crate) struct Briefing {
     pub(super) members: u64,
     /// The former participants that the sender misses, and that may still be running.
     pub(super) absent: Vec<Peer>,
-    /// Outside the majority: the number of voters in the view, and the number that a majority needs.
-    pub(super) minority: Option<(usize, usize)>,
+    /// `None` in the majority.
+    pub(super) minority: Option<Shortfall>,
 }
 
 impl Briefing {
@@ -52,7 +53,7 @@ impl Briefings {
     }
 
     /// Returns the minority that a peer with the same participants has reported.
-    pub(super) fn shortfall(&self) -> Option<(usize, usize)> {
+    pub(super) fn shortfall(&self) -> Option<Shortfall> {
         let mut agreeing = self.received.values().filter(|theirs| theirs.members == self.own.members);
         agreeing.find_map(|theirs| theirs.minority)
     }
@@ -100,7 +101,7 @@ impl Briefings {
     pub(super) fn update_own(
         &mut self,
         absent: Vec<Peer>,
-        minority: Option<(usize, usize)>,
+        minority: Option<Shortfall>,
         is_disputed: bool,
     ) -> bool {
         self.is_due = false;

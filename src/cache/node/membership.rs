@@ -20,7 +20,7 @@ use super::waivers::Waivers;
 use crate::cache::config::{CacheConfig, LossPolicy};
 use crate::cache::error::CacheError;
 use crate::cache::replica::{Arrival, CacheSide, Config, Departed, Mutation, Participants};
-use crate::majority::{Audience, Ballot, Departures, Fate, Observation, Side, StableView, Voting};
+use crate::majority::{Audience, Ballot, Departures, Fate, Observation, Shortfall, Side, StableView, Voting};
 use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -126,7 +126,7 @@ impl Membership {
     }
 
     /// Returns the shortfall of this node, or else one that a peer with the same participants has reported.
-    pub(super) fn shortfall(&self) -> Option<(usize, usize)> {
+    pub(super) fn shortfall(&self) -> Option<Shortfall> {
         self.participants.side.shortfall_in_cache_or_scope.or_else(|| self.briefings.shortfall())
     }
 
@@ -362,7 +362,7 @@ impl Membership {
             complete: peers.is_complete(),
             confirmed,
             continues_after_loss: settings.config.continues_after_loss() && reports_losses,
-            continues_on_drain: settings.config.continues_for_a_drain() && reports_losses,
+            continues_on_drain: settings.config.continues_on_drain() && reports_losses,
             all_support_splits: peers.support(Capability::CacheSplits).lacking.is_empty(),
             all_take_long_strides: peers.support(Capability::VoterTerms).lacking.is_empty(),
             departed: self.compute_departed(settings, now),

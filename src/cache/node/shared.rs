@@ -23,6 +23,7 @@ use crate::cache::operation::{ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Coverage, Mutation, Participants};
 use crate::cache::version::Version;
+use crate::majority::Shortfall;
 use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
@@ -259,7 +260,7 @@ impl Shared {
         log.serving = replica.serving().cloned();
         let is_minority = participants.side.shortfall_in_cache.is_some();
         log.in_minority = if is_minority { Some(self.replicas.partition_at(index)) } else { None };
-        let is_half = |(present, _)| 2 * present == participants.side.voters.len();
+        let is_half = |shortfall: Shortfall| 2 * shortfall.present == participants.side.voters.len();
         log.stands_alone =
             !self.membership.is_any_absent() || participants.side.shortfall_in_cache.is_some_and(is_half);
         log.nodes = if self.settings.config.expected_nodes.is_some() || self.settings.config.require_majority

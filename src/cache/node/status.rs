@@ -8,6 +8,7 @@ use crate::cache::error::CacheError;
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Config, OwnerState, Participants};
 use crate::cache::store::Store;
+use crate::majority::Shortfall;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
@@ -282,9 +283,9 @@ impl CacheNode {
         self.shared.peers().support(capability)
     }
 
-    /// If a participant on this side is outside the majority, returns the number of voters in its view and the number
-    /// that it needs. The writes to its partitions may lose, whichever node they come from.
-    pub(crate) fn shortfall(&self) -> Option<(usize, usize)> {
+    /// If a participant on this side is outside the majority, returns its numbers.
+    /// The writes to its partitions may lose, whichever node they come from.
+    pub(crate) fn shortfall(&self) -> Option<Shortfall> {
         self.shared.membership.shortfall()
     }
 

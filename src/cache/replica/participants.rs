@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::majority::Voters;
+use crate::majority::{Shortfall, Voters};
 use crate::types::Peer;
 
 /// One node's view of the nodes that have the cache open.
@@ -98,11 +98,11 @@ pub(crate) struct Arrival {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CacheSide {
     pub(crate) voters: Voters,
-    /// Outside the majority: the number of voters in the view, and the number that a majority needs.
-    pub(crate) shortfall_in_cache: Option<(usize, usize)>,
+    /// `None` in the majority.
+    pub(crate) shortfall_in_cache: Option<Shortfall>,
     /// Like `shortfall_in_cache`, or else the scope's numbers if it is a minority and the other side may have opened the
     /// cache.
-    pub(crate) shortfall_in_cache_or_scope: Option<(usize, usize)>,
+    pub(crate) shortfall_in_cache_or_scope: Option<Shortfall>,
     /// True if this side has continued as a replaced minority, and must lose a merge with the former majority.
     pub(crate) is_provisional: bool,
     /// True once this node has joined the cluster.

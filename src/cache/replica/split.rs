@@ -110,9 +110,9 @@ pub(super) struct Contest {
 /// Fails with `NoQuorum` if the cache requires a majority and this node knows that it is outside it.
 pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
     if ctx.config.require_majority
-        && let Some((got, need)) = ctx.members.side.shortfall_in_cache_or_scope
+        && let Some(shortfall) = ctx.members.side.shortfall_in_cache_or_scope
     {
-        return Err(CacheError::NoQuorum { got, need });
+        return Err(CacheError::NoQuorum { got: shortfall.present, need: shortfall.needed });
     }
     Ok(())
 }

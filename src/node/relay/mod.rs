@@ -198,9 +198,9 @@ impl Relay {
         self.drops
     }
 
-    /// Returns the numbers of targeted and of flooded broadcasts that have settled.
-    pub(super) fn reach_counts(&self) -> (u64, u64) {
-        (self.outputs.settled_as(Reach::Targeted), self.outputs.settled_as(Reach::Flooded))
+    /// Returns the number of this node's broadcasts that have settled with this reach.
+    pub(super) fn settled_as(&self, reach: Reach) -> u64 {
+        self.outputs.settled_as(reach)
     }
 
     pub(super) fn next_seq(&self) -> u64 {
@@ -244,12 +244,10 @@ impl Relay {
             + self.hot.footprint()
     }
 
-    /// Returns the entries of all deduplication windows, and of the largest one.
+    /// Returns the number of entries in each deduplication window.
     #[cfg(feature = "testing")]
-    pub(super) fn window_entries(&self) -> (usize, usize) {
-        let total = self.dedupe.window_lengths().sum();
-        let largest = self.dedupe.window_lengths().max().unwrap_or(0);
-        (total, largest)
+    pub(super) fn window_lengths(&self) -> Vec<usize> {
+        self.dedupe.window_lengths().collect()
     }
 
     fn link(&self, peer: &Peer) -> Option<&Link> {

@@ -251,8 +251,11 @@ fn golden_forms_of_a_lease_status_a_report_of_uses_and_a_briefing() {
     let report = Message::Uses(Uses { partition: PartitionId::new(3), keys: vec![(1.into(), 18)] });
     assert_eq!(encode(&report), [82, 3, 1, 2, 3, 2, 18]);
     assert_eq!(Message::decode(&encode(&report)), Ok((report, &[][..])));
-    let briefing =
-        super::super::briefings::Briefing { members: 300, absent: vec![peer("b")], minority: Some((1, 2)) };
+    let briefing = super::super::briefings::Briefing {
+        members: 300,
+        absent: vec![peer("b")],
+        minority: Some(crate::majority::Shortfall { present: 1, needed: 2 }),
+    };
     let briefing = Message::Briefing(Box::new(briefing));
     assert_eq!(encode(&briefing), [76, 172, 2, 1, 1, b'b', 1, 1, 1, 2]);
     assert_eq!(Message::decode(&encode(&briefing)), Ok((briefing, &[][..])));

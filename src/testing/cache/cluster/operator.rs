@@ -75,7 +75,7 @@ impl Cluster {
         let is_missing = |other: usize| {
             self.is_open(other) && missing.contains(&self.peer(other)) && !is_present_and_empty(other)
         };
-        let is_rescue = setup.config.continues_for_a_drain()
+        let is_rescue = setup.config.continues_on_drain()
             && (0..self.len()).any(|other| self.is_draining(other))
             && !(0..self.len()).any(is_missing);
         // A `Strong` cache also continues when its consensus group is replaced.

@@ -173,9 +173,10 @@ impl Cluster {
             let Some(node) = self.node(place) else { continue };
             let counts = node.counts();
             // A node keeps a deduplication window for each connected origin.
-            let (windows, largest) = node.window_entries();
+            let windows = node.window_lengths();
+            let largest = windows.iter().copied().max().unwrap_or(0);
             if counts != crate::node::Counts::default()
-                || node.footprint() > windows
+                || node.footprint() > windows.iter().sum()
                 || largest as u64 > DISTANCE_FACTOR * self.settings.dedupe_window
                 || self.net.in_flight() > 0
             {
