@@ -119,7 +119,8 @@ impl Pipeline {
             self.credit.spend(started.id.seq, bytes);
         }
         for delivered in started.delivered {
-            while self.local.front_mut().is_some_and(|earlier| earlier.try_recv().is_ok()) {
+            // `try_recv` would finish the receiver of an interrupted delivery, and a flush would panic when it polls that.
+            while self.local.front().is_some_and(|earlier| !earlier.is_empty()) {
                 self.local.pop_front();
             }
             self.local.push_back(delivered);
@@ -131,5 +132,28 @@ impl Pipeline {
 impl Drop for Pipeline {
     fn drop(&mut self) {
         self.driver.broadcasts.receipts().remove(self.ticket);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+    use crate::muster::Muster;
+    use crate::types::BroadcastId;
+
+    // Catches: a panic in a flush, if the scope has stopped between the starts of two local deliveries.
+    #[tokio::test(start_paused = true)]
+    async fn a_flush_reports_an_interrupted_delivery_that_precedes_another() {
+        let muster = Muster::builder("test").start().await.unwrap();
+        let mut pipeline = Pipeline::new(muster.driver());
+        for seq in 1..=2 {
+            let (_, interrupted) = oneshot::channel();
+            let id = BroadcastId::new(muster.peer().clone(), seq);
+            pipeline.record(Started { id, delivered: vec![interrupted] }, None).unwrap();
+        }
+        let flushed = poll_fn(|cx| pipeline.poll_flush(cx)).await;
+        assert_eq!(flushed, Err(BroadcastError::Interrupted));
     }
 }
