@@ -221,6 +221,8 @@ pub struct CacheConfig {
     /// Default: `false`.
     #[serde(deserialize_with = "input::switch")]
     pub require_majority: bool,
+    /// The rules by which a history's logs in this cache are merged after a network split. Only tests change them, to
+    /// disable one rule and check that the fault is detected.
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
 }
@@ -320,6 +322,7 @@ pub(crate) fn check_ttl(ttl: Option<Duration>) -> Result<(), ConfigError> {
     ttl.map_or(Ok(()), |ttl| within("ttl", ttl, range))
 }
 
+/// Returns the error for an option whose value is not among the `allowed` names.
 fn one_of(option: &'static str, given: &str, allowed: &str) -> ConfigError {
     ConfigError::OutOfRange { option, given: format!("{given:?}"), allowed: format!("one of {allowed}") }
 }
@@ -455,7 +458,8 @@ impl CacheConfig {
         }
     }
 
-    /// Returns `true` if a stalled partition continues without an operator rather than lose a draining owner's replica.
+    /// Returns `true` if a stalled partition, which has too few owners left for a takeover, may continue without an
+    /// operator when a remaining owner drains. Further waiting would lose that owner's replica too.
     pub(crate) fn continues_on_drain(&self) -> bool {
         self.loss_policy == LossPolicy::Auto && self.write_mode != WriteMode::Strong
     }
@@ -634,7 +638,8 @@ impl CacheConfig {
         })
     }
 
-    /// Returns `true` if a peer's options differ in size limits and in nothing else.
+    /// Returns `true` if a peer's options differ in `max_record_len` and in nothing else. The handshake can tolerate
+    /// that difference, so that a rolling restart can change the limit.
     pub(crate) fn differs_only_in_limits(&self, theirs: &CacheTerms) -> bool {
         let differences = self.terms().differences(theirs);
         matches!(differences.as_slice(), [only] if only.option == "max_record_len")

@@ -322,7 +322,7 @@ pub enum CacheError {
     },
     /// An option of the cache or of a single call is invalid. The cache was not opened, or the call was not
     /// executed.
-    // Never serialized. Variants are encoded by position, so a skipped variant has to stay last.
+    // Never serialized. Variants are encoded by position, so skipped variants have to stay last.
     #[error("{0}; nothing was changed")]
     #[serde(skip)]
     Config(#[from] ConfigError),

@@ -1,4 +1,5 @@
-//! [`IdMap`], a table keyed by this node's own request IDs or tickets.
+//! [`IdMap`], a table keyed by numbers that this node assigns from a counter: the IDs of its requests to peers, or the
+//! tickets that identify its callers' operations.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;

@@ -72,9 +72,10 @@
 //! 1. It purges the tombstones that all owners have, before `tombstone_ttl`, and shortens its logs.
 //! 2. Each of its partitions gives up the same fraction of its size. The primary chooses the keys by S3-FIFO, which
 //!    keeps the keys in use through a scan, and deletes them on all replicas. A backup tells its primary how many
-//!    records to keep, so owners that shrink together evict no more than one would. A partition with few records passes
-//!    its turn for a new or used key. No partition shrinks below 5/8 of an equal share of the limit, so the node can
-//!    exceed the limit while others cannot evict: during their transfer or takeover.
+//!    records to keep, so owners that shrink together evict no more than one would. A partition with few records spares
+//!    a new or used key, and the node moves on to its other partitions. No partition shrinks below 5/8 of an equal
+//!    share of the limit, so the node can exceed the limit while some partitions cannot evict: during their transfer or
+//!    takeover.
 //!
 //! An eviction is a delete, in every write mode, so do not set a limit on a cache that holds locks or the only copy of
 //! its data. Also note:
@@ -188,10 +189,10 @@
 //!
 //! **Deletes.** A record that the majority has deleted never returns. While a node is missing, a replica remembers the
 //! keys of the tombstones that it purges: about 40 bytes each, for as many keys as it has records, and at least 1,024.
-//! Beyond that, it adopts no record of a key that it lacks, and reports those as conflicts. So it does for a replica
-//! that started empty on the other side, once it has purged any tombstone. The minority's deletes last however long the
-//! split does, within [`max_memory`](#memory-and-eviction). A `Discarded` event says that a merge lacked purged
-//! tombstones of one side.
+//! Beyond that, it adopts no record of a key that it lacks, and reports those as conflicts. It does the same when it
+//! merges a replica that started empty on the other side, once it has purged any tombstone. The minority's deletes last
+//! however long the split does, within [`max_memory`](#memory-and-eviction). A `Discarded` event says that a merge
+//! lacked purged tombstones of one side.
 //!
 //! **Refusing writes.** With `require_majority(true)`, a node outside the majority fails writes with `NoQuorum`, and
 //! takes over no partition. A change of owners counts only once all reachable nodes, and a majority, have confirmed it,

@@ -225,6 +225,7 @@ impl Pattern {
         }
     }
 
+    /// Appends the pattern in the wire format of `RecordPattern::encode`.
     fn write(&self, out: &mut impl Sink) {
         match self {
             Pattern::Exact(term) => write_term(term, out),
@@ -286,6 +287,7 @@ const LIST: u8 = 0x12;
 const TUPLE: u8 = 0x13;
 const MAP: u8 = 0x14;
 
+/// Appends a list or tuple pattern: its tag, the number of its elements, and each element.
 fn write_all(tag: u8, patterns: &[Pattern], out: &mut impl Sink) {
     out.put(&[tag]);
     write_varint(patterns.len() as u64, out);
@@ -294,6 +296,7 @@ fn write_all(tag: u8, patterns: &[Pattern], out: &mut impl Sink) {
     }
 }
 
+/// Reads the element count and the elements of a list or tuple pattern, whose tag has been consumed.
 fn read_all(
     reader: &mut Reader<'_>,
     levels: usize,
@@ -307,6 +310,8 @@ fn read_all(
     Ok(patterns)
 }
 
+/// Returns `true` if there are as many terms as patterns, and each term matches the pattern at its position. Adds the
+/// variable bindings to `bound`.
 fn all_fit<'t>(patterns: &[Pattern], terms: &'t [Term], bound: &mut BTreeMap<u16, &'t Term>) -> bool {
     patterns.len() == terms.len()
         && patterns.iter().zip(terms).all(|(pattern, term)| pattern.fits(term, bound))

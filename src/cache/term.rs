@@ -379,6 +379,7 @@ impl fmt::Debug for Term {
     }
 }
 
+/// Formats `items` as a tuple, for the `Debug` output of terms and records.
 fn tuple(items: &[Term], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut tuple = f.debug_tuple("");
     for item in items {

@@ -61,7 +61,7 @@ impl Version {
         Self { epoch, seq }
     }
 
-    /// Appends the bytes that represent this version in a record's contribution to a store digest.
+    /// Appends this version to the bytes that are hashed for a record in the digest of a store's contents.
     pub(super) fn write(&self, out: &mut impl Sink) {
         out.put(&self.epoch.counter.to_le_bytes());
         out.put(&self.epoch.primary.incarnation.get().to_le_bytes());

@@ -15,7 +15,8 @@ pub(super) enum Swap {
     Found(Option<Record>),
 }
 
-/// An update in progress. The updates of one key take turns on each node, so that only nodes compete.
+/// An update in progress. A node runs the updates of one key one at a time, so that an update's comparison does not
+/// fail because of another update on the same node.
 pub(super) struct Update<'a> {
     cache: &'a Cache,
     key: &'a Key,
@@ -30,7 +31,8 @@ impl Update<'_> {
         self.current.as_ref()
     }
 
-    /// Replaces the current record. Returns `false`, and refreshes it, if another write came in between.
+    /// Replaces the key's record with `new` if it still equals `current`. If another write came in between, sets
+    /// `current` to that write's record and returns `false`.
     pub(super) async fn commit(&mut self, new: Option<Record>) -> Result<bool, CacheError> {
         let cache = self.cache.until_deadline(self.deadline)?;
         match cache.swap(self.key, self.current.take(), new).await? {
@@ -222,6 +224,8 @@ impl Cache {
         })
     }
 
+    /// Waits for this node's earlier updates of `key`, and reads its record from the primary. One deadline covers these
+    /// steps and all commits.
     pub(super) async fn begin_update<'a>(&'a self, key: &'a Key) -> Result<Update<'a>, CacheError> {
         check_table(self.config())?;
         let deadline = self.options()?.deadline;
@@ -242,6 +246,8 @@ impl Cache {
         Ok(self.with(CallOptions::new().timeout(left)))
     }
 
+    /// Has the primary replace the record of `key` with `new` if it equals `expected`. On either side, `None` stands
+    /// for no record.
     pub(super) async fn swap(
         &self,
         key: &Key,
@@ -259,6 +265,7 @@ impl Cache {
         }
     }
 
+    /// Like `increment_field`, but fails if the result is outside `range`, whose bounds are inclusive.
     pub(super) async fn add(
         &self,
         initial: Record,

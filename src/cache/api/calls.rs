@@ -45,6 +45,8 @@ impl Cache {
         Self { options: self.options.merge(options), ..self.clone() }
     }
 
+    /// Returns the validated modes and the deadline for an operation that starts now. The deadline counts from the
+    /// start of the driver's clock.
     pub(super) fn options(&self) -> Result<Options, CacheError> {
         let (write_mode, read_mode, timeout) = self.options.resolve(self.config())?;
         let deadline = self.driver.now().saturating_add(timeout);
@@ -116,6 +118,8 @@ impl Cache {
         self.records(self.call_and_wait(partition, ReadCommand::Lookup(key).into()).await?)
     }
 
+    /// Returns the records of a key if the local replica can serve them at once, in this handle's read mode and with
+    /// the session's writes. `None` sends the caller to the slow path.
     fn try_get_local(&self, partition: PartitionId, key: &EncodedTerm) -> Option<Vec<Record>> {
         let read_mode = self.options.fast_path_read_mode(self.config())?;
         if self.driver.is_stopped() {
@@ -261,6 +265,7 @@ impl Cache {
         }
     }
 
+    /// Converts a caller's pattern, and checks that its number of fields suits this cache.
     pub(super) fn pattern<P>(&self, pattern: P) -> Result<RecordPattern, CacheError>
     where
         P: TryInto<RecordPattern>,
@@ -282,6 +287,7 @@ impl Cache {
         Ok(if key == partition_term { Some(Key { key, scope: None }) } else { None })
     }
 
+    /// Extracts the records from the reply to a read.
     pub(super) fn records(&self, reply: Reply) -> Result<Vec<Record>, CacheError> {
         match reply.outcome {
             Outcome::Records(records) => Ok(records),
@@ -290,6 +296,7 @@ impl Cache {
         }
     }
 
+    /// Extracts the number of removed records from the reply to a delete.
     pub(super) fn removed(&self, reply: &Reply) -> Result<u64, CacheError> {
         match reply.outcome {
             Outcome::Removed(removed) => Ok(removed),

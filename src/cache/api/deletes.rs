@@ -102,6 +102,8 @@ impl Cache {
         self.delete_in(Key::alone(key.into(), self.config())?).await
     }
 
+    /// Deletes the records of one key. Falls back to patterns if the key has a partition value and a node of release
+    /// 0.1.0 has the cache open.
     async fn delete_in(&self, key: Key) -> Result<u64, CacheError> {
         let scoped = if key.scope.is_some() { Some(key.clone()) } else { None };
         match (self.call(key.partition(self.config()), self.delete_command(vec![key])).await, scoped) {
@@ -110,6 +112,8 @@ impl Cache {
         }
     }
 
+    /// Returns the write that deletes `keys`. In a cache that is partitioned by key, it is the plain delete by key,
+    /// which every release knows.
     fn delete_command(&self, keys: Vec<Key>) -> Command {
         if self.config().key_field != self.config().partition_field {
             return WriteCommand::Delete(keys).into();
@@ -181,6 +185,7 @@ impl Cache {
         self.delete_groups(groups).await
     }
 
+    /// Groups keys by partition. Fails at the first invalid key, or beyond `max_batch_records` keys.
     pub(super) fn group_keys(
         &self,
         keys: impl Iterator<Item = Result<Key, CacheError>>,
@@ -196,6 +201,7 @@ impl Cache {
         Ok(groups)
     }
 
+    /// Deletes the keys of each partition in concurrent chunks, and returns the number of records removed.
     pub(super) async fn delete_groups(
         &self,
         groups: BTreeMap<PartitionId, Vec<Key>>,
@@ -279,6 +285,8 @@ impl Cache {
         self.sum(merge_responses(responses)?)
     }
 
+    /// Adds up the records that the partitions have removed. The total is returned in `Partial` if a partition failed,
+    /// and otherwise in `Uncounted` if a retry may have made it too low.
     fn sum(&self, merged: Merged) -> Result<u64, CacheError> {
         let Merged { answers, missing, uncounted } = merged;
         let mut removed = 0;

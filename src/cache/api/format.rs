@@ -18,6 +18,8 @@ impl Cache {
         Box::pin(self.switch_format(feature)).await
     }
 
+    /// Waits until this node knows the releases of its peers, and then switches the format. Fails as
+    /// `require_new_format` does.
     async fn switch_format(&self, feature: &str) -> Result<(), CacheError> {
         let deadline = self.driver.started_at() + self.options()?.deadline;
         loop {
@@ -34,10 +36,12 @@ impl Cache {
         }
     }
 
-    /// Returns `true` if puts must convert their records to the [stored form](scope).
+    /// Returns `true` if puts must convert their records to the [stored form](scope), whose key includes the partition
+    /// value. A set that is partitioned by another field needs that form to keep equal keys with different partition
+    /// values apart.
     ///
-    /// An ordinary put switches the format only on a node that has never met release 0.1.0. Otherwise a network
-    /// split during an upgrade would lock out the old nodes on its other side.
+    /// An ordinary put switches the format only on a node that has never met release 0.1.0. Otherwise a network split
+    /// during an upgrade would lock out the old nodes on the other side of the split.
     pub(super) async fn uses_stored_form(&self) -> Result<bool, CacheError> {
         if !scope::has_stored_form(self.config()) || self.hosted.is_mid_upgrade() {
             return Ok(false);

@@ -2,6 +2,8 @@
 //!
 //! An entry is stored as the two-field record `[(namespace, key), value]`, with key and value converted to
 //! terms by [`encoding`]. The namespace is part of the record's key, so namespaces cannot collide.
+//!
+//! A key or value that a term cannot preserve is *packed*: stored as MessagePack, the fallback encoding.
 
 mod atomic;
 pub(crate) mod encoding;
@@ -100,6 +102,7 @@ struct Encoded {
     packed: bool,
 }
 
+/// Returns `true` if the key in a `(namespace, key)` tuple is in the fallback encoding.
 fn is_packed_key(key: &Term) -> bool {
     key.items().is_some_and(|items| items.iter().any(encoding::is_packed))
 }
@@ -192,6 +195,7 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
+    /// Returns the key field of the entry's record: the tuple `(namespace, key)`.
     fn key(&self, key: &K) -> Result<Term, TermError> {
         Ok(Term::Tuple(vec![Term::Str(self.namespace.clone()), encoding::encode_key(key)?]))
     }
@@ -208,10 +212,12 @@ where
         EncodedTerm::tuple(&[Term::Str(self.namespace.clone()), encoding::encode_key(key)?])
     }
 
+    /// Returns the validated record key of an entry, in the form that deletes, atomic operations and loads take.
     fn identity(&self, key: &K) -> Result<Key, CacheError> {
         Key::alone(self.key(key)?, self.cache.config())
     }
 
+    /// Encodes the record of an entry. `key` is the result of `Self::key`.
     fn entry(&self, key: Term, value: &V) -> Result<Encoded, TermError> {
         // The record's tag and field count take two bytes.
         let room = self.cache.config().max_record_len.saturating_sub(2 + key.encoded_len());
@@ -220,7 +226,8 @@ where
         Ok(Encoded { record: Record::encode_fields(&[key, value])?, packed })
     }
 
-    /// Returns the record of an entry once all nodes can read it.
+    /// Returns the record of an entry for writing. A packed entry first switches the cache to the new data format,
+    /// which fails while a node of release 0.1.0 has the cache open.
     async fn admit(cache: &Cache, entry: Encoded) -> Result<Record, CacheError> {
         if entry.packed {
             cache.require_new_format(PACKED).await?;

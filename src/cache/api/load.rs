@@ -30,7 +30,8 @@ const GAVE_UP: CacheError = CacheError::Timeout { applied: Applied::No };
 /// The result of a loader.
 pub(super) struct Loaded {
     pub(super) record: Record,
-    /// Names the feature for which the record needs the new data format.
+    /// Set if the record needs the data format that release 0.1.0 cannot read. The text names the feature that needs
+    /// it, for `CacheError::NeedsUpgrade`.
     pub(super) new_format: Option<&'static str>,
 }
 
@@ -46,22 +47,27 @@ struct Attempt<'a> {
     cache: Cache,
     key: &'a Key,
     caller: &'a Caller,
+    /// A random number that identifies this attempt to the primary as the holder of the lease.
     holder: u64,
     /// False once the partition has not answered. The load then runs without a lease, and is not stored.
     is_available: bool,
     /// The primary's last response; `Some` from the first request on.
     lease: Option<LeaseStatus>,
+    /// The way in which the load ended, which the release of the lease reports to the primary.
     end: LoadEnd,
 }
 
 impl Attempt<'_> {
+    /// Sends a request about the key's lease to the primary at once, and returns a future for the response.
     fn request(&self, action: LeaseAction) -> impl Future<Output = Result<Reply, CacheError>> {
         let request = LeaseRequest { key: self.key.clone(), holder: self.holder, action };
         let command = ReadCommand::Lease(Box::new(request)).into();
         self.cache.call_and_wait(self.key.partition(self.cache.config()), command)
     }
 
-    /// Waits until this caller is to load, or returns the record that another caller has loaded.
+    /// Polls the primary for the lease. Returns the key's record if another caller has provided one. Returns `None` if
+    /// this caller must load: it has the lease, the partition is unavailable, or a load that ended after its arrival
+    /// could not be stored, so that waiting is of no use.
     async fn acquire(&mut self) -> Result<Option<Record>, CacheError> {
         if let Some(record) = self.caller.shared(self.key) {
             return Ok(Some(record));
@@ -102,16 +108,19 @@ impl Attempt<'_> {
         Ok(None)
     }
 
+    /// Renews the lease periodically, until the future is dropped at the end of the load.
     async fn renew(&self) -> Infallible {
         loop {
             tokio::time::sleep(LOAD_LEASE / 4).await;
-            // A lost lease only risks a second load, so this one continues.
+            // A lost lease only risks a second load, so this load continues if the renewal fails.
             if self.is_available {
                 let _ = self.request(LeaseAction::Renew).await;
             }
         }
     }
 
+    /// Returns the write that stores `record` if the key still has none. It carries the lease's fencing token, with
+    /// which the primary detects that the key was invalidated during the load.
     fn fill(&self, record: &Record, ttl: Option<Duration>) -> Command {
         let swap = CompareAndSet { key: self.key.clone(), expected: None, new: Some(record.clone()), ttl };
         WriteCommand::Fill(Box::new(Fill { swap, fence: self.lease.and_then(|lease| lease.fence) })).into()
@@ -147,7 +156,7 @@ impl Attempt<'_> {
                 return Ok((record, LoadEnd::Ordinary));
             }
             Ok(None) => LoadEnd::Ordinary,
-            // No state of the cache would accept this call.
+            // The record or the call is invalid, so the caller gets the error instead of an uncached record.
             Err(
                 error @ (CacheError::Config(_)
                 | CacheError::Term(_)
@@ -249,6 +258,8 @@ impl Cache {
         self.get_or_load_in(self.writable_key(key.into(), partition_term.into())?, load).await
     }
 
+    /// Implements `get_or_load` for a validated key: reads the key, and on a miss waits for another caller's result, or
+    /// runs `load` and stores its record.
     pub(super) async fn get_or_load_in<L, E, F>(
         &self,
         key: Key,
@@ -287,7 +298,8 @@ impl Cache {
         if let Some(record) = found? {
             return Ok(record);
         }
-        // A load that began later could fail after the timeout.
+        // Once a load has failed, a new one starts only in the first half of the timeout. A later one could fail after
+        // the timeout has passed.
         let backoff = caller.backoff();
         if caller.first_failure().is_some_and(|at| at.elapsed() + backoff > timeout / 2) {
             return Err(GAVE_UP.into());

@@ -1,4 +1,9 @@
 //! The calls on which message history is built.
+//!
+//! A history keeps the recent messages of each broadcast group in a *log*: a named set of records in one partition of a
+//! cache. A log's *head* is the record that says which messages it contains. Each side of a network split writes a head
+//! of its own, so a log can have several until the history merges them. An *edit* removes a message or clears a log. A
+//! node *serves* a partition while it accepts operations as its primary.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
@@ -39,14 +44,17 @@ impl Cache {
         check()?;
         let answer = cache.call_and_wait(partition, WriteCommand::Log(Box::new(command.clone())).into());
         match answer.await {
-            // The primary may have refused because of an old node that was not known here yet.
+            // The primary may have refused an edit because of a node that does not support edits, and that this node
+            // did not know at the first check.
             Err(error) if error.applied() == Applied::No => check().and(Err(error)),
             answer => self.log_result(answer?),
         }
     }
 
-    /// Like [`Cache::call_log`] for an append, without a task. Calls `then` with the answer for [`Cache::end_append`], or
-    /// with `None` if the cache cannot make the attempt now, and with `true` if the append had to wait.
+    /// Like [`Cache::call_log`] for an append, but with a callback, so that the caller needs no task. The first
+    /// argument of `then` is the answer to pass to [`Cache::end_append`], or `None` if nothing was sent because the
+    /// cache is closed, has invalid options or has yet to switch its data format. The second is `true` if the append
+    /// did not complete immediately.
     pub(crate) fn begin_append(
         &self,
         command: LogCommand,
@@ -72,6 +80,7 @@ impl Cache {
         self.log_result(answer?)
     }
 
+    /// Decodes the result of a log command from its reply. Returns `None` if the reply carries no result.
     fn log_result<T: DeserializeOwned>(&self, reply: Reply) -> LogResult<T> {
         match reply.outcome {
             Outcome::Nothing => Ok(None),
@@ -79,7 +88,8 @@ impl Cache {
         }
     }
 
-    /// Reads the next page of a listing of `partition`. Returns its logs, or `None` after the last page.
+    /// Reads the next page of a listing of `partition`. Returns the names of the page's logs, or `None` after the last
+    /// page.
     pub(crate) async fn list_logs(
         &self,
         partition: PartitionId,
@@ -94,11 +104,12 @@ impl Cache {
         }
     }
 
-    /// Returns the participants of release 0.1.1.
+    /// Returns the nodes that have the cache open and do not support edits, because they run release 0.1.1.
     pub(crate) fn lacking_edits(&self, partition: PartitionId) -> Vec<Peer> {
         self.hosted.inspect(partition, |node| node.support(Capability::HistoryEdits).lacking)
     }
 
+    /// Fails with `NeedsUpgrade` if a node that has the cache open does not support edits.
     fn require_edits(&self, partition: PartitionId) -> Result<(), CacheError> {
         let lacking = self.lacking_edits(partition);
         if lacking.is_empty() {
@@ -108,8 +119,9 @@ impl Cache {
         Err(CacheError::NeedsUpgrade { feature: "removing messages (history-edits)".into(), nodes })
     }
 
-    /// Returns the last write of a partition and its logs that have several heads. Returns `None` if this node
-    /// does not serve the partition, or if the last write is `clean_at`, at which it had no such log.
+    /// Returns the version of a partition's last write, and the names of its logs that have several heads and so need a
+    /// merge. `clean_at` is a version at which the caller found no such log. Returns `None` if that is still the last
+    /// write, or if this node does not serve the partition.
     pub(crate) fn forked_logs(
         &self,
         partition: PartitionId,
@@ -125,8 +137,9 @@ impl Cache {
         })
     }
 
-    /// Returns the last write of a partition that this node serves, and the logs whose heads may have changed since the
-    /// write `since`, if it can tell.
+    /// Returns the version of the last write of a partition that this node serves, and the logs whose heads may have
+    /// changed since the write `since`. The list is `None` if the store cannot tell. Nodes that follow logs ask for
+    /// this, so that they need to check only the changed ones.
     pub(crate) fn changed_logs(
         &self,
         partition: PartitionId,
@@ -139,7 +152,8 @@ impl Cache {
         })
     }
 
-    /// Returns each partition that this node serves, with a hash of the version of its last write.
+    /// Returns each partition that this node serves, with a hash of the version of its last write. Nodes that follow
+    /// logs poll this to find the partitions that have changed.
     pub(crate) fn served_versions(&self) -> Vec<(PartitionId, u64)> {
         let version = |partition| {
             let applied =
@@ -149,7 +163,9 @@ impl Cache {
         PartitionId::all(self.config().partitions).filter_map(version).collect()
     }
 
-    /// Returns the indices of the logs whose head has another identity, if this node serves `partition`.
+    /// Tells a node that follows `logs` which of them it must read again. Each log comes with the identity of the head
+    /// that the node has reached, which changes with every append and edit. Returns the indices of the logs whose head
+    /// differs from that, or `None` if this node does not serve `partition`.
     pub(crate) fn differing_logs(
         &self,
         partition: PartitionId,
@@ -169,8 +185,8 @@ impl Cache {
         &self.hosted.events.changed
     }
 
-    /// Returns the state that a higher layer shares among its handles of this cache, or else `new`, which
-    /// becomes that state while it lives.
+    /// Returns the state that all handles of the history in this cache share. If there is none, `new` becomes that
+    /// state. The cache holds it only weakly, so it ends with its last user.
     pub(crate) fn attach<T: Any + Send + Sync>(&self, new: &Arc<T>) -> Arc<T> {
         let mut attached = self.hosted.attached.lock();
         let existing = attached.as_ref().and_then(Weak::upgrade).and_then(|state| state.downcast().ok());

@@ -74,6 +74,7 @@ impl CallOptions {
         self
     }
 
+    /// Returns the time to live of a write: the override if one is set, even to `None`, and otherwise the cache's.
     pub(super) fn resolve_ttl(&self, config: &CacheConfig) -> Option<Duration> {
         self.ttl.unwrap_or(config.ttl)
     }
@@ -88,8 +89,8 @@ impl CallOptions {
         }
     }
 
-    /// Returns the read mode for the fast path, or `None` if other overrides need validation by
-    /// [`Self::resolve`].
+    /// Returns the read mode for a read that the local replica may answer at once, or `None` if other overrides need
+    /// validation by [`Self::resolve`].
     pub(super) fn fast_path_read_mode(&self, config: &CacheConfig) -> Option<ReadMode> {
         if self.write_mode.is_some() || self.timeout.is_some() {
             return None;

@@ -42,7 +42,7 @@ impl Cache {
         let record = record.with_deadline(self.write_deadline().await?);
         let mut record =
             if self.uses_stored_form().await? { scope::store_form(record, self.config()) } else { record };
-        // The record waits for its answer, and only its encoding is needed.
+        // The record is kept until the write is answered, and only its encoding is needed, so free its decoded fields.
         record.pack();
         self.call_and_wait(partition, Operation::Write(WriteOp::Put(vec![record])).into()).await.map(drop)
     }

@@ -14,8 +14,9 @@ const SCAN_BYTES: usize = 128 << 10;
 pub struct LocalScan<A> {
     /// The final value of the fold.
     pub value: A,
-    /// True if this node was an active owner of each selected partition while it was scanned. If false, the
-    /// scan may have missed records.
+    /// True if this node was an owner with a complete replica of each selected partition, throughout the scan of that
+    /// partition. If false, it had no replica of some partition or was still catching up, so the scan may have missed
+    /// records.
     pub complete: bool,
 }
 
@@ -205,6 +206,7 @@ impl Cache {
         self.match_objects(partition, pattern).await
     }
 
+    /// Like `get_by_match_object`, for a pattern that has been validated.
     pub(super) async fn match_objects(
         &self,
         partition: Partition,
@@ -238,6 +240,7 @@ impl Cache {
         self.count_matching(None).await
     }
 
+    /// Counts the records in all partitions that match `pattern`, or all records for `None`.
     pub(super) async fn count_matching(&self, pattern: Option<RecordPattern>) -> Result<u64, CacheError> {
         let partitions = Partition::All.select(self.config(), None)?.into_iter();
         let counts = partitions.map(|id| (id, ReadCommand::Count(pattern.clone()).into()));

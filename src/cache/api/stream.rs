@@ -63,6 +63,9 @@ struct Position {
 }
 
 impl Position {
+    /// Reads one page, and returns its rows and the position after it. The position is `None` once no partition is
+    /// left. The last row of a reply is not a result: it holds the next cursor, or is empty at the end of the
+    /// partition.
     async fn fetch(mut self) -> Result<(Vec<Row>, Option<Self>), CacheError> {
         let Some(partition) = self.partitions.last().copied() else { return Ok((Vec::new(), None)) };
         // Pages of the local replica are ready at once, and many in a row may hold no match.
@@ -136,6 +139,8 @@ impl Cache {
         self.stream(partition, pattern, true, |row| Ok(Record::new(row)))
     }
 
+    /// Creates a stream of the matches of `pattern`. `convert` makes an item from each row, which holds the record's
+    /// fields if `whole_records` is set, and otherwise the values of the pattern's variables.
     pub(super) fn stream<P, T>(
         &self,
         partition: Partition,
@@ -155,6 +160,7 @@ impl Cache {
         CacheStream { rows: Vec::new().into_iter(), fetch: Some(fetch), convert }
     }
 
+    /// Returns the position before the first page of the partitions that can hold a match.
     fn start(
         &self,
         partition: &Partition,

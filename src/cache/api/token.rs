@@ -60,7 +60,9 @@ struct Body {
 #[derive(Serialize, Deserialize)]
 struct Write {
     partition: PartitionId,
+    /// The epoch's counter, as an offset from the lowest counter of its primary.
     above: u64,
+    /// The index of the epoch's primary in `Body::peers`.
     primary: u32,
     seq: u64,
 }

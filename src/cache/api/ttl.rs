@@ -103,6 +103,7 @@ impl Cache {
         self.touch_key(key, ttl.into()).await
     }
 
+    /// Has the primary give the records of `key` a new time to live. Returns `false` if the key has no records.
     async fn touch_key(&self, key: Key, ttl: Option<Duration>) -> Result<bool, CacheError> {
         check_ttl(ttl)?;
         self.require_new_format(FEATURE).await?;
@@ -140,13 +141,15 @@ impl Cache {
         Ok(self.longest_ttl(&self.get_by_key_partition(key, partition).await?))
     }
 
+    /// Returns the remaining life of the record that expires last, or `None` if there are no records.
     fn longest_ttl(&self, records: &[Record]) -> Option<TimeToLive> {
         let remaining =
             |deadline: Duration| TimeToLive::Remaining(deadline.saturating_sub(self.driver.now()));
         records.iter().map(|record| record.deadline().map_or(TimeToLive::Unlimited, remaining)).max()
     }
 
-    /// Returns the validated time to live of this handle's writes, once all nodes support it.
+    /// Returns the validated time to live of this handle's writes. If there is one, first switches the cache to the
+    /// data format that can store deadlines, which fails while a node of release 0.1.0 has the cache open.
     pub(super) async fn write_ttl(&self) -> Result<Option<Duration>, CacheError> {
         let ttl = self.options.resolve_ttl(self.config());
         check_ttl(ttl)?;

@@ -168,8 +168,8 @@ pub enum LossPolicy {
     /// `Wait` if the cache is `Strong`, `min_copies` is above 1 or `expected_nodes` is set, and otherwise
     /// `Majority`. With `require_majority`, it never continues without an owner that is merely away.
     ///
-    /// Unless the cache is `Strong`, the wait ends when a remaining owner drains and the missing ones have all restarted
-    /// or closed the cache, because that owner's replica would be lost too.
+    /// Unless the cache is `Strong`, the wait ends when a remaining owner drains and the missing ones have all
+    /// restarted or closed the cache, because that owner's replica would be lost too.
     #[default]
     Auto,
     /// Stalls until the owners return or an operator calls [`accept_loss`](crate::cache::Cache::accept_loss).

@@ -135,6 +135,7 @@ impl CacheHub {
         CacheEvents { receiver, missed: 0, waker }
     }
 
+    /// Wakes the tasks that poll a `CacheEvents` as a stream, after an event or the end of the events.
     fn wake_streams(&self) {
         let streams: Vec<_> = self.readers.lock().wakers.iter().filter_map(Weak::upgrade).collect();
         for stream in streams {
@@ -155,6 +156,8 @@ impl CacheHub {
         receiver
     }
 
+    /// Logs and counts an event as its kind requires, and passes it to the readers. A conflict also goes to the
+    /// callbacks.
     pub(super) fn publish(&self, stats: &Stats, event: CacheEvent) {
         if let CacheEvent::Disagrees { error } = &event {
             // Also logged, because an operator must see it and it can occur before any reader has subscribed.
@@ -198,6 +201,7 @@ impl CacheHub {
         }
     }
 
+    /// Ends the events of all readers and callbacks, and wakes the tasks that wait for a change.
     pub(super) fn close(&self) {
         let readers = {
             let mut readers = self.readers.lock();

@@ -1,5 +1,8 @@
 //! The state that the callers on one node share while they wait to load the same key: results and failures.
 //!
+//! A *load* runs the application's function that computes a missing record, in `get_or_load`. The callers of a key take
+//! turns at it, and are numbered in the order of their arrival.
+//!
 //! Invariant: a caller gets only a record that was current at some time after its arrival. An invalidation that
 //! precedes a call therefore always takes effect for it.
 
@@ -14,7 +17,8 @@ use crate::cache::Record;
 use crate::cache::operation::Key;
 use crate::sync::Mutex;
 
-/// The pause before a waiting caller loads, by the number of failed loads. The last one repeats.
+/// The delay before a waiting caller loads, indexed by the number of consecutive failed loads. The last entry applies
+/// to all higher numbers.
 const BACKOFF_MS: [u64; 5] = [0, 0, 150, 600, 1200];
 
 /// The shared state of one key's callers.
@@ -58,6 +62,7 @@ impl Caller {
         Audience(self.flight.arrivals.load(Ordering::SeqCst))
     }
 
+    /// Offers `record` to the callers in `audience`, so that they need not load it, and resets the count of failures.
     pub(crate) fn share(&self, audience: Audience, key: &Key, record: &Record) {
         *self.flight.result.lock() =
             Some(SharedRecord { audience, key: key.clone(), record: record.clone() });
@@ -102,7 +107,8 @@ impl Caller {
         pause.saturating_sub(failed_at.elapsed())
     }
 
-    /// Completes `timeout` after the [first failure](Self::first_failure).
+    /// Completes `timeout` after the [first failure](Self::first_failure), when this caller should give up waiting.
+    /// Never completes while no load fails.
     pub(crate) async fn overdue(&self, timeout: Duration) {
         let mut failures = self.flight.failed_at.subscribe();
         loop {

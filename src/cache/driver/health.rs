@@ -18,8 +18,9 @@ pub(super) struct Health {
 }
 
 impl Health {
-    /// Records that the cache has joined its cluster. A peer that arrives later with other options then no longer
-    /// counts against this node.
+    /// Sets `joined` once partitions are served, all peers have answered, and the nodes with other options are fewer
+    /// than those with this node's. From then on, a peer that arrives with other options cannot make this node fail the
+    /// `Serving` check.
     pub(super) fn update_joined(&self, driver: &Driver, hosted: &HostedCache) {
         if self.joined.load(Ordering::Relaxed) {
             return;
@@ -42,6 +43,7 @@ impl Health {
     }
 }
 
+/// Fails if at least as many nodes have opened the cache with other options as with this node's.
 fn check_options(driver: &Driver, hosted: &HostedCache) -> Option<Reason> {
     let readiness = hosted.readiness(driver);
     if !is_outnumbered(&readiness) {
@@ -50,6 +52,7 @@ fn check_options(driver: &Driver, hosted: &HostedCache) -> Option<Reason> {
     Some(Reason::CacheMismatch { cache: hosted.name.to_string(), peers: readiness.differs })
 }
 
+/// Fails while partitions are moving to their assigned owners without outside help, or a peer has not answered.
 fn check_started(driver: &Driver, hosted: &HostedCache) -> Option<Reason> {
     let now = driver.now();
     let moving: usize = hosted.inspect_all(|node| node.moving_partitions(now)).into_iter().sum();
@@ -60,6 +63,7 @@ fn check_started(driver: &Driver, hosted: &HostedCache) -> Option<Reason> {
     Some(Reason::CacheHandOver { cache: hosted.name.to_string(), partitions })
 }
 
+/// Fails if this side of a network split is outside the cache's majority. A `Strong` cache always passes.
 fn check_majority(hosted: &HostedCache) -> Option<Reason> {
     if hosted.config.write_mode == WriteMode::Strong {
         return None;
@@ -69,6 +73,7 @@ fn check_majority(hosted: &HostedCache) -> Option<Reason> {
     Some(Reason::CacheMinority { cache: hosted.name.to_string(), present, needed })
 }
 
+/// Fails if some partition has none of its owners on this side of a network split.
 fn check_owners(hosted: &HostedCache) -> Option<Reason> {
     let orphaned: usize = hosted.inspect_all(|node| node.partitions_without_owners()).into_iter().sum();
     if orphaned == 0 {
@@ -78,6 +83,8 @@ fn check_owners(hosted: &HostedCache) -> Option<Reason> {
     Some(Reason::CacheLacksOwners { cache: hosted.name.to_string(), partitions })
 }
 
+/// Fails if restarting this node now could lose data or leave the other nodes unable to serve: the cache is stalled,
+/// this node has the only replica or is needed for a majority, or partitions are incomplete or still moving.
 fn check_restart(driver: &Driver, hosted: &HostedCache) -> Option<Reason> {
     if hosted.is_drained() {
         return None;

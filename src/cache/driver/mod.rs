@@ -1,5 +1,5 @@
-//! The driver of a scope's caches: it tracks the open caches and the connected peers, and dispatches incoming
-//! frames.
+//! The driver of a scope's caches: it tracks the open caches and the connected peers, and dispatches incoming frames. A
+//! *scope* is one named cluster that this node is a member of.
 //!
 //! ```text
 //!  operations ──────────▶ HostedCache ─┬─ shard 0: lock, CacheNode ─▶ Effects ─┬─▶ a peer's Outbound ─▶ transport
@@ -9,6 +9,9 @@
 //!
 //! The lock order is: the registry, the map of open caches, one shard, the queue to one peer. None of them is
 //! held while frames are sent, waiting callers are woken or user code runs.
+//!
+//! A cache sends `Hello` to each peer when it opens or the peer connects, and `Bye` when it closes. A node answers
+//! messages for a cache that it does not have open with `NotOpen`.
 
 mod events;
 mod flight;
@@ -172,12 +175,12 @@ impl Caches {
         Ok(hosted)
     }
 
-    /// Closes one cache. If it took part in its cluster, its name cannot be opened again in this incarnation:
-    /// peers would take the new instance, which has forgotten its promises, for the old one.
+    /// Closes one cache. If it took part in its cluster, its name cannot be opened again in this incarnation: peers
+    /// would take the new instance for the old one, and rely on replication state that it no longer has.
     pub(crate) fn close_one(&self, driver: &Driver, hosted: &HostedCache) {
         let name = &hosted.config.name;
         let mut registry = self.registry.lock();
-        // The handle may belong to an earlier opening of this name.
+        // `hosted` may be an earlier, closed instance of a cache that has since been opened again.
         let is_open = self.get(name).is_some_and(|open| std::ptr::eq(&*open, hosted));
         if is_open {
             self.open.write().remove(name);
@@ -185,7 +188,7 @@ impl Caches {
         }
         drop(registry);
         let took_part = hosted.close(driver);
-        // Release the name only now, so that the next opening's `Hello` follows this one's `Bye`.
+        // Release the name only now, so that the next instance's `Hello` follows this one's `Bye`.
         if is_open && !took_part {
             self.registry.lock().closed.retain(|closed| closed != name);
         }
@@ -270,7 +273,7 @@ impl Extension for Caches {
     }
 
     fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
-        // Under the lock, so that a cache that is being opened either reads them or is in the list.
+        // Under the lock, so that a cache that is being opened either reads the capabilities or is in `caches`.
         let registry = self.registry.lock();
         let Some(link) = registry.links.get(&session.peer) else { return };
         link.set_capabilities(learned);
@@ -295,14 +298,14 @@ impl Extension for Caches {
     }
 
     fn suspicion_changed(&self, _driver: &Driver) {
-        // Suspicion affects only readiness.
+        // A suspect peer, whose link is up but silent, affects only readiness, so waking its waiters is enough.
         for hosted in &self.all() {
             hosted.events.changed.notify_waiters();
         }
     }
 
     fn view_changed(&self, driver: &Driver) {
-        // Under the lock, so that a cache that is being opened either reads this view or is in the list.
+        // Under the lock, so that a cache that is being opened either reads this view or is in `caches`.
         let registry = self.registry.lock();
         let caches = self.all();
         drop(registry);
@@ -326,6 +329,8 @@ impl Extension for Caches {
         }
     }
 
+    /// Adds to `state` the caches for which a drain must still wait, and those whose data no node can take over. That
+    /// data includes deletes that the absent side of a network split may lack.
     fn hand_over(&self, state: &mut HandOver) {
         for hosted in self.all() {
             let owes_deletes = !state.absent.is_empty() && hosted.has_unmerged_deletes();
@@ -339,6 +344,7 @@ impl Extension for Caches {
         }
     }
 
+    /// Resumes the stalled partitions of every cache, on an operator's decision to give up the absent nodes.
     fn accept_loss(&self, driver: &Driver) {
         for hosted in self.all() {
             if let Err(error) = hosted.accept_all_losses(driver) {

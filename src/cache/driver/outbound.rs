@@ -5,6 +5,9 @@
 //! share a frame. With several callers, the flush is deferred until the others have queued their messages
 //! ([`Outbound::flush_soon`]). When the transport has no capacity, the peer's sender task takes over.
 //!
+//! A *session* is one period in which the peer is connected. A *lane* is one of the transport's ordered channels to the
+//! peer. A frame's *head* names the cache to which its messages belong.
+//!
 //! Invariant: no frame reaches the transport after [`Outbound::end`] has returned. The transport addresses frames by
 //! peer, so a late one would arrive in the next session with the same incarnation.
 
@@ -63,7 +66,7 @@ struct Queue {
 /// The queues to one peer in one session, one for each lane that caches use.
 #[derive(Default)]
 pub(super) struct Outbound {
-    /// The peer's capabilities once it has answered, for the caches that are opened later.
+    /// The protocol features that the peer supports, once it has reported them, for the caches that are opened later.
     capabilities: OnceLock<Capabilities>,
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
@@ -150,9 +153,9 @@ impl Outbound {
         queue.capacity_hint = queue.capacity_hint.max(length);
     }
 
-    /// Queues a `NotOpen` for a cache that the peer has addressed, unless the last queued frame for that cache
-    /// is already one. At most [`MAX_CACHES`] are queued, which bounds the queue for a peer that names more
-    /// caches than it can have and reads no replies.
+    /// Queues a `NotOpen`, the reply to a peer that has addressed a cache which is not open on this node, unless the
+    /// last queued frame for that cache is already one. At most [`MAX_CACHES`] are queued, which bounds the queue for a
+    /// peer that names more caches than it can have and reads no replies.
     pub(super) fn push_not_open(&self, lane: Lane, cache: String) {
         let Some(messages) = wire::encode_cache(&CacheHead::Messages { cache: cache.clone() }) else {
             return;
@@ -198,6 +201,8 @@ impl Outbound {
         );
     }
 
+    /// Performs the flushes that `flush_soon` requests. It yields before each, so that other tasks can queue their
+    /// messages first.
     async fn flush_on_request(&self, driver: &Driver, peer: &Peer) {
         let mut yielder = BoundedYield::new();
         loop {
@@ -209,6 +214,8 @@ impl Outbound {
         }
     }
 
+    /// Takes over a lane whenever the transport has refused one of its frames, and sends the queued frames, waiting for
+    /// capacity. Returns if a send finds that the session has ended.
     async fn send_blocked(&self, driver: &Driver, session: &Session, lane: Lane) {
         loop {
             while let Some(frame) = self.take_frame(lane) {
@@ -316,10 +323,12 @@ impl Outbound {
         frame
     }
 
+    /// Ends the send that `take_frame` began, so that another thread may send on the lane.
     fn finish_send(&self, lane: Lane) {
         self.queue(lane).lock().sending = false;
     }
 
+    /// Removes the first frame of `batch` for sending. Its bytes no longer count towards the queue limit.
     fn next_frame(&self, lane: Lane, batch: &mut VecDeque<QueuedFrame>) -> Option<Frame> {
         let QueuedFrame { head, body, payload_len } = batch.pop_front()?;
         self.queued_bytes.fetch_sub(payload_len, Ordering::Relaxed);

@@ -1,4 +1,9 @@
 //! One cache on this node. Its partitions are divided among shards, each a sans-IO [`CacheNode`] behind a lock.
+//!
+//! * A *step* passes one input to a shard's `CacheNode` under the lock, and collects its outputs as `Effects`.
+//! * The *new data format* is the one that release 0.1.0 cannot read. A cache switches to it before the first write
+//!   that needs it, and excludes nodes of that release from then on.
+//! * A *participant* is a node that has the cache open with matching options.
 
 mod calls;
 mod memory;
@@ -51,7 +56,7 @@ pub(crate) type Answer = Result<Reply, CacheError>;
 /// One cache on this node.
 pub(crate) struct HostedCache {
     pub(crate) name: Arc<str>,
-    /// The encoded head of this cache's frames.
+    /// The encoded header of this cache's frames, which names the cache.
     head: Bytes,
     pub(crate) config: Arc<CacheConfig>,
     pub(crate) stats: Stats,
@@ -60,7 +65,7 @@ pub(crate) struct HostedCache {
     pub(crate) updates: Turns,
     /// The callers that wait to load a key.
     pub(crate) loads: Turns<Flight>,
-    /// The state of the history that this cache stores.
+    /// If this cache stores a message history, the state that the history's handles share. Set by `Cache::attach`.
     #[cfg(feature = "history")]
     pub(crate) attached: Mutex<Option<std::sync::Weak<dyn std::any::Any + Send + Sync>>>,
     /// True once every shard has switched to the new data format.
@@ -104,14 +109,15 @@ pub(super) struct Effects {
     /// The answer of an operation that completed in its first step, before a waiter was registered.
     immediate_answer: Option<Box<Answer>>,
     events: Vec<CacheEvent>,
+    /// True if the status or the readiness of the cache may have changed, so that its waiters must be woken.
     changed: bool,
     /// True to defer the flush, so that the messages of other callers can share its frames.
     defer_flush: bool,
 }
 
 impl ShardState {
-    /// Passes the current view to the node. It is read under the shard's lock, so that an older view cannot
-    /// follow a newer one.
+    /// Passes the current membership view to the node. The view is read under the shard's lock, so that an older view
+    /// cannot follow a newer one.
     fn read_view(&mut self, driver: &Driver) {
         let (published, side) = driver.view_and_side();
         let members: Vec<Peer> = published.view.peers().cloned().collect();
@@ -126,8 +132,9 @@ impl ShardState {
         }
     }
 
-    /// Drains the node's outputs. This runs under the shard's lock, so that messages are queued in the order of
-    /// the node's steps.
+    /// Drains the node's outputs. This runs under the shard's lock, so that messages are queued in the order of the
+    /// node's steps. If a peer's queue is full, requests to that peer and read results for it fail with `Busy`, and
+    /// reports of the keys in use are dropped.
     fn collect(&mut self, hosted: &HostedCache, driver: &Driver, shard: u8, effects: &mut Effects) {
         if !self.node.has_outputs() {
             return;
@@ -170,7 +177,7 @@ impl ShardState {
                     }
                     None => effects.immediate_answer = Some(Box::new(result)),
                 },
-                // Every shard detects the mismatch, but only the first reports it.
+                // Every shard detects that a peer has other options, but only the first reports it.
                 CacheEffect::Event(CacheEvent::Disagrees { .. }) if shard != 0 => {}
                 CacheEffect::Event(event) => effects.events.push(event),
                 CacheEffect::Changed => effects.changed = true,
@@ -264,6 +271,7 @@ impl HostedCache {
         }
     }
 
+    /// Returns the shard that holds `partition`, and its index.
     #[allow(clippy::indexing_slicing, reason = "the index is a remainder of the number of shards")]
     fn cell(&self, partition: PartitionId) -> (u8, &ShardCell) {
         let index = (partition.get() % u32::from(SHARDS)) as u8;
@@ -346,6 +354,7 @@ impl HostedCache {
         });
     }
 
+    /// Tells every shard which protocol features `peer` supports.
     pub(super) fn capabilities_learned(&self, driver: &Driver, peer: &Peer, learned: Capabilities) {
         self.step_all(driver, |state| state.node.handle_capabilities(peer, learned, driver.now()));
     }
@@ -391,6 +400,7 @@ impl HostedCache {
         skipped
     }
 
+    /// Starts handing this node's partitions over to other nodes. `is_drained` tells when that is complete.
     pub(crate) fn drain(&self, driver: &Driver) {
         self.step_all(driver, |state| state.node.drain(driver.now()));
     }
@@ -408,7 +418,8 @@ impl HostedCache {
         Ok(true)
     }
 
-    /// Makes this side the majority, and resumes every stalled partition.
+    /// Gives up the absent nodes, which makes the reachable ones the majority, and calls `accept_loss` for every
+    /// partition. Returns the first error.
     pub(crate) fn accept_all_losses(&self, driver: &Driver) -> Result<(), CacheError> {
         self.step_all(driver, |state| state.node.give_up_absent(driver.now()));
         let mut first_error = None;
@@ -421,6 +432,8 @@ impl HostedCache {
         first_error.map_or(Ok(()), Err)
     }
 
+    /// Resumes a partition that is stalled for lack of owners, and gives up the writes that only the missing owners
+    /// have.
     pub(crate) fn accept_loss(&self, driver: &Driver, partition: PartitionId) -> Result<(), CacheError> {
         let mut effects = Effects::default();
         let now = driver.now();
@@ -552,6 +565,8 @@ impl HostedCache {
         !self.is_closed() && self.shards.iter().any(|cell| cell.state.lock().node.has_no_taker())
     }
 
+    /// Returns `true` if this node is the last of a minority, and has tombstones that the other side of the network
+    /// split may lack. Stopping the node would lose those deletes.
     pub(crate) fn has_unmerged_deletes(&self) -> bool {
         self.shards.iter().any(|cell| cell.state.lock().node.has_unmerged_deletes())
     }
@@ -560,11 +575,14 @@ impl HostedCache {
         self.new_format.load(Ordering::Acquire)
     }
 
-    /// See [`CacheNode::is_mid_upgrade`]. All shards meet the same peers, so the first answers for them.
+    /// Returns `true` if the cache is in the old data format and has been shared with a node of release 0.1.0. An
+    /// ordinary put must then not switch the format. All shards meet the same peers, so [`CacheNode::is_mid_upgrade`]
+    /// of the first answers for all.
     pub(crate) fn is_mid_upgrade(&self) -> bool {
         !self.has_new_format() && self.inspect(PartitionId::new(0), CacheNode::is_mid_upgrade)
     }
 
+    /// Returns the number of this node's operations that wait for their answer.
     pub(crate) fn pending(&self) -> usize {
         self.calls.pending()
     }
@@ -574,7 +592,7 @@ impl HostedCache {
         read(&self.lock_to_read(partition).node)
     }
 
-    /// Calls `read` on the store of a partition that this node serves. `read` must change no record.
+    /// Calls `read` on the store of a partition that this node serves as primary. `read` must change no record.
     #[cfg(feature = "history")]
     pub(crate) fn inspect_served<R>(
         &self,
@@ -584,12 +602,14 @@ impl HostedCache {
         read(self.lock_to_read(partition).node.served_store_mut(partition)?)
     }
 
+    /// Combines the readiness of all shards. Replicas on peers whose links are up but silent do not count.
     pub(crate) fn readiness(&self, driver: &Driver) -> Readiness {
         let suspect = driver.suspects();
         let shards = self.inspect_all(|node| node.readiness_without(&suspect));
         shards.into_iter().fold(Readiness::default(), Readiness::and)
     }
 
+    /// Returns whether each partition is complete, degraded or unavailable, for the metrics and the dashboard.
     pub(crate) fn availability(&self, driver: &Driver) -> BTreeMap<PartitionId, Availability> {
         let suspect = driver.suspects();
         self.inspect_all(|node| node.availability(&suspect)).into_iter().flatten().collect()

@@ -111,6 +111,7 @@ impl Stats {
         }
     }
 
+    /// Counts a hit or a miss in the calling thread's stripe, so that threads rarely share a cache line.
     pub(crate) fn record_lookup(&self, found: bool) {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES);
@@ -119,6 +120,7 @@ impl Stats {
         }
     }
 
+    /// Counts a failed operation by whether it may have been applied. A success counts nothing.
     pub(crate) fn record_result<T>(&self, result: &Result<T, CacheError>) {
         let Err(error) = result else { return };
         if *error == CacheError::Busy {

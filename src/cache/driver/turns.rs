@@ -1,4 +1,5 @@
-//! First-come, first-served turns per key, for the callers on one node that update or load the same key.
+//! First-come, first-served turns per key, for the callers on one node that update or load the same key. Holding a
+//! key's turn is holding a fair asynchronous lock on that key.
 //!
 //! A key has an entry only while a caller holds or awaits its turn, so the table is bounded by the calls in
 //! flight.
@@ -30,7 +31,7 @@ pub(crate) struct Turn<'a, S = ()> {
 }
 
 impl<S: Default> Turns<S> {
-    /// Joins the callers of `key`, and returns their shared state too.
+    /// Joins the callers of `key` without waiting for the turn yet, and returns their shared state too.
     pub(crate) fn join(&self, key: u64) -> (Turn<'_, S>, Arc<S>) {
         let mut queues = self.0.lock();
         let new = || Queue { turn: Arc::new(Semaphore::new(1)), callers: 0, shared: Arc::default() };

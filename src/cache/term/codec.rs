@@ -67,6 +67,7 @@ impl ScratchBuffer {
         if self.spilled.is_empty() { Bytes::copy_from_slice(self.bytes()) } else { self.spilled.into() }
     }
 
+    /// Appends `bytes` on the heap. The first call copies the contents of the stack buffer there.
     #[cold]
     fn spill(&mut self, bytes: &[u8]) {
         if self.spilled.is_empty() {
@@ -172,6 +173,7 @@ pub(crate) fn write_byte_string(bytes: &[u8], out: &mut impl Sink) {
     write_slice(BYTES, bytes, out);
 }
 
+/// Appends a list or tuple. It is written as empty if no `levels` of nesting remain.
 fn write_items(tag: u8, items: &[Term], levels: usize, out: &mut impl Sink) {
     let Some(inner) = levels.checked_sub(1) else { return out.put(&[tag, 0]) };
     out.put(&[tag]);
@@ -194,6 +196,7 @@ pub(crate) fn write_term(term: &Term, out: &mut impl Sink) {
     write_within(term, MAX_TERM_DEPTH, out);
 }
 
+/// Like `write_term`, with `levels` levels of nesting remaining.
 fn write_within(term: &Term, levels: usize, out: &mut impl Sink) {
     match term {
         Term::Nil => out.put(&[NIL]),

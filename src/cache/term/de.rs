@@ -33,31 +33,34 @@ pub fn from_term<'de, T: Deserialize<'de>>(term: &'de Term) -> Result<T, TermErr
     T::deserialize(TermDeserializer { term, context: Context { depth_left: MAX_VALUE_DEPTH, reading: None } })
 }
 
-/// The options and the observations of one deserialization.
+/// The options and the observations of one deserialization. `KeyValue` uses them to find out whether a key or value
+/// would be read back unchanged from its term.
 #[derive(Debug, Default)]
 pub(in crate::cache) struct Reading {
-    /// To a type that does not say what it expects, a tuple that starts with a string is ambiguous. Bit `n`
-    /// presents the `n`-th such tuple as an enum, and the highest bit also all later ones.
+    /// A tuple that starts with a string may be a plain tuple or an enum variant, so it is ambiguous to a type that
+    /// calls `deserialize_any`. Bit `n` presents the `n`-th such tuple as an enum, and the highest bit also all later
+    /// ones.
     pub(in crate::cache) as_enums: u8,
     /// The number of ambiguous tuples so far.
     pub(in crate::cache) ambiguous: Cell<u32>,
-    /// Set if the type left it to the term to say what it holds, as untagged enums do. Only then can a term
-    /// be mistaken for another value.
+    /// Set if the type called `deserialize_any`, as untagged enums do, so that the term decided which kind of value was
+    /// read. Only then can a term be mistaken for another value.
     pub(in crate::cache) guessed: Cell<bool>,
-    /// Set if the type left that to a term which is a byte string.
+    /// Set if the type called `deserialize_any` on a byte string.
     pub(in crate::cache) guessed_bytes: Cell<bool>,
     /// Set if the type discarded a part of the term.
     pub(in crate::cache) ignored: Cell<bool>,
 }
 
 impl Reading {
+    /// Counts one more ambiguous tuple, and returns `true` if `as_enums` says to present it as an enum.
     fn next_is_enum(&self) -> bool {
         let index = self.ambiguous.get();
         self.ambiguous.set(index.saturating_add(1));
         (self.as_enums >> index.min(u8::BITS - 1)) & 1 == 1
     }
 
-    /// Like [`from_term`].
+    /// Like [`from_term`], but applies `as_enums` and records the observations in `self`.
     pub(in crate::cache) fn read<'de, T: Deserialize<'de>>(
         &'de self,
         term: &'de Term,

@@ -107,6 +107,7 @@ impl<'a> Reader<'a> {
         self.take(length)
     }
 
+    /// Returns the bytes consumed since the unread input was `start`.
     fn read_since(&self, start: &'a [u8]) -> &'a [u8] {
         start.get(..start.len() - self.rest().len()).unwrap_or_default()
     }
@@ -155,6 +156,7 @@ pub(crate) fn compare_encoded(a: &[u8], b: &[u8]) -> Ordering {
     compare_any(a, b)
 }
 
+/// The general case of `compare_encoded`, kept out of line so that its fast path stays small.
 #[inline(never)]
 fn compare_any(a: &[u8], b: &[u8]) -> Ordering {
     Reader::new(a).compare(&mut Reader::new(b)).unwrap_or(Ordering::Equal)
@@ -186,6 +188,7 @@ fn split_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     split_long_varint(bytes)
 }
 
+/// The case of `split_varint` for more than one byte, kept out of line.
 #[inline(never)]
 fn split_long_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let mut reader = Reader::new(bytes);
@@ -216,8 +219,9 @@ fn skip(mut bytes: &[u8], mut terms: usize) -> Option<&[u8]> {
     Some(bytes)
 }
 
-/// Returns the end of a valid record's encoding, starting at one field, or `None` if the record is too short.
-/// No term's encoding is a prefix of another's, so this begins with a key exactly if the field equals it.
+/// Returns the end of a valid record's encoding, starting at one field, or `None` if the record is too short. No term's
+/// encoding is a prefix of another's, so the result begins with the encoding of a key exactly if the field equals that
+/// key.
 #[inline(always)]
 pub(crate) fn encoded_from_field(record: &[u8], field: usize) -> Option<&[u8]> {
     let (_, fields) = split_varint(record.get(1..)?).filter(|(count, _)| field < *count)?;

@@ -13,8 +13,10 @@
 //! ```
 //!
 //! # Marks
-//! A record has [`Marks`] in logs, snapshots and merges, but never in a result. They are metadata too, and precede the
-//! deadline: `0d` and a byte for its counters, then `0e` if it is loaded.
+//! [`Marks`] tell the merge after a network split how a record came about: whether `get_or_load` stored it (it is
+//! *loaded*), and which of its fields are pure sums of increments (its *counters*). A record has marks in logs,
+//! snapshots and merges, but never in a result. They are metadata too, and precede the deadline: `0d` and a byte for
+//! its counters, then `0e` if it is loaded.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -35,9 +37,9 @@ use super::{
 
 /// The tag that precedes a record's deadline on the wire.
 const DEADLINE: u8 = 0x0f;
-/// The tag that precedes a loaded record on the wire. Needs the capability `CacheLoads`.
+/// The tag that precedes a loaded record on the wire. The receiver needs the capability `CacheLoads`.
 const LOADED: u8 = 0x0e;
-/// The tag that precedes [`Marks::counters`] on the wire. Needs the capability `CacheSplits`.
+/// The tag that precedes [`Marks::counters`] on the wire. The receiver needs the capability `CacheSplits`.
 const COUNTERS: u8 = 0x0d;
 
 /// The flag of a record whose deadline is serialized.
@@ -70,8 +72,8 @@ impl Marks {
     }
 }
 
-/// The time at which a record expires, in milliseconds since the node's start. Six big-endian bytes, so that
-/// it fits into the padding of a slot.
+/// The time at which a record expires, in milliseconds since the node's start. Six big-endian bytes, so that it fits
+/// into the padding of a key's entry in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Deadline([u8; 6]);
 
@@ -214,7 +216,7 @@ impl Record {
     }
 }
 
-// The packed form, and the deadline.
+// Access to the encoding without decoding it, and the metadata.
 impl Record {
     /// Creates a record from the encoding of a valid one.
     pub(crate) fn from_parts(encoded: Arc<[u8]>, deadline: Deadline) -> Self {
@@ -271,6 +273,7 @@ impl Record {
         }
     }
 
+    /// Returns the deadline in the compact form that the store keeps.
     pub(crate) fn expiry(&self) -> Deadline {
         self.deadline
     }
@@ -295,8 +298,8 @@ impl Record {
         self.flags = (self.flags & FOR_WIRE) | marks.0;
     }
 
-    /// Moves the deadline, if there is one, to a clock that is `offset_us` microseconds ahead, and includes
-    /// it in the serialized form.
+    /// Moves the deadline, if there is one, to the clock of the receiving peer, which is `offset_us` microseconds
+    /// ahead, and includes it in the serialized form.
     pub(crate) fn translate_for_wire(&mut self, offset_us: i64) {
         if self.deadline != Deadline::NEVER {
             let millis = self.deadline.millis().saturating_add_signed(offset_us.div_euclid(1_000));

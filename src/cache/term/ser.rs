@@ -93,8 +93,10 @@ impl ser::Error for TermError {
 /// The observations of [`to_compact_term`].
 #[derive(Default)]
 struct Compaction {
-    /// Set by each `u8`, whose term does not differ from that of another integer.
+    /// Set whenever a `u8` is serialized. A list needs it to recognize its bytes, because the term of a `u8` does not
+    /// differ from that of another integer.
     saw_byte: Cell<bool>,
+    /// Set once a sequence has been converted to a byte string.
     is_applied: Cell<bool>,
 }
 
@@ -111,11 +113,13 @@ impl<'a> Serializer<'a> {
         Ok(Self { depth_left, ..self })
     }
 
+    /// Begins a tuple. For an enum variant, `name` is the variant's name and becomes the first item.
     fn items(self, name: Option<&str>) -> Result<Items<'a>, TermError> {
         let items = name.map(Term::from).into_iter().collect();
         Ok(Items { items, bytes: Vec::new(), tuple: true, inner: self.deeper()? })
     }
 
+    /// Begins a map or a struct, or the struct variant called `name`.
     fn fields(self, name: Option<&'static str>) -> Result<Fields<'a>, TermError> {
         Ok(Fields { map: BTreeMap::new(), key: None, variant: name, inner: self.deeper()? })
     }
@@ -274,13 +278,15 @@ impl<'a> ser::Serializer for Serializer<'a> {
 /// A list or tuple under construction.
 struct Items<'a> {
     items: Vec<Term>,
-    /// The items of a list that may become a byte string. Empty unless `items` is.
+    /// The items of a list while all of them are `u8`, so that it may become a byte string. At most one of `items` and
+    /// `bytes` is non-empty.
     bytes: Vec<u8>,
     tuple: bool,
     inner: Serializer<'a>,
 }
 
 impl Items<'_> {
+    /// Appends an item. If compaction is on, a list collects its items in `bytes` until one is not a `u8`.
     fn push<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
         let may_be_byte_string = !self.tuple && self.items.is_empty();
         let compaction = if may_be_byte_string { self.inner.compaction } else { None };
@@ -298,6 +304,7 @@ impl Items<'_> {
         Ok(())
     }
 
+    /// Moves the collected bytes to `items` as integers, because the list will not become a byte string.
     fn expand_bytes(&mut self) {
         self.items.extend(self.bytes.drain(..).map(|byte| Term::Int(byte.into())));
     }

@@ -5,11 +5,11 @@
 //! ordinary type, because no field name or string key is nil.
 //!
 //! # Invariants
-//! * An encoding is chosen only after the value has been read back from it. The types need not implement
-//!   `PartialEq`, so the two are compared by [`shape`].
-//! * A key's term determines its partition and its slot, so the choice for a key must never change. A key keeps
-//!   the term under which release 0.1.0 stored it, unless it shared that term, and thus its entry, with another
-//!   key.
+//! * An encoding is chosen only after the value has been read back from it. The types need not implement `PartialEq`,
+//!   so the two are compared by [`shape`], a fingerprint of a value's structure.
+//! * A key's term determines its partition and its entry in the store, so the encoding of a key must never change. A
+//!   key keeps the term under which release 0.1.0 stored it, unless it shared that term, and thus its entry, with
+//!   another key.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +31,7 @@ pub(crate) fn packed(bytes: Vec<u8>) -> Term {
     Term::Map(BTreeMap::from([(Term::Nil, tagged)]))
 }
 
+/// Returns the MessagePack bytes in a packed term, or `None` for any other term.
 fn packed_bytes(term: &Term) -> Option<&[u8]> {
     let Term::Map(map) = term else { return None };
     if map.len() != 1 {
@@ -78,7 +79,8 @@ pub(crate) fn from_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermE
     value.map_err(|error| TermError::Custom(error.to_string()))
 }
 
-/// Returns the term of a value, with byte strings for its sequences of `u8` if its type asks for sequences there.
+/// Returns the term of a value. Long sequences of `u8` become byte strings, unless the type would fail to read those
+/// back or could take them for another kind of value.
 fn value_term<T: Serialize + DeserializeOwned>(value: &T) -> Result<Term, TermError> {
     // The record takes one level.
     let levels = MAX_TERM_DEPTH - 1;
@@ -101,7 +103,7 @@ pub(crate) fn encode_value<T: Serialize + DeserializeOwned>(
     let reading = Reading::default();
     let mut from_term = None;
     if !too_long && let Some(read_back) = term.as_ref().and_then(|term| reading.read::<T>(term).ok()) {
-        // Only a type that lets the term say what it holds can read it as another value.
+        // Only a type that calls `deserialize_any`, such as an untagged enum, can read the term as another value.
         if reading.guessed.get() {
             from_term = Some(shape(&read_back)?);
         }
@@ -168,6 +170,7 @@ pub(crate) fn decode_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result
     })
 }
 
+/// Decodes a key from either encoding. Fails if the term could be read only as a key that has another term.
 fn read_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError> {
     if let Some(bytes) = packed_bytes(term) {
         return from_msgpack(bytes);
@@ -183,9 +186,9 @@ fn read_key<T: Serialize + DeserializeOwned>(term: &Term) -> Result<T, TermError
     Ok(key)
 }
 
-/// Reads a key whose type leaves it to the term to say what it holds. An enum and a tuple have the same term, so
-/// the first combination of the two that converts back to `term` wins. Returns `None` for any other type, or if
-/// no combination does.
+/// Reads a key whose type calls `deserialize_any`, such as an untagged enum. An enum variant and a tuple that starts
+/// with a string have the same term, so this tries both readings of each such tuple, and returns the first key that
+/// converts back to `term`. Returns `None` for any other type, or if no combination of readings does.
 fn guess_key<T: Serialize + DeserializeOwned>(term: &Term) -> Option<T> {
     let mut ambiguous = 0u32;
     for as_enums in [0, u8::MAX].into_iter().chain(1..u8::MAX) {

@@ -1,8 +1,8 @@
 //! A fingerprint of a value's structure, which tells whether it was read back as the same variant of its type.
 //!
-//! The fingerprint covers the kind of every part in serde's data model, and the names of types, variants and
-//! fields. It leaves out numbers and text, which both encodings preserve, and the order of a sequence or map,
-//! which differs between equal hash tables.
+//! The fingerprint covers the kind of every part in serde's data model, and the names of types, variants and fields. It
+//! leaves out numbers and text, which both terms and MessagePack preserve, and the order of a sequence or map, which
+//! differs between equal hash tables.
 
 use serde::ser::{self, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -23,16 +23,18 @@ fn mix(label: &str, seed: u64) -> u64 {
     xxh3_64_with_seed(label.as_bytes(), seed)
 }
 
-/// Holds the remaining recursion budget.
+/// The serializer that computes a fingerprint. It holds the remaining recursion budget.
 #[derive(Clone, Copy)]
 struct Shape(usize);
 
 impl Shape {
+    /// Begins the fingerprint of a compound value, one level deeper, from its kind and its type and variant names.
     fn open(self, kind: &str, name: &str, variant: &str) -> Result<Parts, TermError> {
         let inner = self.0.checked_sub(1).map(Self).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
         Ok(Parts { sum: mix(kind, mix(name, mix(variant, 0))), label: 0, inner })
     }
 
+    /// Returns the fingerprint of a value with a single part: a `Some` or a newtype.
     fn wrap<T: Serialize + ?Sized>(self, kind: &str, name: &str, variant: &str, value: &T) -> Outcome {
         let mut parts = self.open(kind, name, variant)?;
         parts.add(value)?;
@@ -150,6 +152,8 @@ struct Parts {
 }
 
 impl Parts {
+    /// Adds a part's fingerprint, hashed with the current label. Addition makes the order of equally labelled parts
+    /// irrelevant.
     fn add<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), TermError> {
         let part = value.serialize(self.inner)?;
         self.sum = self.sum.wrapping_add(xxh3_64_with_seed(&part.to_le_bytes(), self.label));

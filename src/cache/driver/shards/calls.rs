@@ -1,4 +1,6 @@
 //! The operations that this node's callers have in flight: their start, their answer and their cancellation.
+//!
+//! A *ticket* is the number of an operation, under which its shard reports the answer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -49,7 +51,7 @@ pub(super) enum Waiter {
 }
 
 impl Waiter {
-    /// The caller must hold no lock.
+    /// Delivers the answer. No lock may be held, because this wakes a task or runs a callback.
     pub(super) fn answer(self, driver: &Driver, answer: Answer) {
         match self {
             // The caller may have dropped its receiver.
@@ -92,6 +94,8 @@ impl Drop for PendingAnswer {
 }
 
 impl Started {
+    /// Waits for the operation's answer. An immediate one spends a unit of the task's cooperative budget, so that a
+    /// loop of such calls still yields.
     pub(crate) async fn answer(self) -> Answer {
         match self {
             Started::Done(answer) => {
@@ -123,8 +127,8 @@ impl HostedCache {
         started
     }
 
-    /// Starts a write that cannot be cancelled. Calls `then` with its answer, on the thread that brings it and under no
-    /// lock, and with `true` if the write had to wait.
+    /// Starts a write that cannot be cancelled. Calls `then` under no lock, on the thread that completes the write. Its
+    /// arguments are the answer, and `true` if the write did not complete immediately.
     #[cfg(feature = "history")]
     pub(crate) fn begin_then(
         &self,
@@ -149,6 +153,8 @@ impl HostedCache {
         }
     }
 
+    /// Carries out the effects of starting one operation. If others are pending, the flush is deferred so that their
+    /// callers' messages can share frames.
     #[inline]
     fn flush_begun(&self, driver: &Driver, mut effects: Effects) {
         // A lone caller flushes immediately, because no other messages could join its frame.
@@ -173,6 +179,7 @@ impl HostedCache {
         started
     }
 
+    /// Starts one operation, and registers a waiter unless it completes immediately. The caller carries out `effects`.
     fn begin_one(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
@@ -231,6 +238,7 @@ impl HostedCache {
         Ok((state, ticket))
     }
 
+    /// Makes the shard forget an operation whose caller has stopped waiting. A write may still be applied.
     fn cancel(&self, driver: &Driver, partition: PartitionId, ticket: u64) {
         let mut effects = Effects::default();
         let waiter = self.step(driver, self.cell(partition), &mut effects, |state| {

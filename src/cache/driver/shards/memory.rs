@@ -1,7 +1,9 @@
 //! Enforces `max_memory` across the shards of a cache. The shards decide what to evict; see `node::memory`.
 //!
-//! A thread that finds the node above its limit after a step evicts, so eviction keeps pace with the writes. A
-//! hand moves over the shards as in CLOCK, one lock at a time.
+//! A thread that has passed an input to a shard (a *step*) evicts if it finds the node above its limit, so eviction
+//! keeps pace with the writes. A hand moves over the shards as in CLOCK, one lock at a time.
+//!
+//! A shard's *demand* is the heap memory that it will need once its evictions in progress are complete.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
@@ -10,8 +12,8 @@ use crate::cache::config::{CacheConfig, PARTITION_BYTES};
 use crate::cache::node::CacheNode;
 use crate::driver::Driver;
 
-/// The maximum number of passes over the shards in one call. A partition with a single record evicts it after
-/// 64.
+/// The maximum number of passes over the shards in one call. Each pass asks a partition for at least 1/64 of its size,
+/// so 64 passes add up to a whole record even if the partition has only one.
 const MAX_PASSES: usize = 64;
 
 /// A shard's share of the sums in [`Eviction`].
@@ -70,7 +72,8 @@ impl Eviction {
     }
 
     /// Returns the bytes of records that each replica may keep: 5/8 of an equal share of the memory beyond the fixed
-    /// cost. The rest is for logs, tombstones and replies, so a node whose replicas all keep this much is within its limit.
+    /// cost. The rest is for logs, tombstones and replies, so a node whose replicas all keep this much is within its
+    /// limit.
     fn protected_bytes(&self) -> u64 {
         let variable = self.max_memory.unwrap_or(0).saturating_sub(self.fixed_bytes);
         variable / 8 * 5 / self.replicas.load(Ordering::Relaxed).max(1)
