@@ -151,9 +151,11 @@ fn check_timers() -> Result<(), StartError> {
     probe.map(|_| ()).map_err(|_| StartError::NoTimers)
 }
 
+/// Returns the layers above the router that this build includes. The scope calls them in this order.
 fn extensions() -> Vec<Box<dyn Extension>> {
     vec![
-        // Actors and services come before the caches, so that their tasks have ended when the caches tell the peers.
+        // Actors and services come before the caches, so that at shutdown their tasks have ended before the caches tell
+        // the peers that they are closing.
         #[cfg(feature = "cache")]
         Box::<crate::actors::Actors>::default(),
         #[cfg(feature = "cache")]

@@ -2,6 +2,9 @@
 //!
 //! [`Config::validate`] checks the range of each option and then the constraints between options. The cache
 //! configuration reuses the range checks.
+//!
+//! A *scope* is one named cluster. A group's *holders* are the nodes that have members in it, and its *router* is the
+//! node that keeps their list. A *claim* is a holder's registration at the router.
 
 #[cfg(feature = "cache")]
 pub(crate) mod choice;
@@ -20,9 +23,9 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The longest time that a link with the default `LinkConfig` takes to declare a peer down: `stall_timeout`
-/// (10 s) plus `ping_timeout` (3 s) plus `reconnect_grace` (2 s; the NATS transport uses 5 s). A tombstone must
-/// outlive any claim that is still in flight.
+/// The longest time that a link with the default `LinkConfig` takes to declare a peer down: `stall_timeout` (10 s) plus
+/// `ping_timeout` (3 s) plus `reconnect_grace` (2 s; the NATS transport uses 5 s). `tombstone_ttl` must exceed this, so
+/// that the tombstone of a retracted claim outlives any older claim that is still in flight.
 const LINK_GIVES_UP: Duration = Duration::from_secs(15);
 
 /// The options of a scope.
@@ -132,7 +135,7 @@ pub struct Config {
     /// How often the routing table is swept for groups that this node no longer routes. Range: 1 ms to 1 day.
     /// Default: 25 s.
     ///
-    /// Such rows only cost memory.
+    /// The rows of such groups cost only memory, so a long interval is safe.
     #[serde(with = "input::duration")]
     pub sweep_interval: Duration,
     /// The maximum length of a group name, in bytes. Range: 1 to 65,535. Default: 1024.
@@ -266,6 +269,7 @@ impl Config {
         self.validate_pairs()
     }
 
+    /// Checks the constraints that involve two options.
     fn validate_pairs(&self) -> Result<(), ConfigError> {
         below(
             ("singleton_timeout", self.singleton_timeout),

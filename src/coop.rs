@@ -13,8 +13,8 @@ use tokio::task::coop::{consume_budget, has_budget_remaining};
 
 /// Spends one unit of the task's budget, and yields once if none is left.
 ///
-/// It wakes its caller itself, and then completes in any case. Tokio would wait for the task to yield, which never
-/// happens if the task blocks on the call with another executor.
+/// The future wakes its caller itself, and completes on the next poll even without budget. Tokio's `consume_budget`
+/// would wait for the task to yield, which never happens if the task blocks on the call with another executor.
 pub(crate) fn spend() -> impl Future<Output = ()> {
     let mut has_yielded = false;
     poll_fn(move |context| {
@@ -27,8 +27,8 @@ pub(crate) fn spend() -> impl Future<Output = ()> {
     })
 }
 
-/// Passes on the result of a check, and spends a unit if it is an error. A loop that retries a refused call must let the
-/// tasks run that could end the refusal.
+/// Passes on the result of a check, and spends a unit if it is an error. A loop that retries a refused call must let
+/// the tasks run that could end the refusal.
 #[inline]
 pub(crate) async fn spend_on_error<T, E>(result: Result<T, E>) -> Result<T, E> {
     if result.is_err() {
@@ -52,6 +52,7 @@ pub(crate) fn poll_next<T>(
     Poll::Ready(item)
 }
 
+/// Spends one unit of the task's budget, or returns `Pending` if none is left. A poll with a no-op waker is free.
 #[inline]
 fn poll_spend(context: &mut Context<'_>) -> Poll<()> {
     // The no-op wakers of the standard library and of `futures` point to no task.

@@ -100,7 +100,7 @@ impl StartError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// The group's router rejected the claim or did not respond within `join_timeout`.
+    /// The group's router rejected this node's registration for the group or did not respond within `join_timeout`.
     #[error("failed to join group {group}: its router {router} could not be reached in time; retry the join")]
     RouterUnreachable {
         /// The group that was being joined.
@@ -386,16 +386,16 @@ pub struct DrainTimeout {
     pub broadcasts: usize,
     /// The number of this node's publishes to a history that were accepted but have not finished.
     pub publishes: usize,
-    /// The number of requests that this node's handlers have accepted, and of its one-way messages to actors, that have not
-    /// finished.
+    /// The number of requests that this node's handlers have accepted, and of its one-way messages to actors, that have
+    /// not finished.
     pub requests: usize,
     /// The number of states of partitions and actors that were lost, wholly or in part, because the application's code
-    /// failed or was cancelled, their next owner crashed, or other nodes took over during a split. The log names them. Only
-    /// one result reports each loss. A graceful shutdown that fails also counts the states that it had yet to release or to
-    /// hand over.
+    /// failed or was cancelled, their next owner crashed, or other nodes took over during a split. The log names them.
+    /// Each loss is counted in only one result. A graceful shutdown that fails also counts the states that it had yet
+    /// to release or to hand over.
     pub lost_states: usize,
     /// The number of one-way messages to actors that have failed during the drain, after their senders had dropped the
-    /// `Delivery`. Only one result reports each.
+    /// `Delivery`. Each is counted in only one result.
     pub lost_messages: usize,
 }
 

@@ -105,7 +105,7 @@ impl Hash for HashedKey {
 #[derive(Clone, Copy, Default)]
 struct PrecomputedState;
 
-/// See [`PrecomputedState`].
+/// The hasher that [`PrecomputedState`] builds. It returns the `u64` that was written to it, unchanged.
 struct Precomputed(u64);
 
 impl BuildHasher for PrecomputedState {
@@ -253,7 +253,8 @@ struct Segments {
 }
 
 impl Segments {
-    /// `tokens` must be sorted and have distinct positions.
+    /// Divides the hash space into segments and indexes each one's tokens. `tokens` must be sorted and have distinct
+    /// positions.
     fn of(tokens: &[Token]) -> Self {
         // At least two segments, so that the shift is less than 64.
         let bits = (tokens.len() / TOKENS_PER_SEGMENT).max(2).next_power_of_two().trailing_zeros();

@@ -224,7 +224,8 @@ impl<T: fmt::Debug> fmt::Debug for Cell<T> {
 /// The number of [`Stripes`].
 pub(crate) const STRIPES: usize = 16;
 
-/// One value for each of several classes of threads, so that threads seldom write to the same cache line.
+/// A fixed number of values (stripes), of which each thread uses one, so that threads seldom write to the same cache
+/// line.
 #[derive(Debug, Default)]
 pub(crate) struct Stripes<T>(Box<[Padded<T>; STRIPES]>);
 

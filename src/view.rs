@@ -42,8 +42,8 @@ impl Standing {
 pub struct ViewHash(u64);
 
 impl ViewHash {
-    /// The hash that a caller presents while it is not `Ready`. No view has this hash, so every router
-    /// rejects it.
+    /// The hash that a node sends to a group's router while the node is not `Ready`. No view has this hash, so every
+    /// router rejects it.
     pub const UNSETTLED: Self = Self(0);
 
     /// Computes the hash of a view and its ring parameters: 64-bit xxh3, with seed 0, of

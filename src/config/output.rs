@@ -14,8 +14,8 @@ pub(crate) fn unbounded<S: Serializer>(value: &usize, serializer: S) -> Result<S
     value.serialize(serializer)
 }
 
-/// Serializes an optional duration whose default is not `None`. TOML leaves a `None` out, so it would read back as the
-/// default.
+/// Serializes an optional duration whose default is not `None`, and writes `None` as `"none"` in text formats. TOML
+/// would leave a `None` out, so it would read back as the default.
 pub(crate) fn duration_or_none<S: Serializer>(
     value: &Option<Duration>,
     serializer: S,

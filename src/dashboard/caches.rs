@@ -10,7 +10,7 @@ use crate::types::Peer;
 
 /// The number of caches on the page.
 const MAX_CACHES: usize = 16;
-/// The number of partitions drawn per cache. Those that need attention are drawn in any case, up to this number.
+/// The number of partitions drawn per cache. If a cache has more, those in the most urgent states are drawn.
 const MAX_PARTITIONS: usize = 512;
 
 #[derive(Serialize)]
@@ -25,7 +25,7 @@ pub(super) struct CacheRow {
     cells: Vec<(u32, State, String)>,
 }
 
-/// In order of decreasing urgency.
+/// The state of a partition on the page, in order of decreasing urgency.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum State {
@@ -44,6 +44,8 @@ pub(super) fn rows(driver: &Driver) -> Vec<CacheRow> {
     caches.iter().flatten().take(MAX_CACHES).map(|cache| row(cache, driver, &is_up)).collect()
 }
 
+/// Summarizes one cache for the page. A partition counts as complete if it has enough live owners, even while it moves
+/// to other nodes.
 fn row(cache: &HostedCache, driver: &Driver, is_up: &impl Fn(&Peer) -> bool) -> CacheRow {
     let all = cache.status();
     let availability = cache.availability(driver);
@@ -70,6 +72,8 @@ fn row(cache: &HostedCache, driver: &Driver, is_up: &impl Fn(&Peer) -> bool) -> 
     }
 }
 
+/// Classifies a partition: `Unavailable` without a live primary or if the cache says so, `Degraded` with fewer live
+/// owners than the ring assigns, and `Moving` while an assigned node is not an owner yet.
 fn state(
     status: &PartitionStatus,
     availability: Option<&Availability>,

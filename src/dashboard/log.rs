@@ -1,7 +1,7 @@
 //! The recent membership events of a scope, for the status page.
 //!
-//! The log is an extension and does not read [`Events`](crate::Events), where a burst of group events would push
-//! out the few that an operator needs.
+//! The log is fed by the scope's `Extension` callbacks and does not read [`Events`](crate::Events), where a burst of
+//! group events would push out the few that an operator needs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -71,6 +71,8 @@ struct Page {
 }
 
 impl Page {
+    /// Serves one request. A query parameter that starts with `muster-` selects an asset or data; without one, the
+    /// response is the page itself.
     async fn respond(self: Arc<Self>, uri: Uri) -> Response {
         let query = uri.query().unwrap_or_default();
         let mut parameters = form_urlencoded::parse(query.as_bytes()).into_owned();
@@ -96,6 +98,7 @@ impl Page {
         }
     }
 
+    /// Returns the cluster's status as JSON, and asks the peers again only if the latest snapshot is too old.
     async fn snapshot(&self, driver: &Arc<Driver>) -> Bytes {
         let mut latest = self.latest.lock().await;
         if let Some((_, json)) = latest.as_ref().filter(|(taken, _)| taken.elapsed() < SNAPSHOT_TTL) {

@@ -52,6 +52,7 @@ enum NodeState {
     Lost,
 }
 
+/// Builds a snapshot from this node's state, a report from each connected peer, and the nodes that left recently.
 pub(super) async fn take(driver: &Arc<Driver>) -> Snapshot {
     let published = driver.node.published();
     let log = driver.extension::<EventLog>();
@@ -62,7 +63,7 @@ pub(super) async fn take(driver: &Arc<Driver>) -> Snapshot {
     states.insert(published.me.node.clone(), NodeState::Reported(Report::of(driver)));
     let now_ms = driver.now().as_millis();
     let peers: Vec<Peer> = published.connected.iter().map(|connected| connected.peer.clone()).collect();
-    // On the web server's runtime, so that the timeouts also expire while the scope's runtime is blocked.
+    // Ask the peers on the web server's runtime, so that the timeouts also expire while the scope's runtime is blocked.
     let runtime = Handle::current();
     for (peer, state) in gather(&runtime, peers, |peer| ask(driver.clone(), peer.clone())).await {
         states.insert(peer.node, state);
@@ -80,6 +81,7 @@ pub(super) async fn take(driver: &Arc<Driver>) -> Snapshot {
     }
 }
 
+/// Requests a peer's health and counters, and returns the state in which the page shows that peer.
 async fn ask(driver: Arc<Driver>, peer: Peer) -> NodeState {
     let call = driver.call(&peer, Service::Status, Bytes::new(), REPORT_TIMEOUT);
     match tokio::time::timeout(REPORT_TIMEOUT, call).await {

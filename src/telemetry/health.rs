@@ -99,6 +99,7 @@ impl Muster {
     }
 }
 
+/// Evaluates all checks from local state, for `Muster::health`, the metrics and the status page.
 pub(crate) fn health(driver: &Driver) -> Health {
     if driver.is_stopped() {
         let stopped = Check::new(vec![Reason::Stopped]);
@@ -142,7 +143,7 @@ pub(crate) fn health(driver: &Driver) -> Health {
     }
 }
 
-/// Adds the extensions' reasons why `check` fails.
+/// Adds the reasons why `check` fails in the layers above the router, such as the caches.
 fn ask_extensions(driver: &Driver, check: HealthCheck, reasons: &mut Vec<Reason>) {
     for extension in driver.extensions() {
         extension.check_health(driver, check, reasons);

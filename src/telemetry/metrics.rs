@@ -21,7 +21,8 @@ const DURATION_HELP: &str = "Time from leaving Ready until being Ready again.";
 /// The upper bounds of the histogram's buckets, in seconds.
 const BUCKETS: [f64; 10] = [0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0];
 
-/// Times the view changes. One lasts from leaving `Ready` until being `Ready` again.
+/// Times the changes of the cluster's membership view. A change lasts from when this node leaves the status `Ready`
+/// until it is `Ready` again.
 #[derive(Default)]
 pub(crate) struct ViewChanges(Mutex<Timing>);
 

@@ -54,12 +54,13 @@ impl Report {
     }
 }
 
+/// Returns the reasons why a health check fails, limited in number and length to keep the report small.
 fn texts(check: &Check) -> Vec<String> {
     let reasons = check.reasons.iter().take(MAX_REASONS);
     reasons.map(|reason| reason.to_string().chars().take(MAX_REASON_CHARS).collect()).collect()
 }
 
-/// Answers [`Service::Status`].
+/// Answers a peer's [`Service::Status`] request with this node's `Report`.
 pub(crate) struct Reporter;
 
 impl Extension for Reporter {

@@ -1,7 +1,7 @@
 //! Postpones the socket writes that a thread causes, as `TCP_CORK` does.
 //!
-//! The router sends frames under its locks, and a system call there would hold up every other thread. The frames
-//! that one input causes also share their writes this way.
+//! The router sends frames under its locks, and a system call there would hold up every other thread. Postponing also
+//! lets the frames that one input causes go out in one write per connection.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::driver::{LinkDriver, RawHandle};
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Corked {
     None,
-    /// Those of the driver whose packets the thread is handling. The pointer is only compared.
+    /// The connections of the link driver whose incoming packets the thread is handling. The pointer is only compared.
     Reading(*const LinkDriver),
     All,
 }
@@ -24,7 +24,7 @@ thread_local! {
     static POSTPONED: RefCell<Vec<Arc<RawHandle>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Makes this thread's postponed writes when it is dropped.
+/// A guard that postpones this thread's socket writes while it lives, and makes them when it is dropped.
 pub(crate) struct Cork {
     before: Corked,
 }
@@ -36,8 +36,9 @@ impl Cork {
         Self { before: CORKED.replace(Corked::All) }
     }
 
-    /// Postpones the writes of `driver` while the thread handles the packets of one read. Other transports are not
-    /// held back, because a subscriber that runs meanwhile may wait for a call over one of them.
+    /// Postpones the writes of `driver` while the thread handles the packets of one read. The writes of other
+    /// transports are not postponed, because an application callback that runs meanwhile may wait for a call over one
+    /// of them.
     #[inline]
     pub(super) fn reading(driver: &LinkDriver) -> Self {
         Self { before: CORKED.replace(Corked::Reading(driver)) }

@@ -1,7 +1,8 @@
 //! The interface between the router and the network, and its built-in implementations.
 //!
-//! The router decides which peers must receive a message; a [`Transport`] carries the [`Frame`]s to them and
-//! reports peers and incoming frames through an [`Inbound`] handle.
+//! The router decides which peers must receive a message; a [`Transport`] carries the [`Frame`]s to them and reports
+//! peers and incoming frames through an [`Inbound`] handle. A *scope* is one named cluster. Each of its nodes runs its
+//! own router and transport.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -260,13 +261,14 @@ pub trait Transport: Send + Sync + 'static {
     /// frames fails to start.
     fn max_frame(&self) -> usize;
 
-    /// Returns `true` if the scope may accept a broadcast before it has offered the frame to [`Transport::try_send`]. The
-    /// value must never change.
+    /// Returns `true` if the scope may accept a broadcast before it has offered the frame to [`Transport::try_send`].
+    /// The value must never change.
     ///
     /// The scope then encodes and sends outside its node-wide lock, so its threads serve different peers at once. It
     /// keeps a refused frame and offers it again, and only later broadcasts find the queue full. The built-in
     /// transports return `true`, and a wrapper should pass the value on. An [`endpoint::Endpoint`] does not set it for
-    /// the transport that holds it. With the default, `Busy` refuses the very broadcast that is being started.
+    /// the transport that holds it. With the default, `false`, the scope offers the frame first, and `Busy` refuses the
+    /// broadcast that is being started.
     fn allows_deferred_sends(&self) -> bool {
         false
     }
@@ -337,13 +339,14 @@ pub trait Receiver: Send + Sync + 'static {
     /// follows at once.
     fn peer_left(&self, _peer: &Peer) {}
     /// Reports that the process of `peer` seems to have ended without an orderly shutdown: its connection closed, and
-    /// its address refuses new ones. [`Receiver::peer_down`] follows at once. If the majority agrees, its members are
-    /// told once and without delay, so do not report a peer that is only silent.
+    /// its address refuses new ones. [`Receiver::peer_down`] follows at once. If the majority of the nodes agrees, the
+    /// group members are told of the loss once and without delay, so do not report a peer that is only silent.
     fn peer_died(&self, _peer: &Peer) {}
     /// Reports the transport's current problem, which replaces the previous one. `None` means that it has
     /// none.
     fn problem(&self, _problem: Option<Problem>) {}
-    /// Reports that a handshake was refused by either end, for example for other terms or a wrong secret.
+    /// Reports that a handshake was refused by either end, for example because the nodes' `Terms` differ or a secret is
+    /// wrong.
     fn link_refused(&self) {}
     /// Reports that initial discovery has begun, and promises that [`Receiver::discovery_settled`] follows.
     /// The node is then not ready before that report, even if it has peers.
@@ -402,6 +405,7 @@ impl Inbound {
         Self { receiver, terms: Arc::new(terms), singleton_timeout: Duration::ZERO }
     }
 
+    /// Sets how long the transport should retry unreachable seeds before the node starts alone.
     pub(crate) fn with_singleton_timeout(self, singleton_timeout: Duration) -> Self {
         Self { singleton_timeout, ..self }
     }

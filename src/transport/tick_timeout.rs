@@ -13,6 +13,7 @@ const TICKS: u32 = 10;
 /// A timeout that expires once its duration has passed and each of its [`TICKS`] ticks has been polled.
 #[derive(Clone, Debug)]
 pub(crate) struct TickTimeout {
+    /// The length of one tick.
     step: Duration,
     /// When the next tick is due.
     next: Duration,

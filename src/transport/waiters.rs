@@ -29,6 +29,7 @@ struct Notifier {
 }
 
 impl Notifier {
+    /// Marks the session as ended, and wakes its waiting senders so that they return `NoLink`.
     fn end(&self) {
         *self.ended.lock() = true;
         self.capacity.notify_waiters();

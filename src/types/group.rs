@@ -29,7 +29,8 @@ pub(crate) type VisitGroups<'a> = dyn FnMut(&mut dyn Iterator<Item = &Group>) + 
 /// The longest name that is stored inline. A `Group` then takes 24 bytes.
 const MAX_INLINE: usize = 22;
 
-/// Most names are short. Inline, they cost no allocation when decoded and no cache miss when compared.
+/// The storage of a name's bytes. Most names are short. Inline, they cost no allocation when decoded and no cache miss
+/// when compared.
 ///
 /// Invariant: each name has one representation. It is inline if it fits, and padded with zeros.
 #[derive(Clone, PartialEq, Eq)]

@@ -32,6 +32,7 @@ impl<T> NodeMap<T> {
         self.entries.binary_search_by(|(name, _)| name.cmp(node))
     }
 
+    /// Rebuilds the hints after an insertion or a removal has shifted the entries.
     fn renew_hints(&mut self) {
         let len = (HINTS_PER_ENTRY * self.entries.len()).next_power_of_two();
         self.hints.resize(len, 0);

@@ -26,13 +26,15 @@ const MAX_CONTROL_BODY: usize = 8 << 10;
 /// [`Service::of`] too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Service {
-    /// The holders of a group, or its member count on one node.
+    /// The nodes that have members in a group, or the group's member count on one node.
     Members = 0,
     /// The peer's capabilities. The request states the caller's size limits. Release 0.1.0 declines it as unknown.
     Capabilities = 1,
-    /// Floods the broadcasts that wait for the caller as their router. Needs the capability `FloodsOnRequest`.
+    /// Asks the peer to send to all nodes each of its broadcasts that waits for the caller to route it. The caller has
+    /// received a frame that it could not decode. Needs the capability `FloodsOnRequest`.
     Flood = 2,
-    /// An origin's report of the broadcasts that the peer may lack. Needs the capability `GapReports`.
+    /// The caller's report of those of its own broadcasts that the peer may have missed. Needs the capability
+    /// `GapReports`.
     Gaps = 5,
     /// The nodes that have left the caller's view. Needs the capability `CacheSplits`.
     Departures = 6,
@@ -44,7 +46,8 @@ pub(crate) enum Service {
     Groups = 11,
     /// A request to one of the application's handlers. Earlier releases decline it as unknown.
     Requests = 13,
-    /// The caller's departures, followed by its ballot. Needs the capability `VoterTerms`.
+    /// The nodes that have left the caller's view, followed by its ballot: the nodes that it counts as voters when it
+    /// decides on the majority, and the next voters that it accepts. Needs the capability `VoterTerms`.
     Ballot = 14,
     /// Like `Requests`, with the time that the caller will wait. Needs the capability `Deadlines`.
     TimedRequests = 15,
@@ -99,7 +102,7 @@ impl Service {
         all.into_iter().find(|service| *service as u8 == number)
     }
 
-    /// Returns `true` for a request to a named handler.
+    /// Returns `true` for a request to one of the application's handlers, as opposed to the library's own calls.
     pub(crate) fn is_request(self) -> bool {
         matches!(self, Self::Requests | Self::TimedRequests)
     }
@@ -159,6 +162,7 @@ impl<T> Calls<T> {
         self.insert(to, waiter, timeout, false, now)
     }
 
+    /// Registers a call and its deadline under the next number, and returns that number.
     fn insert(&mut self, to: &Peer, waiter: T, timeout: Duration, limited: bool, now: Duration) -> u64 {
         self.last += 1;
         let deadline = now.saturating_add(timeout);

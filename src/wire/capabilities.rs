@@ -1,8 +1,12 @@
 //! Feature negotiation between releases.
 //!
-//! The envelope's version stays 1.0, because release 0.1.0 drops every frame with a higher one. Instead, a node
-//! asks each peer for its capabilities once per session, through [`Service::Capabilities`]. Release 0.1.0 has no
-//! such service and declines the request as unknown, which means the empty set.
+//! The envelope's version stays 1.0, because release 0.1.0 drops every frame with a higher one. Instead, a node asks
+//! each peer for its capabilities once per session, through [`Service::Capabilities`]. Release 0.1.0 has no such
+//! service and declines the request as unknown, which means the empty set.
+//!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*, the nodes with
+//! members in the group. To *flood* is to send it to every node instead. A cache partition has one *primary*, and its
+//! other owners are *backups*. A *history* is a replicated log of each group's messages.
 //!
 //! Invariant: a message that release 0.1.0 does not know is sent only to a peer whose answer has the matching
 //! capability. Until the answer arrives, the peer counts as having none.
@@ -26,7 +30,7 @@ pub(crate) enum Capability {
     FloodsOnRequest = 1,
     /// The node accepts selective acknowledgements, interim routing results and holder lookups.
     SelectiveAcks = 2,
-    /// The node accepts batches whose broadcasts have their own exclusions and headers.
+    /// The node accepts batches in which each broadcast has its own headers and its own excluded member.
     AnnotatedBatches = 3,
     /// As origin and as router, the node never lets a broadcast reach a holder before an earlier one to its group.
     KeepsOrder = 4,
@@ -34,19 +38,21 @@ pub(crate) enum Capability {
     GapReports = 5,
     /// The node applies the cache's loss policy, replaces lost Raft groups and accepts other size limits.
     CacheHeals = 7,
-    /// The node reads a record's deadline, and tells a peer its clock.
+    /// The node reads a cache record's expiry time, and tells a peer its clock.
     CacheExpiry = 9,
     /// As a primary, the node evicts keys at a backup's request.
     CacheEviction = 10,
     /// The node executes the cache commands beyond those of release 0.1.0, and reads the cache's new data format.
     CacheCommands = 11,
-    /// The node accepts a peer's departures. After a network split, it lets the majority's writes win and keeps both
-    /// sides' history messages. It replaces a Raft group that has lost half of its voters.
+    /// The node accepts a peer's list of the nodes that have left its view. After a network split, it lets the
+    /// majority's writes win and keeps both sides' history messages. It replaces a Raft group that has lost half of its
+    /// voters.
     CacheSplits = 12,
     /// The node takes part in presence. A build without the `presence` feature does not report it.
     Presence = 14,
-    /// As a primary, the node refuses a loaded record whose key was invalidated during the load, and tells waiting
-    /// nodes of failed loads. It reads the mark of a loaded record, and exchanges reports of the keys in use.
+    /// As a primary, the node refuses a record from `get_or_load` whose key was invalidated during the load, and tells
+    /// waiting nodes of failed loads. It reads the flag that such a record carries, and tells the other owners which
+    /// keys are in use, to guide eviction.
     CacheLoads = 15,
     /// The node removes a history's messages, clears its groups, and skips removed messages.
     HistoryEdits = 16,
@@ -57,12 +63,15 @@ pub(crate) enum Capability {
     GroupLists = 18,
     /// The node accepts a heartbeat that repeats the previous digest in one bucket.
     RepeatedDigests = 19,
-    /// The node accepts a gap report with sequence numbers, and discounts the broadcasts that it has delivered.
+    /// The node accepts a report of possibly missed broadcasts that gives their sequence numbers, and does not count
+    /// those that it has delivered as missed.
     NumberedGaps = 20,
-    /// The node exchanges ballots, so that the voters follow the majority while a node is absent. After a split, the
-    /// majority's caches skip so far ahead in epoch numbers that no other side catches up, even after its own splits.
+    /// The node exchanges ballots, by which the majority agrees on a new set of voting nodes while a node is absent.
+    /// After a split, the majority's caches skip so far ahead in epoch numbers that no other side catches up, even
+    /// after its own splits.
     VoterTerms = 21,
-    /// The node accepts requests with a timeout. Its services answer probes, and queue all calls within a caller's budget.
+    /// The node accepts requests with a timeout. Its services tell a caller on request whether they would admit a call,
+    /// and queue all calls within a caller's budget.
     Deadlines = 22,
     /// The node tells which groups of a history have changed since a version.
     HistoryChanges = 23,
@@ -159,6 +168,7 @@ impl Capabilities {
         self.0 & capability.bit() != 0
     }
 
+    /// Returns the capabilities that are in both sets. A cache uses this to find those that all its nodes have.
     #[cfg(feature = "cache")]
     pub(crate) fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
@@ -168,6 +178,7 @@ impl Capabilities {
         Bytes::copy_from_slice(&self.0.to_le_bytes())
     }
 
+    /// Reads a peer's answer, and keeps only the capabilities that this build has too.
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let bits = bytes.iter().take(8).rev().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
         Self(bits & Self::current().0)

@@ -1,7 +1,8 @@
 //! A hand-written codec for [`DataMessage`] that produces the same bytes as postcard.
 //!
-//! Two data heads are encoded and decoded for every broadcast, and with serde that takes a fifth of the
-//! broadcast's cost. Property tests check that both codecs give the same bytes and the same errors.
+//! A `DataMessage` is the head (the header) of a broadcast frame. Two are encoded and decoded for every broadcast, and
+//! with serde that takes a fifth of the broadcast's cost. Property tests check that both codecs give the same bytes and
+//! the same errors.
 
 use std::borrow::Borrow;
 
@@ -37,6 +38,7 @@ pub(super) fn write(message: &DataMessage<impl Borrow<Cast>>, to: &mut Vec<u8>) 
     }
 }
 
+/// Appends the fields that describe a broadcast or a batch of broadcasts, in their order of declaration.
 fn write_cast(broadcast: &Cast, to: &mut Vec<u8>) {
     let Cast { hop, id, floor, group, except, at_most_once, headers, lengths, turns } = broadcast;
     write_varint(*hop, to);

@@ -139,7 +139,7 @@ pub(crate) fn encode_control(message: &Message) -> Option<Bytes> {
     })
 }
 
-/// Encodes the head of a routing protocol frame of any release.
+/// Encodes the head of a routing protocol frame, including the kinds of message that were added after release 0.1.0.
 pub(crate) fn encode_outbound(message: &Outbound) -> Option<Bytes> {
     match message {
         Outbound::Message(message) => encode_control(message),
@@ -211,7 +211,8 @@ fn encode(family: u8, write: impl Fn(Vec<u8>) -> Option<Vec<u8>>) -> Option<Byte
     shared.ok().flatten().unwrap_or_else(|| assemble(&mut Scratch::default()))
 }
 
-/// Returns `true` for a chunk of a peer's group table, the only routing message on the bulk lane.
+/// Returns `true` for a chunk of a peer's group table, the only routing message on the bulk lane. The receiver uses
+/// this to queue such a frame without decoding it.
 pub(crate) fn is_groups(frame: &Frame) -> bool {
     frame.lane == Lane::Bulk && frame.head.get(PREFIX - 1) == Some(&FAMILY_CONTROL)
 }
@@ -221,7 +222,7 @@ pub(crate) fn is_cache(frame: &Frame) -> bool {
     frame.lane != Lane::Data && frame.head.get(PREFIX - 1) == Some(&FAMILY_CACHE)
 }
 
-/// Like [`decode`], for a frame that [`is_cache`].
+/// Like [`decode`], for a frame that [`is_cache`]. Borrows the cache's name from the frame instead of allocating it.
 pub(crate) fn decode_cache(frame: &Frame) -> Result<CacheHead<&str>, WireError> {
     fields(open(frame)?.message)
 }
@@ -244,7 +245,8 @@ pub(crate) fn decode(frame: &Frame) -> Result<Incoming, WireError> {
     }
 }
 
-/// Like [`decode`], for a frame of the data lane.
+/// Like [`decode`], for a frame of the data lane. Also checks that the payload lengths of a batch match the frame's
+/// body.
 #[inline(always)]
 pub(crate) fn decode_data(frame: &Frame) -> Result<DataMessage, WireError> {
     let message = data::read(open(frame)?.message)?;

@@ -1,7 +1,8 @@
 //! A hand-written codec for the common form of [`Progress`], which produces the same bytes as postcard.
 //!
-//! Half of all frames carry a `Progress`, so its speed matters. In the *common form*, every routing result is
-//! `Targeted`, counts fewer than 128 nodes and has empty lists. The caller uses postcard for any other message.
+//! A `Progress` acknowledges broadcast frames and tells their origin how each was routed. Half of all frames carry one,
+//! so its speed matters. In the *common form*, every routing result is `Targeted`, counts fewer than 128 nodes and has
+//! empty lists. The caller uses postcard for any other message.
 
 use super::data::{read_varint, write_varint};
 use crate::node::message::{Progress, Routed, RoutedOutcome};

@@ -27,11 +27,12 @@ type Series = (&'static str, Vec<Label>);
 pub(crate) struct Exporter {
     /// The previous sample. Locked during a sample, so that samples do not interleave.
     exported: Mutex<HashMap<Series, (Kind, u64)>>,
-    /// The durations of the view changes since then.
+    /// The durations of the view changes since the previous sample.
     durations: Mutex<Vec<Duration>>,
 }
 
 impl Exporter {
+    /// Samples all series and passes them to the installed recorder.
     fn export(&self, driver: &Driver) {
         let mut exported = self.exported.lock();
         let durations = std::mem::take(&mut *self.durations.lock());
@@ -53,8 +54,8 @@ impl Exporter {
                     }
                 }
             }
-            // The recorder keeps the series of a closed cache or a stopped scope, and its last value could keep an
-            // alert firing.
+            // Set the gauges of a closed cache or a stopped scope to zero. The recorder keeps their series, and the
+            // last value could keep an alert firing.
             let current: HashSet<_> = samples.iter().map(|sample| (sample.name, &sample.labels)).collect();
             exported.retain(|(name, labels), (kind, _)| {
                 let is_current = current.contains(&(*name, labels));
@@ -78,7 +79,8 @@ fn key(name: &'static str, labels: &[Label]) -> Key {
     Key::from_parts(name, labels.collect::<Vec<_>>())
 }
 
-/// Keeps the duration of a view change for the next sample, because an extension's callback must not run the recorder.
+/// Keeps the duration of a view change for the next sample, because the caller is an `Extension` callback, which must
+/// not run application code such as the recorder.
 pub(super) fn queue_duration(driver: &Driver, duration: Duration) {
     let Some(exporter) = driver.extension::<Exporter>() else { return };
     let mut durations = exporter.durations.lock();

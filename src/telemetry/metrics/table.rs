@@ -29,11 +29,13 @@ struct Table {
 }
 
 impl Table {
+    /// Adds a metric with a single series. It is a counter if its name ends in `_total`, and otherwise a gauge.
     fn one(&mut self, name: &'static str, help: &'static str, value: u64) {
         let kind = if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge };
         self.samples.push(Sample { name, help, kind, labels: self.labels.clone(), value });
     }
 
+    /// Adds a metric with one series for each value of `label`.
     fn by(
         &mut self,
         name: &'static str,
@@ -82,6 +84,7 @@ pub(super) fn sample(driver: &Driver, view_changes: u64) -> Vec<Sample> {
     table.samples
 }
 
+/// Adds the metrics of this node's status, health, view and groups.
 fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
     let published = driver.node.published();
     let health = health(driver);
@@ -110,6 +113,7 @@ fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
     table.one("muster_routing_rows", "Rows in this node's routing table.", counts.rows as u64);
 }
 
+/// Adds the metrics of broadcasts, deliveries, queues and links.
 fn traffic(table: &mut Table, driver: &Driver) {
     let counters = driver.counters();
     let (open, relayed) = driver.node.in_flight();
@@ -144,6 +148,7 @@ fn traffic(table: &mut Table, driver: &Driver) {
     table.one("muster_panics_total", "Panics caught in subscribers, transport and tasks.", counters.panics);
 }
 
+/// Adds the metrics of the application's requests between nodes.
 fn requests(table: &mut Table, driver: &Driver) {
     let Some(handlers) = driver.extension::<crate::requests::Handlers>() else { return };
     let outcomes = handlers.outcomes.labelled();
@@ -155,6 +160,7 @@ fn requests(table: &mut Table, driver: &Driver) {
     );
 }
 
+/// Adds the metrics of one partitioned service or actor type, for this node's role as its caller or its server.
 #[cfg(feature = "cache")]
 fn service(table: &mut Table, sample: &crate::owners::stats::Sample) {
     use crate::owners::name::Flavor;

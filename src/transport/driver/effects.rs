@@ -1,4 +1,8 @@
-//! Feeds input to the link layer, and carries out its effects under the combining lock.
+//! Feeds input to the link layer (the sans-IO session protocol), and carries out the effects that it asks for.
+//!
+//! A *report* is a call to the router, such as the delivery of a frame. A *reader* is a task that receives a
+//! connection's packets. Readers may report ordinary frames concurrently, but effects run alone: a task that finds
+//! another one reporting leaves its effects to that task (a combining lock).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -182,6 +186,8 @@ impl LinkDriver {
         }
     }
 
+    /// Carries out one effect: tells the router or the waiting senders, and queues an event for the driver's task if
+    /// the effect concerns discovery or the start.
     fn effect(&self, effect: Effect) {
         let inbound = &self.inbound;
         let event = match effect {

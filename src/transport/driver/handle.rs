@@ -1,8 +1,11 @@
-//! Connections that are read and written by tasks of their own.
+//! Connections that are read and written by tasks of their own, instead of by the link driver's task.
 //!
 //! When a connection has output, the driver offers it to the connection's [`DirectWriter`], or else wakes its
 //! writer task. The tasks end by a shared deadline, which is set when the connection starts to close and can only
 //! move earlier.
+//!
+//! Nothing is written while the link layer has *effects* pending, such as telling the router of a new session.
+//! Otherwise a peer could hear of a session before the local router has.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -26,11 +29,12 @@ pub(super) const LINGER: Duration = Duration::from_secs(1);
 /// The state that a connection's tasks share with the driver.
 pub(crate) struct RawHandle {
     pub(crate) raw: RawId,
-    /// Wakes the writer.
+    /// Wakes the connection's writer task.
     pub(crate) wake: Notify,
     pub(crate) direct: OnceLock<Weak<dyn DirectWriter>>,
-    /// True if the writer was woken and has not polled since. It is cleared before the output is taken, and read after
-    /// output has been queued, so the locks of the link layer order these accesses.
+    /// True if the writer was woken and has not polled since. The flag is cleared before the output is taken, and read
+    /// after output has been queued. The locks of the link layer therefore order these accesses, and `Relaxed` is
+    /// enough.
     woken: AtomicBool,
     /// The time by which the tasks must end; `None` until the connection starts to close.
     deadline: watch::Sender<Option<Instant>>,
@@ -88,10 +92,12 @@ impl RawHandle {
         self.end_at(Instant::now() + LINGER);
     }
 
+    /// Makes the connection's tasks end at once, without time to write the remaining output.
     pub(super) fn end_now(&self) {
         self.end_at(Instant::now());
     }
 
+    /// Sets the time by which the connection's tasks must end, unless an earlier one is set.
     fn end_at(&self, at: Instant) {
         self.ending.store(true, Ordering::Release);
         self.deadline.send_if_modified(|deadline| {
@@ -147,6 +153,7 @@ impl State {
         if has_none { None } else { self.find_writer() }
     }
 
+    /// The slow path of `take_writer`. Also starts the deadline of each closing connection that it meets.
     fn find_writer(&mut self) -> Option<Arc<RawHandle>> {
         loop {
             let raw = self.links.poll_dirty().or_else(|| self.take_waiting())?;
@@ -160,6 +167,7 @@ impl State {
         }
     }
 
+    /// Takes a connection whose write had to wait for the pending effects, once none is left.
     fn take_waiting(&mut self) -> Option<RawId> {
         if self.links.has_effects() { None } else { self.waiting_writers.pop_first() }
     }
@@ -226,6 +234,7 @@ impl LinkDriver {
         self.may_write(&state) && take(&state.links)
     }
 
+    /// Returns `true` if output may be written now: no effect is pending or running, and the driver has not halted.
     fn may_write(&self, state: &State) -> bool {
         !state.running && !state.links.has_effects() && !self.is_halted()
     }

@@ -1,5 +1,9 @@
 //! The link driver: runs one incarnation's [`Links`] on Tokio, under every transport.
 //!
+//! `Links` is the *link layer*, a sans-IO state machine that keeps a reliable session with each peer. Its *effects* are
+//! the actions that it asks the driver to take, such as announcing a peer or delivering a frame. A *report* is a call
+//! from the driver to the router, through `Inbound`. A *reader* is a task that receives a connection's packets.
+//!
 //! ```text
 //!   try_send ─▶ ┌────────────┐ ─▶ output ─▶ ┌──────────────────┐
 //!               │ LinkDriver │              │ Io: the network, │
@@ -11,13 +15,13 @@
 //! driver's task (memory, NATS), or gives each connection a [`RawHandle`] and tasks of its own (TCP,
 //! endpoint).
 //!
-//! Any task may feed input to the link layer. Ordinary frames are queued, received and written with the state locked for
-//! reading, and their reader reports them itself, beside the readers of other connections. Every other input locks the
-//! state for writing, and its effects run alone: on the task that has caused them, unless another is still reporting and
-//! will pick them up (a combining lock). Invariants:
+//! Any task may feed input to the link layer. Ordinary frames are queued, received and written with the state locked
+//! for reading, and their reader reports them itself, beside the readers of other connections. Every other input locks
+//! the state for writing, and its effects run alone: on the task that has caused them, unless another is still
+//! reporting and will pick them up (a combining lock). Invariants:
 //! * The reports about one peer are ordered and never overlap, and the lock is not held during a report.
 //! * Nothing is written while effects are pending or running alone, because a peer must not hear of a session before
-//!   the router has. While a reader reports, only its peer's acknowledgement waits.
+//!   the router has. While a reader reports frames, only the acknowledgement to their sender is held back.
 //! * Nothing is reported once the driver has halted.
 
 mod effects;
@@ -86,7 +90,8 @@ pub(crate) enum Event {
     Refused { raw: RawId, node: Option<NodeId>, refusal: Refusal },
     /// A dial was refused before the link handshake, for example by authentication.
     DialRefused { peer: String, reason: String },
-    /// The local incarnation was raised.
+    /// The link layer raised the local incarnation during the start, because a peer had already seen this node's name
+    /// with an equal or higher one.
     Reborn,
     /// A live node with this incarnation holds the local name.
     Superseded(Incarnation),
@@ -125,6 +130,7 @@ impl State {
         !self.events.is_empty() || (!self.running && (has_effects || self.links.has_output()))
     }
 
+    /// Returns `true` while any task is running effects or reporting frames to the router.
     fn is_reporting(&self) -> bool {
         self.running || self.has_readers()
     }
@@ -202,6 +208,7 @@ impl LinkDriver {
         self.time_of(Instant::now())
     }
 
+    /// Converts an instant to the link layer's clock, which counts from the creation of the driver.
     pub(crate) fn time_of(&self, instant: Instant) -> Time {
         instant.saturating_duration_since(self.epoch)
     }
@@ -237,6 +244,8 @@ impl LinkDriver {
 
 // Sending and waking.
 impl LinkDriver {
+    /// Queues a frame in the link layer and gets its connection written. If the connection has tasks of its own, this
+    /// usually takes only the read lock, so that threads can send to different peers at once.
     pub(crate) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         if self.is_halted() {
             return Err(SendError::NoLink(frame));
@@ -262,8 +271,8 @@ impl LinkDriver {
         Ok(())
     }
 
-    /// Records a failed dial to `node`. `refused` is true if its host answered that no process listens there. If its
-    /// session then ends for lack of a connection, the peer is reported dead.
+    /// Records a failed dial to `node`. `refused` is true if its host answered that no process listens there. If the
+    /// peer's session then ends for lack of a connection, the peer is reported dead.
     pub(crate) fn dial_failed(&self, node: &NodeId, refused: bool) {
         let mut state = self.state.write();
         if refused && state.links.peers().any(|peer| peer.node == *node) {
@@ -282,7 +291,7 @@ impl LinkDriver {
 
     /// Releases the lock, then starts the writes and wakes the tasks that have work.
     fn unlock(&self, mut state: RwLockWriteGuard<'_, State>) {
-        // The task that is running effects does this when it has finished.
+        // The task that is running effects starts the writes and wakes the tasks when it has finished.
         if state.running {
             return;
         }

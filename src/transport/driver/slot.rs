@@ -1,5 +1,5 @@
-//! The succession of a transport's incarnations. At most one runs at a time, and each has a higher number
-//! than the one before.
+//! Holds the current incarnation of a transport, which is the state of one run from `start` to `shutdown`. At most one
+//! runs at a time, and each has a higher number than the one before.
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use crate::sync::Mutex;
 use crate::transport::{Frame, SendError, TransportError};
 use crate::types::{Incarnation, Peer};
 
-/// Returns `clock`, which defaults to the wall-clock time in microseconds, raised above `last` if necessary.
+/// Returns the incarnation number for a new start: `clock`, or by default the wall-clock time in microseconds. It is
+/// raised above `last`, the previous start's number, in case the clock went backwards.
 pub(crate) fn next_incarnation(clock: Option<Incarnation>, last: Option<Incarnation>) -> Incarnation {
     let clock = clock.unwrap_or_else(|| {
         let micros = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
@@ -29,7 +30,7 @@ pub(crate) struct Slot<T: AsRef<LinkDriver>> {
     starting: Mutex<()>,
 }
 
-// A panic in a report halts the driver, so a caller never sees it half updated.
+// A panic in a call to the router halts the driver, so a caller never sees the driver's state half updated.
 impl<T: AsRef<LinkDriver>> UnwindSafe for Slot<T> {}
 impl<T: AsRef<LinkDriver>> RefUnwindSafe for Slot<T> {}
 

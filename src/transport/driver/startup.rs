@@ -1,5 +1,9 @@
 //! Decides when discovery has settled, and which problem the transport has. Sans-IO.
 //!
+//! Discovery has *settled* once a starting node has finished its initial search for peers. A *refusal* is a link
+//! handshake that one end has rejected. A peer is *sought* if this node was trying to link with it, as opposed to an
+//! unknown node that dialled in.
+//!
 //! ```text
 //!                every known node tried once           a session, a refusal,
 //!   first round ────────────────────────────▶ retrying ─────────────────────▶ settled
@@ -21,7 +25,7 @@ use crate::types::NodeId;
 
 /// The limit on refusals that a [`Problem::Refused`] lists.
 const MAX_REFUSALS: usize = 16;
-/// Limits on the logged refusals that are remembered, for nodes that this one sought and for others.
+/// How many logged refusals are remembered in order to suppress repeats: of sought peers, and of all other nodes.
 const MAX_LOGGED_SOUGHT: usize = 1024;
 const MAX_LOGGED_OTHERS: usize = 64;
 
@@ -58,17 +62,19 @@ impl Startup {
         self.refusals.clear();
     }
 
-    /// Records that a node that this one sought has refused it.
+    /// Records that a sought peer has refused this node. Ignored once discovery has settled or any session has begun.
     pub(super) fn handle_refused(&mut self, peer: String, reason: String) {
         if !self.is_settled() && !self.linked && self.refusals.len() < MAX_REFUSALS {
             self.refusals.insert(peer, reason);
         }
     }
 
+    /// Records why the transport cannot receive, or with `None` that it can again.
     pub(super) fn handle_offline(&mut self, reason: Option<String>) {
         self.offline = reason;
     }
 
+    /// Marks discovery as settled, which ends the wait for unreachable nodes.
     pub(super) fn settle(&mut self) {
         self.retries = None;
     }
@@ -123,6 +129,8 @@ impl Awaited {
         self.known.iter().map(NodeId::to_string).collect()
     }
 
+    /// Records that a session with `node` has begun. The node counts as tried only when `poll` finds that both ends
+    /// have confirmed the session.
     pub(crate) fn handle_linked(&mut self, node: &NodeId) {
         if self.untried.contains(node) {
             self.up.insert(node.clone());
@@ -156,8 +164,8 @@ impl Awaited {
     }
 }
 
-/// Deduplicates refusal logs: one line per node and cause. Inbound connections can claim any number of names, so
-/// after [`MAX_LOGGED_OTHERS`] lines about them no more are logged until a session begins or resumes.
+/// Deduplicates refusal logs: one line per node and cause. Inbound connections can claim any number of names, so after
+/// [`MAX_LOGGED_OTHERS`] lines about such unknown nodes no more are logged until a session begins or resumes.
 #[derive(Debug, Default)]
 pub(super) struct RefusalLog {
     sought: BTreeSet<String>,
@@ -165,6 +173,7 @@ pub(super) struct RefusalLog {
 }
 
 impl RefusalLog {
+    /// Returns `true` if this refusal has not been logged yet and is within the limits, and remembers it.
     pub(super) fn should_log(&mut self, sought: bool, node: &str, refusal: &Refusal) -> bool {
         let line = format!("{node:?}: {refusal}");
         if !sought {

@@ -2,6 +2,9 @@
 //!
 //! Each pass reads input, fires timers, runs effects, handles their events, advances discovery and writes, in
 //! that order. Timers come after the input, so that a peer whose packets were waiting is not judged silent.
+//!
+//! The *link layer* is the sans-IO session protocol, and its *effects* are the actions that it asks for, mostly calls
+//! to the router. Discovery has *settled* once a starting node has finished its initial search for peers.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -29,7 +32,8 @@ pub(crate) trait Io: Send + 'static {
     /// How long timers wait after a pause of the process, so that readers can process buffered input first.
     const PAUSE_GRACE: Duration = Duration::from_millis(20);
 
-    /// Returns `true` while the task must do nothing. Wake it when that ends.
+    /// Returns `true` while the transport simulates a suspended process, as the in-memory network's `freeze` does for
+    /// tests. The driver's task then reads, writes and times out nothing. The transport must wake it afterwards.
     fn is_frozen(&self) -> bool {
         false
     }
@@ -43,11 +47,12 @@ pub(crate) trait Io: Send + 'static {
     /// Handles a session that became suspect or ended.
     fn handle_unlinked(&mut self, _node: &NodeId) {}
 
-    /// Handles a refused handshake. Returns whether the local node sought this peer, as opposed to being
-    /// dialled by an unknown one.
+    /// Handles a refused handshake. Returns `true` if the local node was trying to link with this peer, and `false` if
+    /// an unknown node dialled in. Only the former kind of refusal can keep a starting node from becoming ready.
     fn handle_refused(&mut self, raw: RawId, node: Option<&NodeId>, refusal: &Refusal) -> bool;
 
-    /// Handles a raise of the local incarnation.
+    /// Tells discovery the local node's new identity. The link layer raises the incarnation during the start if a peer
+    /// has already seen this name with an equal or higher one.
     fn handle_reborn(&mut self, _me: Peer) {}
 
     /// Starts the dials and other steps of discovery that are due.
@@ -56,10 +61,11 @@ pub(crate) trait Io: Send + 'static {
     /// Returns whether each node known so far is linked or has been tried. Called until discovery settles.
     fn poll_tried(&mut self, now: Time) -> bool;
 
-    /// Returns the other nodes or seeds that are known to exist. Called only while none has answered.
+    /// Returns the other nodes or seeds that are known to exist. Called only while none has answered, to decide whether
+    /// the start should keep waiting for them.
     fn unreachable(&self) -> Vec<String>;
 
-    /// Handles the end of initial discovery.
+    /// Called once when initial discovery ends, just before the router is told.
     fn handle_settled(&mut self) {}
 
     /// Writes the link layer's output, if the connections have no tasks of their own.
@@ -119,6 +125,7 @@ impl<I> Drop for Task<I> {
 
 // The loop.
 impl<I: Io> Task<I> {
+    /// Runs passes until a stop is requested, then ends the sessions unless the stop is an abort.
     async fn run(mut self) {
         let shared = self.shared.clone();
         let driver = (*shared).as_ref();
@@ -139,14 +146,14 @@ impl<I: Io> Task<I> {
         if !driver.is_halted() {
             self.goodbye(driver).await;
         }
-        // Another task may be in the middle of a report.
+        // Another task may be in the middle of a call to the router, and no such call may outlast the shutdown.
         driver.stop(Stop::Abort);
         while driver.state.write().is_reporting() {
             driver.finish_reports().await;
         }
     }
 
-    /// Returns whether more input is waiting.
+    /// Runs one pass of the event loop, from reading input to writing output. Returns whether more input is waiting.
     fn pass(&mut self, driver: &LinkDriver) -> bool {
         driver.state.write().awake = true;
         let more = self.io.read();
@@ -237,6 +244,7 @@ impl<I: Io> Task<I> {
 
 // Events and start-up.
 impl<I: Io> Task<I> {
+    /// Passes one event on to the transport's `Io` and to the start-up state, and logs a refused handshake.
     fn handle(&mut self, driver: &LinkDriver, event: Event) {
         match event {
             Event::Linked(node) => {
@@ -253,7 +261,8 @@ impl<I: Io> Task<I> {
                 if self.refusal_log.should_log(sought, node, &refusal) {
                     tracing::warn!(me = %driver.node, node, refusal = %reason, "link refused");
                 }
-                // `Known` and `Superseded` concern one incarnation, so they do not show a wrong configuration.
+                // `Known` (a stale incarnation) and `Superseded` (a name in use) concern one incarnation, so they do
+                // not show a wrong configuration.
                 if sought && !matches!(refusal, Refusal::Known { .. } | Refusal::Superseded { .. }) {
                     self.startup.handle_refused(node.to_owned(), reason);
                 }
@@ -275,14 +284,15 @@ impl<I: Io> Task<I> {
         }
     }
 
-    /// Fails the start or, after it, tells the router. Then ends all sessions and stops.
+    /// Gives up this node's name, which another process holds as incarnation `live`. Fails the start or, if the start
+    /// is over, tells the router. Then ends all sessions and stops.
     fn lose_name(&mut self, driver: &LinkDriver, live: Incarnation) {
         if driver.is_starting() {
             self.alive.send_replace(Phase::Superseded(live));
         } else {
             tracing::error!(me = %driver.node, %live, "another live node has this name; shutting down");
             let by = Peer::new(driver.node.clone(), live);
-            // Before the peers go down, so that the router stops instead of concluding that it is alone.
+            // Tell the router before the peers go down, so that it stops instead of concluding that it is alone.
             driver.inbound.problem(Some(Problem::NameTaken { by: by.clone() }));
             driver.inbound.peer_up(by);
         }
@@ -303,7 +313,8 @@ impl<I: Io> Task<I> {
             let now = driver.now();
             let expired = self.startup.poll_expired(now);
             tried = self.io.poll_tried(now);
-            // Discovery may already know of a link or a refusal whose event is still queued.
+            // `poll_tried` may already count a link or a refusal whose event is still queued. Decide in the next pass,
+            // when `startup` has seen that event too.
             if !driver.state.write().events.is_empty() {
                 return;
             }

@@ -1,7 +1,8 @@
 //! The nodes and raw connections of the in-memory network.
 //!
-//! Writing a packet appends it to the receiver's inbox. A window per direction stands in for socket buffers
-//! and provides backpressure. Control messages do not count against it.
+//! Writing a packet appends it to the receiver's inbox. A window per direction stands in for socket buffers and
+//! provides backpressure. Only the router's frames count against it, and not the link layer's own control messages,
+//! such as pings.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ const WINDOW: usize = 4096;
 pub(super) struct NodeState {
     pub(super) peer: Peer,
     pub(super) driver: LinkDriver,
+    /// While true, the node's task does nothing, as if its process were suspended.
     pub(super) frozen: AtomicBool,
     /// While true, peers cannot write frames to this node.
     pub(super) slow: AtomicBool,
@@ -62,6 +64,7 @@ impl NodeState {
         self.driver.waker().notify_one();
     }
 
+    /// Appends to the node's inbox and wakes its task. A halted node discards the arrivals.
     pub(super) fn push(&self, arrivals: impl IntoIterator<Item = Arrival>) {
         {
             let mut inbox = self.inbox.lock();
@@ -154,6 +157,7 @@ impl Connection {
         below_window()
     }
 
+    /// Counts a frame that `side` has written against its window, until `release` is called for it.
     pub(super) fn sent(&self, side: usize, packet: &Packet) {
         self.in_flight[side].fetch_add(packet.weight(), Ordering::SeqCst);
     }
@@ -167,6 +171,7 @@ impl Connection {
         }
     }
 
+    /// Wakes the task of `side` if it is waiting for the window.
     pub(super) fn unblock(&self, side: usize) {
         if self.blocked[side].load(Ordering::SeqCst) && self.blocked[side].swap(false, Ordering::SeqCst) {
             self.ends[side].wake();

@@ -78,6 +78,7 @@ impl Faults {
         id
     }
 
+    /// Replaces the delay that this method last set for the direction. An empty range only removes it.
     pub(super) fn set_delay(&mut self, from: NodeId, to: NodeId, range: Range<Duration>) {
         if let Some(old) = self.delays.remove(&(from.clone(), to.clone())) {
             self.remove(old);

@@ -14,7 +14,7 @@ use crate::transport::driver::{Awaited, Io};
 use crate::transport::link::{Links, Output, RawId, Refusal, Time};
 use crate::types::NodeId;
 
-/// The number of arrivals processed before their effects are run.
+/// The number of inbox items that one pass of the driver's task reads before it delivers the resulting frames.
 const BATCH: usize = 512;
 
 pub(super) struct MemoryIo {
@@ -30,7 +30,8 @@ pub(super) struct MemoryIo {
     /// The time of the next dial to each node.
     redial: BTreeMap<NodeId, Time>,
     backoffs: BTreeMap<NodeId, Backoff>,
-    /// Nodes whose handshake was refused. Their terms can change only by a restart, which reconnects them.
+    /// Nodes whose handshake was refused. They are not dialled again: their configuration can change only by a restart,
+    /// which reconnects them.
     refused: BTreeSet<NodeId>,
     awaited: Awaited,
 }
@@ -42,9 +43,11 @@ impl Drop for MemoryIo {
 }
 
 impl Io for MemoryIo {
-    /// All input that has been sent is already in the inbox.
+    /// Timers need not wait for readers after a pause of the process: all input that has been sent is already in the
+    /// inbox.
     const PAUSE_GRACE: Duration = Duration::ZERO;
 
+    /// Returns `true` between `Network::freeze` and `Network::thaw`, which simulate a suspended process.
     fn is_frozen(&self) -> bool {
         self.end.frozen.load(Ordering::Acquire)
     }
@@ -95,7 +98,8 @@ impl Io for MemoryIo {
             if *at > now {
                 return true;
             }
-            // The network itself reconnects a partitioned pair when the partition heals.
+            // One attempt is enough, even if it fails: the network itself reconnects a partitioned pair when the
+            // partition heals.
             let is_running = self.network.connect(&self.end, node);
             if !is_running {
                 self.backoffs.remove(node);
@@ -150,6 +154,7 @@ impl MemoryIo {
         }
     }
 
+    /// Passes one inbox item to the link layer, and updates the connections and their windows to match.
     fn take(&mut self, links: &mut Links, item: Item, now: Time) {
         match item {
             Item::Opened(connection) => {
@@ -189,6 +194,7 @@ impl MemoryIo {
         self.redial.insert(node, self.end.driver.now() + wait);
     }
 
+    /// Sends a connection's output to its other end, until there is no more or its window is full.
     fn write_one(&mut self, raw: RawId) {
         let Some(connection) = self.connections.get(&raw).cloned() else { return };
         let side = connection.side(&self.end.peer.node);

@@ -379,6 +379,7 @@ impl Shared {
         Ok((end, (alive, untried)))
     }
 
+    /// Takes this incarnation off the network, breaks its connections and halts it.
     fn remove(&self, end: &Arc<NodeState>) {
         self.state.lock().remove(end);
         end.leave();
@@ -406,6 +407,7 @@ impl Shared {
         }
     }
 
+    /// Breaks the connection between two nodes and blocks both directions. Notifies `a`, and `b` if `b_sees` is true.
     fn cut(&self, a: &str, b: &str, b_sees: bool) {
         let Ok(a) = NodeId::new(a) else { return };
         let Ok(b) = NodeId::new(b) else { return };
@@ -415,6 +417,8 @@ impl Shared {
         state.cuts.insert((b, a));
     }
 
+    /// Removes the cuts for which `which(sender, receiver)` is true, and reconnects the nodes that have no cut left
+    /// between them.
     fn heal(&self, which: impl Fn(&NodeId, &NodeId) -> bool) {
         let mut state = self.state.lock();
         let healed: Vec<(NodeId, NodeId)> =

@@ -334,8 +334,9 @@ impl NatsBuilder {
         }
         check(&limits)?;
         check_link(&link)?;
-        // No ping or urgent frame can pass a chunk, so chunks are short. They count towards `queue_frames`, and
-        // must not reach that limit before `queue_bytes`.
+        // The link layer splits a long frame into chunks of `piece_bytes`. No ping or urgent frame can overtake a chunk
+        // that is being sent, so chunks should be short. But each counts towards `queue_frames`, so they must be long
+        // enough that a queue reaches `queue_bytes` first.
         let chunk = MIN_WINDOW.max((link.queue_bytes / link.queue_frames).saturating_mul(2));
         let link = LinkConfig { piece_bytes: link.piece_bytes.min(limits.message).min(chunk), ..link };
         Ok(NatsTransport::new(Settings { node, source, prefix, link, limits, on_event }))

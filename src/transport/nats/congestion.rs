@@ -1,10 +1,12 @@
 //! A delay-based congestion window, which keeps the queue on a slow line short. Sans-IO.
 //!
-//! All peers share a node's line to its server, and nothing overtakes a byte that the client has taken. Frames
+//! All peers share a node's line to its server, and nothing overtakes a byte that the NATS client has accepted. Frames
 //! therefore wait in the link layer, where pings and acknowledgements pass them, until two windows have capacity:
 //!
-//! * The window of the uplink. The node confirms it with messages to itself, so a frozen peer cannot hold it.
-//! * The window of the connection, which protects the peer's downlink. The peer's credit confirms it.
+//! * The window of the uplink. The node confirms it with messages to itself, so an unresponsive peer cannot keep it
+//!   full.
+//! * The window of the connection, which protects the peer's downlink. The peer confirms it with credit, its cumulative
+//!   report of the data that it has received.
 //!
 //! The sender marks positions in its output. The time until a mark is confirmed, and the bytes that were ahead of
 //! it, give the bytes that the path carries within the allowed delay. The window takes that size, but at most
@@ -18,6 +20,7 @@ use crate::transport::link::Time;
 /// The initial and smallest window, and the usual chunk size, in bytes. It takes 0.5 s at 256 kbit/s.
 pub(super) const MIN_WINDOW: usize = 16 << 10;
 
+/// A position in the output whose confirmation is timed, to measure the path.
 #[derive(Debug)]
 struct Mark {
     id: u64,
@@ -43,7 +46,8 @@ pub(super) struct CongestionWindow {
 }
 
 impl CongestionWindow {
-    /// Creates a window for links with this `ping_timeout`. A ping and its reply cross up to four queues.
+    /// Creates a window that allows a queueing delay of a twelfth of `ping_timeout`. A ping and its reply cross up to
+    /// four queues, so queueing takes at most a third of the timeout.
     pub(super) fn new(ping_timeout: Duration) -> Self {
         Self {
             target: ping_timeout / 12,
@@ -76,7 +80,8 @@ impl CongestionWindow {
         self.sent
     }
 
-    /// Returns whether there are unmarked bytes that fill the window, or make up half of it.
+    /// Returns whether the caller should set a mark: the bytes sent since the last one make up half of the window, or
+    /// there are some and the window is full. Only a confirmed mark frees capacity.
     pub(super) fn needs_mark(&self) -> bool {
         let unmarked = self.sent - self.marks.back().map_or(self.confirmed, |mark| mark.position);
         unmarked >= self.size / 2 || (unmarked > 0 && self.capacity() == 0)

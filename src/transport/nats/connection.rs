@@ -1,14 +1,17 @@
 //! A raw connection over NATS: a byte stream in each direction, split into numbered messages. Sans-IO.
 //!
+//! It carries the packets of the link layer, the session protocol above it. A packet holds either a *frame* (the
+//! router's data, or a chunk of it) or one of the link layer's own *control messages*, such as a ping.
+//!
 //! Packets are concatenated, each preceded by the lengths of its head and body (`u32`, little-endian). The
 //! stream is split without regard to packet boundaries, so small packets share a message and a large packet
 //! spans several. Messages must arrive in sequence. This layer never retransmits: a gap breaks the
 //! connection, and the link layer recovers.
 //!
-//! NATS drops messages for a slow subscriber, so the sender uses credit-based flow control. The receiver
-//! reports the cumulative cost of the messages that it has received, and the sender holds back frames while a
-//! full window is in flight. After a loss the next connection starts with a quarter of the window, which then
-//! grows by a quarter for each window acknowledged.
+//! NATS drops messages for a slow subscriber, so the sender uses credit-based flow control. A message's *cost* is its
+//! length, but at least 4 KiB. The receiver reports the cumulative cost of the messages that it has received (its
+//! *credit*), and the sender holds back frames while a full window is in flight. After a loss the next connection
+//! starts with a quarter of the window, which then grows by a quarter for each window acknowledged.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -47,7 +50,8 @@ pub(super) struct RawConnection {
     pub(super) key: Key,
     pub(super) node: NodeId,
     pub(super) instance: InstanceId,
-    /// The peer's epoch when the connection was opened.
+    /// The peer's count of its reconnects to NATS when the connection was opened. A higher count makes the connection
+    /// obsolete.
     pub(super) epoch: u64,
     out: Outgoing,
     /// The next sequence number expected from the peer.
@@ -126,6 +130,7 @@ impl RawConnection {
         self.out.bytes < message && !self.out.is_full()
     }
 
+    /// Returns the number of stream bytes that are buffered for sending.
     pub(super) fn pending(&self) -> usize {
         self.out.bytes
     }
@@ -140,6 +145,7 @@ impl RawConnection {
         self.out.sent
     }
 
+    /// Appends a packet, with its length fields, to the outgoing stream.
     pub(super) fn push(&mut self, packet: Packet) {
         let out = &mut self.out;
         let mut head = BytesMut::with_capacity(PREFIX + packet.head.len());
@@ -248,6 +254,7 @@ impl RawConnection {
     }
 }
 
+/// Returns how much of the flow-control window a message with `len` stream bytes uses.
 fn cost(len: usize) -> u64 {
     (len as u64).max(MIN_COST)
 }
@@ -257,6 +264,7 @@ impl Outgoing {
         self.sent - self.acknowledged >= self.window
     }
 
+    /// Moves the first `len` buffered bytes to `to`.
     fn take(&mut self, mut len: usize, to: &mut BytesMut) {
         self.bytes -= len;
         while len > 0 {
@@ -295,6 +303,7 @@ impl Lengths {
 }
 
 impl Assembler {
+    /// Takes the next bytes of the stream, and appends the packets that they complete to `into`.
     fn feed(&mut self, mut segment: Bytes, into: &mut Vec<Packet>) -> Result<(), BreakReason> {
         while !segment.is_empty() {
             if self.partial.is_empty() {

@@ -1,5 +1,8 @@
-//! Heartbeat-based discovery and dial scheduling. Sans-IO: presence announcements and the time go in; dials
-//! and heartbeats come out.
+//! Heartbeat-based discovery and dial scheduling. Sans-IO: presence announcements and the time go in; dials and
+//! heartbeats come out.
+//!
+//! An *instance* is one run of a node, identified by a random id. Its *epoch* counts its reconnects to NATS. To *dial*
+//! is to request a raw connection with an `Open` message, which the peer answers with `Accept`.
 //!
 //! Of each pair of nodes only the one with the lower name dials, so a pair has one raw connection. Retries
 //! use exponential backoff with jitter. An instance without a connection is forgotten after three missed
@@ -69,7 +72,8 @@ struct RemoteInstance {
     expires: Time,
     dial: Dial,
     backoff: Backoff,
-    /// The dialer number of the latest `Open`. Its `Accept` is valid until the next `Open` is sent.
+    /// The random number that identifies the latest `Open` to this instance. Its `Accept` is valid until the next
+    /// `Open` is sent.
     dialer: Option<u64>,
     /// The timeout for the reply to the next `Open`.
     dial_timeout: Duration,

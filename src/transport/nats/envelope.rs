@@ -9,6 +9,9 @@
 //! ```
 //!
 //! Fixed-width integers are little-endian. Decoding never panics and does not copy stream data.
+//!
+//! A *raw connection* is a byte stream between two nodes, emulated with numbered `Data` messages. The *dialer* requests
+//! it and the *acceptor* accepts it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -97,8 +100,8 @@ pub(super) enum Envelope {
         taken: u64,
         segment: Bytes,
     },
-    /// Returns flow-control credit: `taken` is the total cost of the data messages that the sender has
-    /// received.
+    /// Returns flow-control credit: `taken` is the total cost of the data messages that the sender of this message has
+    /// received. A message costs its number of stream bytes, but at least 4 KiB.
     Credit {
         key: Key,
         taken: u64,

@@ -1,7 +1,8 @@
 //! Connects to NATS, and leaves a silent server before the sessions time out.
 //!
-//! The client's pings cannot do this. Only a `PONG` answers one, and both wait behind data, so a short interval
-//! disconnects a busy line. Here any received byte counts, and the subscriptions' probes cause some on an idle one.
+//! The NATS client's own pings cannot detect the silence in time. Only a `PONG` answers one, and both wait behind data,
+//! so a short interval disconnects a busy line. Here any received byte counts as a sign of life. On an idle line, the
+//! test messages that the node publishes to its own subscriptions provide those bytes.
 //!
 //! After a silence, new clients connect in a staggered race, so an unreachable address or a load balancer that
 //! picks the frozen server again costs one step and not a connection timeout. The first to connect replaces the
@@ -45,7 +46,8 @@ struct Connector {
     signals: Arc<Signals>,
 }
 
-/// The facts about a client that the transport has connected.
+/// The state needed to replace a client that the transport has connected itself, as opposed to one that the application
+/// has supplied.
 struct Owned {
     connector: Arc<Connector>,
     /// The servers that the cluster has advertised, unless the options ignore them.
@@ -54,6 +56,7 @@ struct Owned {
     is_current: Arc<AtomicBool>,
 }
 
+/// The result of a successful attempt to find a responsive server.
 enum Outcome {
     Connected(Box<(Client, Owned)>),
     /// The supplied client should reconnect.
@@ -114,7 +117,8 @@ impl Connector {
 }
 
 impl Owned {
-    /// Returns the first servers of the attempts that begin at `step`. `None` leaves the choice to the client.
+    /// Returns one entry for each connection attempt that begins at `step` of the race: the server that it tries first.
+    /// `None` leaves the choice to the client.
     fn targets(&self, step: usize) -> Vec<Option<ServerAddr>> {
         let Some(index) = step.checked_sub(1) else { return vec![None] };
         let servers = &self.connector.servers;
@@ -215,6 +219,7 @@ impl Failover {
         None
     }
 
+    /// Abandons any race, and restarts the wait for silence.
     fn reset(&mut self, now: Time) {
         self.silence = TickTimeout::new(now, self.timeout);
         self.step = 0;
@@ -223,6 +228,8 @@ impl Failover {
         self.attempts.clear();
     }
 
+    /// Creates the attempts of the race's current step. A supplied client gets only one, which checks whether a
+    /// reconnect would help.
     fn attempts_of_step(&self, client: &Client) -> Vec<Attempt> {
         let Some(owned) = &self.owned else {
             return if self.step == 0 { vec![Box::pin(find_server(client.clone()))] } else { Vec::new() };
@@ -233,6 +240,8 @@ impl Failover {
         owned.targets(self.step).into_iter().map(attempt).collect()
     }
 
+    /// Acts on a won race: returns the new client that replaces `old`, or tells a supplied client to reconnect and
+    /// returns `None`.
     fn finish(&mut self, old: &Client, outcome: Outcome) -> Option<Client> {
         let Outcome::Connected(connected) = outcome else {
             let client = old.clone();

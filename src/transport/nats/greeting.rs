@@ -1,4 +1,5 @@
-//! Finds the servers that are responsive. A frozen server still accepts connections, but sends no `INFO` line.
+//! Finds the servers that are responsive. A NATS server *greets* each new connection with an `INFO` line. A suspended
+//! server *hangs*: its host still accepts connections, but no greeting follows.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use tokio::net::TcpStream;
 use super::within;
 use crate::sync::Mutex;
 
-/// A server that neither greets nor refuses within this time hangs.
+/// A server that neither greets nor refuses the connection within this time counts as hanging.
 const GREETING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Returns the start of the server's `INFO` line. A server that expects TLS or a WebSocket handshake first sends none.

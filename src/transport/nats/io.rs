@@ -1,4 +1,7 @@
 //! The I/O of a NATS node: drives discovery and the raw connections over its connection to the server.
+//!
+//! A *raw connection* is a byte stream to one peer, emulated with numbered NATS messages. The *link layer* runs a
+//! reliable session on top of it. *Credit* is a receiver's flow-control report of how much it has received.
 
 mod traffic;
 
@@ -23,7 +26,7 @@ use crate::transport::driver::{Event, Io};
 use crate::transport::link::{Packet, RawId, Refusal, Time};
 use crate::types::{NodeId, Peer};
 
-/// The number of messages processed before their effects are carried out.
+/// The number of NATS messages that one pass of the driver's task reads before it delivers the resulting frames.
 const BATCH: usize = 256;
 /// The interval for polling the client's connection state, in case the client reports no events.
 const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -71,13 +74,15 @@ impl Io for NatsIo {
 
     fn handle_refused(&mut self, raw: RawId, _: Option<&NodeId>, refusal: &Refusal) -> bool {
         self.end.stats().refused += 1;
-        // After `Known`, the node returns with a higher incarnation.
+        // Stop dialling an instance whose handshake was refused. The exception is `Known` (a stale incarnation), after
+        // which the refused node retries with a higher one.
         if let Some(instance) = self.connections.instance_of(raw)
             && !matches!(refusal, Refusal::Known { .. })
         {
             self.directory.refused(instance);
         }
-        // Every peer counts as sought: both ends have discovered each other, and only their names decide which dials.
+        // `true` says that this node was trying to link with the peer. That holds for every peer here, whoever dialled:
+        // both ends have discovered each other, and only their names decide which dials.
         true
     }
 
@@ -240,6 +245,7 @@ impl NatsIo {
         }
     }
 
+    /// Reports that the node cannot receive from NATS, closes all raw connections and pauses discovery.
     fn go_offline(&mut self, reason: String, now: Time) {
         tracing::warn!(me = %self.end.driver.node(), reason, "this node cannot receive from NATS");
         self.end.driver.push(Event::Offline(Some(reason)));
@@ -251,6 +257,7 @@ impl NatsIo {
         self.writer.reset();
     }
 
+    /// Reports that the node can receive again, resumes discovery and tells the peers, so that they reconnect.
     fn go_online(&mut self, now: Time) {
         self.end.driver.push(Event::Offline(None));
         self.directory.handle_reconnect(now);
@@ -273,8 +280,8 @@ impl NatsIo {
 
 // Output of the connections.
 impl NatsIo {
-    /// Probes the connections whose handshake is incomplete. Each end then waits for the other's next
-    /// message, and a loss is detected only when a later message arrives.
+    /// Sends an empty data message on the connections whose link handshake is overdue. During the handshake each end
+    /// waits for the other's next message, and a loss is detected only when a later message arrives.
     fn probe_unlinked(&mut self, now: Time) {
         while let Some(raw) = self.connections.pop_due_probe(now) {
             let Some(connection) = self.connections.get_mut(raw) else { continue };

@@ -63,7 +63,7 @@ impl Inner {
             early: VecDeque::new(),
             round_trip: Duration::MAX,
         };
-        // The probe closes a connection that never existed, so every receiver ignores it.
+        // The loopback test message is a `Close` of a connection that never existed, so every receiver ignores it.
         let key = Key { dialer: instance.0, acceptor: random()? };
         let probe = Envelope::Close { key }.encode();
         let [own, ..] = subjects.lanes(node, instance);

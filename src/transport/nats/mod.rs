@@ -265,7 +265,8 @@ impl NatsTransport {
         Self(Arc::new(Inner { settings, slot: Slot::new(), crashed: AtomicBool::new(false) }))
     }
 
-    /// Discards the frames that a crashed node cannot send.
+    /// Turns a send error into success after a simulated crash. A killed process would see no error, and the router
+    /// must not conclude from one that the frame had no receiver.
     fn unless_crashed(&self, sent: Result<(), SendError>) -> Result<(), SendError> {
         match sent {
             Err(_) if self.0.crashed.load(Ordering::Acquire) => Ok(()),

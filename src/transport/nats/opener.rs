@@ -1,4 +1,7 @@
 //! Creates the state of new raw connections, and chooses their initial send windows.
+//!
+//! A *raw connection* is a byte stream to one *instance* (one run of a remote node), emulated with NATS messages. Its
+//! send window limits the bytes that the peer has not yet confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

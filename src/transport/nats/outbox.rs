@@ -19,7 +19,8 @@ impl Outbox {
         self.messages.is_empty()
     }
 
-    /// Returns `true` if the connections must leave their output in the link layer. [`Outbox::push`] still succeeds.
+    /// Returns `true` if the outbox has reached its byte limit, so that the connections must hold back their output.
+    /// [`Outbox::push`] still succeeds.
     pub(super) fn is_full(&self) -> bool {
         self.bytes >= MAX_BYTES
     }

@@ -1,5 +1,9 @@
-//! Turns the link layer's output into NATS messages. Connections take turns, and their frames wait for the
-//! [congestion windows](super::congestion). Control messages wait for neither window.
+//! Turns the link layer's output into NATS messages. Connections take turns, and their frames wait for the [congestion
+//! windows](super::congestion). There are two windows: the connection's own, and that of the *uplink*, the line to the
+//! NATS server that all connections share. The link layer's control messages, such as pings, wait for neither.
+//!
+//! A *mark* is a position in the output whose confirmation frees and resizes a window. The peer confirms a connection's
+//! marks with flow-control credit. A mark of the uplink is a message that the node sends to itself through the server.
 
 use std::time::Duration;
 
@@ -101,6 +105,7 @@ impl Writer {
         self.publish_with(subject, None, payload);
     }
 
+    /// Like `publish`, with a reply subject on which the server reports that `subject` has no subscriber.
     pub(super) fn publish_with(&mut self, subject: Subject, reply: Option<Subject>, payload: Bytes) {
         self.outbox.push(OutboundMessage { subject, payload, reply, headers: None });
     }
@@ -169,6 +174,8 @@ impl Writer {
         }
     }
 
+    /// Sends the uplink's current position to this node itself. Its return confirms that the server has received all
+    /// earlier bytes.
     fn publish_mark(&mut self, now: Time) {
         self.uplink.marked_at = now;
         let mark = Envelope::Credit { key: self.uplink.key, taken: self.uplink.window.position() };

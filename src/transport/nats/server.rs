@@ -122,7 +122,8 @@ impl ServerConnection {
         self.client.connection_state() == State::Connected && !missed && !self.is_closed()
     }
 
-    /// Runs the subscriptions' watchdog, and returns the probes to publish; see [`Subscriptions::check`].
+    /// Renews the subscriptions if they have stopped receiving, and returns the test messages that the caller must
+    /// publish to silent ones; see [`Subscriptions::check`].
     pub(super) fn check_subscriptions(
         &mut self,
         connected: bool,

@@ -76,11 +76,13 @@ impl Subjects {
         format!("{}.{REPLY_TOKEN}", self.of(node, instance))
     }
 
+    /// Returns the leading tokens of all subjects of one instance.
     fn of(&self, node: &NodeId, instance: InstanceId) -> String {
         format!("{}.node.{}.{:016x}", self.base, token(node.as_str()), instance.0)
     }
 }
 
+/// Turns a name into a valid subject token: the name itself if it is short and plain, and otherwise its hash.
 fn token(name: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     if !name.is_empty() && name.len() <= MAX_PLAIN && name.bytes().all(plain) {

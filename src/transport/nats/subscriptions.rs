@@ -1,4 +1,5 @@
-//! The three subscriptions of a node, and the watchdog that renews them when they stop receiving.
+//! The three subscriptions of a node, and the watchdog that renews them when they stop receiving. They are the *inbox*
+//! (traffic for this node), the *name* (other processes' claims to this node's name) and *presence* (heartbeats).
 //!
 //! A server drops a subscription whose permission is revoked, and the client never renews it. The server's
 //! error reveals that at once, but a client supplied by the application does not pass errors on. The watchdog
@@ -28,8 +29,9 @@ use crate::transport::link::Time;
 const BATCH: usize = 64;
 /// The watchdog's ticks per `ping_timeout`. Counting ticks discounts a pause of the process.
 const TICKS_PER_TIMEOUT: u32 = 12;
-/// The limits of the inbox, the name and the presence subscription. On a slow line a probe waits behind a window of
-/// data. The acknowledgements of that data reach only the inbox, and the loss of the other two is less urgent.
+/// The limits of the inbox, the name and the presence subscription. The last two may be silent for much longer: on a
+/// slow line a probe waits behind queued data, whose acknowledgements keep only the inbox receiving. Their loss is also
+/// less urgent.
 const LIMITS: [SilenceLimits; 3] = [
     SilenceLimits { probe_after: 2, lost_after: 12 },
     SilenceLimits { probe_after: 6, lost_after: 144 },
@@ -175,7 +177,8 @@ impl Subscriptions {
         topics.map(|(topic, _)| (topic.probe.clone(), self.probe.clone())).collect()
     }
 
-    /// Returns which subscriptions to probe.
+    /// Advances the watchdog by one tick, and subscribes again if a subscription is lost. Returns which subscriptions
+    /// to probe.
     fn on_tick(&mut self, client: &Client) -> [bool; 3] {
         match &mut self.state {
             State::Receiving => {

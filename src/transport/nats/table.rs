@@ -1,4 +1,7 @@
 //! The open raw connections of a NATS node, their indexes, and the work that is pending on them.
+//!
+//! A *raw connection* is a byte stream to one *instance* (one run of a remote node), emulated with NATS messages.
+//! *Credit* is a receiver's flow-control report of how much it has received.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +16,8 @@ use crate::transport::link::{RawId, Time};
 /// A raw connection, with its congestion window and its subjects.
 pub(super) struct Connection {
     pub(super) wire: RawConnection,
-    /// Its marks are numbered by [`RawConnection::sent`].
+    /// The congestion window. It identifies positions in the output by [`RawConnection::sent`], so that the peer's
+    /// credit confirms them.
     pub(super) window: CongestionWindow,
     /// The peer's subjects, by lane.
     pub(super) subjects: [Subject; 3],
@@ -22,6 +26,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// Applies the peer's cumulative credit to the flow-control window and to the congestion window.
     pub(super) fn handle_credit(&mut self, taken: u64, now: Time) {
         self.wire.acknowledged(taken);
         if taken <= self.wire.sent() {
@@ -38,8 +43,8 @@ pub(super) struct ConnectionTable {
     open: BTreeMap<RawId, Connection>,
     keys: BTreeMap<Key, RawId>,
     instances: BTreeMap<InstanceId, RawId>,
-    /// The instances of connections closed during this pass of the driver's task, whose refusals may not have been
-    /// handled yet.
+    /// The instances of connections closed during this pass of the driver's task, so that a refused handshake that is
+    /// handled later in the pass can still be attributed to its instance.
     closed: BTreeMap<RawId, InstanceId>,
     /// Connections that have output but no capacity.
     blocked: BTreeSet<RawId>,
@@ -117,7 +122,8 @@ impl ConnectionTable {
         Some(wire.instance)
     }
 
-    /// Forgets the instances of the removed connections.
+    /// Forgets the instances of the removed connections. Call this at the start of a pass of the driver's task, when
+    /// the previous pass has handled their refused handshakes.
     pub(super) fn forget_closed(&mut self) {
         self.closed.clear();
     }

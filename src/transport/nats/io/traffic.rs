@@ -1,9 +1,10 @@
 //! The raw connections of a NATS node. This module dispatches incoming NATS messages, and opens and closes
 //! connections.
 //!
-//! There is at most one raw connection per remote instance. Any NATS message can be lost, so no step depends
-//! on a single one: `Open` is retried, `Close` is repeated while data keeps arriving, and an empty data
-//! message probes a connection that makes no progress.
+//! A *raw connection* is a byte stream emulated with numbered NATS messages. There is at most one per remote
+//! *instance*, which is one run of a node. Any NATS message can be lost, so no step depends on a single one: `Open` is
+//! retried, `Close` is repeated while data keeps arriving, and an empty data message probes a connection that makes no
+//! progress.
 
 use async_nats::{Message, StatusCode};
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use crate::transport::nats::subject::{InstanceId, connection_of_reply};
 
 // Input.
 impl NatsIo {
+    /// Decodes one incoming NATS message and passes it to the handler for its kind.
     pub(super) fn handle_message(&mut self, message: &Message) {
         if let Some(status) = message.status {
             // The peer has exited or lost NATS. Close now instead of waiting for a timeout.
@@ -72,6 +74,8 @@ impl NatsIo {
         }
     }
 
+    /// Records a peer's announcement of itself. Closes the connection to it if it has reconnected to NATS since, and
+    /// answers if the directory asks for that.
     fn on_presence(&mut self, presence: &Presence) {
         if self.leaving {
             return;
@@ -90,7 +94,8 @@ impl NatsIo {
         }
     }
 
-    /// Closes the instance's connection if it dates from before `epoch`.
+    /// Closes the connection to an instance that has reconnected to NATS since it was opened, because the instance has
+    /// dropped its end. `epoch` is the instance's current count of reconnects.
     fn close_old(&mut self, instance: InstanceId, epoch: u64) {
         let Some(raw) = self.connections.id_of_instance(instance) else { return };
         if self.connections.get(raw).is_some_and(|connection| connection.wire.epoch < epoch) {
@@ -117,6 +122,7 @@ impl NatsIo {
         }
     }
 
+    /// Handles a reply that another process holds the local name, which fails a start that is in progress.
     fn on_taken(&mut self, holder: &Presence) {
         let me = self.directory.presence(PresenceKind::Answer, 0);
         let ours = holder.node == me.node && holder.instance != me.instance;
@@ -126,6 +132,7 @@ impl NatsIo {
         }
     }
 
+    /// Accepts a peer's request for a raw connection. Only a peer with a lower name may send one.
     fn on_open(&mut self, from: Presence, dialer: u64, window: u32) {
         if self.leaving || from.node >= *self.end.driver.node() || from.kind == PresenceKind::Leaving {
             return;
@@ -155,6 +162,7 @@ impl NatsIo {
         self.open(key, Remote { node: from.node, instance: from.instance, epoch: from.epoch, window });
     }
 
+    /// Opens the raw connection that this node has requested, unless the request is no longer pending.
     fn on_accept(&mut self, key: Key, window: u32) {
         let Some(PendingDial { node, instance, epoch }) = self.directory.pending_dial(key.dialer) else {
             return;
@@ -164,6 +172,8 @@ impl NatsIo {
         }
     }
 
+    /// Passes the packets that a data message completes to the link layer, and applies the flow-control credit `taken`.
+    /// Closes the connection if a message is missing or malformed.
     fn on_data(&mut self, key: Key, number: u64, taken: u64, segment: Bytes) {
         let Some(raw) = self.connections.id_of_key(key) else {
             self.repeat_close(key);
@@ -230,6 +240,7 @@ impl NatsIo {
         }
     }
 
+    /// Removes a connection and lets the directory schedule a redial. Tells neither the peer nor the link layer.
     pub(super) fn forget(&mut self, raw: RawId) {
         if let Some(instance) = self.connections.remove(raw) {
             self.directory.closed(instance, self.end.driver.now());
