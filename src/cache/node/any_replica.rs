@@ -1,8 +1,12 @@
 //! A common interface to the two kinds of replica.
 //!
-//! In a plain cache, the owners of a partition elect its primary among themselves ([`replica`]). In a
-//! `Strong` cache, a consensus group chooses it (feature `consensus`). All replicas of a cache are of the
-//! same kind. This module only dispatches; the methods are documented on the underlying types.
+//! In a plain cache, the owners of a partition elect its primary among themselves ([`replica`]). In a `Strong` cache, a
+//! consensus group chooses it (feature `consensus`). All replicas of a cache are of the same kind. This module only
+//! dispatches; the underlying types document the methods in full.
+//!
+//! A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//! primary. A config is *effective* once no older primary can commit and a majority of its owners has every earlier
+//! write. Only a plain cache lets both sides of a network split write, and *merges* their replicas afterwards.
 
 use std::time::Duration;
 
@@ -37,6 +41,7 @@ pub(super) enum Replica {
 
 #[cfg(feature = "consensus")]
 impl<'a> InputContext<'a> {
+    /// Returns the context for a `Strong` replica, or `None` if the shard has no consensus state.
     fn strong(self) -> Option<StrongContext<'a>> {
         let strong = self.strong?;
         Some(StrongContext { base: self.base, consensus: strong.consensus(), leases: strong.leases() })
@@ -82,6 +87,7 @@ impl Replica {
         }
     }
 
+    /// Returns the epoch in which this node accepts operations as primary, if it does.
     pub(super) fn serving(&self) -> Option<&Epoch> {
         either!(self, replica => replica.serving())
     }
@@ -106,6 +112,7 @@ impl Replica {
         }
     }
 
+    /// Returns the newest config that a `Strong` replica knows its consensus group to have decided.
     #[cfg(feature = "consensus")]
     pub(super) fn decided(&self) -> Option<&Decided> {
         match self {
@@ -114,10 +121,12 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if this node is an owner with a complete replica.
     pub(super) fn is_active(&self) -> bool {
         either!(self, replica => replica.is_active())
     }
 
+    /// Returns `true` if this node is merging another replica after a split, or holds writes that the primary may lack.
     pub(super) fn is_merging(&self) -> bool {
         match self {
             Replica::Plain(replica) => replica.is_merging(),
@@ -126,6 +135,8 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if this node, `me`, is a plain primary and a majority of the owners has a write of its epoch. Any
+    /// successor then knows of that epoch, which the writes of a message history rely on.
     pub(super) fn has_replicated_epoch(&self, me: &Peer) -> bool {
         match self {
             Replica::Plain(replica) => replica.has_replicated_epoch(me),
@@ -134,6 +145,8 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if this node is a plain primary whose config is not effective yet. With `require_majority`, the
+    /// shard delays its first membership report to a peer until then, because that report must follow all configs.
     pub(super) fn awaits_effect(&self) -> bool {
         match self {
             Replica::Plain(replica) => replica.awaits_effect(),
@@ -142,6 +155,8 @@ impl Replica {
         }
     }
 
+    /// Returns `true` if this node is a plain primary, and a follower has yet to report its last write. That follower
+    /// may turn out to have writes to merge.
     pub(super) fn awaits_position(&self) -> bool {
         match self {
             Replica::Plain(replica) => replica.awaits_position(),
@@ -154,6 +169,7 @@ impl Replica {
         either!(self, replica => replica.state())
     }
 
+    /// Returns the newest config that this node knows.
     pub(super) fn config(&self) -> Option<&Config> {
         either!(self, replica => replica.config())
     }
@@ -162,14 +178,17 @@ impl Replica {
         either!(self, replica => replica.store())
     }
 
+    /// Returns the version of the last applied write.
     pub(super) fn end(&self) -> Option<&Version> {
         either!(self, replica => replica.end())
     }
 
+    /// Returns each lagging owner with its number of unacknowledged writes, or `None` if this node is not the primary.
     pub(super) fn lagging_owners(&self) -> Option<Vec<(Peer, u64)>> {
         either!(self, replica => replica.lagging_owners())
     }
 
+    /// Returns whether the replica has the write `at_least`, may still receive it, or never will.
     pub(super) fn covers(&self, at_least: &Version) -> Coverage {
         either!(self, replica => replica.covers(at_least))
     }
@@ -202,6 +221,8 @@ impl Replica {
 
 // Inputs.
 impl Replica {
+    /// Handles a change of the membership. `wanted` lists the owners that the consistent-hash ring assigns to the
+    /// partition.
     pub(super) fn handle_members(&mut self, wanted: &[Peer], context: InputContext<'_>) {
         input!(self, context, replica, ctx => replica.handle_members(wanted, ctx));
     }
@@ -243,18 +264,22 @@ impl Replica {
         input!(self, context, replica, ctx => replica.handle_timeout(ctx));
     }
 
+    /// Removes the records whose time to live has passed.
     pub(super) fn expire_records(&mut self, context: InputContext<'_>) {
         input!(self, context, replica, ctx => replica.expire_records(ctx));
     }
 
+    /// Frees tombstones and log entries early, because the node is at its memory limit.
     pub(super) fn reclaim(&mut self, context: InputContext<'_>) {
         input!(self, context, replica, ctx => replica.reclaim(ctx));
     }
 
+    /// Chooses keys whose records take about `bytes`, for the primary to delete in its next write.
     pub(super) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
         either!(self, replica => replica.plan_eviction(bytes))
     }
 
+    /// Returns the store for a change that is not replicated, such as to the use counts that guide eviction.
     pub(super) fn store_mut(&mut self) -> Option<&mut Store> {
         match self {
             Replica::Plain(replica) => Some(replica.store_mut()),
@@ -263,6 +288,8 @@ impl Replica {
         }
     }
 
+    /// Makes a primary tell its followers the last write that all owners have, so that they can purge tombstones even
+    /// in an idle partition.
     pub(super) fn share_watermark(&mut self, context: InputContext<'_>) {
         match self {
             Replica::Plain(replica) => replica.share_watermark(context.base),
@@ -302,6 +329,8 @@ impl Replica {
         }
     }
 
+    /// Starts a write as primary. Returns the reply if it is available at once. Otherwise the result follows as a
+    /// `ReplicaEffect::Written` with `ticket`.
     pub(super) fn write(
         &mut self,
         ticket: u64,
@@ -320,10 +349,13 @@ impl Replica {
         }
     }
 
+    /// Cancels the reply to the write `ticket`, whose caller no longer waits. The write may still take effect.
     pub(super) fn forget(&mut self, ticket: u64) {
         either!(self, replica => replica.forget(ticket));
     }
 
+    /// Returns the message that tells a peer of a plain replica's newest config, unless this node is its primary and it
+    /// is not effective yet.
     pub(super) fn decided_config(&self) -> Option<ReplicaMessage> {
         match self {
             Replica::Plain(replica) => replica.decided_config(),
@@ -332,6 +364,8 @@ impl Replica {
         }
     }
 
+    /// Lets the partition continue with the reachable replicas, because an operator accepts that committed writes may
+    /// be lost.
     pub(super) fn accept_loss(&mut self, context: InputContext<'_>) -> Result<(), CacheError> {
         match self {
             Replica::Plain(replica) => replica.accept_loss(context.base),

@@ -3,12 +3,20 @@
 //!
 //! * New voters replace the former ones only once every participant has sent a [`Briefing`] for them, so no participant
 //!   still counts the former ones alone.
-//! * With `require_majority`, a briefing follows the configs that its sender knows, on the same lane. So the new majority
-//!   knows the decisions of the former one, even if that was a single node. The configs also precede a ballot or a nomination:
-//!   half of the remaining voters need not overlap with a majority of the former ones.
+//! * With `require_majority`, a briefing follows the configs that its sender knows, on the same lane. So the new
+//!   majority knows the decisions of the former one, even if that was a single node. The configs also precede a ballot
+//!   or a nomination: half of the remaining voters need not overlap with a majority of the former ones.
 //! * A split during that exchange can leave the nodes of one side with different voters. If one of them counts itself
 //!   in a minority, all of them fail the `majority` check.
 //! * While the nodes disagree, partitions continue without an absent peer only if every participant misses it too.
+//!
+//! # Terms
+//! * A *participant* is a member of the view that has the cache open with matching options.
+//! * The *voters* are the nodes of which a side of a network split needs a majority; see `crate::majority`.
+//! * A *ballot* or a *nomination* is a message that proposes or votes for a change of the voters.
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary.
+//! * The *scope* is the whole cluster, including the nodes that do not have this cache open.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +35,7 @@ pub(crate) struct Briefing {
     pub(super) members: u64,
     /// The former participants that the sender misses, and that may still be running.
     pub(super) absent: Vec<Peer>,
-    /// `None` in the majority.
+    /// The numbers of voters present and needed, if the sender is in a minority. `None` in the majority.
     pub(super) minority: Option<Shortfall>,
 }
 
@@ -47,12 +55,14 @@ pub(super) struct Briefings {
 }
 
 impl Briefings {
+    /// Drops the briefings sent to and received from `peer`, because they hold only for one link.
     pub(super) fn forget(&mut self, peer: &Peer) {
         self.sent.remove(peer);
         self.received.remove(peer);
     }
 
-    /// Returns the minority that a peer with the same participants has reported.
+    /// Returns the numbers of voters present and needed, if a peer with the same participants has reported that it is
+    /// in a minority.
     pub(super) fn shortfall(&self) -> Option<Shortfall> {
         let mut agreeing = self.received.values().filter(|theirs| theirs.members == self.own.members);
         agreeing.find_map(|theirs| theirs.minority)

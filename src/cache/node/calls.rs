@@ -3,14 +3,21 @@
 //! The origin follows redirects to the primary, and otherwise retries with jittered exponential backoff until
 //! the deadline. [`pending`] has the state diagram.
 //!
+//! # Terms
+//! * The *origin* is the node on which an operation was called.
+//! * A *session's writes* (`at_least`) are the earlier writes of a caller that its read must reflect.
+//! * A write is *in doubt* if its response was lost. The *doubted peer* is the one that may have executed it.
+//! * An *opening* is one period in which a node has the cache open. Its number tells it from the node's earlier
+//!   openings.
+//!
 //! # Invariants
 //! * A write that may have been executed is never reported as [`Applied::No`].
 //! * A rejection counts only for the send attempt that it answers.
 //!
 //! # Reads from other replicas
-//! `Local` and `Quorum` reads fall back to the primary if the replica that was read lacks one of the session's writes. A
-//! quorum read also triggers read repair. The repair always goes through the primary's log; the reader never
-//! writes to a replica.
+//! `Local` and `Quorum` reads fall back to the primary if the replica that was read lacks one of the session's writes.
+//! A quorum read also triggers read repair. The repair always goes through the primary's log; the reader never writes
+//! to a replica.
 //!
 //! A `Local` read also defers to the primary if the replica is behind this node's last write to the partition.
 //! Unlike with a session, the primary's answer is then final, even if that write was lost.
@@ -418,8 +425,8 @@ impl Calls {
         }
     }
 
-    /// Handles a write in doubt that cannot be sent now: waits for the doubted peer or for the expiry, or fails the
-    /// write if that is pointless.
+    /// Handles a write in doubt that cannot be sent now: waits until the doubted peer is reachable or the lost attempt
+    /// has expired, or fails the write if that is pointless.
     fn wait_in_doubt(&mut self, id: u64, now: Duration, shared: &mut Shared) {
         let Some(pending) = self.pending.get(id) else { return };
         let Some(replica) = shared.replicas.of(pending.partition) else { return };
@@ -835,6 +842,7 @@ fn owner_to_ask(replica: &Replica, shared: &Shared) -> Option<Peer> {
     owners.filter(|owner| shared.peers().is_up(owner)).min_by_key(rank).cloned()
 }
 
+/// Returns `true` if `owner` is reachable and its release understands the operation.
 fn may_ask(owner: &Peer, pending: &Pending, shared: &Shared) -> bool {
     shared.peers().is_up(owner) && understands(owner, &pending.operation, shared.peers())
 }

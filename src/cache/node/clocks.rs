@@ -8,6 +8,9 @@
 //!         ◀─ Tell(asked, time) ──     time - received <= its offset <= time - asked
 //! ```
 //!
+//! A record's *marks* say whether a read-through load stored it, and which of its fields are counters that began at
+//! zero. Merges need them. This module also strips the marks that the receiver's release cannot read.
+//!
 //! # Invariants
 //! * The sender uses the lower bound of the offset, reduced by [`DRIFT_DIVISOR`] as it ages. A record thus
 //!   never expires later on the receiver than on the sender, and earlier by at most the delay of one `Tell`.
@@ -16,7 +19,7 @@
 //!   queue, and the end of the link discards it.
 //! * The expiry of a forwarded write is translated likewise, but with a bound of any age: the write is only sent again
 //!   if it expires early.
-//! * A peer without the capability is never asked, so it never receives a deadline.
+//! * A peer without the capability `CacheExpiry` is never asked, so it never receives a deadline.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -103,7 +106,8 @@ impl PeerClock {
         !self.held.is_empty() || (has_deadline && self.repeated)
     }
 
-    /// Records a reading. Returns the distance between the bounds of the offset.
+    /// Records that the peer's clock read `time` between `asked` and `now` on this node's clock. Returns the distance
+    /// between the bounds of the offset, in microseconds.
     fn learn(&mut self, asked: i64, time: i64, now: Duration) -> i64 {
         let lower = time.saturating_sub(micros(now));
         let upper = time.saturating_sub(asked);
@@ -188,6 +192,7 @@ impl Clocks {
         self.by_peer.get(peer).map(|clock| clock.round_trip)
     }
 
+    /// Adds an entry for the peer's clock, so that `ask` requests its time.
     pub(super) fn track(&mut self, peer: &Peer) {
         self.by_peer.entry(peer.clone()).or_default();
     }
@@ -260,7 +265,7 @@ impl Clocks {
                 let message = Message::Clock(ClockMessage::Ask { asked });
                 outputs.push_back(Output::Send { to: peer.clone(), lane: Lane::Control, message });
             }
-            // The peer is about to be excluded from the cache.
+            // The peer's release knows no deadlines, so it is about to be excluded from the cache.
             Some(false) => clock.held.clear(),
             None => {}
         }

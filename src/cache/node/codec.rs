@@ -56,7 +56,8 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
     })
 }
 
-/// Appends a tag and the postcard encoding of a new message. `out` is unchanged after an error.
+/// Appends a tag and the postcard encoding of a message that was added after release 0.1.0. `out` is unchanged after an
+/// error.
 pub(super) fn write_tagged(
     tag: u8,
     body: &impl serde::Serialize,

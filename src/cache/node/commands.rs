@@ -1,5 +1,8 @@
 //! The forwarding of commands that release 0.1.0 does not know, and their gating on the peers' capabilities.
 //!
+//! A *participant* is a member of the view that has the cache open with matching options. A *capability* is a protocol
+//! feature that a peer announces if its release has it.
+//!
 //! # Invariants
 //! * A new command is sent only to a peer that has announced [`Capability::CacheCommands`]. It waits for a
 //!   peer that has not answered yet.
@@ -42,7 +45,8 @@ impl ForwardCommand {
         matches!(self.command, Command::Read(ReadCommand::Lookup(_)))
     }
 
-    /// Converts the command as [`Command::into_operation`] does.
+    /// Converts the message to the `Forward` of release 0.1.0, by [`Command::into_operation`]. Returns `None` if that
+    /// release has no equivalent of the command.
     pub(super) fn into_base(self) -> Option<CacheMessage> {
         let Self { request, partition, command, options, epoch, expires_us: _ } = self;
         Some(CacheMessage::Forward {

@@ -23,7 +23,7 @@ pub(super) struct Expiry {
 }
 
 impl Expiry {
-    /// Takes a replica's next deadline into account.
+    /// Moves the next expiry check and the timer earlier, if `deadline`, a replica's next one, precedes them.
     pub(super) fn schedule(&mut self, deadline: Option<Duration>) {
         let Some(deadline) = deadline else { return };
         self.earliest = Some(self.earliest.map_or(deadline, |earliest| earliest.min(deadline)));

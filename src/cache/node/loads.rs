@@ -1,4 +1,5 @@
-//! A primary's record of the keys that callers are loading.
+//! A primary's record of the keys that callers are *loading*: computing after a cache miss, in order to store the
+//! result.
 //!
 //! * The *lease* lets one caller in the cluster load a key while the others wait. A crashed holder's lease expires.
 //! * The *fence* is a number that the primary draws when it creates a key's entry. It stores a loaded record only if
@@ -61,6 +62,8 @@ impl Load {
         self.lease.is_some_and(|lease| lease.holder == holder)
     }
 
+    /// Acquires, renews or releases the lease for `holder`. A release also records whether the load failed or its
+    /// result could not be stored, for the callers that wait.
     fn handle(&mut self, holder: u64, action: LeaseAction, now: Duration) {
         let is_free = self.lease.is_none_or(|lease| lease.until <= now);
         match action {
@@ -88,6 +91,8 @@ impl Load {
         }
     }
 
+    /// Returns the answer to `holder`'s request for the lease: whether it has it, the fence, and how earlier loads
+    /// ended.
     fn status(&self, holder: u64, now: Duration) -> LeaseStatus {
         LeaseStatus {
             granted: self.is_held_by(holder),
@@ -114,7 +119,8 @@ impl Loads {
         Self { last_fence: seed, ..Self::default() }
     }
 
-    /// Completes a read that the primary of `epoch` has executed, if it is a request about a lease.
+    /// Executes the lease request in `read`, if it has one and found no record, and puts the answer in `outcome`. The
+    /// primary of `epoch` calls this after each read.
     pub(super) fn handle_read(
         &mut self,
         partition: PartitionId,
@@ -158,6 +164,7 @@ impl Loads {
         }
     }
 
+    /// Creates the entry for `key`, with a new fence and no lease yet.
     fn begin(&mut self, key: &Key, epoch: &Epoch) -> Load {
         self.last_fence = self.last_fence.wrapping_add(1);
         Load {
@@ -216,7 +223,7 @@ impl Loads {
             }
             WriteCommand::CompareAndSet(swap) => invalidate(swap.key.stable_hash()),
             WriteCommand::Basic(WriteOp::DeleteMatch(pattern)) => {
-                // The other fields of the record are not known yet.
+                // The record is still being loaded, so only its key and partition fields can be matched.
                 let field = |index: usize| pattern.fields().get(index).cloned().unwrap_or(Pattern::Any);
                 let pattern =
                     RecordPattern::new([field(config.key_field), field(config.partition_field)]).ok();

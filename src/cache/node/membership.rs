@@ -4,6 +4,20 @@
 //! [`Membership`] combines the handshakes ([`Peers`]), the voters ([`StableView`]), the peers' [`Briefings`] and the
 //! loss policy's [`Waivers`] into the [`Participants`] that the replicas see. It also tells the peers of departures,
 //! because a node that joins has not seen them but may have to take over a partition.
+//!
+//! # Terms
+//! * A *participant* is a member of the view that has the cache open with matching options.
+//! * The *voters* are the nodes of which a side of a network split needs a majority; see `crate::majority`. A *ballot*
+//!   carries a node's voters and its vote on changing them.
+//! * A *briefing* is a participant's report of the participants that it sees and misses.
+//! * An absent node is *given up* when this side stops waiting for its data, normally after the grace period
+//!   `loss_grace`.
+//! * The *loss policy* is the cache option that says when a partition may continue without its missing owners.
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary.
+//! * The *scope* is the whole cluster, including the nodes that do not have this cache open.
+//! * A primary *holds* (delays) its operations when a peer connects that may have writes from another side of a split.
+//!   Until those are merged, it would answer from data that the merge may change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,8 +40,9 @@ use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
-/// For this long after the primaries have held their operations for a returning peer, a new absence renews the hold.
-/// The transports detect a crash sooner.
+/// If a participant goes missing within this time after the hold for a returning peer has ended, the hold starts again:
+/// the missing node may have been a primary that had yet to merge that peer's writes. The transports detect a crash
+/// within this time.
 const RENEW_HOLDS_FOR: Duration = Duration::from_secs(15);
 
 /// Returns the time until which the primaries may hold their operations for a peer that connects now.
@@ -57,7 +72,7 @@ pub(super) struct Changes {
 pub(super) struct Membership {
     peers: Peers,
     stable: StableView,
-    /// The scope's knowledge of a split.
+    /// Whether this node is in the majority of the scope, and which of the scope's nodes are absent.
     scope_side: Side,
     briefings: Briefings,
     waivers: Waivers,
@@ -125,7 +140,8 @@ impl Membership {
         self.stable.absent().any(|(peer, _)| !self.participants.departed.given_up.contains(peer))
     }
 
-    /// Returns the shortfall of this node, or else one that a peer with the same participants has reported.
+    /// Returns the numbers of voters present and needed, if this node or a peer with the same participants is in a
+    /// minority.
     pub(super) fn shortfall(&self) -> Option<Shortfall> {
         self.participants.side.shortfall_in_cache_or_scope.or_else(|| self.briefings.shortfall())
     }
@@ -271,8 +287,8 @@ impl Membership {
         returning.insert(peer.clone(), Arrival { until, was_missing });
     }
 
-    /// Starts the grace period for the owners of a stalled partition that this node has never seen. No majority
-    /// can be judged for them, so this applies only to `AnySide`.
+    /// Starts the grace period for the owners of a stalled partition that this node has never seen. This node cannot
+    /// tell whether they form a majority, so this applies only to the loss policy `AnySide`.
     pub(super) fn await_owners(&mut self, stalled: &Config, policy: LossPolicy, now: Duration) {
         if policy != LossPolicy::AnySide {
             return;
@@ -346,6 +362,8 @@ impl Membership {
         }
     }
 
+    /// Builds the membership that the replicas see. `confirmed` is true if all participants have reported the same
+    /// `live` ones.
     fn compute_participants(
         &self,
         live: BTreeSet<Peer>,
@@ -370,6 +388,7 @@ impl Membership {
         }
     }
 
+    /// Sorts the former participants into ended, missing and given up, and lists the peers that have just connected.
     fn compute_departed(&self, settings: &Settings, now: Duration) -> Departed {
         let absent = self.stable.absent().map(|(peer, _)| peer);
         Departed {
@@ -398,6 +417,7 @@ impl Membership {
         returning
     }
 
+    /// Returns the voters, and whether this node is among a majority of them.
     fn compute_side(&self, settings: &Settings) -> CacheSide {
         let shortfall_in_cache = self.stable.minority();
         CacheSide {
@@ -428,6 +448,8 @@ impl Membership {
         }
     }
 
+    /// Sends `to` the list of departed nodes, with this node's ballot if its release reads ballots. The configs go
+    /// first if the message may change its voters.
     fn send_departures(&self, to: &Peer, mut departures: Departures, ctx: &mut MembershipContext<'_>) {
         if ctx.settings.rules.breaks(Mutation::GoodbyesWithheld) {
             departures.ended.clear();
@@ -444,8 +466,9 @@ impl Membership {
         }
     }
 
-    /// Returns `true` if a peer must hear of all configs before a message that may change its voters. A majority of the new
-    /// voters may lack the witnesses of a config, and a primary that cannot reach those would then outrank it.
+    /// Returns `true` if a peer must hear of all configs before a message that may change its voters. A majority of the
+    /// new voters may include none of the nodes that have adopted a config. A primary that cannot reach those nodes
+    /// would then begin a later epoch than that config's.
     fn must_tell_configs(&self, has_ballot: bool, departures: &Departures, settings: &Settings) -> bool {
         if settings.config.require_majority {
             return has_ballot || !departures.given_up.is_empty();
@@ -453,8 +476,9 @@ impl Membership {
         has_ballot && self.stable.is_any_unreached() && !settings.rules.breaks(Mutation::GrowthUntold)
     }
 
-    /// Sends `peer` the configs that this node knows. With `require_majority`, this precedes every message that can change
-    /// the peer's voters, so that a majority of the new voters knows the configs that the former majority has decided.
+    /// Sends `peer` the configs that this node knows. With `require_majority`, this precedes every message that can
+    /// change the peer's voters, so that a majority of the new voters knows the configs that the former majority has
+    /// decided.
     fn tell_configs(&self, peer: &Peer, ctx: &mut MembershipContext<'_>) {
         if ctx.settings.config.require_majority && ctx.settings.rules.breaks(Mutation::VoterDroppedUntold) {
             return;
@@ -474,8 +498,8 @@ impl Membership {
         if !self.briefings.update_own(absent, shortfall, self.scope_side.disputed) {
             return;
         }
-        // With `require_majority`, the first briefing on a link must follow all configs, and a primary tells of its config
-        // only once that is effective.
+        // With `require_majority`, the first briefing on a link must follow all configs, and a primary tells of its
+        // config only once that is effective, that is, once it may commit writes.
         let require_majority = ctx.settings.config.require_majority;
         let may_begin = !(require_majority && ctx.replicas.iter().any(Replica::awaits_effect));
         for peer in self.peers.up() {

@@ -1,18 +1,21 @@
 //! A shard's part in keeping its node within `max_memory`.
 //!
-//! The driver adds up [`memory_demand`](super::CacheNode::memory_demand) over all shards. While the sum exceeds the limit, it calls
-//! [`evict`](super::CacheNode::evict) on one shard after another. Each partition then gives up the same fraction of its
-//! size, so partitions that receive more data keep more.
+//! The driver adds up [`memory_demand`](super::CacheNode::memory_demand) over all shards. While the sum exceeds the
+//! limit, it calls [`evict`](super::CacheNode::evict) on one shard after another. Each partition then gives up the same
+//! fraction of its size, so partitions that receive more data keep more.
 //!
 //! * **Only a primary evicts**, by an ordinary delete, so replicas stay equal. A backup asks its primary.
-//! * **A backup names the size to keep**, not the amount to evict. Its replica lags, so an amount would add to the evictions
-//!   that are on their way to it.
+//! * **A backup names the size to keep**, not the amount to evict. Its replica lags, so an amount would add to the
+//!   evictions that are on their way to it.
 //! * **No replica shrinks below a floor**, a part of its equal share of the limit. While some partitions cannot evict,
 //!   as during a transfer or a takeover, the others would otherwise give up even their keys in use.
 //! * **Tombstones and logs go first.** For [`PRESSURE`] after an eviction, the shard purges each tombstone as
 //!   soon as all owners have it, and keeps its logs short.
 //! * **Memory that is about to be freed is no demand**: those tombstones, and the records whose eviction has
 //!   been requested. Otherwise the shard would keep evicting while it waits for other nodes.
+//!
+//! A shard is *under pressure* for a short time after an eviction. The eviction policy *spares* a key if it passes over
+//! it because the key is new or in use.
 
 use std::time::Duration;
 
@@ -61,8 +64,8 @@ pub(crate) struct Shrink {
 impl Shrink {
     pub(super) const TAG: u8 = 84;
 
-    /// Converts the request to the bytes that the local replica has too many. Returns `None` if it is small enough
-    /// already; the backup then has yet to apply the removals.
+    /// Converts the request to the number of bytes that the local replica must evict. Returns `None` if the replica is
+    /// small enough already; the backup then has yet to apply the removals.
     pub(super) fn to_eviction(&self, shared: &Shared) -> Option<Evict> {
         let store = shared.replicas.of(self.partition)?.store();
         let count = store.len().saturating_sub(self.records);
@@ -124,8 +127,8 @@ pub(super) fn share_of_limit(shared: &Shared) -> u64 {
     max / u64::from(config.partitions.max(1)) * shared.replicas.len() as u64
 }
 
-/// Estimates the memory that eviction cannot free, given the bytes of the reply caches. It counts for at most half of the
-/// limit, so that reply caches never displace all records. Validation ensures that the partitions fit in that half.
+/// Estimates the memory that eviction cannot free, given the bytes of the reply caches. It counts for at most half of
+/// the limit, so that reply caches never displace all records. Validation ensures that the partitions fit in that half.
 pub(super) fn overhead_bytes(reply_bytes: usize, shared: &Shared) -> u64 {
     let overhead = shared.replicas.len() as u64 * PARTITION_BYTES + reply_bytes as u64;
     overhead.min(share_of_limit(shared) / 2)
@@ -194,13 +197,15 @@ impl Memory {
         account.is_held = is_held;
     }
 
+    /// Puts the shard under pressure for `PRESSURE` from now, and starts the timer that ends it.
     fn begin_pressure(&mut self, now: Duration, shared: &Shared) {
         self.accounts.resize_with(shared.replicas.len(), Account::default);
         self.pressure_until = Some(now.saturating_add(PRESSURE));
         self.wake.get_or_insert(now.saturating_add(SWEEP_INTERVAL));
     }
 
-    /// See [`CacheNode::evict`](super::CacheNode::evict).
+    /// Shrinks every replica by `fraction` of its size, but its records not below `floor` bytes. Returns `false` if no
+    /// replica can give up more for now. Implements [`CacheNode::evict`](super::CacheNode::evict).
     pub(super) fn evict(
         &mut self,
         fraction: f64,
@@ -268,6 +273,8 @@ impl Memory {
         Some(())
     }
 
+    /// Forgets the eviction requested for a replica, because the primary evicted nothing. Its bytes count as demand
+    /// again.
     fn withdraw_request(&mut self, index: usize) {
         if let Some(account) = self.accounts.get_mut(index) {
             account.requested = None;

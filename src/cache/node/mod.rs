@@ -15,6 +15,14 @@
 //!                any other node ─▶ WrongOwner, with a hint ─▶ the origin retries
 //! ```
 //!
+//! # Terms
+//! * The *scope* is the whole cluster, including the nodes that do not have this cache open.
+//! * An *opening* is one period in which a node has the cache open. Its number tells it from the node's earlier
+//!   openings.
+//! * The *origin* is the node on which an operation was called.
+//! * A read's *session* lists the caller's earlier writes that the read must reflect. A *session number* is unrelated:
+//!   it identifies the openings at both ends of a link.
+//!
 //! # Invariants
 //! * **Only participants own partitions.** A participant is a member of the view that has the cache open with
 //!   matching options, as announced by `Hello`, `NotOpen` and `Bye`. Partitions are placed on a
@@ -295,7 +303,8 @@ impl CacheNode {
         }
     }
 
-    /// Returns `true` if a read that bypasses the inputs must be preceded by [`CacheNode::expire`].
+    /// Returns `true` if any record may have a time to live. A direct read, such as `try_lookup`, must then be preceded
+    /// by [`CacheNode::expire`].
     pub(crate) fn has_deadlines(&self) -> bool {
         self.expiry.has_deadlines()
     }
@@ -311,7 +320,8 @@ impl CacheNode {
         self.handle_view_and_side(members, settled, Side::default(), now);
     }
 
-    /// Like [`CacheNode::handle_view`], with the scope's knowledge of a split.
+    /// Like [`CacheNode::handle_view`], and also records whether this node is in the majority of the scope, and which
+    /// nodes are absent.
     pub(crate) fn handle_view_and_side(
         &mut self,
         members: &[Peer],
@@ -475,8 +485,8 @@ impl CacheNode {
         self.settle(now);
     }
 
-    /// Returns `true` if a message with this session number is for the current openings of the cache on both nodes. Such a
-    /// message also completes the handshake.
+    /// Returns `true` if a message with this session number is for the current openings of the cache on both nodes.
+    /// Such a message also completes the handshake.
     #[inline(always)]
     fn accept_session(&mut self, from: &Peer, session: u32, now: Duration) -> bool {
         let peers = self.shared.membership.peers_mut();
@@ -489,6 +499,7 @@ impl CacheNode {
         true
     }
 
+    /// Passes a message of a `Strong` cache to the consensus group, the leases or the partition's replica.
     #[cfg(feature = "consensus")]
     fn handle_strong(&mut self, from: &Peer, message: strong::StrongMessage, now: Duration) {
         use strong::StrongMessage;
@@ -512,6 +523,8 @@ impl CacheNode {
         }
     }
 
+    /// Records a peer's report of the nodes that have left, and of its voters if `ballot` is set, and recomputes the
+    /// participants.
     fn handle_departures(
         &mut self,
         from: &Peer,
@@ -525,6 +538,7 @@ impl CacheNode {
         }
     }
 
+    /// Handles a backup's request to evict records, or a primary's answer that it evicts none.
     fn handle_evict(&mut self, from: &Peer, request: &Evict, now: Duration) {
         if self.memory.handle_evict(from, request, now, &mut self.shared, &mut self.uses) {
             self.settle(now);
@@ -555,7 +569,7 @@ impl CacheNode {
         }
         if self.shared.membership.stable().poll_timeout().is_some_and(|due| due <= now) {
             self.members_changed(now);
-            // The drain may have waited for this timeout.
+            // `is_drained` may have become true with this timeout, so let the driver check it again.
             if self.shared.peers().has_begun_drain() {
                 self.shared.outbox.mark_changed();
             }
@@ -603,6 +617,7 @@ impl CacheNode {
         }
     }
 
+    /// Treats `peer` as having conflicting options if its release cannot read this shard's data format.
     fn exclude_if_too_old(&mut self, peer: &Peer, now: Duration) {
         let peers = self.shared.membership.peers_mut();
         if let Some(update) = peers.check_release(peer, &self.shared.settings.config) {
@@ -643,7 +658,8 @@ impl CacheNode {
     fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
         let shared = &mut self.shared;
         shared.membership.handle_peer_up(peer);
-        // Forwarded writes expire on the peer's clock, except those of a `Strong` cache and the appends of a history.
+        // Forwarded writes expire on the peer's clock, except those of a `Strong` cache and the appends to a message
+        // history.
         if !shared.settings.is_strong() && !shared.settings.config.name.starts_with(CACHE_PREFIX) {
             shared.outbox.track_clock(peer, shared.membership.peers(), now);
         }
@@ -693,6 +709,8 @@ impl CacheNode {
         self.retry_calls_and_notify();
     }
 
+    /// Tells the peers of `audience` which former participants have left, because they may have to take over those
+    /// nodes' partitions.
     fn share_departures(&mut self, audience: &Audience, now: Duration) {
         let (membership, mut ctx) = self.shared.membership_mut(now);
         membership.share_departures(audience, &mut ctx);
@@ -909,7 +927,7 @@ impl CacheNode {
         result.unwrap_or(Ok(()))
     }
 
-    /// Gives up all absent participants, which makes this side the majority.
+    /// Stops waiting for all absent participants, which makes this side of a split the majority.
     pub(crate) fn give_up_absent(&mut self, now: Duration) {
         if !self.closed {
             self.shared.membership.give_up_absent(now);

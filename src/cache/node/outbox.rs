@@ -33,6 +33,7 @@ impl Outbox {
         &self.clocks
     }
 
+    /// Sets the time at which the deadlines in the following messages are translated to their receivers' clocks.
     #[inline]
     pub(super) fn set_time(&mut self, now: Duration) {
         self.now = now;
@@ -43,7 +44,8 @@ impl Outbox {
         self.outputs.push_back(Output::Effect(effect));
     }
 
-    /// Sends a message, with its deadlines on the receiver's clock, and without marks that the receiver cannot read.
+    /// Sends a message, with its deadlines on the receiver's clock, and without the record flags (`Marks`) that the
+    /// receiver's release cannot read.
     #[inline(always)]
     pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>, peers: &Peers) {
         // A message is large, so it is moved only once and then changed in place.
@@ -79,6 +81,8 @@ impl Outbox {
         self.clocks.ask(peer, &mut self.outputs, peers, now);
     }
 
+    /// Answers a peer's request for this node's time, or records the peer's time and sends the messages that have
+    /// waited for it.
     pub(super) fn handle_clock(&mut self, from: &Peer, message: ClockMessage, peers: &Peers, now: Duration) {
         match message {
             ClockMessage::Ask { asked } => {
@@ -110,7 +114,8 @@ impl Outbox {
         for output in &mut self.outputs {
             visit(output);
         }
-        // This also rewinds the ring, so that the next output goes to memory that is still in the CPU cache.
+        // This also moves the ring buffer's head back to its start, so that the next output goes to memory that is
+        // still in the CPU cache.
         self.outputs.clear();
         shrink_queue(&mut self.outputs);
     }

@@ -9,6 +9,9 @@
 //!                  not a participant ◀───────────┘                (until the view drops it)
 //! ```
 //!
+//! A *participant* is a member of the view that has the cache open with matching options. A *capability* is a protocol
+//! feature that a peer announces if its release has it.
+//!
 //! # Invariants
 //! * Requests and replication messages go only to a peer that is *up*, that is, known to have received our
 //!   `Hello` on the current link. Lanes can overtake each other. A message that arrived before the `Hello`
@@ -76,12 +79,13 @@ struct PeerState {
     hello_acked: bool,
     /// The conflicting option, if any.
     mismatch: Option<CacheError>,
-    /// The peer's capabilities; `None` until it has reported them. They belong to its incarnation, so they outlast a link.
+    /// The peer's capabilities; `None` until it has reported them. They belong to its incarnation, so they outlast a
+    /// link.
     capabilities: Option<Capabilities>,
     /// A `Hello` that waits for the peer's capabilities or for a switch of the data format; see [`format`](mod@format).
     deferred: Option<Hello>,
-    /// The opening number and drain flag of the peer's last answer without the marker on the current link; see
-    /// [`format`](mod@format).
+    /// The opening number and drain flag of the peer's last `Hello` on the current link that answered ours without
+    /// announcing the new data format; see [`format`](mod@format).
     unmarked_answer: Option<(u32, bool)>,
     /// The handshake has been completed before, so the peer cannot reopen the cache once it closes it.
     was_up: bool,
@@ -205,6 +209,7 @@ impl Peers {
         self.view.iter().filter(|peer| self.takes_part(peer))
     }
 
+    /// Returns `true` if `peer`, which may be this node, is a participant.
     pub(super) fn takes_part(&self, peer: &Peer) -> bool {
         self.view.contains(peer) && (*peer == self.me || self.opening_of(peer).is_some())
     }
@@ -359,6 +364,7 @@ impl Peers {
         known.announced.opening().map(|theirs| self.opening.wrapping_add(theirs))
     }
 
+    /// Returns the number of entries in all tables, for the tests that detect unbounded growth.
     pub(super) fn len(&self) -> usize {
         self.known.len() + self.view.len() + self.lingering.len()
     }
@@ -381,6 +387,7 @@ impl Peers {
         true
     }
 
+    /// Recomputes the capabilities that all nodes in the view are known to have.
     fn update_common(&mut self) {
         let of = |peer| self.known.get(peer).and_then(|known| known.capabilities).unwrap_or_default();
         let others = self.view.iter().filter(|peer| **peer != self.me);
@@ -443,11 +450,14 @@ impl Peers {
         self.lingering.len() < before
     }
 
+    /// Builds this node's `Hello`. `heard` tells the receiver that its own `Hello` has arrived.
     fn hello(&self, terms: CacheTerms, heard: bool) -> CacheMessage {
         let terms = self.marked(terms);
         CacheMessage::Hello { terms, shards: self.shards, life: self.opening, draining: self.draining, heard }
     }
 
+    /// Records whether the peer's options match, and advances the handshake. A `Hello` that differs only in size limits
+    /// is deferred until the peer's capabilities show whether that is allowed.
     pub(super) fn handle_hello(&mut self, from: &Peer, hello: Hello, config: &CacheConfig) -> PeerUpdate {
         let mut outcome = PeerUpdate::default();
         let mut disagreement = self.disagreement(from, &hello, config);
@@ -502,6 +512,8 @@ impl Peers {
             || (self.has(peer, Capability::CacheHeals) == Some(true) && !self.known.values().any(is_old))
     }
 
+    /// Returns the conflict that keeps the sender from participating: in the number of shards, the options or the data
+    /// format.
     fn disagreement(&self, from: &Peer, hello: &Hello, config: &CacheConfig) -> Option<CacheError> {
         if hello.shards != self.shards {
             return Some(CacheError::ConfigMismatch {

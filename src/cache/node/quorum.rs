@@ -7,6 +7,9 @@
 //! any majority. All replicas of an epoch apply the same log, so the most up-to-date one has every write that
 //! the others have. A key that is absent from it was deleted or never existed, and responses need not be
 //! merged.
+//!
+//! A replica is *active* if its node is an owner and has built it completely. A *session's writes* (`at_least`) are the
+//! earlier writes of a caller that its read must reflect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,6 +93,7 @@ impl Quorum {
         }
     }
 
+    /// Records that `owner` has been sent the read, so that its response is accepted.
     pub(super) fn ask(&mut self, owner: &Peer) {
         self.asked.insert(owner.clone());
     }
@@ -115,6 +119,7 @@ impl Quorum {
         self.asked.remove(owner) && !self.responses.contains_key(owner)
     }
 
+    /// Returns the result if a quorum has responded, and otherwise which owners remain to be asked.
     pub(super) fn verdict(&self) -> Verdict {
         let Some((epoch, owners)) = &self.config else {
             return Verdict::Open { ask: Vec::new(), got: 0, need: 1, waiting: false };

@@ -1,6 +1,10 @@
 //! The replicas of a shard, with their placement on the ring and their timers.
 //!
 //! The shard refers to a replica by its *index*, the position of its partition among the shard's partitions.
+//!
+//! A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//! primary. The *wanted* owners are those that the consistent-hash ring assigns to the partition. A *participant* is a
+//! member of the view that has the cache open with matching options.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -122,7 +126,7 @@ impl Replicas {
         self.wanted.get(index).map_or(&[], Vec::as_slice)
     }
 
-    /// Completes the context for either kind of replica.
+    /// Adds the consensus state, if any, to `base`, so that the context suits plain and `Strong` replicas alike.
     #[inline(always)]
     pub(super) fn context<'a>(&'a self, base: Context<'a>) -> InputContext<'a> {
         InputContext {
@@ -251,7 +255,7 @@ impl Replicas {
         }
     }
 
-    /// Moves a replica's timer forward if the replica needs an earlier timeout.
+    /// Sets a replica's timer, or moves it to an earlier time if the replica needs that.
     pub(super) fn set_alarm(&mut self, index: usize) {
         let Some(wanted) = self.replicas.get(index).and_then(Replica::poll_timeout) else { return };
         let Some(alarm) = self.alarm_of.get_mut(index) else { return };

@@ -3,6 +3,8 @@
 //! When a link fails, the origin resends the writes whose responses it has not received. The primary keeps a
 //! reply cache per origin, so that a resent write gets its original result and is not executed again.
 //!
+//! The *origin* is the node on which an operation was called.
+//!
 //! # Invariants
 //! * A result expires only after the origin's deadline, beyond which the write is never resent.
 //! * The cache is bounded. Evicting a result early raises a low watermark of request IDs. An unknown resend
@@ -16,7 +18,7 @@ use crate::cache::operation::Reply;
 
 /// The maximum number of results that a shard retains per origin.
 const MAX_RESULTS: usize = 1024;
-/// The number of results that it retains even under memory pressure.
+/// The number of results that a shard retains per origin even under memory pressure.
 const MIN_RESULTS: usize = 16;
 /// The size limit of a retained result, in bytes.
 const MAX_RESULT_BYTES: usize = 1024;
@@ -102,6 +104,7 @@ impl ReplyCache {
         }
     }
 
+    /// Records that a write is executing, so that a resend waits for its result. The result will be kept until `until`.
     pub(super) fn begin(&mut self, request: u64, attempt: u32, until: Duration) {
         self.executing.insert(request, Executing { attempt, until });
     }
@@ -134,7 +137,8 @@ impl ReplyCache {
             return;
         }
         self.evict_to(MAX_RESULTS - 1);
-        // Only a failed comparison has a large result, the record that it found. It changed nothing.
+        // Only a failed compare-and-set has a large result, the record that it found. It changed nothing, so a resend
+        // can safely be answered with `Busy`.
         let result = match result {
             Ok(reply) if reply.outcome.wire_len() > MAX_RESULT_BYTES => Err(CacheError::Busy),
             result => result.clone(),

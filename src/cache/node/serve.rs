@@ -3,6 +3,8 @@
 //! The receiver validates each operation and either executes or rejects it; it never forwards it. Epochs
 //! fence stale primaries: a node that knows only an older epoch than the origin does rejects writes and
 //! primary reads. Writes are deduplicated by origin and request ID (see [`reply_cache`](super::reply_cache)).
+//!
+//! The *origin* is the node on which an operation was called.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -167,7 +169,8 @@ impl Server {
             return Some(Err(error));
         }
         if is_late && !shared.settings.rules.breaks(Mutation::ExpiredWriteExecuted) {
-            // The origin may have repeated it at another primary. If not, it sends it again.
+            // The origin may have repeated the expired write at another primary. If not, this error makes it send the
+            // write again.
             return Some(Err(CacheError::NotActive { partition }));
         }
         if let Err(error) = shared.prepare_write(index, &mut op) {

@@ -1,5 +1,12 @@
 //! The parts of a shard that local calls, forwarded operations, expiry and eviction all work on, and the steps that
 //! need several of these parts at once.
+//!
+//! # Terms
+//! * A *load* computes a missing record after a cache miss, and stores it with a `Fill`.
+//! * A *log command* reads or changes a message history, which is stored in a cache of its own. A log's *head* is the
+//!   record that says which messages it has.
+//! * An *opening* is one period in which a node has the cache open. Its number tells it from the node's earlier
+//!   openings.
 
 use std::time::Duration;
 
@@ -42,7 +49,8 @@ pub(super) struct Shared {
 
 // Getters.
 impl Shared {
-    /// See [`CacheNode::new`](super::CacheNode::new).
+    /// Creates the parts for [`CacheNode::new`](super::CacheNode::new). `now` becomes the opening number and the start
+    /// of the operation IDs.
     pub(super) fn new(settings: Settings, seed: u64, now: Duration) -> Self {
         let opened = u64::try_from(now.as_micros()).unwrap_or(u64::MAX >> 4);
         let replicas = Replicas::new(&settings, now);
@@ -75,8 +83,8 @@ impl Shared {
         self.replicas.context(self.settings.context(self.participants(), now))
     }
 
-    /// Returns the worst coverage of `writes` by `replica`, with the write concerned. Returns `None` if
-    /// `writes` is empty.
+    /// Returns whether `replica` has all `writes`, which a read must reflect. The result is that of the worst case
+    /// (lost, then not yet received, then present), with the write concerned. Returns `None` if `writes` is empty.
     pub(super) fn covers<'a>(
         &self,
         replica: &Replica,
@@ -195,7 +203,7 @@ impl Shared {
         self.replicas.handle_members(base);
     }
 
-    /// See [`Outbox::send`].
+    /// Queues a message for `to`, adapted to that peer's clock and release by [`Outbox::send`].
     #[inline(always)]
     pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
         self.outbox.send(to, lane, message, self.membership.peers());
@@ -204,6 +212,7 @@ impl Shared {
 
 // Steps of an operation.
 impl Shared {
+    /// Returns a new ID for an operation, by which peers and local replicas refer to it.
     pub(super) fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
@@ -248,7 +257,8 @@ impl Shared {
         let mut wanted = self.replicas.wanted_at(index).iter();
         let has_streams =
             participants.complete && wanted.all(|peer| *peer == self.settings.me || self.peers().is_up(peer));
-        // Wait until the peers' releases are known: the merge rule of an old release discards the other side's messages.
+        // Wait until the peers' releases are known: the merge rule of an old release discards the other side's
+        // messages.
         let support = self.peers().support(Capability::CacheSplits);
         log.keeps_both = support.is_unanimous();
         log.knows_edits = log.keeps_both && self.peers().support(Capability::HistoryEdits).is_unanimous();
@@ -270,8 +280,8 @@ impl Shared {
         } else if self.membership.is_any_absent() || replica.has_replicated_epoch(&self.settings.me) {
             participants.live.len()
         } else {
-            // This primary may have been paused and replaced. Its successor would not know this epoch, and so
-            // would not delete the head, which must then lose by its weight.
+            // This primary may have been paused and replaced. Its successor would not know this epoch, and so would not
+            // delete the head written in it. Counting only one node makes that head lose the merge.
             1
         };
         Ok(())
@@ -296,8 +306,8 @@ impl Shared {
         Ok(reply)
     }
 
-    /// Checks a write that the local primary is about to execute against the running loads. A `Fill` loses its record if
-    /// its load has been invalidated. Any other write invalidates the loads of the keys that it may concern.
+    /// Checks a write that the local primary is about to execute against the running loads. A `Fill` loses its record
+    /// if its load has been invalidated. Any other write invalidates the loads of the keys that it may concern.
     fn fence_loads(&mut self, partition: PartitionId, write: &mut WriteCommand) {
         let WriteCommand::Fill(fill) = write else {
             if !self.settings.rules.breaks(Mutation::InvalidationIgnored) {
@@ -311,7 +321,8 @@ impl Shared {
         }
     }
 
-    /// Completes a read that the replica at `index` has executed, if it is the primary and the read concerns the lease of a load.
+    /// Grants, renews or releases the right to load a key, if `read` asks for that and the replica at `index` is the
+    /// primary. Puts the answer in `result`.
     #[inline]
     pub(super) fn apply_load_request(
         &mut self,

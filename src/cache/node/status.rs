@@ -1,4 +1,13 @@
 //! Read-only reports of a shard: partition status, readiness, drain progress, membership, memory and invariant checks.
+//!
+//! # Terms
+//! * A *participant* is a member of the view that has the cache open with matching options.
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary.
+//! * The *wanted* owners are those that the consistent-hash ring assigns to the partition.
+//! * A *taker* is another participant that is not draining, and so can take this node's partitions.
+//! * The *voters* are the nodes of which a side of a network split needs a majority; see `crate::majority`. A `Strong`
+//!   cache's Raft group has voters of its own.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +39,8 @@ pub(crate) enum Availability {
     Complete,
 }
 
-/// The participants of a cache, as a partitioned service reads them. The fields are those of [`Participants`].
+/// The participants of a cache, for a partitioned service, which takes its members from a cache. The fields are those
+/// of [`Participants`].
 #[derive(Clone, Debug)]
 pub(crate) struct ParticipantSummary {
     pub(crate) live: BTreeSet<Peer>,
@@ -283,8 +293,8 @@ impl CacheNode {
         self.shared.peers().support(capability)
     }
 
-    /// If a participant on this side is outside the majority, returns its numbers.
-    /// The writes to its partitions may lose, whichever node they come from.
+    /// If a participant on this side is outside the majority, returns the numbers of voters that it has and needs. The
+    /// writes to its partitions may lose in the merge, whichever node they come from.
     pub(crate) fn shortfall(&self) -> Option<Shortfall> {
         self.shared.membership.shortfall()
     }
@@ -371,11 +381,13 @@ impl CacheNode {
         self.memory.demand() + self.overhead_bytes()
     }
 
+    /// Estimates the memory that eviction cannot free: the fixed cost of the partitions, and the retained replies.
     fn overhead_bytes(&self) -> u64 {
         memory::overhead_bytes(self.server.heap_bytes(), &self.shared)
     }
 
-    /// Returns the number of replicas that share the demand.
+    /// Returns the number of partitions of which this node has or is building a replica, and which thus share
+    /// `memory_demand`.
     pub(crate) fn held_replicas(&self) -> u64 {
         self.memory.held_replicas()
     }

@@ -5,6 +5,14 @@
 //! replicas and timers. The Raft group decides each partition's primary and owners. A primary answers reads
 //! only while it holds a lease from every other owner, and a node grants no lease to a primary that it has
 //! proposed to replace.
+//!
+//! # Terms
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary.
+//! * A *participant* is a member of the view that has the cache open with matching options. One has *ended* if it has
+//!   restarted or closed the cache.
+//! * A Raft group is *defunct* once half of its voters have ended. Its members tell each other so in a *notice*.
+//! * A *founder* starts a new group, which *inherits* the configs that the nodes know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -72,7 +80,7 @@ pub(super) struct Strong {
     health: Health,
     /// When this node announced its drain.
     draining_since: Option<Duration>,
-    /// The peers that have granted a lease which was requested after that, each with its applied index. The
+    /// The peers that have granted a lease which was requested after `draining_since`, each with its applied index. The
     /// request followed the announcement on the same lane, so they know of the drain.
     drain_confirmed: BTreeMap<Peer, u64>,
 }
@@ -80,9 +88,9 @@ pub(super) struct Strong {
 /// The state of the consensus group on which readiness and drains depend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Health {
-    /// See [`Consensus::is_whole`].
+    /// The group can decide, and has all the voters that it can have; see [`Consensus::is_whole`].
     is_whole: bool,
-    /// See [`Consensus::needs_me`].
+    /// This node's drain must wait for the group; see [`Consensus::needs_me`].
     needs_me: bool,
 }
 
@@ -173,10 +181,12 @@ impl Strong {
         &self.leases
     }
 
+    /// Returns `true` if the group still depends on this node, so that its drain must wait.
     fn needs_me(&self) -> bool {
         self.consensus.needs_me(&self.drain_confirmed)
     }
 
+    /// Returns the number of entries in all tables, for the tests that detect unbounded growth.
     pub(super) fn len(&self) -> usize {
         self.consensus.footprint() + self.leases.len() + self.drain_confirmed.len()
     }
@@ -186,9 +196,11 @@ impl Strong {
         self.consensus.voters().into_iter().map(|voter| voter.peer).collect()
     }
 
-    /// Returns `true` if a drain must wait for the consensus group to do without this node. A leader of release
-    /// 0.1.0 never arranges that. Nor is it needed if all nodes leave, but a missing node may be one that stays, and a
-    /// successor group inherits only the decisions that its founders know.
+    /// Returns `true` if a drain must wait for the consensus group to do without this node. The drain does not wait
+    /// beside a node of release 0.1.0, whose leader never arranges that. Nor does it wait if all nodes leave
+    /// (`has_taker` is false), with two exceptions. A node is missing and may be one that stays, or a lost owner has
+    /// yet to be removed. Or a peer lacks some of this node's log, and a successor group inherits only the decisions
+    /// that its founders know.
     pub(super) fn is_needed_as_voter(
         &self,
         has_taker: bool,
@@ -216,8 +228,8 @@ impl Strong {
             && !peers.participants().any(is_old)
     }
 
-    /// Returns `true` during a drain, until every other participant has reported that it has applied as much of the log as
-    /// this node.
+    /// Returns `true` during a drain, until every other participant has reported that it has applied as much of the log
+    /// as this node.
     fn is_ahead(&self, membership: &Membership, me: &Peer) -> bool {
         let lags = |peer: &Peer| peer != me && self.leases.applied_by(peer) < Some(self.consensus.heard());
         membership.peers().has_begun_drain() && membership.participants().live.iter().any(lags)
@@ -278,6 +290,7 @@ impl Strong {
         self.consensus.inherit(configs);
     }
 
+    /// Passes on a peer's notice that the group is defunct, so that this node can join in replacing it.
     pub(super) fn handle_defunct(&mut self, notice: Defunct, now: Duration) {
         self.touched = true;
         self.consensus.handle_defunct(notice, now);
@@ -294,6 +307,8 @@ impl Strong {
         self.consensus.handle_peer_down(peer, now);
     }
 
+    /// Passes a peer's message to the group. Before a `Joined`, which may complete a new group, hands it the configs
+    /// that this node's replicas know.
     pub(super) fn handle_consensus(
         &mut self,
         from: &Peer,
@@ -332,7 +347,8 @@ impl Strong {
         shard.send_strong(from.clone(), StrongMessage::Grant { asked, heard });
     }
 
-    /// Handles a [`StrongMessage::Grant`].
+    /// Records the lease in a [`StrongMessage::Grant`]. If it was requested after this node's drain began, it also
+    /// confirms that `from` knows of the drain.
     pub(super) fn handle_grant(
         &mut self,
         from: &Peer,
@@ -392,11 +408,14 @@ impl Strong {
         self.leases.renew_now(now);
     }
 
+    /// Submits a change of a partition's config to the group, and requests leases at once from the owners that it
+    /// names.
     pub(super) fn propose(&mut self, change: Change, now: Duration) {
         self.consensus.propose(change, now);
         self.leases.renew_now(now);
     }
 
+    /// Stops resubmitting a change that its replica no longer wants.
     pub(super) fn withdraw(&mut self, change: &Change) {
         self.consensus.withdraw(change);
     }
@@ -439,7 +458,8 @@ impl Strong {
     /// Sends a message of the group after the messages that must precede it. Drops it if they cannot be sent yet.
     fn send_consensus(&mut self, to: Peer, message: ConsensusMessage, shard: &mut Surroundings<'_>) {
         let peers = shard.membership.peers();
-        // The notice of a defunct group must come first, and has to wait for the peer's capabilities. All senders retry.
+        // The notice of a defunct group must come first, and has to wait for the peer's capabilities. All senders
+        // retry.
         let is_owed = self.consensus.owes_notice(&to) && !self.consensus.is_viable();
         if is_owed && peers.has(&to, Capability::CacheSplits).is_none() {
             return;

@@ -4,8 +4,8 @@
 //! message is one tag byte followed by its postcard encoding. Tags 0 to 8 and 64 to 67 belong to
 //! [`CacheMessage`].
 //!
-//! Invariant: a new message goes only to a peer that has its capability, or in response to a message that
-//! implies the capability. The receiver therefore knows it, and it may stand anywhere in a group.
+//! Invariant: a new message goes only to a peer that has its capability, or in response to a message that implies the
+//! capability. The receiver therefore knows it, and it may stand anywhere in a frame's group of messages for one shard.
 
 use super::briefings::Briefing;
 use super::clocks::ClockMessage;
@@ -35,13 +35,15 @@ pub(crate) enum Message {
     Base(CacheMessage),
     /// The sender's knowledge of former participants. Needs the capability `CacheHeals`.
     Departures(Box<Departures>),
-    /// The same, with the sender's voters. Needs the capability `VoterTerms`.
+    /// `Departures`, with the nodes of which the sender counts a majority in a split. Needs the capability
+    /// `VoterTerms`.
     Ballot(Box<(Departures, Ballot)>),
     Briefing(Box<Briefing>),
-    /// The sender's configs, for the founder of a consensus group. Needs the capability `CacheHeals`.
+    /// The partitions' owners and epochs as the sender knows them, for the node that starts a new consensus group.
+    /// Needs the capability `CacheHeals`.
     #[cfg(feature = "consensus")]
     Inheritance(super::strong::Inheritance),
-    /// The notice that a consensus group is defunct. Needs the capability `CacheSplits`.
+    /// The notice that a consensus group is defunct: half of its voters have ended. Needs the capability `CacheSplits`.
     #[cfg(feature = "consensus")]
     Defunct(Box<crate::cache::consensus::Defunct>),
     /// A forwarded command. A lookup is encoded as the `Forward` of release 0.1.0; any other needs the
@@ -125,7 +127,8 @@ impl Message {
         }
     }
 
-    /// See [`CacheMessage::payload_len`].
+    /// Returns the approximate bytes of data that count towards the driver's send queue limit, like
+    /// [`CacheMessage::payload_len`].
     #[inline]
     pub(crate) fn payload_len(&self) -> usize {
         match self {
@@ -148,7 +151,7 @@ impl Message {
         }
     }
 
-    /// See [`CacheMessage::shed_read_result`].
+    /// Replaces a read result with `Busy`, to shed load for a congested peer; see [`CacheMessage::shed_read_result`].
     pub(crate) fn shed_read_result(&mut self) {
         if let Message::Base(message) = self {
             message.shed_read_result();

@@ -4,6 +4,8 @@
 //! Each owner sends the changes of its eviction marks at a fixed interval, and all marks to an owner that is new, has
 //! reconnected or has received a snapshot. Reports are hints: they are not acknowledged, and a congested link drops
 //! them. They share the lane of the log, so they follow the puts of their keys and precede a hand-over.
+//!
+//! A key's *eviction mark* holds its use count and its queue in the eviction policy (S3-FIFO).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +25,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// The approximate size limit of a report, in bytes. Further marks follow in the next one.
 const MAX_REPORT_BYTES: usize = 64 << 10;
 
-/// A report between a primary and a backup. Even an empty one makes its receiver track uses. Needs the capability `CacheLoads`.
+/// A report between a primary and a backup. Even an empty one makes its receiver track uses. Needs the capability
+/// `CacheLoads`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Uses {
     pub(crate) partition: PartitionId,
@@ -49,12 +52,15 @@ impl UseReports {
         self.wake.get_or_insert(now.saturating_add(REPORT_INTERVAL));
     }
 
+    /// Makes the next report to `peer` repeat all marks of every partition, because its link has lost messages.
     pub(super) fn forget_peer(&mut self, peer: &Peer) {
         for owners in self.informed.values_mut() {
             owners.retain(|owner| owner != peer);
         }
     }
 
+    /// Makes the next report to `peer` repeat all marks of the replica at `index`, because a snapshot has replaced its
+    /// store.
     pub(super) fn forget_snapshot_receiver(&mut self, index: usize, peer: &Peer) {
         if let Some(owners) = self.informed.get_mut(&index) {
             owners.retain(|owner| owner != peer);
@@ -73,6 +79,8 @@ impl UseReports {
         }
     }
 
+    /// Sends the changed marks of the replica at `index` to its receivers, or starts over with all marks if one of them
+    /// is new.
     fn report(&mut self, index: usize, shared: &mut Shared) {
         let receivers = receivers(index, shared);
         let partition = shared.replicas.partition_at(index);
@@ -93,6 +101,7 @@ impl UseReports {
         }
     }
 
+    /// Sends the reports of all replicas if they are due. The timer stops while no peer is up.
     pub(super) fn handle_timeout(&mut self, now: Duration, shared: &mut Shared) {
         let is_due = self.wake.take_if(|wake| *wake <= now).is_some();
         if is_due && !shared.participants().up.is_empty() {
@@ -103,6 +112,7 @@ impl UseReports {
         }
     }
 
+    /// Adopts the marks that a peer has reported, and starts this shard's own reports.
     pub(super) fn handle_report(&mut self, from: &Peer, report: &Uses, now: Duration, shared: &mut Shared) {
         if !shared.peers().takes_part(from) {
             return;

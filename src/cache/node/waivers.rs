@@ -1,20 +1,26 @@
 //! When the `Majority` loss policy continues without absent participants although this side ranks as a minority.
 //!
-//! The [`StableView`] decides which side wins a merge, so it trusts no restart while an absent node may be running. The loss
-//! policy only decides whether to keep serving, and counts by name: three of five nodes continue even if one of them has
-//! restarted. A node that is *waived* in this way remains a voter, and its side can still win the merge.
+//! The [`StableView`] decides which side wins a merge, so it trusts no restart while an absent node may be running. The
+//! loss policy only decides whether to keep serving, and counts by name: three of five nodes continue even if one of
+//! them has restarted. A node that is *waived* in this way remains a voter, and its side can still win the merge.
+//!
+//! The *loss policy* is the cache option that says when a partition may continue without its missing owners. The
+//! *voters* are the nodes of which a side of a network split needs a majority; see `crate::majority`. An absent peer is
+//! *overdue* once its grace period has ended.
 
 use std::collections::BTreeSet;
 
 use crate::majority::StableView;
 use crate::types::{NodeId, Peer};
 
+/// The absent peers that the loss policy no longer waits for, although they keep their votes.
 #[derive(Debug, Default)]
 pub(super) struct Waivers {
     waived: BTreeSet<Peer>,
     /// The absent peers that no longer count: the waived ones, and those without which all partitions have continued.
     uncounted: BTreeSet<Peer>,
-    /// The participants when no absent peer counted. `None` stands for the voters.
+    /// The names among which a majority is counted: the participants at the last time when all absent peers were
+    /// `uncounted`. `None` stands for the voters.
     counted: Option<BTreeSet<NodeId>>,
 }
 
@@ -23,7 +29,8 @@ impl Waivers {
         self.waived.iter()
     }
 
-    /// Handles a change of the `live` participants, which `stable` must have observed already.
+    /// Forgets the peers that are no longer absent, and makes the `live` participants the counted ones if no absent
+    /// peer counts any more. `stable` must have observed them already.
     pub(super) fn handle_members(&mut self, stable: &StableView, live: &BTreeSet<Peer>) {
         let absent: BTreeSet<&Peer> = stable.absent().map(|(peer, _)| peer).collect();
         self.waived.retain(|peer| absent.contains(peer));
@@ -37,7 +44,8 @@ impl Waivers {
         }
     }
 
-    /// Handles the peers whose grace period is over. `has_continued` is true if no partition has an absent owner.
+    /// Waives the `overdue` peers if more of the counted names are in the view than are absent. `has_continued` is true
+    /// if no partition has an absent owner; the overdue peers then stop counting in any case.
     pub(super) fn handle_overdue(&mut self, stable: &StableView, overdue: &[Peer], has_continued: bool) {
         let counted = self.counted.clone().unwrap_or_else(|| stable.voter_names());
         let absent: BTreeSet<&NodeId> = stable.absent().map(|(peer, _)| &peer.node).collect();

@@ -21,6 +21,7 @@ const BURST: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default)]
 pub struct Budget(Arc<Mutex<Duration>>);
 
+/// Returns how long `bytes` take to send at `rate` bytes per second.
 fn time_of(bytes: usize, rate: u64) -> Duration {
     let nanos = (bytes as u128 * 1_000_000_000) / u128::from(rate.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))

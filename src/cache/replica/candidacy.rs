@@ -1,5 +1,9 @@
 //! The state that decides when a node may run an inquiry: its nomination, its back-off, and its wait for a successor.
 //! [`takeover`](super::takeover) describes the protocol.
+//!
+//! An *inquiry* is a candidate's request to all members to promise it a new epoch. A *nomination* lets a node inquire
+//! although it is not first in line. The *successor* is the node to which this one, as primary, has handed the
+//! partition over. A *config* names the partition's owners for one epoch.
 
 use std::time::Duration;
 
@@ -14,7 +18,8 @@ pub(super) const BACK_OFF: Duration = Duration::from_millis(50);
 /// How long a nomination stays valid.
 const NOMINATION_TTL: Duration = Duration::from_secs(3);
 
-/// A request to take over out of turn, from another node or the operator.
+/// A request, from another node or the operator, that this node take over even if it is not the first owner in the
+/// view.
 #[derive(Clone, Debug)]
 pub(super) struct Nomination {
     /// Take over even without a quorum.
@@ -94,6 +99,7 @@ impl Candidacy {
         successor.chain(self.notified.iter().map(|notified| &notified.candidate))
     }
 
+    /// Stops waiting for `peer` as successor, and forgets the config sent to it, because its link has lost messages.
     pub(super) fn forget_peer(&mut self, peer: &Peer) {
         self.successor.take_if(|successor| successor.peer == *peer);
         self.notified.take_if(|notified| notified.candidate == *peer);
@@ -116,6 +122,7 @@ impl Candidacy {
         self.nomination = None;
     }
 
+    /// Suspends this node's inquiries until `until`, so that `peer` can begin the epoch that it was handed.
     pub(super) fn await_successor(&mut self, peer: Peer, until: Duration) {
         self.successor = Some(Successor { peer, until });
     }

@@ -108,12 +108,13 @@ pub enum CacheEvent {
         /// The number of records with which it continued; 0 if no replica was left.
         records: u64,
     },
-    /// A merge has moved or lost messages of a history. Only a history's own cache emits it.
+    /// A merge after a split has appended messages of a group's message history again, or has lost them. Only the cache
+    /// that stores that history emits it.
     #[doc(hidden)]
     LogMerged { group: crate::types::Group, reappended: u64, lost: u64 },
 }
 
-/// An action for the caller of either kind of replica to execute, in the order of emission.
+/// An action for the caller of a replica, `Strong` or not, to execute, in the order of emission.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum ReplicaEffect {
     /// Send `message` to the peer `to`.

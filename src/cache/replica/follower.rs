@@ -11,6 +11,15 @@
 //! * **A follower never drops its replica because it looks outdated.** The primary decides: it first collects
 //!   any divergent writes (see [`merge`](super::merge)), and releases a leftover replica only when all wanted
 //!   owners are active.
+//!
+//! # Terms
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary.
+//! * A config is *effective* once no older primary can commit and a majority of its owners has every earlier write.
+//! * A replica is *complete* (`whole`) if it has every write of its history up to its last one.
+//! * A *learner* receives the primary's writes in order to become an owner.
+//! * A node *promises* an epoch to a candidate for primary, and accepts nothing older from then on.
+//! * A replica's *position* is its last write, with the epochs that led to it.
 
 use std::time::Duration;
 
@@ -31,6 +40,7 @@ const ACK_DELAY: Duration = Duration::from_millis(50);
 /// frame.
 const ACK_ALIGNMENT: Duration = Duration::from_millis(10);
 
+/// Returns the last multiple of `ACK_ALIGNMENT` that is at most `ACK_DELAY` after `now`.
 fn delayed_ack_deadline(now: Duration) -> Duration {
     let late = now.saturating_add(ACK_DELAY);
     let beyond = late.as_nanos() % ACK_ALIGNMENT.as_nanos();
@@ -76,6 +86,7 @@ pub(super) struct NewConfigArgs {
 }
 
 impl NewConfigArgs {
+    /// Returns true if the message comes from the config's own primary, and its fields agree with each other.
     fn is_sound(&self, from: &Peer) -> bool {
         let Self { config, lineage, since, .. } = self;
         config.is_sound()
@@ -88,6 +99,8 @@ impl NewConfigArgs {
 }
 
 impl Replica {
+    /// Starts or continues to follow the sender's epoch, or rejects it if this node has promised a later one. Answers
+    /// with an acknowledgement if the stream continues, and otherwise with this replica's position.
     pub(super) fn on_new_config(&mut self, from: &Peer, args: NewConfigArgs, ctx: Context<'_>) {
         if !args.is_sound(from) {
             return;
@@ -153,6 +166,7 @@ impl Replica {
         }
     }
 
+    /// Tells the primary `to` that this node will not follow `epoch`, and sends its promise and newest config along.
     pub(super) fn reject(&mut self, to: &Peer, epoch: Epoch) {
         let Some(promised) = self.promised.clone() else { return };
         let (config, effective) = self.known_config();
@@ -177,6 +191,8 @@ impl Replica {
         self.send(to, Lane::Control, ReplicaMessage::Position { epoch, header, whole, follows, stream });
     }
 
+    /// Acknowledges the last applied write to the primary `to` now. During a snapshot, that is the last write of the
+    /// incomplete new replica.
     pub(super) fn acknowledge(&mut self, to: &Peer) {
         let Role::Following(following) = &mut self.role else { return };
         following.ack_due = None;
@@ -228,8 +244,8 @@ impl Replica {
         follows
     }
 
-    /// Applies the writes of an `Append`. Returns true if only the replica's position changed, so that the
-    /// fast path suffices.
+    /// Applies the writes of an `Append`. Returns true if only the replica's position changed, so that the caller can
+    /// skip `reconcile`.
     pub(super) fn on_append(&mut self, from: &Peer, args: AppendArgs, ctx: Context<'_>) -> bool {
         let AppendArgs { epoch, prev, entries, all_have, awaited } = args;
         if !self.accepts_from(from, &epoch, ctx) {

@@ -111,7 +111,7 @@ impl Log {
     }
 
     /// Evicts the entries up to the sequence number `all_have`, which all owners have, unless the log [is
-    /// retained](Log::is_retained). `settled` is the current epoch, or `None` if other nodes are known to be
+    /// retained](Log::is_retained). `settled` is the primary's current epoch, or `None` if other nodes are known to be
     /// about to become owners.
     pub(super) fn evict_through(&mut self, all_have: u64, settled: Option<&Epoch>, max_bytes: usize) {
         let is_replicated = |oldest: &LogEntry| oldest.version.seq <= all_have;

@@ -25,6 +25,10 @@
 //! * The records that either side has loaded since the divergence are deleted.
 //! * A counter that the primary's side has restarted in an empty partition is added to the offered record.
 //! * The primary purges no tombstones while a merge is in progress.
+//!
+//! A *config* names a partition's owners for one epoch, and is *effective* once no older primary can commit. A *loaded*
+//! record is one that a read-through load has stored, rather than a caller's write. A *participant* is a member of the
+//! view that has the cache open with matching options.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +56,8 @@ pub(super) struct IncomingMerge {
     header: SnapshotHeader,
     /// `None` until `Want` has been sent.
     plan: Option<MergePlan>,
-    /// True if the primary's side wins, so that only the plan's common write matters.
+    /// True if the primary's write wins for a key that both sides have written. Only the last write that the two
+    /// replicas share is then taken from `plan`. False while a participant runs release 0.1.1 or earlier.
     is_ranked: bool,
     /// The number of the next chunk.
     next_chunk_number: u64,
@@ -95,12 +100,13 @@ fn mark_reported(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool
     if reported.len() >= MAX_REPORTED_CONFLICTS { !reported.contains(&write) } else { reported.insert(write) }
 }
 
-/// Returns true for the cache of a history. Its sides write their messages under different keys, so the deletes of
-/// one side never concern the other's.
+/// Returns true for a cache that stores message history. The sides of a split write their messages under different
+/// keys, so the deletes of one side never concern the other's.
 pub(super) fn holds_logs(ctx: Context<'_>) -> bool {
     ctx.config.name.starts_with(CACHE_PREFIX)
 }
 
+/// Returns the last write that both replicas share.
 fn common_write(plan: &MergePlan) -> Option<&Version> {
     let (MergePlan::Merge { common } | MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }) =
         plan;
@@ -204,6 +210,8 @@ impl Replica {
         Ok(())
     }
 
+    /// Merges one chunk of a diverged replica into the primary's store, and reports the writes that lose. The chunk is
+    /// acknowledged later, once a majority has the result.
     pub(super) fn on_offer(&mut self, from: &Peer, epoch: &Epoch, mut offered: OfferArgs, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if leading.config.epoch != *epoch || !leading.effective {
@@ -279,6 +287,7 @@ impl Replica {
 
     // ---- the diverged replica
 
+    /// Starts to offer the primary this replica's entries that the primary's history, `lineage` up to `end`, lacks.
     pub(super) fn on_want(
         &mut self,
         from: &Peer,
@@ -303,6 +312,7 @@ impl Replica {
         self.offer_next(ctx);
     }
 
+    /// Sends the primary the next chunk of entries that its history lacks.
     fn offer_next(&mut self, ctx: Context<'_>) {
         let Some(offer) = &mut self.offer else { return };
         let mut entries = Vec::new();
@@ -323,6 +333,7 @@ impl Replica {
         self.send(&to, Lane::Bulk, ReplicaMessage::Offer { epoch, number, entries, last });
     }
 
+    /// Offers the next chunk, or drops this replica once the primary has merged the last one.
     pub(super) fn on_offer_ack(&mut self, from: &Peer, epoch: &Epoch, number: u64, ctx: Context<'_>) {
         let Some(offer) = &mut self.offer else { return };
         if offer.to != *from || offer.epoch != *epoch || offer.number != number {

@@ -11,9 +11,9 @@
 //! ```
 //!
 //! # Terms
-//! * A [`Config`] names the *owners* of the partition for one epoch; the first is the *primary*. Its *base*
-//!   is the last write before the epoch. The *wanted* owners are those that the ring names. A wanted node
-//!   that is not an owner yet is a *learner*.
+//! * A [`Config`] names the *owners* of the partition for one epoch; the first is the *primary*. Its *base* is the last
+//!   write before the epoch. The *wanted* owners are those that the ring names. A wanted node that is not an owner yet
+//!   is a *learner*. An *inquiry* is a candidate's round of requests for promises before it begins an epoch.
 //! * A replica is *complete* (`whole`) if it has every write of its history up to its last one. It may still
 //!   lag behind the primary. Only complete replicas count in a majority or a quorum.
 //! * Of `n` owners, a *majority* is `n / 2 + 1` and a *quorum* is `n - majority + 1`: 1 of 2, 2 of 3, 2 of 4,
@@ -198,7 +198,9 @@ pub(crate) struct Replica {
     candidacy: Candidacy,
     /// The transfer of this replica's divergent writes to the primary, during a merge.
     offer: Option<Box<OutgoingOffer>>,
+    /// What this node knows of primaries on other sides of a split.
     rivals: Rivals,
+    /// A promise above the followed epoch, which is reported to the primary if its takeover does not happen.
     stale_promise: Option<StalePromise>,
     /// The number of streams that this node has opened as primary, and so the ID of the latest.
     last_stream_id: u64,
@@ -235,7 +237,8 @@ impl Replica {
 
     // ---- getters
 
-    /// Returns the epoch in which this node accepts operations as primary; `None` during a hand-over or a hold.
+    /// Returns the epoch in which this node accepts operations as primary; `None` during a hand-over, or while it
+    /// delays operations because a returning peer may have writes to merge.
     pub(crate) fn serving(&self) -> Option<&Epoch> {
         match &self.role {
             Role::Leading(leading) if leading.accepts() => Some(&leading.config.epoch),
@@ -517,6 +520,8 @@ impl Replica {
         self.plan_purge(ctx);
     }
 
+    /// Returns the state to report: `Active` for an owner with a complete replica in the current history, `Syncing` for
+    /// any other node that has or is to get a replica, and otherwise `Absent`.
     fn compute_state(&self, ctx: Context<'_>) -> OwnerState {
         let owner = self.config().is_some_and(|config| config.owners.contains(ctx.me));
         let (active, filling) = match &self.role {
@@ -563,6 +568,8 @@ impl Replica {
         }
     }
 
+    /// Drops the stream, the inquiry answer and all other state that relied on the link to `peer`, because messages on
+    /// that link may have been lost.
     fn forget_peer(&mut self, peer: &Peer, ctx: Context<'_>) {
         match &mut self.role {
             Role::Leading(leading) => leading.forget_peer(peer, ctx.rules),

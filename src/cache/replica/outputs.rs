@@ -81,7 +81,7 @@ impl Outputs {
         }
     }
 
-    /// Reports a change if a merge has begun or ended.
+    /// Makes a `ReplicaEffect::Changed` due if a merge after a split has begun or ended.
     pub(super) fn report_merging(&mut self, is_merging: bool) {
         self.changed |= is_merging != self.was_merging;
         self.was_merging = is_merging;
@@ -112,7 +112,8 @@ impl Outputs {
     #[inline]
     pub(super) fn poll(&mut self) -> Option<ReplicaEffect> {
         if self.effects.is_empty() {
-            // Rewinds the ring, so that a partition keeps few lines of the CPU cache in use.
+            // Clearing moves the ring buffer's head back to its start, so that a partition keeps few lines of the CPU
+            // cache in use.
             self.effects.clear();
             let is_changed = std::mem::take(&mut self.changed);
             return if is_changed { Some(ReplicaEffect::Changed) } else { None };

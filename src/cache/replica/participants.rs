@@ -1,6 +1,15 @@
 //! The membership as a replica sees it: the current participants, the departed ones, and this node's side of a split.
 //!
 //! The shard computes these values, and lends them to each input of a replica.
+//!
+//! # Terms
+//! * A *participant* is a member of the view that has the cache open with matching options.
+//! * A former participant has *ended* if it has restarted or closed the cache. Otherwise it is *missing*.
+//! * An absent node is *given up* when this side stops waiting for its data, normally after the grace period
+//!   `loss_grace`.
+//! * The *loss policy* is the cache option that says when a partition may continue without its missing owners.
+//! * The *voters* are the nodes of which a side of a network split needs a majority; see `crate::majority`.
+//! * The *scope* is the whole cluster, including the nodes that do not have this cache open.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,8 +40,8 @@ pub(crate) struct Participants {
     /// True unless a participant lacks the capability `CacheSplits`. In its release, versions alone decide a merge, and
     /// the majority's writes have no precedence.
     pub(crate) all_support_splits: bool,
-    /// True unless a participant lacks the capability `VoterTerms`. In its release, a majority always skips the smaller
-    /// number of epochs; see [`split`](super::split).
+    /// True unless a participant lacks the capability `VoterTerms`. The majority skips epochs to outrank the other side
+    /// of a split, and in that release it always skips the smaller number; see [`split`](super::split).
     pub(crate) all_take_long_strides: bool,
     pub(crate) departed: Departed,
     pub(crate) side: CacheSide,
@@ -79,7 +88,7 @@ pub(crate) struct Departed {
     pub(crate) missing: BTreeSet<Peer>,
     /// True unless all missing participants have been given up.
     pub(crate) has_absent: bool,
-    /// How often a participant has gone missing.
+    /// How often a participant has gone missing. A primary compares it with an earlier value to notice a new absence.
     pub(crate) absence_count: u64,
     /// The peers that have just connected.
     pub(crate) returning: BTreeMap<Peer, Arrival>,
@@ -98,12 +107,13 @@ pub(crate) struct Arrival {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CacheSide {
     pub(crate) voters: Voters,
-    /// `None` in the majority.
+    /// The numbers of voters present and needed, if this side lacks a majority of them. `None` in the majority.
     pub(crate) shortfall_in_cache: Option<Shortfall>,
-    /// Like `shortfall_in_cache`, or else the scope's numbers if it is a minority and the other side may have opened the
-    /// cache.
+    /// `shortfall_in_cache` if that is set. Otherwise the scope's numbers, if this side is a minority of the scope and
+    /// the other side may have opened the cache.
     pub(crate) shortfall_in_cache_or_scope: Option<Shortfall>,
-    /// True if this side has continued as a replaced minority, and must lose a merge with the former majority.
+    /// True if this side was a minority, has continued as the majority under rule 6 of `crate::majority`, and must lose
+    /// a merge with the former majority.
     pub(crate) is_provisional: bool,
     /// True once this node has joined the cluster.
     pub(crate) has_joined: bool,

@@ -12,6 +12,14 @@
 //!   promise, or its config can no longer become effective. An inquiry alone deposes only a primary that is
 //!   not yet effective. Waiting writes fail with an unknown outcome: this replica has applied them, and the
 //!   next epoch may or may not contain them.
+//!
+//! # Terms
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary. A config's *base* is the last write before its epoch.
+//! * A *quorum* is the smallest number of owners that intersects every majority of them.
+//! * The *wanted* owners are those that the consistent-hash ring assigns to the partition.
+//! * A replica is *complete* (`whole`) if it has every write of its history up to its last one.
+//! * An *inquiry* is another node's request for a promise to follow its new epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -63,6 +71,7 @@ pub(super) struct Leading {
     /// by the current one, which is not below that promise, so the node will accept it.
     pub(super) renew: bool,
     pub(super) purge_at: Option<Duration>,
+    /// Whether another side of a split may be continuing the partition, and whether operations wait for its merge.
     pub(super) contest: Contest,
 }
 
@@ -99,6 +108,7 @@ impl Leading {
         self.serving && !self.hand_over.is_running() && !self.contest.holds
     }
 
+    /// Returns the peers that have a stream, an announcement or a merge, possibly more than once.
     pub(super) fn peers(&self) -> impl Iterator<Item = &Peer> {
         self.streams.keys().chain(self.announced.keys()).chain(self.merges.keys())
     }
@@ -109,6 +119,8 @@ impl Leading {
         self.announced.remove(peer);
     }
 
+    /// Drops the stream, announcement, merge and hand-over for `peer`, whose link has lost messages. They start anew
+    /// when it is reachable.
     pub(super) fn forget_peer(&mut self, peer: &Peer, rules: Rules) {
         if rules.breaks(Mutation::OutOfOrder) {
             // The mutation: assume that everything in flight has arrived.
@@ -142,6 +154,7 @@ impl Leading {
         self.config.owners.iter().filter(|owner| self.acked_by(owner, me, end) >= Some(seq)).count()
     }
 
+    /// Checks the invariants of the streams and the config. `end` is the primary's last write.
     pub(super) fn check(&self, end: Option<&Version>) -> Result<(), String> {
         for (peer, stream) in &self.streams {
             stream.check(end).map_err(|what| format!("stream to {peer}: {what}"))?;
@@ -317,6 +330,8 @@ impl Replica {
 
     // ---- writes
 
+    /// Applies a write as primary and starts to replicate it. Returns the reply at once for an `Async` write. Otherwise
+    /// returns `None`, and `ticket` is answered when the write is committed or fails.
     pub(super) fn execute_write(
         &mut self,
         ticket: u64,
@@ -356,6 +371,8 @@ impl Replica {
         Ok(reply)
     }
 
+    /// Fails unless this node accepts operations as primary, and enough owners and nodes are present for a write in
+    /// `mode`.
     fn check_write(&self, mode: WriteMode, ctx: Context<'_>) -> Result<(), CacheError> {
         check_majority(ctx)?;
         let leading = match &self.role {

@@ -15,6 +15,14 @@
 //!   the successor does not begin, this node takes over again by a normal inquiry.
 //! * **A tombstone is purged** only when every owner has it and it is older than `tombstone_ttl` or its space
 //!   is needed (see `upkeep`).
+//!
+//! # Terms
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary.
+//! * A config is *effective* once no older primary can commit and a majority of its owners has every earlier write.
+//! * The *wanted* owners are those that the consistent-hash ring assigns to the partition.
+//! * A *quorum* is the smallest number of owners that intersects every majority of them.
+//! * The *low watermark* (`all_have`) is the last write that every owner has.
 
 use std::time::Duration;
 
@@ -92,7 +100,8 @@ impl HandOver {
 }
 
 impl Replica {
-    /// Begins a new epoch if the owners should change or the epoch must be renewed. Returns true if it did.
+    /// Begins a new epoch if the owners should change, or if `Leading::renew` asks for one with the same owners.
+    /// Returns true if it did.
     pub(super) fn change_owners(&mut self, ctx: Context<'_>) -> bool {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return false };
@@ -166,8 +175,8 @@ impl Replica {
     pub(super) fn hand_over(&mut self, ctx: Context<'_>) {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return };
-        // A contested primary in the majority keeps the partition: its successor would not know that it must still
-        // skip ahead of the other side's epochs.
+        // While another side of a split may be continuing the partition, a primary in the majority keeps it: its
+        // successor would not know that it must still skip ahead of the other side's epochs.
         let is_free = may_begin_epochs(ctx)
             && (!leading.contest.open || ctx.members.side.shortfall_in_cache_or_scope.is_some());
         let may_hand_over = ctx.members.complete && leading.effective && is_free;
@@ -287,6 +296,8 @@ impl Replica {
         }
     }
 
+    /// Purges one batch of the expired tombstones up to the low watermark `all_have`, and sets the timer if more may be
+    /// due.
     pub(super) fn purge_through(&mut self, all_have: &Version, ctx: Context<'_>) {
         let early = ctx.rules.breaks(Mutation::TombstoneDroppedEarly);
         let purged = self.store.purge_older(ctx.now, self.tombstone_lifetime(ctx), all_have, PURGE_BATCH);

@@ -91,6 +91,7 @@ impl Replica {
         self.outputs.send(peer, Lane::Bulk, message);
     }
 
+    /// Lets the next chunk go out to `from`, or ends the snapshot if the acknowledged chunk was the last.
     pub(super) fn on_snapshot_ack(&mut self, from: &Peer, epoch: &Epoch, number: u64) {
         let Role::Leading(leading) = &mut self.role else { return };
         let Some(stream) = leading.streams.get_mut(from) else { return leading.announce_again(from) };
@@ -106,6 +107,7 @@ impl Replica {
 
     // ---- the receiver
 
+    /// Starts an empty store for the primary's snapshot, beside the current replica, replacing any partial snapshot.
     pub(super) fn on_snapshot_begin(
         &mut self,
         from: &Peer,
@@ -122,6 +124,7 @@ impl Replica {
         following.incoming = Some(IncomingSnapshot { store, next: None, through: None });
     }
 
+    /// Installs and acknowledges the next chunk. A chunk that is out of order is ignored.
     pub(super) fn on_snapshot_chunk(
         &mut self,
         from: &Peer,

@@ -6,15 +6,17 @@
 //! * **A primary is *contested*** if another node may be continuing its partition: a participant has gone missing, or
 //!   the primary is in a minority. Its epochs count up by one.
 //! * **It asks every member to adopt its config as a *witness*.** Its own view proves nothing, because a node that is
-//!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it takes a *stride*: it skips
-//!   at least [`STRIDE`] epochs, which no minority catches up with. Until then it commits only if it knows that it is in
-//!   a minority: the two ends of a broken link each see a majority, and the witnesses choose one of them.
-//! * **A provisional majority takes short strides.** It is a minority that has been replaced. Its own splits then have a
-//!   winner, but all its strides together stay behind the [`LONG_STRIDE`] of the former majority, should that return.
-//! * **A side without an owner skips [`EMPTY_LEAD`] epochs**, far fewer than a stride. If it continues the partition empty,
-//!   its writes are then later than all records of a minority, and override them or are added to them in the merge.
+//!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it takes a *stride*: it
+//!   skips at least [`STRIDE`] epochs, which no minority catches up with. Until then it commits only if it knows that
+//!   it is in a minority: the two ends of a broken link each see a majority, and the witnesses choose one of them.
+//! * **A provisional majority takes short strides.** It is a minority that has been replaced. Its own splits then have
+//!   a winner, but all its strides together stay behind the [`LONG_STRIDE`] of the former majority, should that return.
+//! * **A side without an owner skips [`EMPTY_LEAD`] epochs**, far fewer than a stride. If it continues the partition
+//!   empty, its writes are then later than all records of a minority, and override them or are added to them in the
+//!   merge.
 //! * **A node that learns of another side's stride does not take over without that side's owners**, because its epoch
-//!   would be the later one. The loss policy waits for another grace period, and for as long as the node is in a minority.
+//!   would be the later one. The loss policy waits for another grace period, and for as long as the node is in a
+//!   minority.
 //! * **A new partition is contested too**, until all of several members have adopted it. It then skips
 //!   [`ESTABLISHED`] epochs, and so outranks a partition that a node creates later when it starts alone.
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
@@ -23,6 +25,15 @@
 //! With `require_majority` no side continues on its own authority. Every config needs all members as witnesses, and
 //! they must be a majority. Every takeover skips [`STRIDE`] epochs. Takeovers are then ordered like the terms of Raft:
 //! of two rival configs, the witnesses adopt only one.
+//!
+//! # Terms
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary.
+//! * A config is *effective* once no older primary can commit and a majority of its owners has every earlier write.
+//! * The *voters* are the nodes of which a side of a network split needs a majority; see `crate::majority`.
+//! * An absent node is *given up* when this side stops waiting for its data, normally after the grace period
+//!   `loss_grace`.
+//! * The *loss policy* is the cache option that says when a partition may continue without its missing owners.
 
 use std::time::Duration;
 
@@ -46,8 +57,8 @@ const EMPTY_LEAD: u64 = 1 << 12;
 /// The lead of an established partition over a node's initial counter: 570 years, if that counts microseconds.
 const ESTABLISHED: u64 = 1 << 54;
 
-/// Returns the counter after a stride from `counter`: a multiple of [`STRIDE`], one further for each epoch since the last
-/// multiple. A primary that is cut off just as it strides then stays far behind the successor, which begins later.
+/// Returns the counter after a stride from `counter`: a multiple of [`STRIDE`], one further for each epoch since the
+/// last multiple. A primary that is cut off just as it strides then stays far behind the successor, which begins later.
 fn after_stride(counter: u64, members: &Participants) -> u64 {
     let short = (counter / STRIDE + counter % STRIDE + 1).saturating_mul(STRIDE);
     let is_long = members.all_take_long_strides && !members.side.is_provisional;
@@ -82,8 +93,9 @@ impl Rivals {
         self.outranked_at.map(|at| at.saturating_add(ctx.config.loss_grace))
     }
 
-    /// Returns `true` if the loss policy must wait for these `owners`, because the takeover would outrank their majority.
-    /// A history's minority continues all the same, since its merge keeps both sides.
+    /// Returns `true` if the loss policy must wait for these `owners`, because a takeover without them would get a
+    /// later epoch than the majority that they belong to. In a cache that stores message history, a minority waits only
+    /// for the grace period, since its merge keeps both sides' messages.
     pub(super) fn would_outrank<'a>(
         &self,
         mut owners: impl Iterator<Item = &'a Peer>,
@@ -207,7 +219,8 @@ impl Leading {
         returning(ctx).any(is_awaited)
     }
 
-    /// Returns `true` once the partition has skipped the [`ESTABLISHED`] epochs that follow its adoption by all members.
+    /// Returns `true` once the partition has skipped the [`ESTABLISHED`] epochs that follow its adoption by all
+    /// members.
     fn is_established(&self, ctx: Context<'_>) -> bool {
         self.config.epoch.counter >= initial_counter(ctx).saturating_add(ESTABLISHED / 2)
             || ctx.rules.breaks(Mutation::MinorityOutranks)
@@ -220,7 +233,8 @@ impl Leading {
 }
 
 impl Replica {
-    /// Opens the contest if the membership calls for it.
+    /// Marks the primary as contested if a participant has gone missing, this side is a minority, or the partition is
+    /// new and other nodes are present.
     pub(super) fn update_contest(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let members = ctx.members;
@@ -251,7 +265,7 @@ impl Replica {
         if !leading.contest.open || !is_steady || !leading.is_witnessed(ctx) {
             return false;
         }
-        // The peer may belong to a side that has got ahead already.
+        // A returning peer may belong to a side that has got ahead already.
         if leading.awaits_merge(&self.wanted, ctx) {
             return false;
         }
@@ -282,7 +296,7 @@ impl Replica {
         began
     }
 
-    /// Decides whether the primary holds its operations.
+    /// Starts or ends the hold: the primary accepts no operations while a returning peer may have writes to merge.
     pub(super) fn update_hold(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let holds = leading.awaits_merge(&self.wanted, ctx) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
@@ -296,8 +310,10 @@ impl Replica {
         }
     }
 
-    /// Notes a stride since the counter `before`, and forgets it once its primary counts this node as a member. `from`
-    /// is the sender of the input, if that was a message.
+    /// Records the time if the newest config's epoch counter has jumped by a stride since `before`, so that the loss
+    /// policy waits before this node takes over from that majority. Clears the time once the config's primary is a
+    /// participant, and all participants have reported the same members. `from` is the sender of the input, if that was
+    /// a message.
     pub(super) fn follow_strides(&mut self, before: Option<u64>, from: Option<&Peer>, ctx: Context<'_>) {
         let Some(Epoch { counter, primary, .. }) = self.config().map(|config| &config.epoch) else { return };
         if ctx.members.confirmed
@@ -310,8 +326,8 @@ impl Replica {
         }
     }
 
-    /// Passes an effective config on to the primary that it has replaced, which would otherwise serve stale reads for as
-    /// long as its link to the successor is broken.
+    /// Passes an effective config on to the primary that it has replaced, which would otherwise serve stale reads for
+    /// as long as its link to the successor is broken.
     pub(super) fn inform_deposed(&mut self, ctx: Context<'_>) {
         let Some(known) = self.known.as_ref().filter(|known| known.effective) else { return };
         if let Some(deposed) = self.rivals.deposed.take()
@@ -327,7 +343,8 @@ impl Replica {
         matches!(&self.role, Role::Leading(leading) if !leading.effective)
     }
 
-    /// Returns the message that tells a peer of the newest config, if a majority may have decided on it.
+    /// Returns the message that tells a peer of the newest config. Returns `None` if there is none, or if this node is
+    /// its primary and so knows that it is not effective yet.
     pub(crate) fn decided_config(&self) -> Option<ReplicaMessage> {
         if self.awaits_effect() {
             return None;
@@ -336,6 +353,7 @@ impl Replica {
         Some(ReplicaMessage::Known { config: known.config.clone(), effective: known.effective })
     }
 
+    /// Returns `true` if this node is the primary, and another side may have an epoch as late as its own.
     pub(super) fn is_contested(&self) -> bool {
         matches!(&self.role, Role::Leading(leading) if leading.contest.open)
     }

@@ -11,6 +11,17 @@
 //! whatever was sent before. There is no retransmission timer: writes are resent only from a reported
 //! position. Unacknowledged writes are bounded by the window plus one write, and one snapshot chunk is in
 //! flight at a time.
+//!
+//! # Terms
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary.
+//! * A config is *effective* once no older primary can commit and a majority of its owners has every earlier write.
+//! * The *wanted* owners are those that the consistent-hash ring assigns to the partition. The owners are *settled*
+//!   when they are exactly the wanted ones, and all are active.
+//! * A replica is *complete* (`whole`) if it has every write of its history up to its last one.
+//! * A follower *counts* towards a majority if it follows the current epoch with a complete replica.
+//! * A *witness* adopts a config only to show that the primary reaches it.
+//! * The *low watermark* (`all_have`) is the last write that every owner has.
 
 use std::collections::VecDeque;
 
@@ -128,6 +139,8 @@ impl Stream {
             && self.last_sent.as_ref() == end
     }
 
+    /// Prepares the stream for the primary's next epoch: the follower must be sent the new config and confirm it. Only
+    /// an open stream continues without a new position.
     pub(super) fn next_epoch(&mut self) {
         self.adopted = false;
         self.config_sent = false;
@@ -146,6 +159,8 @@ impl Stream {
         self.phase == Phase::Open && (self.last_sent.as_ref() != end || self.probe || self.snapshot.is_some())
     }
 
+    /// Forgets the writes in flight, the snapshot, the probe and the watermark sent, before the stream resumes from
+    /// another position.
     fn restart(&mut self) {
         self.forget_in_flight();
         self.snapshot = None;
@@ -158,6 +173,8 @@ impl Stream {
         self.counts() && self.phase == Phase::Open && self.sent_watermark != *all_have
     }
 
+    /// Checks that the bytes in flight are counted correctly and fit the window, and that nothing beyond `end`, the
+    /// primary's last write, was sent.
     pub(super) fn check(&self, end: Option<&Version>) -> Result<(), String> {
         let bytes: usize = self.in_flight.iter().map(|sent| sent.bytes).sum();
         if bytes != self.bytes {
@@ -313,8 +330,8 @@ impl Replica {
         }
     }
 
-    /// Handles an acknowledgement. Returns true if only the follower's position changed, so that the fast
-    /// path suffices.
+    /// Handles an acknowledgement. Returns true if only the follower's position changed, so that the caller can skip
+    /// `reconcile`.
     pub(super) fn on_ack(
         &mut self,
         from: &Peer,

@@ -39,6 +39,15 @@
 //! * **A promise covers one attempt.** A [`Config`] is sent with the epoch that authorizes it (`since`), and
 //!   an owner accepts it only if it has promised nothing later. A live primary can therefore move from epoch
 //!   to epoch without an inquiry, but can never overtake a takeover that it does not know of.
+//!
+//! # Terms
+//! * A *config* names a partition's *owners*, the nodes that hold its replicas, for one epoch. The first owner is the
+//!   primary. A config's *base* is the last write before its epoch.
+//! * A config is *effective* once no older primary can commit and a majority of its owners has every earlier write.
+//! * A replica is *complete* (`whole`) if it has every write of its history up to its last one.
+//! * A *quorum* is the smallest number of owners that intersects every majority of them.
+//! * The *wanted* owners are those that the consistent-hash ring assigns to the partition.
+//! * The *loss policy* is the cache option that says when a partition may continue without its missing owners.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -74,6 +83,7 @@ impl Inquiry {
         self.asked.iter()
     }
 
+    /// Discards the request to `peer` and its answer, so that it is asked again on its next link.
     pub(super) fn forget_peer(&mut self, peer: &Peer) {
         self.asked.remove(peer);
         self.answers.remove(peer);
@@ -273,7 +283,8 @@ impl Replica {
     /// Starts an inquiry for an epoch above all that this node has seen, and promises that epoch itself.
     fn start_inquiry(&mut self, ctx: Context<'_>) {
         let promised = self.promised.as_ref().map_or(0, |promised| promised.counter);
-        // The primary may be behind a broken link, and begin its next epoch without an inquiry. That one must rank lower.
+        // The primary may be behind a broken link, and begin its next epoch without an inquiry. That epoch must rank
+        // below this attempt.
         let lead = if ctx.config.require_majority { STRIDE } else { 1 };
         let skips = self.known.is_some() && !ctx.rules.breaks(Mutation::TakeoverTies);
         let skipped = if skips { lead } else { 0 };
@@ -289,6 +300,7 @@ impl Replica {
         self.inquiry = Some(Box::new(Inquiry { attempt, promised_before, asked: BTreeSet::new(), answers }));
     }
 
+    /// Describes this node's replica and newest config, for a candidate.
     fn report(&self) -> Report {
         Report {
             whole: self.whole,
@@ -320,6 +332,8 @@ impl Replica {
 
     // ---- message handlers
 
+    /// Answers a candidate: promises `attempt` and reports this replica, or refuses. `known` is the epoch of the
+    /// candidate's newest config.
     pub(super) fn on_inquire(&mut self, from: &Peer, attempt: Epoch, known: Option<Epoch>, ctx: Context<'_>) {
         if attempt.primary != *from {
             return;
@@ -346,6 +360,7 @@ impl Replica {
         self.send(from, Lane::Control, ReplicaMessage::Promise { attempt, report });
     }
 
+    /// Returns the newest config, and whether it is known to be effective.
     pub(super) fn known_config(&self) -> (Option<Config>, bool) {
         match &self.known {
             Some(known) => (Some(known.config.clone()), known.effective),
@@ -353,6 +368,7 @@ impl Replica {
         }
     }
 
+    /// Records a member's promise and report, if they answer the running inquiry.
     pub(super) fn on_promise(&mut self, from: &Peer, attempt: &Epoch, report: Report) {
         if report.config.as_ref().is_some_and(|config| !config.is_sound()) {
             return;
@@ -371,6 +387,7 @@ impl Replica {
         }
     }
 
+    /// Ends the refused inquiry with a back-off, and learns the config that the refusing member knows.
     pub(super) fn on_refuse(
         &mut self,
         from: &Peer,
@@ -434,6 +451,8 @@ impl Replica {
         }
     }
 
+    /// Makes this node a candidate at another node's request, unless it is the primary. Its inquiry will use an epoch
+    /// above `seen`.
     pub(super) fn on_nominate(
         &mut self,
         seen: &Epoch,
@@ -584,6 +603,7 @@ impl Replica {
         self.begin_epoch(attempt.clone(), attempt, owners, before);
     }
 
+    /// Tells the application that the partition has continued without the `missing` owners, and may have lost writes.
     pub(super) fn report_loss(&mut self, missing: Vec<Peer>) {
         self.emit(CacheEvent::DataLoss { partition: self.id, missing, records: self.store.len() });
     }

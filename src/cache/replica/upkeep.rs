@@ -1,5 +1,11 @@
 //! A replica's part in expiry and in the limits on memory and partition size. The shard decides when to expire
 //! and to evict; see `node::expiry` and `node::memory`.
+//!
+//! # Terms
+//! * The *low watermark* (`all_have`) is the last write that every owner has.
+//! * A primary is *contested* while another side of a network split may be continuing its partition.
+//! * An absent node is *given up* when this side stops waiting for its data, normally after the grace period
+//!   `loss_grace`.
 
 use std::time::Duration;
 
@@ -15,7 +21,8 @@ use crate::cache::version::Version;
 const LOG_DIVISOR: u64 = 16;
 /// A primary's log above this size is evicted on an acknowledgement, instead of at the next write.
 const LARGE_LOG_BYTES: u64 = 32 << 10;
-/// Like [`TOMBSTONE_DIVISOR`], while a node that has been given up may still return.
+/// Tombstones may take the partition's size limit divided by this while a node that has been given up may still return.
+/// [`TOMBSTONE_DIVISOR`] applies otherwise.
 const GIVEN_UP_DIVISOR: u64 = 2;
 
 impl Replica {
@@ -36,6 +43,8 @@ impl Replica {
         self.plan_purge(ctx);
     }
 
+    /// Chooses keys to evict, whose records take about `bytes`. The caller must delete them in its next write, which
+    /// the store then treats as an eviction.
     pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
         let keys = self.store.plan_eviction(bytes);
         if !keys.is_empty() {
@@ -44,7 +53,7 @@ impl Replica {
         keys
     }
 
-    /// Returns the data, for a change to its eviction marks.
+    /// Returns the data, for a change that is not replicated, such as to the use counts that guide eviction.
     pub(crate) fn store_mut(&mut self) -> &mut Store {
         &mut self.store
     }
@@ -63,6 +72,8 @@ impl Replica {
         self.store.remembers_purges() || !ctx.members.departed.missing.is_empty()
     }
 
+    /// Returns how long tombstones are kept: the full `tombstone_ttl` while a merge may need them, and otherwise a
+    /// shorter time if they take much space.
     pub(super) fn tombstone_lifetime(&self, ctx: Context<'_>) -> TombstoneLifetime {
         if ctx.rules.breaks(Mutation::TombstoneDroppedEarly) {
             TombstoneLifetime::fixed(Duration::ZERO)
@@ -73,7 +84,8 @@ impl Replica {
         }
     }
 
-    /// Purges tombstones before `tombstone_ttl` if they crowd the partition, or leave no room to grow by `growth` bytes.
+    /// Purges tombstones before `tombstone_ttl` if they crowd the partition, or leave no room to grow by `growth`
+    /// bytes.
     ///
     /// While a merge may be due, only a majority that has given the absent nodes up does so. Its deletes win the merge
     /// without their tombstones; those of a minority would be undone.

@@ -49,6 +49,7 @@ impl Waiters {
         self.queue.push_back(waiter);
     }
 
+    /// Moves all queued waiters into the indexes, so that they can be found by deadline or by ticket.
     fn index_queue(&mut self) {
         self.queue_deadline = None;
         for waiter in std::mem::take(&mut self.queue) {
@@ -66,6 +67,7 @@ impl Waiters {
         Some(waiter)
     }
 
+    /// Removes the waiter of a caller that has cancelled.
     pub(super) fn forget(&mut self, ticket: u64) {
         self.index_queue();
         if let Some(seq) = self.by_ticket.get(&ticket).copied() {
@@ -88,6 +90,7 @@ impl Waiters {
         self.queue.pop_front()
     }
 
+    /// Removes the waiter with the earliest deadline, if that has passed.
     pub(super) fn pop_expired(&mut self, now: Duration) -> Option<Waiter> {
         if self.queue_deadline.is_some_and(|deadline| deadline <= now) {
             self.index_queue();

@@ -1,13 +1,19 @@
 //! Writes *in doubt*: those whose response was lost, so that the origin does not know whether they were executed.
 //!
+//! # Terms
+//! * The *origin* is the node on which an operation was called.
+//! * An *opening* is one period in which a node has the cache open. Its number tells it from the node's earlier
+//!   openings.
+//! * The *doubted peer* is the one to which the unanswered attempt was sent.
+//!
 //! # Invariants
 //! * A write in doubt is resent only to the opening of the cache that may have received it, which deduplicates it. It
 //!   goes elsewhere only if it is idempotent, the cache is not `Strong`, and that opening is gone or has been
 //!   superseded as primary.
 //! * No attempt is executed after the call has succeeded. In a split, the former primary keeps running, and a delayed
-//!   attempt would overwrite later writes there. So each attempt of a repeatable write *expires*, on the
-//!   [receiver's clock](crate::cache::node::clocks), and the origin repeats it elsewhere only after that time or once the receiver has
-//!   ended. Releases up to 0.1.1 know no expiry, and are not waited for.
+//!   attempt would overwrite later writes there. So each attempt of a repeatable write *expires*, on the [receiver's
+//!   clock](crate::cache::node::clocks), and the origin repeats it elsewhere only after that time or once the receiver
+//!   has ended. Releases up to 0.1.1 know no expiry, and are not waited for.
 
 use std::time::Duration;
 
@@ -96,7 +102,8 @@ impl Doubts {
         self.repeated
     }
 
-    /// Records a new attempt. `is_resend` is `true` if its receiver deduplicates it against the current doubt.
+    /// Records a new attempt, and notes if the write may thereby be executed twice. `is_resend` is `true` if the
+    /// attempt goes to the doubted peer, which deduplicates it.
     pub(super) fn handle_attempt(&mut self, is_resend: bool) {
         self.repeated |= self.has_earlier || (self.current.is_some() && !is_resend);
     }
@@ -163,7 +170,8 @@ impl Pending {
     pub(super) fn expiry_of(&self, to: &Peer, now: Duration, shared: &Shared) -> AttemptExpiry {
         let overwrites = match &self.operation {
             Command::Read(_) => false,
-            // The merge recognizes an append that both sides have executed.
+            // An append to a message history needs no expiry: the merge after a split recognizes one that both sides
+            // have executed.
             Command::Write(WriteCommand::Log(log)) => log.is_edit(),
             Command::Write(_) => true,
         };
@@ -179,7 +187,8 @@ impl Pending {
         }
         let round_trip = match shared.outbox.clocks().round_trip(to) {
             Some(Some(round_trip)) => round_trip,
-            // The link is new. Waiting for the peer's clock would delay every write, and help only if this link fails too.
+            // The link is new. Waiting for the peer's clock would delay every write, and help only if this link fails
+            // too.
             Some(None) => return AttemptExpiry::unenforced(Duration::MAX),
             None => LIFETIME,
         };

@@ -24,8 +24,8 @@ impl OwnWrites {
         self.latest.get(replicas.index_of(partition)?)?.as_ref()
     }
 
-    /// Records the result of an operation. If a read finds the primary behind the latest write, that write was lost, and
-    /// later reads need not wait for it.
+    /// Advances the partition's latest write if the finished operation is a later write. If a read finds the primary
+    /// behind the latest write, that write was lost, and later reads need not wait for it.
     pub(super) fn record(
         &mut self,
         pending: &Pending,

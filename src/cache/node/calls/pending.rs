@@ -15,6 +15,10 @@
 //!
 //! [`doubts`](super::doubts) decides where a write in doubt is sent again.
 //!
+//! A write is *in doubt* if its response was lost, so that it may or may not have been executed. An *opening* is one
+//! period in which a node has the cache open. Its number tells it from the node's earlier openings. A *ticket* is the
+//! caller's ID for an operation, which stays the same when its request ID changes.
+//!
 //! # Invariants
 //! * Every operation has exactly one timer, which is never later than its deadline. New operations share one,
 //!   because nearly all finish long before it expires. An operation gets its own when it backs off, or when
@@ -196,8 +200,8 @@ impl Pending {
         }
     }
 
-    /// Returns `true` if a repeated operation's outcome is certain to be complete. For a delete, that is
-    /// known only in a set, and only if it removed a record for every key.
+    /// Returns `true` if a repeated operation's outcome is certain to be complete. For a delete, that is known only in
+    /// a table with one record per key (`is_set`), and only if it removed a record for every key.
     fn is_exact(&self, outcome: &Outcome, is_set: bool) -> bool {
         match (&self.operation, outcome) {
             (Command::Write(WriteCommand::Basic(WriteOp::DeleteKeys(keys))), Outcome::Removed(removed)) => {
@@ -331,6 +335,7 @@ impl PendingTable {
         Some(pending)
     }
 
+    /// Drops the shared timer once every operation has its own.
     fn drop_unused_timer(&mut self) {
         if self.wakes.len() == self.all.len() {
             self.shared = None;
@@ -346,6 +351,7 @@ impl PendingTable {
         wakes.insert((wake, id));
     }
 
+    /// Removes an operation from the waiting index, if it is listed there.
     fn unlist(waiting: &mut BTreeMap<PartitionId, BTreeSet<u64>>, id: u64, pending: &mut Pending) {
         if !std::mem::take(&mut pending.listed) {
             return;

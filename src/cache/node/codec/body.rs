@@ -47,6 +47,7 @@ impl BodyWriter {
         self.bytes.len()
     }
 
+    /// Writes the length of the open group into its prefix, or removes the group if it is empty.
     fn close_group(&mut self) {
         let Some((_, start)) = self.group.take() else { return };
         if self.bytes.len() == start + PREFIX {
@@ -88,6 +89,8 @@ impl<'a> Body<'a> {
         Ok(Self(bytes))
     }
 
+    /// Splits off the next group, and returns its shard and its messages. Returns `None` at the end, or if the group is
+    /// truncated.
     fn next_group(&mut self) -> Option<(u8, &'a [u8])> {
         let (&[shard, a, b, c, d], rest) = self.0.split_first_chunk::<PREFIX>()?;
         let (group, rest) = rest.split_at_checked(u32::from_le_bytes([a, b, c, d]) as usize)?;

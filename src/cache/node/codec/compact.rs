@@ -13,10 +13,10 @@
 //! epoch       counter incarnation length name
 //! records     count record*
 //! ```
-//! Message tags are hexadecimal. Integers are varints, except for an expiry and an epoch's counter and incarnation, which
-//! are large and take eight little-endian bytes each. Records and keys use the term encoding. The tags do not
-//! overlap with those of the general encoding, which carries all other messages, including errors,
-//! matches and appends that contain a delete.
+//! Message tags are hexadecimal. Integers are varints, except for an expiry and an epoch's counter and incarnation,
+//! which are large and take eight little-endian bytes each. Records and keys use the term encoding. The tags do not
+//! overlap with those of the general encoding, which carries all other messages, including errors, matches and appends
+//! that contain a delete.
 
 use std::borrow::Cow;
 
@@ -166,6 +166,7 @@ fn write_forward_header(
     }
 }
 
+/// Appends a successful answer. Returns `false` and appends nothing if its outcome has no compact encoding.
 fn write_answer(request: u64, attempt: u32, reply: &Reply, out: &mut Vec<u8>) -> Result<bool, TermError> {
     if let Outcome::Bindings(_) | Outcome::Nothing = reply.outcome {
         return Ok(false);
@@ -188,6 +189,7 @@ fn write_answer(request: u64, attempt: u32, reply: &Reply, out: &mut Vec<u8>) ->
     Ok(true)
 }
 
+/// Appends an `Ack`, or an `Append` that holds only puts. Returns `false` and appends nothing for any other message.
 fn write_replica(
     partition: PartitionId,
     session: u32,
@@ -379,6 +381,7 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<Message, TermError> {
     }
 }
 
+/// Decodes the write of a forward that has an expiry: a compact put, or any other write in postcard.
 #[inline]
 fn read_write(reader: &mut Reader<'_>) -> Result<Command, TermError> {
     match reader.byte()? {

@@ -3,6 +3,9 @@
 //! A shard in the new format adds a marker to the options in its `Hello`. An upgraded node removes the marker
 //! and switches too. A node of release 0.1.0 sees an option that it does not have, and reports a mismatch.
 //!
+//! A node is *old* if it runs release 0.1.0, and *upgraded* otherwise. `Hello` is the handshake message in which a node
+//! announces its cache options.
+//!
 //! # Invariants
 //! * The switch is permanent, and spreads to every node that agrees on the other options.
 //! * It does not spread from a newcomer to a node that shares the cache with an old one: the newcomer switched
@@ -129,6 +132,7 @@ impl Peers {
         self.known.keys().cloned().collect()
     }
 
+    /// Takes the peer's `Hello` that has waited for its capabilities or for a switch, so that it can be handled again.
     pub(in crate::cache::node) fn take_deferred_hello(&mut self, peer: &Peer) -> Option<Hello> {
         self.known.get_mut(peer)?.deferred.take()
     }
