@@ -3,6 +3,9 @@
 //! Both directions apply backpressure. The reader waits until the router has received a batch before it reads
 //! the next. The writer takes a bounded amount of output from the link layer, and no more until the sink has
 //! accepted it.
+//!
+//! The *driver* runs the link layer for all connections, and passes received frames to the *router*, the layer above
+//! the transport.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -96,8 +99,8 @@ async fn read<R: Stream<Item = Result<Bytes, E>>, E>(
         })
         .await;
         driver.receive(handle, &mut packets, &mut frames).await;
-        // The start waits for the peer to confirm the session. That packet causes no effect, so nothing else would
-        // wake the driver's task.
+        // `Endpoint::start` waits for the peer to confirm the session. The confirming packet produces no event for the
+        // driver's task, so nothing else would wake that task to check.
         if driver.is_starting() {
             driver.waker().notify_one();
         }

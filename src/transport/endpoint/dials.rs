@@ -9,9 +9,8 @@ use crate::timing::Backoff;
 use crate::transport::link::Time;
 use crate::types::NodeId;
 
-/// The wait after a refusal, which only a change of configuration or membership can cure. It is shorter
-/// than the default wait of a starting node, so that a restarted peer is dialled before it believes that it
-/// is alone.
+/// The wait after a refused handshake, which only a change of configuration or membership can cure. It is shorter than
+/// the default wait of a starting node, so that a restarted peer is dialled before it believes that it is alone.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(2);
 /// The limit on tracked names. When it is reached, all backoffs are forgotten, so some nodes are redialled
 /// early.
@@ -43,8 +42,8 @@ impl Dials {
         true
     }
 
-    /// Ends an attempt and schedules the next. `seed` differs between nodes, so their retries do not
-    /// coincide. The backoff is cut to `max_wait`.
+    /// Ends an attempt and schedules the next. `seed` seeds the jitter and differs between the dialling nodes, so their
+    /// retries do not coincide. The backoff is cut to `max_wait`.
     pub(super) fn end(&mut self, node: &NodeId, now: Time, seed: u64, max_wait: Duration) {
         let Some(dial) = self.names.get_mut(node) else { return };
         dial.in_progress = false;
@@ -61,7 +60,7 @@ impl Dials {
         }
     }
 
-    /// Resets the backoff, because a session began or resumed.
+    /// Resets the backoff of `node`, because a link to it has been established or has resumed.
     pub(super) fn linked(&mut self, node: &NodeId) {
         if let Some(dial) = self.names.get_mut(node) {
             dial.backoff = Backoff::default();

@@ -1,5 +1,9 @@
 //! The state of one incarnation of an endpoint, and its part in the driver's task: dial results and the wait
 //! for the nodes that were known at the start.
+//!
+//! An incarnation is one run of the endpoint, from start to stop. The *driver* runs the link layer, and its task calls
+//! the `Io` hooks here on each pass. The start waits until each known node is linked or *tried*: its dial has ended
+//! without a link, or the handshake was refused.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -72,12 +76,15 @@ impl Drop for Tasks {
     }
 }
 
+/// The endpoint's hooks in the driver's task. `awaited` tracks the nodes for which the start waits.
 pub(super) struct EndpointIo {
     pub(super) shared: Arc<Shared>,
     pub(super) awaited: Awaited,
 }
 
 impl Io for EndpointIo {
+    /// Marks the nodes whose dial has ended without a connection as tried. Returns `false` (no more input), because
+    /// each connection reads its packets in its own task.
     fn read(&mut self) -> bool {
         let attempted = std::mem::take(&mut *self.shared.attempted.lock());
         for node in attempted {
@@ -89,14 +96,18 @@ impl Io for EndpointIo {
         false
     }
 
+    /// Resets the node's dial backoff, and tells the start that the node is up.
     fn handle_linked(&mut self, node: &NodeId) {
         self.shared.dials.lock().linked(node);
         self.awaited.handle_linked(node);
     }
 
+    /// Backs off from a node after a refused dial, and marks it as tried. Returns `true` if this node dialled the peer
+    /// or knew it at the start; only such a refusal counts against the start.
     fn handle_refused(&mut self, raw: RawId, node: Option<&NodeId>, refusal: &Refusal) -> bool {
         let Some(node) = node else { return false };
-        // After `Known`, the node returns with a higher incarnation.
+        // `Known` means that the refused node's incarnation number is stale. That node retries with a higher one, so
+        // the refusal is not final.
         if !matches!(refusal, Refusal::Known { .. }) {
             // An inbound connection can claim any name, so only a refused dial triggers the backoff.
             if is_dialled(raw) {
@@ -104,17 +115,20 @@ impl Io for EndpointIo {
             }
             self.awaited.handle_tried(node);
         }
-        // A known node may be the dialling side of the pair.
+        // A node that was known at the start counts even on an inbound connection, because only one side of a pair may
+        // be dialling.
         is_dialled(raw) || self.awaited.is_known(node)
     }
 
-    /// Does nothing, because the tasks of the application's transport dial.
+    /// Does nothing: with an endpoint, the application's own tasks discover and dial the nodes.
     fn discover(&mut self, _: Time) {}
 
+    /// Returns `true` once each node known at the start is linked or tried, or the wait has timed out.
     fn poll_tried(&mut self, now: Time) -> bool {
         self.awaited.poll(&self.shared.driver, now)
     }
 
+    /// Returns the nodes known at the start. The driver asks only while none of them has answered.
     fn unreachable(&self) -> Vec<String> {
         self.awaited.names()
     }

@@ -62,9 +62,10 @@
 //! | dialling without a timeout | the start waits for an address that drops packets | not covered; write your own test |
 //! | passing your protocol's pings or text messages to the endpoint | they fail to decode and break the connection | `malformed` in `Endpoint::stats` |
 //!
-//! To inject faults into an `Endpoint`, use [`Endpoint::break_connection`] for `blip`, and [`Endpoint::abort`] for
-//! `crash`. For `cut`, break the connection and hide the two nodes from each other in discovery.
-//! `testing::conformance::patient_links()` returns timeouts that are long enough for a loaded machine.
+//! To inject faults into an `Endpoint`, use [`Endpoint::break_connection`] for the suite's `blip` (a broken
+//! connection), and [`Endpoint::abort`] for `crash`. For `cut` (a partition), break the connection and hide the two
+//! nodes from each other in discovery. `testing::conformance::patient_links()` returns timeouts that are long enough
+//! for a loaded machine.
 
 mod connection;
 mod dials;
@@ -98,7 +99,7 @@ pub struct Endpoint {
     slot: Slot<Shared>,
 }
 
-// The slot would do this too, but the impl is part of the released API.
+// Dropping `slot` would begin the shutdown too. This impl stays because it is part of the released API.
 impl Drop for Endpoint {
     fn drop(&mut self) {
         self.slot.begin_shutdown();
@@ -142,10 +143,10 @@ impl Endpoint {
     /// `join` receives a [`Running`] handle. It should spawn the tasks that accept and dial connections with
     /// [`Running::spawn`], and return the nodes known to exist, without waiting to connect to them.
     ///
-    /// This method then waits until each of those nodes is linked, has refused the link or has proved
-    /// unreachable. It waits for at most [`LinkConfig::handshake_timeout`]; a pause of the process counts as
-    /// at most a tenth of that. Discovery settles at the same time, unless all those nodes were unreachable:
-    /// it then settles with the first answer, or after [`Inbound::singleton_timeout`].
+    /// This method then waits until each of those nodes is linked, has refused the link or has proved unreachable. It
+    /// waits for at most [`LinkConfig::handshake_timeout`]; a pause of the process counts as at most a tenth of that.
+    /// Discovery settles (the router is told that initial discovery is complete) at the same time, unless all those
+    /// nodes were unreachable: it then settles with the first answer, or after [`Inbound::singleton_timeout`].
     ///
     /// # Errors
     ///
@@ -166,8 +167,8 @@ impl Endpoint {
         let (shared, alive) = self.slot.begin(|last| {
             let me = Peer::new(self.node.clone(), next_incarnation(None, last));
             let (driver, alive) = LinkDriver::new(me, inbound, self.config.clone());
-            // Both ends may dial, and two connections from one unsettled incarnation would look like two
-            // processes with the same name.
+            // Fix the incarnation number now. Both ends may dial, and two connections from an incarnation that can
+            // still change would look like two processes with the same name.
             driver.links(Links::settle);
             let resume_interval = self.config.resume_interval();
             driver.links(|links| links.allow_last_dial(resume_interval));
@@ -371,6 +372,7 @@ impl Attempt {
     }
 }
 
+/// Schedules the next dial of the node. During the start, also tells the driver's task that the node has been tried.
 impl Drop for Attempt {
     fn drop(&mut self) {
         let Shared { driver, dials, resume_interval, attempted, .. } = &*self.shared;

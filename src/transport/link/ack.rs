@@ -1,4 +1,5 @@
-//! Decides when a session acknowledges the chunks that it has received.
+//! Decides when a session (the reliable stream with one peer) acknowledges the chunks (frames, or parts of long ones)
+//! that it has received.
 //!
 //! A pending acknowledgement leaves with any other output of its connection. With an [`AckDelay`], it waits for
 //! such output, as in TCP. Most frames get a response, so this saves a write and a wake-up of the peer for each.
@@ -61,7 +62,8 @@ impl AckTimer {
         }
     }
 
-    /// Arms the timer in advance of the next chunk. Without a delay it stays off, because it would fire in a loop.
+    /// Arms the timer before the next chunk arrives, so that the chunk need not wake the driver to arm it. With a delay
+    /// of zero the timer stays off, because it would fire in a loop.
     pub(super) fn arm_in_advance(&mut self, now: Time) {
         if !self.delay.time.is_zero() {
             self.arm(now);

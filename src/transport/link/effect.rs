@@ -1,4 +1,7 @@
 //! The values that the link layer returns to its driver: effects, output, reasons and counters.
+//!
+//! The driver is the code that does the I/O for the link layer. A session is the reliable frame stream with one
+//! incarnation (one start) of a peer, and can span several connections.
 
 use std::fmt;
 
@@ -133,8 +136,8 @@ pub enum Effect {
         /// The incarnation of the node that holds the name.
         live: Incarnation,
     },
-    /// [`Links::me`](super::Links::me) now has a higher incarnation. Occurs only before the incarnation is
-    /// settled.
+    /// [`Links::me`](super::Links::me) now has a higher incarnation. Occurs only before the first session has begun and
+    /// before the driver has called `Links::settle`.
     Reborn,
 }
 

@@ -1,5 +1,13 @@
 //! The life of a connection: the handshake admits it and begins or resumes a session on it, and closing detaches it
 //! again. The [parent module](super) shows the message flow.
+//!
+//! Terms:
+//! * A *session* is the reliable frame stream with one incarnation (one start) of a peer. It can outlive a connection.
+//!   `raw` identifies a connection, and a connection's *name* is the node name in the peer's `Hello`.
+//! * The *leader* is the end with the lower name. It selects one connection per pair of nodes, and decides whether the
+//!   session resumes. The other end is the *follower*.
+//! * A second connection for a name is *parked* while a ping (the *probe*) tests whether the selected one is alive.
+//! * An incarnation is *settled* once its node can no longer exchange it for a higher one.
 
 use super::packet::{ControlMessage, Hello, PerLane};
 use super::raw::{Phase, RawConnection};
@@ -8,6 +16,8 @@ use super::{DownReason, Effect, LinkMutation, Links, RawId, Refusal, Time};
 use crate::types::Incarnation;
 
 impl Links {
+    /// Dispatches a control message by the connection's phase. A message that is invalid in that phase closes the
+    /// connection.
     pub(super) fn on_control(&mut self, raw: RawId, message: ControlMessage) {
         let Some(state) = self.raws.get(raw) else { return };
         let phase = state.phase;
@@ -48,6 +58,7 @@ impl Links {
         }
     }
 
+    /// Checks the parameters and the name in the peer's `Hello`, and passes an acceptable connection on to `admit`.
     fn on_hello(&mut self, raw: RawId, hello: Hello) {
         if let Some(refusal) = self.identity.mismatch(&hello.terms, hello.max_frame) {
             if let Some(state) = self.raws.get_mut(raw) {
@@ -77,7 +88,7 @@ impl Links {
         self.admit(raw, false);
     }
 
-    /// Describes a refusal from this node's side. Either end may be the one that refused.
+    /// Describes a refusal for logs and errors, as "this node has ..., the peer ...", whichever end refused.
     pub(crate) fn describe(&self, refusal: &Refusal) -> String {
         self.identity.describe(refusal)
     }
@@ -114,7 +125,8 @@ impl Links {
         if rival.is_some_and(|rival| rival < claimed) {
             self.retire(&peer.node);
         } else if let Some(rival) = rival {
-            // A session settles its incarnation, so an unsettled peer with the same number may be another process.
+            // A peer with a session has settled its incarnation, so an unsettled peer with the same number may be
+            // another process.
             let older = claimed < rival || (in_session.is_some() && !settled);
             if let Some(current) = current
                 && (older || leader)
@@ -124,8 +136,8 @@ impl Links {
                     self.probe(raw, current, asked);
                     return;
                 }
-                // The same incarnation has reconnected, and the suspect connection has been pinged already.
-                // The peer's `reconnect_grace` is running, so do not spend it on another probe.
+                // The same incarnation has reconnected, and the suspect connection has been pinged already. The peer
+                // ends the session after `reconnect_grace`, so do not spend that time on another probe.
                 self.abort_raw(current);
                 if let Some(earlier) = self.selection.unpark(&peer.node)
                     && earlier != raw
@@ -209,8 +221,9 @@ impl Links {
         let settled = *settled;
         let live = self.sessions.get(&node).map(|session| session.peer.incarnation);
         match live {
-            // Almost always one process that opened two connections while it started, so emit no effect. A
-            // different process that chose the same incarnation still learns of it from `Refused`.
+            // This is almost always one process that opened two connections while it started, so do not report a
+            // refusal to the driver. If it is another process with the same incarnation, `Refused` still tells it that
+            // the name is taken.
             Some(live) if !settled && theirs == live => {
                 self.raws.send_control(raw, &ControlMessage::Refused(Refusal::Superseded { theirs, live }));
                 self.close(raw);
@@ -230,6 +243,8 @@ impl Links {
         }
     }
 
+    /// On the follower: selects `raw` as the leader has asked, closes any connection selected earlier, and reports the
+    /// session that it holds, if any, in `Propose`.
     fn on_ask(&mut self, raw: RawId) {
         let Some(peer) = self.raws.peer_of(raw) else { return };
         // Each step gets the full timeout, so that the handshake completes on a slow network.
@@ -246,6 +261,8 @@ impl Links {
         self.raws.send_control(raw, &ControlMessage::Propose { session, received });
     }
 
+    /// On the leader: resumes the session if the follower holds the same one. Otherwise ends the local session, if any,
+    /// and offers a new one with `Fresh`.
     fn on_propose(&mut self, raw: RawId, proposed: Option<u64>, received: PerLane) {
         let Some(peer) = self.raws.peer_of(raw) else { return };
         self.set_raw_timer(raw, Some(self.timers.now() + self.config.handshake_timeout));
@@ -264,6 +281,7 @@ impl Links {
         self.raws.send_control(raw, &ControlMessage::Fresh { session });
     }
 
+    /// On the follower: resumes the session that it has `proposed`, unless that session has ended since.
     fn on_resume(&mut self, raw: RawId, proposed: Option<u64>, received: PerLane) {
         let Some(peer) = self.raws.peer_of(raw) else { return };
         let held = self.sessions.get(&peer.node).map(|session| session.id);
@@ -276,6 +294,7 @@ impl Links {
         self.resume(raw, &peer, received);
     }
 
+    /// On the follower: ends any earlier session with the peer, and begins the one that the leader has offered.
     fn on_fresh(&mut self, raw: RawId, session: u64) {
         let Some(peer) = self.raws.peer_of(raw) else { return };
         let mut unacked = Vec::new();
@@ -291,6 +310,8 @@ impl Links {
         }
     }
 
+    /// On the leader: begins the offered session after the follower's `Up`. The follower's router knows of the session
+    /// by now, so frames may be written at once.
     fn on_confirmed(&mut self, raw: RawId, session: u64) {
         let Some(peer) = self.raws.peer_of(raw) else { return };
         self.up(raw, &peer, session);
@@ -299,6 +320,8 @@ impl Links {
         }
     }
 
+    /// Handles the peer's refusal of this node, and closes the connection. If the peer has already seen this
+    /// incarnation or a higher one, an unsettled node takes a higher incarnation and closes all its connections.
     fn on_refused(&mut self, raw: RawId, refusal: Refusal) {
         let node = self.raws.name_of(raw);
         match refusal {
@@ -331,6 +354,7 @@ impl Links {
         self.abort_raw(raw);
     }
 
+    /// Refuses the handshake: tells the peer and the driver why, and closes the connection.
     pub(super) fn refuse(&mut self, raw: RawId, refusal: Refusal) {
         let node = self.raws.name_of(raw);
         self.raws.send_control(raw, &ControlMessage::Refused(refusal.clone()));
@@ -358,6 +382,7 @@ impl Links {
         self.timers.set_raw(raw, state, at);
     }
 
+    /// Handles the timeout of a probe or of a handshake step, by closing the connection that did not answer.
     pub(super) fn on_raw_timer(&mut self, raw: RawId) {
         let Some(state) = self.raws.get_mut(raw) else { return };
         state.timer = None;
@@ -396,12 +421,13 @@ impl Links {
         self.raws.mark_dirty(raw);
     }
 
-    /// Detaches the connection from its name and from its session, which becomes suspect.
+    /// Ends the connection's role as the selected or parked one of its name. If it carried a session, the peer becomes
+    /// suspect and the session waits for a new connection.
     pub(super) fn release(&mut self, raw: RawId) {
         let resume_by = self.timers.resume_deadline(&self.config);
         let Some(peer) = self.raws.peer_of(raw) else { return };
-        // A parked connection is admitted later, by `readmit`. It may be admitted and lost in turn, and handling
-        // that here would recurse.
+        // A parked connection is admitted later, by `readmit`. Admission can close further connections, so doing it
+        // here would recurse.
         self.selection.release(&peer.node, raw);
         let Some(session) = self.sessions.get_mut(&peer.node).filter(|session| session.raw == Some(raw))
         else {

@@ -1,4 +1,7 @@
 //! The local node's side of the handshake: its name, its incarnation, and the parameters that a peer must share.
+//!
+//! The incarnation number distinguishes the starts of one name. A starting node raises its number if a peer has already
+//! seen it. The number is *settled*, or fixed, once the first session begins or the transport exposes it.
 
 use super::Refusal;
 use super::packet::Hello;
@@ -49,7 +52,8 @@ impl Identity {
         }
     }
 
-    /// Returns the first mismatch between the peer's parameters and the local ones.
+    /// Returns the refusal for the first of the peer's parameters that differs from the local one. `terms` holds the
+    /// protocol version, the scope (the cluster's name) and the number of ring tokens per node.
     pub(super) fn mismatch(&self, terms: &Terms, max_frame: u64) -> Option<Refusal> {
         let ours = &self.terms;
         if terms.protocol != ours.protocol {
@@ -67,7 +71,8 @@ impl Identity {
         None
     }
 
-    /// Describes a refusal from this node's side. Either end may be the one that refused.
+    /// Describes a refusal for logs and errors, as "this node has ..., the peer ...". Either end may have refused, so
+    /// the local value is found by comparison.
     pub(super) fn describe(&self, refusal: &Refusal) -> String {
         fn differs<T: PartialEq + std::fmt::Debug>(option: &str, own: &T, both: [&T; 2]) -> String {
             let other = if both[0] == own { both[1] } else { both[0] };

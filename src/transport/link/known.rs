@@ -1,4 +1,5 @@
-//! The incarnations that have had a session, by which the handshake detects a restart whose clock went backwards.
+//! Remembers the incarnations of peers with which this node has had a session. An incarnation number comes from the
+//! clock at a node's start, so the handshake uses this record to detect a restart whose clock went backwards.
 
 use std::collections::BTreeMap;
 

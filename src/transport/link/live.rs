@@ -1,4 +1,8 @@
 //! Sessions as [`Links`] runs them: their start and end, the packets of a live connection, and their timers.
+//!
+//! A session is the reliable frame stream with one incarnation of a peer, and can span several connections. `raw`
+//! identifies a connection, which is *live* while it carries a session. A peer is *suspect* while its reply is overdue
+//! or its connection is lost. Effects tell the driver what to report to the router, the layer above the transport.
 
 use super::chunks::Chunk;
 use super::liveness::Due;
@@ -9,6 +13,8 @@ use super::{DownReason, Effect, LinkMutation, Links, RawId, session};
 use crate::types::{NodeId, Peer};
 
 impl Links {
+    /// Begins session `id` with `peer` on `raw`, and announces it to the driver and to the peer. From now on the local
+    /// incarnation cannot change.
     pub(super) fn up(&mut self, raw: RawId, peer: &Peer, id: u64) {
         self.identity.settle();
         self.known.remember(peer, |node| self.sessions.get(node).is_some());
@@ -21,8 +27,8 @@ impl Links {
         self.arm_session(&peer.node);
     }
 
-    /// Resumes the session on `raw` and returns `true`. Ends the session and returns `false` if `received` is
-    /// impossible.
+    /// Resumes the session on `raw` and returns `true`. Ends the session and returns `false` if `received`, the peer's
+    /// last sequence number on each lane, is below an earlier acknowledgement or beyond the queued chunks.
     pub(super) fn resume(&mut self, raw: RawId, peer: &Peer, received: PerLane) -> bool {
         let now = self.timers.now();
         let Some(session) = self.sessions.get_mut(&peer.node) else { return false };
@@ -46,6 +52,8 @@ impl Links {
         true
     }
 
+    /// Handles a control message on a connection that carries a session. A handshake message is invalid there, and
+    /// closes the connection, except for the `Up` that confirms the session.
     pub(super) fn on_live_control(&mut self, raw: RawId, message: ControlMessage) {
         let now = self.timers.now();
         let Some(session) = self.session_on(raw) else { return };
@@ -91,6 +99,8 @@ impl Links {
         }
     }
 
+    /// Applies a cumulative acknowledgement. Progress wakes the senders that wait for capacity and ends suspicion. An
+    /// acknowledgement of an unwritten chunk ends the session.
     fn on_ack(&mut self, raw: RawId, received: PerLane) {
         let now = self.timers.now();
         let Some(session) = self.session_on(raw) else { return };
@@ -111,6 +121,8 @@ impl Links {
         }
     }
 
+    /// Handles chunk `number` of its lane. The next one in sequence is accepted and a duplicate is dropped. A gap
+    /// closes the connection, so that the peer retransmits on the next one.
     pub(super) fn on_chunk(&mut self, raw: RawId, number: u64, chunk: Chunk) {
         let max_frame = self.config.max_frame;
         let now = self.timers.now();
@@ -131,7 +143,7 @@ impl Links {
             is_accepted = true;
         }
         if is_accepted {
-            // This differs from `number` only for a duplicate that `GivesTwice` has let through.
+            // This differs from `number` only for a duplicate that the deliberate bug `GivesTwice` has let through.
             let highest = number.max(session.received[lane]);
             let accepted = session.accept_chunk(highest, chunk, max_frame, self.timers.acks().delay());
             let Ok(Accepted { frame, is_urgent }) = accepted else {
@@ -169,6 +181,7 @@ impl Links {
         }
     }
 
+    /// Reports that the peer on `raw` has recovered, if it was suspect.
     fn clear_suspicion(&mut self, raw: RawId) {
         let Some(session) = self.session_on(raw) else { return };
         if std::mem::take(&mut session.suspect) {
@@ -209,6 +222,8 @@ impl Links {
         }
     }
 
+    /// Carries out what the session's failure detector finds due (a ping, suspicion or the end of the session), and
+    /// re-arms the timer.
     pub(super) fn on_session_timer(&mut self, node: &NodeId) {
         let now = self.timers.now();
         let Some(session) = self.sessions.get_mut(node) else { return };
@@ -230,6 +245,8 @@ impl Links {
         self.arm_session(node);
     }
 
+    /// Pings `node`, if its session has a connection. The ping carries the last sequence numbers written, so that the
+    /// peer can detect a loss.
     fn ping(&mut self, node: &NodeId) {
         self.last_token += 1;
         let token = self.last_token;
@@ -241,6 +258,7 @@ impl Links {
         }
     }
 
+    /// Arms the timer of the session with `node` for its next failure detection deadline.
     pub(super) fn arm_session(&mut self, node: &NodeId) {
         if let Some(session) = self.sessions.get_mut(node) {
             self.timers.arm_session(session, &self.config);

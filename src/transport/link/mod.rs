@@ -8,8 +8,11 @@
 //!   packets in flight.
 //! * A **session** is the frame stream between two incarnations, from `peer_up` to `peer_down`. It can span
 //!   several raw connections. There is at most one session per peer name, and an ended session never resumes.
-//! * A **control message** is a packet of this layer itself (`Hello`, `Ack`, `Ping`, ...). It is unrelated to
-//!   the router's frames on [`Lane::Control`](super::Lane::Control).
+//! * An **incarnation** is one start of a named node. The **router** is the layer above the transport; it sends
+//!   **frames** (messages), each on one of three priority **lanes**. The **driver** is the code that calls `Links` and
+//!   does the I/O.
+//! * A **control message** is a packet of this layer itself (`Hello`, `Ack`, `Ping`, ...). It is unrelated to the
+//!   router's frames on [`Lane::Control`](super::Lane::Control).
 //!
 //! # When a frame is sent again
 //!
@@ -223,14 +226,15 @@ impl Links {
         self.timers.acks_mut().set_delay(AckDelay::within(&self.config));
     }
 
-    /// Keeps sessions past `reconnect_grace` for one more dial and its handshake, on a network that notices the end
-    /// of an outage only by dialling every `interval`. Otherwise an outage just below the grace would end them.
+    /// Keeps a session without a connection past `reconnect_grace`, for one more dial and its handshake. This is for a
+    /// network that notices the end of an outage only by dialling every `interval`. Without the margin, an outage just
+    /// shorter than `reconnect_grace` would end the session.
     pub(crate) fn allow_last_dial(&mut self, interval: Duration) {
         let handshake = self.config.resume_interval();
         self.timers.set_redial_margin(interval.min(self.config.reconnect_grace) + handshake);
     }
 
-    /// Installs a mutation, for mutation testing.
+    /// Installs a deliberate bug, so that a test can verify that the checkers detect it.
     #[cfg(feature = "testing")]
     pub(crate) fn set_rules(&mut self, rules: LinkRules) {
         self.rules = rules;
@@ -299,6 +303,7 @@ impl Links {
         self.session(peer).map_or(0, |session| session.queued())
     }
 
+    /// Locks the session with exactly this incarnation of the peer.
     fn session(&self, peer: &Peer) -> Option<MutexGuard<'_, Session>> {
         self.sessions.get(&peer.node).filter(|session| session.peer == *peer)
     }
@@ -339,6 +344,8 @@ impl Links {
         }
     }
 
+    /// Handles an ordinary chunk or acknowledgement within the session that `raw` carries. All other packets go to
+    /// `on_any_packet`.
     fn on_packet(&mut self, raw: RawId, packet: Packet) {
         let Some(state) = self.raws.get(raw).filter(|state| state.phase != Phase::Closing) else { return };
         let session = match &state.peer {
@@ -413,12 +420,13 @@ impl Links {
         self.timers.advance(now);
         let now = self.timers.now();
         if self.timers.acks_mut().fire(now) {
-            // Sessions with unwritten chunks are included. A reader postpones the writes that it causes until the
-            // router's callback returns, and that callback may be stuck.
+            // Sessions with unwritten chunks are flushed too. A connection's reader task postpones the writes that the
+            // router's frame callback causes until that callback returns, and the callback may be stuck.
             let owing = self.sessions.values_mut().filter(|session| session.has_output());
             for raw in owing.filter_map(|session| session.raw) {
                 self.raws.mark_dirty(raw);
-                // More chunks are likely to arrive, and they need not wake the driver if the timer is armed.
+                // More chunks are likely to arrive. If the timer is armed already, they need not wake the driver to arm
+                // it.
                 self.timers.acks_mut().arm_in_advance(now);
             }
         }
@@ -443,8 +451,9 @@ impl Links {
     ///
     /// # Errors
     ///
-    /// * [`SendError::NoLink`] if there is no session with `to`, or the driver has not yet taken the
-    ///   session's [`Effect::Up`]. Until then the sender can only mean the previous session.
+    /// * [`SendError::NoLink`] if there is no session with `to`, or the driver has not yet taken the session's
+    ///   [`Effect::Up`]. Until then the router does not know of the new session, so the frame can only be meant for the
+    ///   previous one.
     /// * [`SendError::TooLarge`] if the frame exceeds [`LinkConfig::max_frame`].
     /// * [`SendError::Busy`] if the queue is full. [`Effect::Room`] signals when to retry.
     pub fn try_send(&mut self, to: &Peer, frame: Frame, now: Time) -> Result<(), SendError> {
@@ -543,8 +552,9 @@ impl Links {
         taken
     }
 
-    /// Lets the session accept frames, now that the driver has taken its `Up`. If another `Up` for the name
-    /// is still queued, the present session belongs to that one and has to wait for it.
+    /// Lets the session with `peer` accept frames, now that the driver has taken an `Effect::Up` for it. Does nothing
+    /// if a later `Up` for the same name is still queued: that one announces the current session, which must wait for
+    /// it.
     fn mark_reported(&mut self, peer: &Peer) {
         if self.effects.has_up_of(&peer.node) {
             return;
@@ -594,6 +604,8 @@ impl Links {
         self.timers.next_due()
     }
 
+    /// Returns the next packet of the session on `raw`: a pending acknowledgement first, and otherwise the next chunk,
+    /// if `frames` is true and the peer has confirmed the session.
     fn poll_session(&mut self, raw: RawId, frames: bool) -> Option<Packet> {
         let node = &self.raws.get(raw)?.peer.as_ref()?.node;
         let session = self.sessions.get_mut(node).filter(|session| session.raw == Some(raw))?;

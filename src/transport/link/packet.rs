@@ -7,9 +7,11 @@
 //! hello:    | 0x00 | "MSTR" | link version: u8 | fields (postcard) |        + empty body
 //! ```
 //!
-//! The last chunk of a split frame has kind `0xf0`. A [`Packet`] consists of two byte strings, and the raw
-//! connection is responsible for delimiting them. Decoding never panics and never allocates more than the
-//! length of the packet.
+//! A frame is a message of the layer above, with a head and a body, on one of three priority lanes. A long frame is
+//! split into chunks. In the handshake, the *leader* is the end with the lower name, and the other is the *follower*.
+//!
+//! The last chunk of a split frame has kind `0xf0`. A [`Packet`] consists of two byte strings, and the raw connection
+//! is responsible for delimiting them. Decoding never panics and never allocates more than the length of the packet.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -25,6 +27,7 @@ pub(crate) const LINK_VERSION: u8 = 1;
 const MAGIC: [u8; 4] = *b"MSTR";
 const HELLO: u8 = 0;
 const ACK: u8 = 6;
+/// The number of variants of `ControlMessage`, whose kinds are the numbers below this one.
 const CONTROL_KINDS: u8 = 11;
 const FRAME: u8 = 0xf0;
 /// The kind of every chunk of a split frame except the last.
@@ -85,7 +88,7 @@ impl Packet {
         Some(Self { head: bytes.slice(4..body_start), body: bytes.slice(body_start..) })
     }
 
-    /// Returns the packet's share of a batch or window: 1, plus 1 per KiB.
+    /// Returns the packet's cost against the size limit of a batch or a flow control window: 1, plus 1 per KiB.
     pub(crate) fn weight(&self) -> usize {
         1 + self.len() / 1024
     }

@@ -1,4 +1,8 @@
 //! Raw connections: their phase, their queued control messages, and which of them have output.
+//!
+//! A raw connection delivers packets in order until it breaks. After its handshake it carries a *session*, the reliable
+//! frame stream with one peer. In the handshake, the *leader* is the end with the lower name, and the other is the
+//! *follower*. A connection is *dirty* if it may have output.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,8 +17,8 @@ pub(super) enum Phase {
     /// Waiting for the peer's `Hello`.
     #[default]
     Greeting,
-    /// The name already has the connection `of`, which was pinged with `token`. `asked` records that the
-    /// leader's `Ask` arrived during the wait.
+    /// The peer's name already has the connection `of`, which was pinged with `token` to see whether it is alive. This
+    /// connection waits for the result. `asked` records that the leader's `Ask` arrived during the wait.
     Probing { token: u64, of: RawId, asked: bool },
     /// Follower: admitted, and waiting for `Ask`.
     Ready,
@@ -46,7 +50,7 @@ pub(super) struct RawConnection {
     /// The token of the latest unanswered ping. Keeping only one bounds the memory spent on a peer that pings
     /// but never reads.
     pub(super) pong: Option<u64>,
-    /// The deadline of the handshake step or of the probe.
+    /// The deadline of the handshake step, or of the wait in `Phase::Probing`.
     pub(super) timer: Option<Time>,
 }
 

@@ -1,4 +1,7 @@
 //! The choice of one connection per peer name.
+//!
+//! A name is *vacant* when it has lost its selected connection. The handshake then repeats *admission*, the decision
+//! whether a connection may serve its name, for the connection that has been waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +28,7 @@ impl Selection {
         self.parked.get(node).copied()
     }
 
+    /// Returns `true` if some name has lost its selected connection, so that a parked one may take over.
     #[inline]
     pub(super) fn has_vacancy(&self) -> bool {
         !self.vacant.is_empty()
@@ -60,6 +64,7 @@ impl Selection {
         self.vacant.insert(node);
     }
 
+    /// Takes a name whose parked connection, if any, must go through admission again.
     pub(super) fn pop_vacant(&mut self) -> Option<NodeId> {
         self.vacant.pop_first()
     }

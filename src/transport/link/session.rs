@@ -1,7 +1,11 @@
 //! The state of one session: retransmission queues, receive counters and liveness deadlines. The handshake is
 //! in the parent module.
 //!
-//! Each lane numbers its chunks from 1, where a frame that was not split counts as one chunk. Invariants:
+//! A session is the reliable frame stream with one incarnation of a peer, and can span several connections. Its frames
+//! come from and go to the router, the layer above the transport.
+//!
+//! Each of the three priority lanes (control, data, bulk) numbers its chunks from 1, where a frame that was not split
+//! counts as one chunk. Invariants:
 //! * A chunk stays queued until a cumulative acknowledgement covers it.
 //! * The write cursor returns to the first unacknowledged chunk only in [`Session::resume`]. That is the only
 //!   source of retransmissions.
@@ -66,12 +70,15 @@ pub(crate) struct Session {
     pub(crate) received: PerLane,
     /// The partly received frame of each lane.
     pub(crate) incoming: [Reassembler; 3],
+    /// `Some` while this node owes the peer an acknowledgement.
     pub(super) pending_ack: Option<PendingAck>,
     pub(super) report: Report,
+    /// True from the time that the peer is reported suspect until it is reported resumed.
     pub(crate) suspect: bool,
     /// True once the peer has announced its shutdown, with no frame missing.
     pub(crate) leaving: bool,
-    /// True if a sender got `Busy`, so that the next progress must emit `Effect::Room`.
+    /// True if a sender found the queue full. The next acknowledgement that frees capacity must then emit
+    /// `Effect::Room`, which wakes the waiting senders.
     pub(crate) wants_capacity: bool,
     /// The time for which the session's timer is armed.
     pub(crate) armed: Option<Time>,
@@ -82,13 +89,14 @@ pub(crate) struct Session {
     liveness: Liveness,
 }
 
-/// Whether a reader is passing the session's frames to the router. Meanwhile other threads may write chunks to the
-/// connection, but no acknowledgement, because that would assert that the router has the frames.
+/// Whether the connection's reader task is passing the session's frames to the router. Meanwhile other threads may
+/// write chunks to the connection, but no acknowledgement, because that would assert that the router has the frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     None,
     Running,
-    /// Running, and a writer has been denied the acknowledgement. The reader must write it when it has finished.
+    /// Like `Running`, and a writer has meanwhile been denied the acknowledgement. The reader must have it written once
+    /// the router has the frames.
     Awaited,
 }
 
@@ -136,7 +144,8 @@ impl Session {
         }
     }
 
-    /// Returns `true` if the timer is due no later than any deadline that a frame queued at `now` can cause.
+    /// Returns `true` if the session's timer fires no later than any deadline that a frame queued at `now` can cause.
+    /// The sender then need not re-arm the timer.
     pub(crate) fn is_armed_for_send(&self, config: &LinkConfig, now: Time) -> bool {
         let shortest = config.suspect_after.min(config.ping_timeout).min(config.stall_timeout);
         !self.suspect && self.armed.is_some_and(|armed| armed <= now + shortest)
@@ -190,12 +199,12 @@ impl Session {
         Ok(())
     }
 
-    /// Returns all unacknowledged chunks. Only for [`LinkMutation::QueueOutlives`].
+    /// Returns all unacknowledged chunks. Used only by the deliberate bug [`LinkMutation::QueueOutlives`].
     pub(crate) fn unacked(&self) -> Vec<Chunk> {
         self.out.iter().flat_map(|lane| lane.chunks.iter().cloned()).collect()
     }
 
-    /// Queues the chunks of an earlier session. Only for [`LinkMutation::QueueOutlives`].
+    /// Queues the chunks of an earlier session. Used only by the deliberate bug [`LinkMutation::QueueOutlives`].
     pub(crate) fn inherit(&mut self, unacked: Vec<Chunk>) {
         for chunk in unacked {
             let lane = &mut self.out[chunk.part.lane.index()];
@@ -224,9 +233,9 @@ impl Session {
         Some((lane.last_written(), chunk))
     }
 
-    /// Handles the two common packets, which need nothing but this session: a valid chunk that is the next on its
-    /// lane, and an acknowledgement for which no sender waits. Declines all packets of a suspect peer, whose recovery
-    /// is an effect.
+    /// Handles the two common packets, which need nothing but this session: a valid chunk that is the next on its lane,
+    /// and an acknowledgement while no sender waits for queue capacity. Declines all packets of a suspect peer, because
+    /// they may end the suspicion, and only the caller can report that.
     #[inline(always)]
     pub(super) fn try_fast_path(
         &mut self,
@@ -338,8 +347,8 @@ impl Session {
     pub(crate) fn resume(&mut self, raw: RawId, received: PerLane, now: Time) -> Result<(), InvalidAck> {
         let written = self.sent();
         for lane in &mut self.out {
-            // The peer may have received any queued chunk: an earlier rewind has erased how far the
-            // connections before it had written.
+            // The peer may have received any queued chunk, because `written` covers only the last connection and an
+            // earlier one may have written further. So let `acknowledge` accept them all.
             lane.written = lane.chunks.len();
         }
         if self.out.iter().zip(received).any(|(lane, to)| to < lane.acked) {

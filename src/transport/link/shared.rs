@@ -1,7 +1,12 @@
-//! The path of an ordinary frame, which needs only its session.
+//! The fast path for sending and receiving frames. It touches only the peer's session, the reliable frame stream with
+//! that peer.
 //!
-//! Each session has a lock of its own, and these methods take `&self`. A driver can therefore queue, receive and write
-//! the frames of different peers on different threads. Every other input has `&mut self`, and takes no lock.
+//! Each session has a lock of its own, and the methods of the fast path take `&self`. A driver can therefore queue,
+//! receive and write the frames of different peers on different threads. Every other input has `&mut self`, and takes
+//! no lock.
+//!
+//! A connection's *reader* task passes received frames to a callback of the router, the layer above the transport. Its
+//! *writer* takes the output. An *effect* is an event that the link layer has queued for the driver to report.
 
 use std::sync::PoisonError;
 
@@ -91,7 +96,7 @@ pub(crate) struct Arrived {
     pub(crate) is_urgent: bool,
     /// True if the caller must arm the acknowledgement timer with [`Links::schedule_ack`]. This holds for an urgent
     /// acknowledgement too: if the router's callback gets stuck, the timer starts the writes that the reader has
-    /// postponed.
+    /// postponed until the callback returns.
     pub(crate) needs_timer: bool,
 }
 
@@ -160,7 +165,8 @@ impl Links {
     }
 
     /// Handles `packets` by [`Session::try_fast_path`], and moves the completed frames into `frames`. Stops at the
-    /// first packet that the fast path declines, and returns it. No effect may be pending.
+    /// first packet that the fast path declines, and returns it. No effect may be pending, or these frames would reach
+    /// the router before it.
     ///
     /// If a chunk has arrived, the peer gets no acknowledgement until [`Links::handle_reported`]. The peer therefore
     /// suspects this node if the router's callback gets stuck.

@@ -1,5 +1,8 @@
 //! The link layer's current time and all its timers: one per connection, one per session, and one for delayed
 //! acknowledgements.
+//!
+//! A session is the reliable frame stream with one peer. It survives the loss of its connection if it resumes on
+//! another in time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +17,8 @@ use crate::types::NodeId;
 /// The owner of a deadline.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// A connection's handshake step or probe.
+    /// The timeout of a connection's handshake step, or of the ping that tests whether an older connection to the same
+    /// peer is alive.
     Raw(RawId),
     /// The next liveness check of the session with this name.
     Session(NodeId),
@@ -59,7 +63,7 @@ impl Timers {
         earliest(self.deadlines.first().map(|(at, _)| *at), self.acks.due())
     }
 
-    /// Sets how long a session without a connection outlasts `reconnect_grace`.
+    /// Sets how long a session without a connection outlasts `reconnect_grace`, so that a last dial can complete.
     pub(super) fn set_redial_margin(&mut self, margin: Duration) {
         self.redial_margin = margin;
     }

@@ -9,6 +9,9 @@
 //!   verifies it: the acceptor is authenticated; records follow
 //! ```
 //!
+//! A preamble is each end's first message. It claims a node name and a scope (the name of the cluster), and its mode
+//! says whether the node uses TLS and a secret. Records are the length-prefixed messages after the handshake.
+//!
 //! A proof is an HMAC-SHA-256, keyed with the secret, over:
 //!
 //! * the prover's role, so that it cannot be reflected back to its sender;
@@ -285,6 +288,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
+    /// Returns the prefix of this role's HMAC input. It differs by role, so that a proof cannot be reflected.
     fn label(self) -> &'static [u8] {
         match self {
             Role::Dialer => b"muster-router tcp proof of the dialler\0",
@@ -460,6 +464,8 @@ impl Handshake {
         }
     }
 
+    /// Checks that the peer is another node of the same scope, uses the same authentication and, under TLS, has a
+    /// certificate for the name that it claims.
     fn check(&self, theirs: &PreambleBody) -> Result<(), Reject> {
         let them = &theirs.preamble;
         let us = &self.ours.preamble;
@@ -505,6 +511,7 @@ impl Handshake {
         Err(Reject::CertificateName { node: them.node.clone(), names, expected })
     }
 
+    /// Computes the HMAC by which the end in `role` proves `secret` on this connection.
     fn mac(&self, secret: &[u8], role: Role) -> Option<Hmac<Sha256>> {
         // cannot fail: HMAC accepts keys of any length
         let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(secret).ok()?;
@@ -523,6 +530,8 @@ impl Handshake {
         Some(mac)
     }
 
+    /// Encodes this node's proof, which is empty without a secret. The acceptor uses the secret that the dialler
+    /// proved.
     fn prove(&self) -> Bytes {
         let secret = self.secret.as_ref().map(|secret| self.proved.as_ref().unwrap_or(&secret.bytes));
         match secret.and_then(|secret| self.mac(secret, self.role)) {
@@ -531,6 +540,7 @@ impl Handshake {
         }
     }
 
+    /// Verifies the peer's proof in constant time, and records which of the accepted secrets it proves.
     fn check_proof(&mut self, proof: &[u8]) -> Result<(), Reject> {
         let Some(secret) = &self.secret else {
             return match proof {
@@ -578,6 +588,7 @@ pub(crate) fn format_names(names: &[String]) -> String {
     }
 }
 
+/// Returns the error for a message other than the awaited one: the peer's refusal, or a protocol violation.
 fn unexpected(message: HandshakeMessage) -> Reject {
     match message {
         HandshakeMessage::Refused { cause: RefusalCause::Itself, .. } => Reject::Itself,

@@ -25,7 +25,7 @@ use crate::transport::address::normalize;
 use crate::transport::link::LinkConfig;
 use crate::types::{Incarnation, NameError, NodeId};
 
-/// The largest frame that a record's 32-bit length can describe, leaving space for headers.
+/// The largest frame whose length, with its headers, fits the 32-bit length prefix on the wire.
 const MAX_FRAME: usize = u32::MAX as usize - (1 << 16);
 
 /// Maximum fragment size, in bytes. A higher-priority frame can be written between two fragments.
@@ -129,7 +129,7 @@ pub struct TcpLimits {
     /// Further connections are closed immediately and counted.
     #[serde(deserialize_with = "input::number")]
     pub pending_handshakes: usize,
-    /// The maximum number of those that come from one IP address. Range: 1 to 65,536. Default: 64.
+    /// The maximum number of pending handshakes that come from one IP address. Range: 1 to 65,536. Default: 64.
     #[serde(deserialize_with = "input::number")]
     pub pending_per_ip: usize,
     /// The time allowed for TLS and authentication on a new connection. Range: 10 ms to 60 s. Default: 5 s.
@@ -204,7 +204,7 @@ impl fmt::Debug for HostPort {
     }
 }
 
-/// The network that the mesh runs on, and this node's place in it.
+/// The network that the mesh runs on, and this node's addresses on it.
 #[derive(Clone, Debug)]
 pub(super) enum Network {
     Tcp { listen: HostPort, advertise: Option<HostPort> },
@@ -292,9 +292,13 @@ impl TcpBuilder {
 
     /// Sets the `host:port` to listen on. Port 0 picks a free port. [`TcpBuilder::build`] requires it.
     ///
-    /// In all options, brackets around an IP address are optional, so `$(POD_IP):7001` serves IPv4 and IPv6. The
-    /// port follows the last colon. `0.0.0.0` stands for `[::]` if the advertised address is an IPv6 address of this
-    /// machine, and `[::]` for `0.0.0.0` if that is an IPv4 address and the machine has no IPv6.
+    /// Here and in the other address options, brackets around an IP address are optional, because the port is whatever
+    /// follows the last colon. A template such as `$(POD_IP):7001` therefore works for both IPv4 and IPv6.
+    ///
+    /// A wildcard address is adapted to the address given to `advertise`, so that peers can connect to that one:
+    ///
+    /// * For `0.0.0.0`, the transport binds `[::]` if the advertised address is an IPv6 address of this machine.
+    /// * For `[::]`, it binds `0.0.0.0` if the advertised address is an IPv4 address and the machine has no IPv6.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
         self
@@ -492,6 +496,7 @@ impl TcpBuilder {
         Ok(node)
     }
 
+    /// Validates the options for a transport over TCP.
     fn validate(self) -> Result<Settings, TcpConfigError> {
         let node = self.node_id()?;
         let Some(listen) = &self.listen else {
@@ -586,12 +591,14 @@ fn endpoint(option: &'static str, text: &str) -> Result<Endpoint, TcpConfigError
     Endpoint::parse(&normalize(text)).ok_or_else(|| invalid(option, text, allowed))
 }
 
+/// Validates an address for `build_with`. It is opaque text that only the application's dial function interprets.
 fn text_address(option: &'static str, text: &str) -> Result<Address, TcpConfigError> {
     let allowed = "an address of 1 to 270 bytes, without control characters";
     let address = Address::Text(text.into());
     if address.is_usable() { Ok(address) } else { Err(invalid(option, text, allowed)) }
 }
 
+/// Parses the list of names of one `dns` call, and pairs each with the lookup interval `every`.
 fn dns(text: &str, every: Duration) -> Result<Vec<(Endpoint, Duration)>, TcpConfigError> {
     if !(Duration::from_millis(100)..=Duration::from_secs(86_400)).contains(&every) {
         return Err(invalid("dns", format_args!("every {every:?}"), "an interval of 100ms to 1 day"));
@@ -613,6 +620,7 @@ fn within<T: PartialOrd + fmt::Debug>(
     if range.contains(&given) { Ok(()) } else { Err(invalid(option, given, allowed)) }
 }
 
+/// Checks that peers can dial the address that this node will advertise, which is `listen` if `advertise` is unset.
 fn check_advertise(listen: &HostPort, advertise: Option<&HostPort>) -> Result<(), TcpConfigError> {
     let unspecified = |address: &HostPort| address.ip().is_some_and(|ip| ip.is_unspecified());
     match advertise {

@@ -2,6 +2,9 @@
 //!
 //! The reader decodes records and waits until the driver has handled them, which applies backpressure to the
 //! peer. It ends, like the [writer](super::writer), by the deadline of the connection's [`RawHandle`].
+//!
+//! A record is a length-prefixed message. It holds a packet for the *driver*, which runs the link layer, or a message
+//! for *discovery*, which decides which addresses to dial. The `Mesh` is the state that the transport's tasks share.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -35,12 +38,12 @@ const MAX_MESSAGES: usize = 256;
 pub(super) struct Connection {
     pub(super) handle: Arc<RawHandle>,
     pub(super) node: NodeId,
-    /// The random number of the peer's start, which tells two processes with one name apart.
+    /// A random number that the peer chose when it started. It tells two processes with one name apart.
     pub(super) instance: u64,
     /// The address that the peer advertises.
     pub(super) advertise: Address,
     messages: Mutex<VecDeque<Bytes>>,
-    /// The bytes received since the last write.
+    /// The bytes received since the last write. The writer uses this to tell a lone response from a stream of frames.
     pub(super) read_since_write: AtomicUsize,
 }
 
@@ -133,6 +136,7 @@ impl Reader {
         handle.until_expired(self.read_all()).await;
     }
 
+    /// Reads and dispatches records until the stream ends, fails or is malformed.
     async fn read_all(&mut self) {
         let mut packets = Vec::new();
         let mut frames = Vec::new();
@@ -147,8 +151,9 @@ impl Reader {
             if !packets.is_empty() {
                 self.mesh.driver.receive(&self.connection.handle, &mut packets, &mut frames).await;
             }
-            // Discovery gets its messages after the packets' effects have run, because a link's first messages often
-            // arrive in the same read as the packet that completes its handshake.
+            // Pass on discovery's messages only after the driver has handled the packets. Discovery ignores the peer
+            // list of an unlinked node, and that list often arrives in the same read as the packet that completes the
+            // link's handshake.
             if !messages.is_empty() {
                 for message in messages.drain(..) {
                     self.mesh.push(Input::Message(self.connection.node.clone(), message));
@@ -168,6 +173,7 @@ impl Reader {
         }
     }
 
+    /// Moves the complete records in the buffer into `packets` and `messages`. Skips and counts unknown kinds.
     fn decode(
         &mut self,
         packets: &mut Vec<Packet>,

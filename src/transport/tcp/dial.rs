@@ -1,4 +1,7 @@
 //! The tasks that dial an address or resolve a name. Each ends in bounded time and reports its result once.
+//!
+//! The results go to *discovery*, which decides what to dial and when. A *probe* is a repeated dial of a seed that has
+//! already led to this node or to a linked one. It finds further nodes if the seed is a load balancer.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use crate::panics::{Panicked, catch_future};
 use crate::transport::driver::{Event, TaskGuard};
 use crate::types::NodeId;
 
-/// Spawns the dial and lookup tasks of one incarnation.
+/// Spawns the dial and lookup tasks of one run of the transport. `ours` is the identity that its handshakes claim.
 #[derive(Clone)]
 pub(super) struct Dialer {
     pub(super) mesh: Arc<Mesh>,
@@ -26,6 +29,7 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
+    /// Spawns a lookup of `name`. A failure or a timeout is reported as an empty answer.
     pub(super) fn resolve(&self, name: String) {
         let mesh = self.mesh.clone();
         self.spawn(async move {
@@ -44,6 +48,7 @@ impl Dialer {
         });
     }
 
+    /// Spawns a dial of `target`, which reports its outcome to discovery.
     pub(super) fn dial(&self, target: Target) {
         let this = self.clone();
         self.spawn(async move {
@@ -75,6 +80,8 @@ impl Dialer {
         });
     }
 
+    /// Connects to `target`, authenticates, and passes the connection on. Counts a failure, and tells the link driver
+    /// of a refusal, so that a starting node can report why it has no peers.
     async fn attempt(&self, target: &Target) -> Outcome {
         let mesh = &self.mesh;
         let address = &target.address;
@@ -103,8 +110,8 @@ impl Dialer {
         };
         let peer =
             target.node.as_ref().map_or_else(|| address.to_string(), |node| format!("{node} at {address}"));
-        // A probe of a load balancer may well meet this node or a backend that is stopping, so only its real
-        // refusals are counted.
+        // A probe of a load balancer may well meet this node or a backend that is stopping, so a failed probe counts as
+        // a refusal only if the two ends are incompatible.
         if !target.is_probe || listener::is_refusal(&reject) {
             refused(mesh, &peer, &reject);
         }
@@ -121,8 +128,8 @@ impl Dialer {
         Outcome::Failed
     }
 
-    /// Passes the connection to the link layer, unless that process is linked already. A second connection would
-    /// replace the first if a ping were late.
+    /// Passes the connection to the link layer, unless the peer's process already has a link to this node. The link
+    /// layer would ping the existing connection, and replace it if the reply were late.
     fn open(&self, authenticated: Authenticated) {
         let peer = &authenticated.peer;
         let is_linked = self.mesh.connection(&peer.node).is_some_and(|live| live.instance == peer.instance);
@@ -131,7 +138,8 @@ impl Dialer {
         }
         let alive = self.alive.clone();
         tokio::spawn(async move {
-            // Close in order and before the link's `Hello`, so that a peer of any release neither counts nor logs it.
+            // Close gracefully and before the link layer's first packet, so that a peer of any release neither counts
+            // nor logs the close as a fault.
             listener::close_after(&[], (authenticated.reading, authenticated.writing)).await;
             drop(alive);
         });
@@ -170,7 +178,8 @@ impl Dialer {
             return false;
         }
         let reply = tokio::time::timeout(mesh.settings.limits.handshake_timeout, probe).await;
-        // Only a node without TLS gets as far as the scope. One with TLS refuses the plaintext for its mode.
+        // A node without TLS parses the preamble and refuses its empty scope (cluster name). A node with TLS refuses
+        // any plaintext unparsed, with the cause `Mode`.
         matches!(reply, Ok(Some(preamble::HandshakeMessage::Refused { cause: RefusalCause::Scope, .. })))
     }
 }

@@ -9,7 +9,8 @@ use super::preamble::Preamble;
 use super::record::{self, Batch, Malformed, Record};
 use crate::types::NodeId;
 
-/// Feeds a byte stream to the handshake. The first byte chooses the role, and whether the node has a secret.
+/// Feeds a byte stream to the handshake. The first byte chooses the role, and whether the node has a secret. Returns
+/// `true` if the peer's preamble (its first message) was decoded.
 pub fn tcp_preamble(input: &[u8]) -> bool {
     let Some((&mode, stream)) = input.split_first() else { return false };
     let Some((claimed, outcome)) = handshake(mode, stream, stream.len().max(1)) else { return false };
@@ -44,7 +45,8 @@ fn handshake(mode: u8, stream: &[u8], read_len: usize) -> Option<(bool, Result<b
     Some((end.claimed().is_some(), outcome))
 }
 
-/// Splits a byte stream into records. The known ones must survive being written and read again.
+/// Splits a byte stream into records. The known ones must survive being written and read again. Returns `true` if the
+/// stream is valid and has a record of a known kind.
 pub fn tcp_records(input: &[u8]) -> bool {
     let decoded = records(input, input.len().max(1));
     assert_eq!(records(input, 1), decoded);
@@ -72,6 +74,7 @@ pub fn tcp_records(input: &[u8]) -> bool {
     !decoded.is_empty()
 }
 
+/// Decodes the length-prefixed records of `stream`, as if it arrived in reads of `read_len` bytes.
 fn records(stream: &[u8], read_len: usize) -> Result<Vec<Record>, Malformed> {
     const MAX_FRAME: usize = 256;
     let mut buffer = BytesMut::new();

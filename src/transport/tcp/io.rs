@@ -1,5 +1,9 @@
 //! The TCP transport's part in the driver's task: it feeds the address book and carries out its actions.
 //!
+//! The driver runs the link layer, and its task calls the `Io` hooks here on each pass. The address book is the state
+//! machine of discovery, which decides what to dial and when. A node is *linked* while a connection carries its
+//! session, the reliable frame stream that can resume after a reconnect.
+//!
 //! Dials and name lookups run in tasks of their own, and report back through the mesh's input queue.
 
 use std::collections::BTreeMap;
@@ -15,8 +19,8 @@ use crate::transport::driver::{Io, is_dialled};
 use crate::transport::link::{RawId, Refusal, Time};
 use crate::types::{NodeId, Peer};
 
-/// After the node takes a higher incarnation, the start is delayed by up to this long so that it can link
-/// again.
+/// A starting node takes a higher incarnation number if a peer has already seen its first one, and that closes all its
+/// connections. The start is then delayed by up to this long, so that the node can link again.
 const RELINK_GRACE: Duration = Duration::from_millis(500);
 
 /// The time that a dial and its handshake are expected to take at most.
@@ -26,8 +30,8 @@ pub(super) struct TcpIo {
     mesh: Arc<Mesh>,
     dialer: Dialer,
     book: AddressBook,
-    /// Inputs taken before the driver's events and handled after them, so that a message never precedes the
-    /// news of its link.
+    /// Inputs that are taken before the driver handles its link events, and handled after those. The address book
+    /// therefore learns of a link before it gets a message that arrived on that link.
     inputs: Vec<Input>,
     /// While the node has not linked under its raised incarnation, the time until which the start waits.
     relink_by: Option<Time>,
@@ -36,30 +40,39 @@ pub(super) struct TcpIo {
 }
 
 impl Io for TcpIo {
+    /// Takes the queued inputs, which `discover` handles later in this pass. Returns `false` (no more input), because
+    /// each connection reads its packets in its own task.
     fn read(&mut self) -> bool {
         self.inputs = std::mem::take(&mut *self.mesh.inputs.lock());
         false
     }
 
+    /// Updates the address book after a session has begun or resumed.
     fn handle_linked(&mut self, node: &NodeId) {
         self.check(node);
     }
 
+    /// Updates the address book after a session has become suspect or ended. The node may still have a connection.
     fn handle_unlinked(&mut self, node: &NodeId) {
         self.check(node);
     }
 
+    /// Counts a refused link handshake. Returns `true` if this node dialled; only such a refusal counts against the
+    /// start.
     fn handle_refused(&mut self, raw: RawId, _: Option<&NodeId>, _: &Refusal) -> bool {
         self.mesh.counters.refused(RefusalCause::Link);
         is_dialled(raw)
     }
 
+    /// Handles a raise of this node's incarnation number: informs discovery, and makes the start wait for a new link.
     fn handle_reborn(&mut self, me: Peer) {
         let now = self.mesh.driver.now();
         self.relink_by = Some(now + RELINK_GRACE);
         self.book.handle_new_incarnation(me, now);
     }
 
+    /// Feeds the inputs and the time to the address book, starts the dials, lookups and messages that it asks for, and
+    /// publishes its counters and member list.
     fn discover(&mut self, now: Time) {
         for input in std::mem::take(&mut self.inputs) {
             self.handle_input(input, now);
@@ -71,7 +84,7 @@ impl Io for TcpIo {
                 Action::Dial(target) => self.dialer.dial(target),
                 Action::Resolve(name) => self.dialer.resolve(name),
                 Action::Send(node, message) => self.mesh.tell(&node, message),
-                // `poll_tried` reads the state instead.
+                // `poll_tried` asks the address book directly whether its first round has ended.
                 Action::Settled => {}
             }
         }
@@ -81,17 +94,23 @@ impl Io for TcpIo {
         }
     }
 
+    /// Returns `true` once the start need not wait any longer: every known address has been tried, and no link under a
+    /// raised incarnation is awaited.
     fn poll_tried(&mut self, _: Time) -> bool {
         self.relink_by.is_none() && self.book.has_tried_all()
     }
 
+    /// Returns the other nodes' addresses and the unresolved names. The driver asks only while none has answered.
     fn unreachable(&self) -> Vec<String> {
         self.book.other_addresses()
     }
 
+    /// Handles the end of initial discovery: tells the router how long former peers may take to dial this node, and
+    /// ends the quick retries of the seeds.
     fn handle_settled(&mut self) {
-        // A seed that knows no other address cannot tell its restart from a cold start. After a restart its former
-        // peers dial it within `redial_cap`, so the router must allow for them.
+        // A node that is its own only seed cannot tell its restart from the first start of the cluster. After a
+        // restart, its former peers dial it within `redial_cap`. Until then, the router must not assume that the node
+        // is alone.
         let redial_cap = self.mesh.settings.discovery.redial_cap;
         self.mesh.driver.inbound().expect_dials(redial_cap.saturating_add(DIAL_MARGIN));
         self.book.set_retrying(false);

@@ -10,8 +10,11 @@
 //!              authenticated connection
 //! ```
 //!
-//! An incoming connection holds a permit for its whole handshake. Together with the timeout and the message
-//! size limit, this bounds the resources that unauthenticated peers can use.
+//! The preamble states a node's identity, and the proof shows that it knows the shared secret. The `Mesh` is the state
+//! that the transport's tasks share.
+//!
+//! An incoming connection holds a permit for its whole handshake. Together with the timeout and the message size limit,
+//! this bounds the resources that unauthenticated peers can use.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -172,8 +175,8 @@ pub(super) fn is_refusal(reject: &Reject) -> bool {
 
 /// Runs TLS, if configured, and the handshake within the handshake timeout.
 ///
-/// # Errors
-/// Returns the reason for the failure. The peer has been sent a refusal if it is entitled to one.
+/// # Errors Returns the reason for the failure. The peer has been sent a refusal if it speaks this protocol and did not
+/// refuse first.
 pub(super) async fn authenticate(
     mesh: &Mesh,
     role: Role,
@@ -206,6 +209,8 @@ pub(super) async fn authenticate(
     tokio::time::timeout(settings.limits.handshake_timeout, handshake).await.unwrap_or(Err(Reject::Deadline))
 }
 
+/// Runs the handshake state machine over the stream until the peer is authenticated or refused. `tls`, if given,
+/// translates read errors, which may be the peer's refusal of this node's certificate.
 async fn exchange(
     mut machine: Handshake,
     tls: Option<&TlsOptions>,

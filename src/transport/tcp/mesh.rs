@@ -1,5 +1,8 @@
 //! The state that the tasks of one running TCP transport share: the link driver, the authenticated
 //! connections, and the queue of inputs for discovery.
+//!
+//! The link driver runs the link layer, which keeps a reliable *session* with each peer across reconnects. *Discovery*
+//! decides which addresses to dial, and exchanges peer lists over the same connections.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,8 +29,11 @@ const MAX_INPUTS: usize = 1024;
 pub(super) enum Input {
     /// A connection to the named peer has closed.
     Closed(NodeId),
+    /// The named peer has sent a discovery message.
     Message(NodeId, Bytes),
+    /// A dial has ended.
     Dialled(Address, Outcome),
+    /// A name lookup has ended. It has failed if there are no addresses.
     Resolved(String, Vec<SocketAddr>),
 }
 
@@ -41,8 +47,9 @@ pub(super) struct Mesh {
     pub(super) inputs: Mutex<Vec<Input>>,
     /// The members known to discovery.
     pub(super) members: Mutex<Arc<[MemberInfo]>>,
+    /// The address to which the TCP listener is bound.
     pub(super) local: OnceLock<SocketAddr>,
-    /// True until initial discovery has settled.
+    /// True until the starting node has finished its initial search for peers.
     pub(super) discovering: AtomicBool,
 }
 
@@ -66,7 +73,8 @@ impl Mesh {
         }
     }
 
-    /// Queues an input for discovery. Only messages need a limit: the others follow local requests.
+    /// Queues an input for discovery. Only peers' messages need a limit, because each other input ends a dial, a lookup
+    /// or a connection, and those are bounded.
     pub(super) fn push(&self, input: Input) {
         {
             let mut inputs = self.inputs.lock();
@@ -106,14 +114,15 @@ impl Mesh {
         self.connections.lock().get(&raw).cloned()
     }
 
-    /// Logs an error of the application's network, once per peer and cause. TCP's errors are only counted.
+    /// Logs an error of a network that the application supplies in place of TCP, once per peer and cause. TCP's errors
+    /// are only counted.
     pub(super) fn log_custom(&self, peer: &str, error: &io::Error, what: &str) {
         if self.settings.custom().is_some() && self.counters.should_log(peer, error) {
             tracing::warn!(me = %self.settings.node, peer, %error, "{what}; repeats are not logged");
         }
     }
 
-    /// Like [`Mesh::log_custom`], unless the connection was closing anyway.
+    /// Logs a failed read or write like [`Mesh::log_custom`], unless the connection was closing anyway.
     pub(super) fn log_broken(&self, connection: &Connection, error: &io::Error, what: &str) {
         if self.connections.lock().contains_key(&connection.handle.raw) {
             self.log_custom(connection.node.as_str(), error, what);

@@ -238,7 +238,7 @@ pub struct TcpTransport {
     slot: Slot<Mesh>,
 }
 
-// The slot would do this too, but the impl is part of the released API.
+// Dropping `slot` would begin the shutdown too. This impl stays because it is part of the released API.
 impl Drop for TcpTransport {
     fn drop(&mut self) {
         self.slot.begin_shutdown();
@@ -279,6 +279,9 @@ impl TcpTransport {
         stats
     }
 
+    /// Creates the shared state of a new run of the transport, under a higher incarnation number. Fails if the
+    /// transport is running. Each task of that run holds a clone of the guard, so that a shutdown can wait for them
+    /// all.
     fn begin(&self, inbound: Inbound) -> Result<(Arc<Mesh>, TaskGuard), TransportError> {
         let settings = &self.settings;
         self.slot.begin(|last| {
@@ -367,6 +370,7 @@ impl Transport for TcpTransport {
     }
 }
 
+/// Resolves `address` to at least one socket address. `option` names the builder option in the error message.
 async fn resolve(option: &str, address: &HostPort) -> Result<Vec<SocketAddr>, String> {
     let text = address.as_str();
     let found: Vec<SocketAddr> = match tokio::net::lookup_host(text).await {
@@ -376,12 +380,13 @@ async fn resolve(option: &str, address: &HostPort) -> Result<Vec<SocketAddr>, St
     if found.is_empty() { Err(format!("{option} {text} resolved to no address")) } else { Ok(found) }
 }
 
-/// Returns the address to bind for `listen`. A wildcard that cannot serve the advertised address is exchanged for
-/// that of the other family. `is_local` tells whether this machine can bind an address.
+/// Returns the address to bind for `listen`. `0.0.0.0` becomes `[::]` if the advertised address is an IPv6 address of
+/// this machine. `[::]` becomes `0.0.0.0` if the advertised address is IPv4 and the machine has no IPv6. `is_local`
+/// tells whether this machine can bind an address.
 fn wildcard_for(listen: SocketAddr, advertise: SocketAddr, is_local: impl Fn(IpAddr) -> bool) -> SocketAddr {
     let ip = match (listen.ip(), advertise.ip().to_canonical()) {
         (ip, _) if !ip.is_unspecified() => return listen,
-        // A foreign address belongs to a proxy, which may forward over IPv4.
+        // An advertised IPv6 address that is not local belongs to a proxy, which may forward over IPv4.
         (IpAddr::V4(_), own @ IpAddr::V6(_)) if is_local(own) => Ipv6Addr::UNSPECIFIED.into(),
         (ip @ IpAddr::V6(_), IpAddr::V4(_)) if !is_local(ip) => Ipv4Addr::UNSPECIFIED.into(),
         _ => return listen,
@@ -389,6 +394,8 @@ fn wildcard_for(listen: SocketAddr, advertise: SocketAddr, is_local: impl Fn(IpA
     SocketAddr::new(ip, listen.port())
 }
 
+/// Resolves and binds the listen address. Refuses a non-loopback address unless TLS, a secret or `insecure` allows it;
+/// the builder cannot check that for a host name.
 async fn bind(
     settings: &Settings,
     listen: &HostPort,

@@ -1,4 +1,4 @@
-//! The source of a mesh's connections: TCP, or the application's stream and dial function.
+//! The source of the transport's connections: TCP, or the application's stream and dial function.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -17,9 +17,10 @@ use crate::panics::{Panicked, catch_future};
 type Incoming = Pin<Box<dyn Stream<Item = io::Result<Socket>> + Send>>;
 type Dial = Pin<Box<dyn Future<Output = io::Result<Socket>> + Send>>;
 
-/// The application's network. It outlives an incarnation, so that the transport can start again.
+/// The connections that the application supplies in place of TCP. This value outlives a shutdown, so that the transport
+/// can start again.
 pub(super) struct Custom {
-    /// Locked by the running incarnation's listener. `None` once the stream has ended.
+    /// Locked by the accept loop of the running transport. `None` once the stream has ended.
     incoming: tokio::sync::Mutex<Option<Incoming>>,
     dial: Box<dyn Fn(String) -> Dial + Send + Sync>,
 }

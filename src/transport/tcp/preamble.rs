@@ -7,8 +7,11 @@
 //!   kind 3  refused: cause: u8, reason (postcard); the same in all versions
 //! ```
 //!
-//! Bytes after the known fields of a preamble or a refusal are ignored, so a later release can add fields.
-//! The first byte is neither ASCII nor a TLS record type, so other protocols are recognized immediately.
+//! The preamble is each end's first message, and states its identity. The proof is an HMAC that shows knowledge of the
+//! shared secret.
+//!
+//! Bytes after the known fields of a preamble or a refusal are ignored, so a later release can add fields. The first
+//! byte is neither ASCII nor a TLS record type, so other protocols are recognized immediately.
 //!
 //! The input comes from unauthenticated peers. The parser never panics, and rejects an oversized message from
 //! its header alone.
@@ -40,9 +43,9 @@ const MAX_REASON: usize = 900;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Preamble {
     pub(crate) node: NodeId,
-    /// The scope name, at most 255 bytes.
+    /// The name of the scope (the cluster) that the node belongs to, at most 255 bytes.
     pub(crate) scope: String,
-    /// The address at which other nodes can dial it, at most [`MAX_ADVERTISE`] bytes.
+    /// The address at which other nodes can dial this node, at most [`MAX_ADVERTISE`] bytes.
     pub(crate) advertise: String,
     /// A random number chosen at each start. It distinguishes a node that dialled itself from two nodes with
     /// the same name.
@@ -199,6 +202,7 @@ fn decode_refused(body: &[u8]) -> Result<HandshakeMessage, Reject> {
     Ok(HandshakeMessage::Refused { cause: RefusalCause::from_wire(cause), reason })
 }
 
+/// Prefixes `body` with the header of a handshake message.
 fn message(kind: u8, body: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(HEADER + body.len());
     bytes.put_slice(&MAGIC);
@@ -225,6 +229,7 @@ pub(crate) fn encode_proof(proof: &[u8]) -> Bytes {
     message(PROOF, proof)
 }
 
+/// Encodes a refusal. The reason is truncated so that the message fits the size limit.
 pub(crate) fn encode_refused(cause: RefusalCause, reason: &str) -> Bytes {
     let mut end = reason.len().min(MAX_REASON);
     while !reason.is_char_boundary(end) {

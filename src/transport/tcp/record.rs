@@ -127,6 +127,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
+    /// Appends the record of a link-layer packet.
     pub(super) fn packet(&mut self, packet: Packet) {
         if let Some(prefix) = packet_prefix(packet.head.len(), packet.body.len()) {
             self.reserve(prefix.len());
@@ -136,7 +137,7 @@ impl Batch {
         }
     }
 
-    /// Appends a packet with a short head and no body.
+    /// Appends a packet with a short head and no body, such as an acknowledgement, without allocating a `Packet`.
     pub(super) fn control(&mut self, head: &[u8]) {
         if let Some(prefix) = packet_prefix(head.len(), 0) {
             self.reserve(prefix.len() + head.len());
@@ -145,7 +146,8 @@ impl Batch {
         }
     }
 
-    /// Appends a frame fragment. The bytes are the same as for its encoded [`Packet`], which is not built.
+    /// Appends a chunk (a frame, or a part of a long one) with its sequence number. The bytes are the same as for its
+    /// encoded [`Packet`], which is not built.
     pub(super) fn chunk(&mut self, number: u64, chunk: &Chunk) {
         let Frame { head, body, .. } = &chunk.part;
         if let Some(prefix) = packet_prefix(FRAME_PREFIX + head.len(), body.len()) {
@@ -169,6 +171,7 @@ impl Batch {
         self.part(&message);
     }
 
+    /// Makes space in `tail` for `bytes` more bytes.
     fn reserve(&mut self, bytes: usize) {
         if self.tail.capacity() - self.tail.len() < bytes {
             // start a new block, because growing this one would copy its contents
@@ -177,6 +180,7 @@ impl Batch {
         }
     }
 
+    /// Appends `part`: by copying it if it is small, and otherwise by reference.
     #[inline]
     fn part(&mut self, part: &Bytes) {
         if part.is_empty() {
@@ -191,6 +195,7 @@ impl Batch {
         self.parts.push_back(part.clone());
     }
 
+    /// Moves the contents of `tail` to the end of `parts`, so that whatever is appended next follows them.
     fn seal(&mut self) {
         if !self.tail.is_empty() {
             self.parts.push_back(self.tail.split().freeze());
@@ -209,6 +214,7 @@ impl Batch {
         slices.extend(self.parts.iter().take(MAX_SLICES).map(|part| IoSlice::new(part)));
     }
 
+    /// Removes the first `bytes` bytes, which the socket has accepted.
     pub(super) fn written(&mut self, mut bytes: usize) {
         while let Some(first) = self.parts.front_mut() {
             if bytes < first.len() {

@@ -123,8 +123,8 @@ impl Counters {
         logged.insert((about.to_owned(), what.to_string()))
     }
 
-    /// Like [`Self::should_log`], for an unauthenticated peer. It can claim any number of names, so only
-    /// [`MAX_LOGGED_PER_ADDRESS`] faults with a name are logged per address.
+    /// Like [`Self::should_log`], for an unauthenticated peer at `address`. Such a peer can claim any number of names,
+    /// so only [`MAX_LOGGED_PER_ADDRESS`] faults with a name are logged per address.
     pub(super) fn should_log_from(
         &self,
         address: &str,

@@ -1,12 +1,11 @@
 //! Mutual TLS: each end presents a certificate that is signed by the cluster's authority and names its node.
 //!
-//! Only TLS 1.3 is used. A dialler does not know the peer's name before the preamble, so verification has two
-//! steps:
+//! Only TLS 1.3 is used. A dialler learns the peer's name only from the preamble, the first message after the TLS
+//! handshake, so verification has two steps:
 //!
-//! 1. During the TLS handshake: the certificate chains to a trusted authority, is currently valid, and allows
-//!    this use.
-//! 2. On receiving the preamble (in [`super::auth`]): the certificate names the node that the preamble
-//!    claims, or has a shared identity.
+//! 1. During the TLS handshake: the certificate chains to a trusted authority, is currently valid, and allows this use.
+//! 2. On receiving the preamble (in [`super::auth`]): the certificate names the node that the preamble claims, or has a
+//!    shared identity (a name that all nodes' certificates have).
 //!
 //! Session resumption is disabled, so every connection is verified against the currently loaded authorities.
 //! [`TlsOptions`] documents which names count.
@@ -243,6 +242,8 @@ impl TlsOptions {
         self.replace(|provider| Credentials::parse(ca.as_ref(), cert.as_ref(), key.as_ref(), provider))
     }
 
+    /// Loads new credentials with `load`, and puts them in use if they are valid, name every node that uses these
+    /// options, and are not likely to be refused by the peers. Otherwise the old ones stay in use.
     fn replace(
         &self,
         load: impl FnOnce(Arc<CryptoProvider>) -> Result<Credentials, TlsError>,
@@ -300,7 +301,7 @@ impl TlsOptions {
         shared.loaded.load_full()
     }
 
-    /// Registers `node` as a user of these options.
+    /// Registers `node` as a user of these options, so that a reload refuses a certificate that does not name it.
     ///
     /// # Errors
     /// Returns [`TlsError::Name`] if the certificate does not name `node`.

@@ -3,6 +3,10 @@
 //! While the writer task sleeps, it lends its socket to the threads that produce output. Such a thread writes
 //! a request or a response itself, because waking another thread takes longer than the write. A stream of frames
 //! goes through the task, which gathers them into few writes.
+//!
+//! The output consists of the link layer's packets and of discovery messages (peer lists and gossip). The *driver*
+//! holds the link layer's lock. It withholds output while it has *effects* to carry out, such as delivering received
+//! frames, and signals that with `WriterStep::Later`.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -28,7 +32,8 @@ use crate::transport::link::{Links, Output, OutputLimit, RawId, SessionOutput};
 const OUTPUT_LIMIT: OutputLimit = OutputLimit { chunks: 1024, bytes: 128 << 10 };
 /// Output within this time of the last write is part of a stream, and more is likely to follow.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
-/// After this time without a write, the connection is idle or its task is overdue.
+/// After this time without a write, the connection is idle or its writer task is overdue. A thread with output then
+/// writes it itself, even if the last read or write showed load.
 const OVERDUE: Duration = Duration::from_millis(10);
 /// A longer read or write probably holds several frames, which shows that the connection is under load.
 const LONE_FRAME_BYTES: usize = 512;
@@ -53,7 +58,8 @@ struct Socket {
 /// The writer task.
 pub(super) async fn run(mesh: Arc<Mesh>, connection: Arc<Connection>, io: WriteHalf, _alive: TaskGuard) {
     let writer = Arc::new(Writer { mesh, connection, lent: Mutex::default() });
-    // The application's socket is polled only by this task: it may need the runtime, or call the router.
+    // Only a TCP socket is lent to other threads. One that the application supplies is polled only by this task,
+    // because it may need the runtime or call back into this library.
     if writer.mesh.settings.custom().is_none() {
         let direct: Weak<Writer> = Arc::downgrade(&writer);
         writer.connection.handle.direct.get_or_init(|| direct);
@@ -72,6 +78,7 @@ impl Drop for Writer {
 }
 
 impl Writer {
+    /// Writes output until the connection closes or fails. Lends the socket out whenever it waits for more.
     async fn write_all(&self, mut socket: Socket) -> io::Result<()> {
         let handle = &self.connection.handle;
         let mut yielder = BoundedYield::new();
@@ -161,6 +168,8 @@ impl Writer {
 }
 
 impl DirectWriter for Writer {
+    /// Writes the pending output on the calling thread without blocking, if the socket is lent out and batching is
+    /// unlikely to help. Returns `false` if the caller must wake the writer task.
     fn try_write(&self) -> bool {
         let Some(mut lent) = self.lent.try_lock() else { return false };
         let Some(socket) = lent.as_mut().filter(|socket| socket.batch.is_empty()) else { return false };
@@ -206,6 +215,8 @@ impl Socket {
         read > 0 || self.last_write.elapsed() >= BUSY_THRESHOLD
     }
 
+    /// Moves the link layer's control packets into the batch, and then its acknowledgement and chunks into `output`.
+    /// Returns `Closed` if the link layer has closed the connection, and otherwise `Idle`.
     fn take(&mut self, links: &mut Links, raw: RawId) -> WriterStep {
         // Link control packets are few and precede the frames.
         while !links.take_session_output(raw, OUTPUT_LIMIT, &mut self.output) {

@@ -1,4 +1,4 @@
-//! The shared secret of a scope.
+//! The shared secret with which the nodes of a scope (one named cluster) authenticate each other.
 //!
 //! A secret is never normalized: running peers derive their proofs from the same bytes, so removing a byte
 //! order mark on one node would split the cluster. Such bytes get a warning instead.
@@ -59,6 +59,8 @@ impl Secret {
         Self::from_source(bytes.as_ref(), "Secret::new")
     }
 
+    /// Validates the length, and warns about bytes that were probably added by accident. `source` names the secret's
+    /// origin in the warning.
     fn from_source(bytes: &[u8], source: impl fmt::Display) -> Result<Self, SecretError> {
         if !(MIN_SECRET..=MAX_SECRET).contains(&bytes.len()) {
             return Err(SecretError::Length { given: bytes.len() });

@@ -33,11 +33,13 @@ impl Address {
         matches!(self, Self::Text(_))
     }
 
+    /// Converts an IPv4-mapped IPv6 address to IPv4, so that both notations compare equal.
     pub(super) fn canonical(self) -> Self {
         self.socket().map_or(self, |address| canonical(address).into())
     }
 
-    /// Returns whether the address can be dialled. Text must also fit in a preamble and be safe to log.
+    /// Returns whether the address can be dialled. Text must also fit in the first handshake message, which advertises
+    /// it, and be safe to log.
     pub(crate) fn is_usable(&self) -> bool {
         match self {
             Self::Text(text) => {

@@ -1,5 +1,5 @@
-//! The wire format of discovery messages. They share a connection with frames, but are neither acknowledged
-//! nor retransmitted.
+//! The wire format of discovery messages. They share a connection with the link layer's frames, but unlike those are
+//! neither acknowledged nor retransmitted.
 //!
 //! ```text
 //! | version: u8 | kind: u8 | fields, in postcard |

@@ -1,4 +1,8 @@
 //! The progress of the first round of discovery, in which a starting node tries every address that it knows.
+//!
+//! The round is *settled* once it has ended, because every address was tried or its timeout expired. The node's start
+//! waits for that. When a peer sends its list of peers, the cluster has been *reached*, and the addresses that have not
+//! answered get only a short grace period.
 
 use std::time::Duration;
 
@@ -30,11 +34,13 @@ impl FirstRound {
         self.settled
     }
 
+    /// Returns `true` while the start waits for any seed to answer, so that failed dials are retried quickly.
     pub(super) fn is_retrying(&self) -> bool {
         self.retrying
     }
 
-    /// Returns `true` once the first peer list is [`REACHED_GRACE`] old.
+    /// Returns `true` once the first peer list is [`REACHED_GRACE`] old. The round then stops waiting for addresses
+    /// that no peer reports.
     pub(super) fn is_grace_over(&self, now: Time) -> bool {
         self.reached_at.is_some_and(|at| now >= at + REACHED_GRACE)
     }

@@ -114,6 +114,7 @@ impl GossipOptions {
         within("gossip_fanout", self.gossip_fanout, 1, 16)
     }
 
+    /// Converts the options to foca's. A member that is down is removed after `forget_after`.
     fn config(&self, forget_after: Duration) -> foca::Config {
         let count = |n: usize| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
         let every = |frequency, n| Some(PeriodicParams { frequency, num_members: count(n) });
@@ -158,6 +159,7 @@ struct Identity {
 }
 
 impl Identity {
+    /// Returns the key by which the higher of two identities with one name replaces the other.
     fn rank(&self) -> (Incarnation, u32, SocketAddr) {
         (self.incarnation, self.renewals, self.address)
     }
@@ -258,6 +260,7 @@ impl Gossip {
         })
     }
 
+    /// Returns whether gossip considers `node` alive or suspect.
     fn is_active(&self, node: &NodeId) -> bool {
         self.foca.iter_members().any(|member| member.id().node == *node)
     }
@@ -282,7 +285,7 @@ impl Gossip {
         }
     }
 
-    /// Handles a change of this node's incarnation.
+    /// Gossips under a new identity if this node's incarnation number has changed.
     pub(super) fn handle_identity(&mut self, me: &Peer, now: Time) {
         let current = self.foca.identity();
         if current.incarnation == me.incarnation {

@@ -1,4 +1,8 @@
 //! The inputs of the address book: lookup and dial results, link changes, peer messages and the time.
+//!
+//! The address book decides which addresses to dial and when. After an input, `plan` starts the work that is due. A
+//! node is *linked* while a connection carries the *session* with it, the reliable frame stream that can resume after a
+//! reconnect. A *probe* dials a seed again although it has led to a live node, in case it is a load balancer.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,7 +21,8 @@ pub(super) const LINK_WITHIN: Duration = Duration::from_secs(10);
 const RETRY_CAP: Duration = Duration::from_millis(200);
 
 impl AddressBook {
-    /// Sets whether the node is still waiting for its seeds, and so retries them quickly.
+    /// Sets whether this node is starting and still waits for a seed to answer. Meanwhile the backoff of dials and
+    /// lookups is capped at `RETRY_CAP`.
     pub(crate) fn set_retrying(&mut self, retrying: bool) {
         self.first_round.set_retrying(retrying);
     }
@@ -41,7 +46,7 @@ impl AddressBook {
         self.plan();
     }
 
-    /// Handles the result of a dial.
+    /// Handles the result of a dial: records which node answered at `address`, if any, and when to dial it again.
     pub(crate) fn handle_dialled(&mut self, address: impl Into<Address>, outcome: Outcome, now: Time) {
         self.tick(now);
         let address = address.into().canonical();
@@ -135,7 +140,8 @@ impl AddressBook {
         }
     }
 
-    /// Records whether the session with `node` has lost its connection and can still resume.
+    /// Records whether the session with `node` has lost its connection and can still resume. Such a node is dialled at
+    /// a short fixed interval instead of with backoff.
     pub(crate) fn handle_resuming(&mut self, node: &NodeId, is_resuming: bool, now: Time) {
         self.tick(now);
         let changed = self.redial.set_resuming(node, is_resuming);
@@ -144,7 +150,8 @@ impl AddressBook {
         }
     }
 
-    /// Handles the loss of the last connection to `node`.
+    /// Handles the loss of the last connection to `node`: withdraws the addresses that it reported, tells the other
+    /// peers, and schedules its redial. If a long-lived link was the last one, the seeds are retried soon as well.
     pub(crate) fn handle_unlinked(&mut self, node: &NodeId, now: Time) {
         self.tick(now);
         let Some(gone) = self.nodes.remove(node) else { return };
@@ -210,7 +217,7 @@ impl AddressBook {
         self.plan();
     }
 
-    /// Handles a change of this node's incarnation.
+    /// Handles a raise of this node's incarnation number, which gossip must announce as part of the node's identity.
     pub(crate) fn handle_new_incarnation(&mut self, me: Peer, now: Time) {
         self.tick(now);
         self.me = me;
@@ -250,6 +257,7 @@ impl AddressBook {
         if self.first_round.is_retrying() { RETRY_CAP.max(self.options.redial_base) } else { Duration::MAX }
     }
 
+    /// Advances the time to `now`. It never goes backwards.
     fn tick(&mut self, now: Time) {
         self.now = self.now.max(now);
     }

@@ -1,8 +1,11 @@
 //! The address book, which decides which addresses to dial and when.
 //!
-//! It is a sans-IO state machine. The inputs are lookup results, dial results, link changes, peer messages
-//! and the time; the outputs are dials, lookups and messages. It combines peer exchange with exponential
-//! backoff, and optionally SWIM gossip.
+//! It is a sans-IO state machine. The inputs are lookup results, dial results, link changes, peer messages and the
+//! time; the outputs are dials, lookups and messages. It combines peer exchange with exponential backoff, and
+//! optionally SWIM gossip.
+//!
+//! A node is *linked* while a connection carries this node's *session* with it, the reliable frame stream that can
+//! resume after a reconnect. The *first round* is a starting node's attempt to reach every address that it knows.
 //!
 //! # Sources of addresses
 //! * **Seeds** are configured by the user and never forgotten. A seed's host name is resolved again while no
@@ -26,7 +29,8 @@
 //! The backoff applies only to a node without a session. While a session can still resume, its node is dialled at
 //! a fixed short interval, because a growing wait would pass the end of `reconnect_grace`.
 //!
-//! A *held* or *own* seed may be a load balancer that happened to pick that node, so it is still dialled at a falling
+//! An address is *held* if it leads to a node that is linked or about to link, and *own* if it leads to the local node.
+//! Such a seed may be a load balancer that happened to pick that node, so it is still dialled (*probed*) at a falling
 //! rate; see [`probes`]. The advertised address is never dialled.
 //!
 //! # Driving the state machine
@@ -132,9 +136,9 @@ pub(crate) enum Action {
 /// The result of a dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// This node authenticated itself at the address. [`AddressBook::handle_linked`] follows, or
-    /// [`AddressBook::handle_unlinked`] if the link is refused or breaks. The local node's name means that it
-    /// dialled itself.
+    /// The named node authenticated itself at the address. [`AddressBook::handle_linked`] follows, or
+    /// [`AddressBook::handle_unlinked`] if the link is refused or breaks. The local node's name means that it dialled
+    /// itself.
     Answered(NodeId),
     /// The connect or the handshake failed.
     Failed,
@@ -180,10 +184,13 @@ struct Entry {
     dialling: bool,
     /// Whether the dial in progress is a probe.
     probing: bool,
+    /// The time of the next dial.
     due: Time,
     /// Takes the place of `due` while the node's session can still resume.
     resume_due: Time,
     failures: u32,
+    /// Whether a dial has ended or the node there has linked, since the last report of the address. The first round
+    /// waits for this.
     tried: bool,
     /// The time at which the address lost its last source.
     orphaned_since: Option<Time>,
@@ -287,8 +294,8 @@ impl AddressBook {
         members.into_values().collect()
     }
 
-    /// Returns whether the first round has finished and, if the first link came after it, that peer's peers
-    /// have been tried too.
+    /// Returns whether the transport's start need not wait for discovery any longer: the first round has finished. If
+    /// that round found no peer and one has answered since, the peers that it lists must have been tried too.
     pub(crate) fn has_tried_all(&self) -> bool {
         if !self.first_round.is_settled() {
             return false;
@@ -296,7 +303,8 @@ impl AddressBook {
         !self.first_round.is_retrying() || self.nodes.is_empty() || self.all_tried()
     }
 
-    /// Returns the known addresses other than this node's own, and the names that did not resolve.
+    /// Returns the known addresses other than this node's own, and the names that did not resolve. A starting node that
+    /// nobody answers lists them in its warning.
     pub(crate) fn other_addresses(&self) -> Vec<String> {
         let others = self.entries.keys().filter(|address| !self.is_own(address));
         others.map(Address::to_string).chain(self.sources.unresolved().map(str::to_owned)).collect()
@@ -325,12 +333,14 @@ impl AddressBook {
         if address.is_usable() && address != self.advertise { Some(address) } else { None }
     }
 
+    /// Adds an address that is never forgotten, unless it is this node's advertised address.
     fn add_seed(&mut self, address: Address) {
         if address != self.advertise {
             self.entries.entry(address).or_default().seed = true;
         }
     }
 
+    /// Adds a configured address or name. `every` is the lookup interval of a DNS name, and `None` for a seed.
     fn add_source(&mut self, endpoint: Endpoint, every: Option<Duration>) {
         match endpoint {
             Endpoint::Address(address) => self.add_seed(address.into()),

@@ -1,4 +1,7 @@
 //! The nodes that are linked or about to link, and the peers that each of them reports.
+//!
+//! Each linked node *reports* the names and addresses of its own linked peers, so that this node can dial them too. A
+//! *notice* is the message that carries the full list or a change to it.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +79,8 @@ impl Nodes {
         self.0.get(node).is_some_and(|known| known.peer_address.as_ref() == Some(address))
     }
 
-    /// Returns whether every node is linked and has sent its initial peer list.
+    /// Returns whether every node here is linked and has sent its initial peer list. Until then, a starting node may
+    /// still learn of more peers.
     pub(super) fn all_listed_their_peers(&self) -> bool {
         self.0.values().all(|known| known.linked.is_some() && known.sent_peer_list)
     }
@@ -121,6 +125,8 @@ impl Nodes {
         update
     }
 
+    /// Removes a node that has lost its last connection, and returns its state so that the caller can withdraw its
+    /// reports.
     pub(super) fn remove(&mut self, node: &NodeId) -> Option<Unlinked> {
         let Node { linked, reported, .. } = self.0.remove(node)?;
         Some(Unlinked { linked_at: linked, reported })

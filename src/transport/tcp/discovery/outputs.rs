@@ -1,4 +1,7 @@
 //! The outputs of the address book that the driver has not taken yet.
+//!
+//! The address book is the state machine that decides which addresses to dial. The driver carries out its actions:
+//! dials, name lookups and messages to peers.
 
 use std::collections::VecDeque;
 
@@ -30,7 +33,8 @@ impl Outputs {
         self.actions.pop_front()
     }
 
-    /// Records the end of a planning pass: its next timeout, and that the members may have changed.
+    /// Records that the address book has processed an input and started the work that was due. `timeout` is when it
+    /// must run next. Any input may have changed the list of members.
     pub(super) fn finish_planning(&mut self, timeout: Option<Time>) {
         self.timeout = timeout;
         self.members_changed = true;

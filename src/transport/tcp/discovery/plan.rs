@@ -1,5 +1,11 @@
 //! Planning, which runs after every input: it starts the lookups, dials and probes that are due, expires addresses,
 //! ends the first round, and computes the next timeout.
+//!
+//! Terms:
+//! * An address has a *source* while it is a configured seed, is in a DNS answer, is reported by a peer or by gossip,
+//!   or belongs to a link.
+//! * A *probe* dials or resolves a seed again although it has led to a live node, in case it is a load balancer.
+//! * The *first round* is a starting node's attempt to reach every address that it knows. The start waits for it.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +18,8 @@ pub(super) const MAX_DIALS: usize = 64;
 
 // Addresses.
 impl AddressBook {
-    /// Ensures that the address has an entry. Returns `false` if the address book is full.
+    /// Ensures that the address has an entry. A new one is first dialled at `due`, or now if that is `None`. Returns
+    /// `false` if the address book is full.
     pub(super) fn add(&mut self, address: &Address, due: Option<Time>) -> bool {
         if self.entries.contains_key(address) {
             return true;
@@ -26,7 +33,8 @@ impl AddressBook {
         true
     }
 
-    /// Removes a linked node's other addresses, unless they are in use or still have a source.
+    /// Removes the addresses of a linked node other than `peer_address`, which it advertises, unless they are in use or
+    /// still have a source.
     pub(super) fn forget_stale_addresses(&mut self, node: &NodeId, peer_address: Option<&Address>) {
         let Self { entries, sources, .. } = self;
         entries.retain(|address, entry| {
@@ -82,6 +90,7 @@ impl AddressBook {
 }
 
 impl AddressBook {
+    /// Starts all work that is due, and records when to plan again. Does nothing until discovery has started.
     pub(super) fn plan(&mut self) {
         if !self.first_round.has_begun() {
             return;
@@ -100,11 +109,14 @@ impl AddressBook {
         self.outputs.finish_planning(wake);
     }
 
+    /// Starts the name lookups that are due. Returns the time of the next one.
     fn plan_lookups(&mut self) -> Option<Time> {
         let is_found = |address: &Address| is_found(&self.entries, &self.nodes, address);
         self.sources.start_due_lookups(is_found, &mut self.outputs, self.now)
     }
 
+    /// Dials the addresses that are due, most overdue first and within `MAX_DIALS`. Skips those that lead to this node
+    /// or to one that is linked or about to link. Returns when the next address becomes due.
     fn plan_dials(&mut self) -> Option<Time> {
         let dials = self.entries.values().filter(|entry| entry.dialling).count();
         let mut free_slots = MAX_DIALS.saturating_sub(dials);
@@ -184,6 +196,9 @@ impl AddressBook {
         self.probes.due()
     }
 
+    /// Returns the addresses that have led to a live node but might lead to another. These are the configured ones
+    /// (after the early rounds, only if two nodes have answered there) and, while this node has no link, those that led
+    /// back to it. An address that a linked node advertises is never probed.
     fn addresses_to_probe(&self) -> Vec<Address> {
         let is_alone = self.nodes.is_alone();
         let every_seed = self.probes.probes_every_seed();

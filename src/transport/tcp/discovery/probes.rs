@@ -1,12 +1,13 @@
-//! Probes, which ask a seed again although it has already led to this node or to a linked one.
+//! The schedule of probes. A probe dials or resolves a seed again, although the seed has already led to this node or to
+//! a linked one.
 //!
 //! One answer does not show that an address or a name always leads to the same node. Behind a load balancer or a
 //! rotating DNS record, nodes that start together pair off at random, and would remain separate clusters. Only the
 //! address that a linked node advertises is known to be that node's.
 //!
 //! Each round probes one address and one name, in turn, so the rate does not depend on the number of seeds. After
-//! [`OPEN_ROUNDS`] only the *shared* ones are probed, which have led to two live nodes. They reunite the sides of a
-//! split that has outlasted `forget_after`.
+//! [`OPEN_ROUNDS`] rounds, only the seeds that have led to two live nodes are probed. Those probes reunite the sides of
+//! a network partition that has lasted so long (`forget_after`) that they have forgotten each other's addresses.
 
 use std::time::Duration;
 
@@ -27,8 +28,9 @@ const START_ROUNDS: u32 = 3;
 #[derive(Debug, Default)]
 pub(super) struct ProbeSchedule {
     rounds: u32,
-    /// Whether the last round is repeated at once, as half of them are at random. Jitter alone leaves nodes taking
-    /// turns, and a round-robin balancer can then send each to its own cluster every time.
+    /// Whether the last round is repeated after the shortest wait, as a random half of the rounds are. With jitter
+    /// alone, the nodes would keep dialling in the same order, and a round-robin balancer could send each to its own
+    /// cluster every time.
     repeats: bool,
     /// `None` until there is something to probe.
     due: Option<Time>,
@@ -50,7 +52,7 @@ impl ProbeSchedule {
         self.due
     }
 
-    /// Returns the number of the round that begins now, if one does.
+    /// Returns the number of the round that begins now, if one does, and schedules the next round.
     pub(super) fn poll(&mut self, now: Time, random: &mut Random) -> Option<usize> {
         let is_due = self.due.take_if(|due| *due <= now).is_some();
         if is_due {

@@ -1,4 +1,8 @@
 //! Addresses that other nodes report, by peer exchange or by gossip, and the reports that this node sends.
+//!
+//! A *report* says that a node is alive at an address. In peer exchange, each node reports its linked peers in
+//! *notices*: the full list when a link comes up, and changes afterwards. The address book counts the reports of each
+//! address, and keeps an address while it has any.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,6 +49,7 @@ impl AddressBook {
         }
     }
 
+    /// Returns how many entries fit in one notice. Text addresses can be longer than IP addresses.
     fn notice_entries(&self) -> usize {
         if self.advertise.is_text() { MAX_TEXT_ENTRIES } else { MAX_NOTICE_ENTRIES }
     }
@@ -79,8 +84,8 @@ impl AddressBook {
 
     /// Records a report that `node` is at `address`. Returns `false` if the address book is full.
     fn add_report(&mut self, node: NodeId, address: &Address) -> bool {
-        // both nodes learn of each other at about the same time; the one whose connection would win the
-        // tie-break dials first
+        // Both nodes learn of each other at about the same time. The one with the lower name dials first, so that they
+        // rarely open two connections.
         let tie_break_delay = if self.me.node < node { Duration::ZERO } else { self.options.redial_base };
         let soon = self.now + tie_break_delay + self.redial.short_wait();
         let known = self.entries.contains_key(address);
@@ -103,6 +108,7 @@ impl AddressBook {
         true
     }
 
+    /// Withdraws one report of `address`. The address stays until it expires.
     pub(super) fn remove_report(&mut self, address: &Address) {
         if let Some(entry) = self.entries.get_mut(address) {
             entry.reports = entry.reports.saturating_sub(1);
@@ -112,12 +118,14 @@ impl AddressBook {
 
 // Gossip.
 impl AddressBook {
+    /// Runs gossip's timers and handles its output. Returns the time of its next timer, or `None` without gossip.
     pub(super) fn plan_gossip(&mut self) -> Option<Time> {
         self.gossip.as_mut()?.handle_timeout(self.now);
         self.take_gossip();
         self.gossip.as_ref()?.poll_timeout()
     }
 
+    /// Queues gossip's outgoing messages, and updates the reports if its member list may have changed.
     pub(super) fn take_gossip(&mut self) {
         let Some(gossip) = &mut self.gossip else { return };
         let output = gossip.take_output();

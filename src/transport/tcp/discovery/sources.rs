@@ -1,7 +1,8 @@
 //! The seed names and DNS names: when each is looked up, and the addresses that it last resolved to.
 //!
-//! A seed's name is retried only while it leads to no node. Each `is_found` parameter tells whether one address
-//! leads to a node.
+//! A *DNS name* resolves to all nodes and is looked up at a fixed interval. A *seed's name* is retried only while it
+//! leads to no node. Apart from that it is *probed*: looked up again at a falling rate, in case it is a rotating
+//! record. Each `is_found` parameter tells whether one address leads to a node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,9 +26,10 @@ struct Source {
     failures: u32,
     /// Whether at least one lookup has finished, successfully or not.
     tried: bool,
-    /// Whether the latest lookup returned the advertised address.
+    /// Whether the latest lookup returned the local node's advertised address.
     own: bool,
-    /// Whether the answer has changed while the previous one still led to a linked node.
+    /// Whether the answer has changed while the previous one still led to a linked node, as with a rotating record.
+    /// Such a name is probed indefinitely.
     shared: bool,
     addresses: BTreeSet<Address>,
 }

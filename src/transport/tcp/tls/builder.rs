@@ -109,6 +109,7 @@ impl TlsBuilder {
         self.finish(None, loaded)
     }
 
+    /// Returns the configured or the default cryptography provider, if there is one and it supports TLS 1.3.
     fn checked_provider(&self) -> Result<Arc<CryptoProvider>, TlsError> {
         let provider = self.provider.clone().or_else(default_provider).ok_or_else(|| TlsError::Provider {
             reason: "pass one to TlsBuilder::provider, call CryptoProvider::install_default, or enable the \
@@ -122,6 +123,8 @@ impl TlsBuilder {
         }
     }
 
+    /// Verifies the loaded credentials and creates the options. A certificate outside its validity period causes only a
+    /// warning.
     fn finish(self, files: Option<Files>, loaded: Credentials) -> Result<TlsOptions, TlsError> {
         match loaded.check(&self.identities, now()) {
             // The clock may be wrong, or a renewal may be on its way.

@@ -21,17 +21,20 @@ pub(super) struct CertificateInfo {
     pub(super) not_after: i64,
 }
 
+/// Returns the wall-clock time in seconds since 1970, the unit of a certificate's validity period.
 pub(super) fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
 }
 
+/// Formats seconds since 1970 as a date, for error messages.
 pub(super) fn time(seconds: i64) -> String {
     ASN1Time::from_timestamp(seconds)
         .map_or_else(|_| format!("{seconds} s after 1970"), |time| time.to_string())
 }
 
 impl CertificateInfo {
+    /// Parses a DER certificate. Returns `None` if it is malformed.
     pub(super) fn of(der: &[u8]) -> Option<Self> {
         let (_, x509) = X509Certificate::from_der(der).ok()?;
         let mut names = Vec::new();
@@ -64,6 +67,7 @@ impl CertificateInfo {
         })
     }
 
+    /// Formats the validity period, for messages.
     pub(super) fn valid(&self) -> String {
         format!("from {} to {}", time(self.not_before), time(self.not_after))
     }

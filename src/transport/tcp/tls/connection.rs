@@ -18,7 +18,8 @@ use crate::transport::tcp::auth::{Reject, TlsPeer};
 use crate::transport::tcp::listener::close_after;
 use crate::transport::tcp::preamble::{Foreign, Sniffed, sniff};
 
-/// The exporter label of the channel binding for the secret's proofs.
+/// The label for exporting keying material from the TLS session. Proofs of the shared secret cover that material, which
+/// binds them to this session.
 const BINDING_LABEL: &[u8] = b"EXPORTER-muster-router-tcp";
 
 impl TlsOptions {
@@ -30,7 +31,8 @@ impl TlsOptions {
         let loaded = self.current().await;
         let verifier = Arc::new(Verifier::new(loaded.clone()));
         let config = client_config(&loaded, verifier.clone()).map_err(|error| loaded.reject(&error))?;
-        // a placeholder: SNI is disabled, and the certificate is checked against the preamble instead
+        // a placeholder: SNI is disabled, and the certificate is checked against the node name that the peer claims
+        // after the TLS handshake
         let name = ServerName::try_from("muster")
             .map_err(|_| Reject::Tls { reason: "invalid server name".into() })?;
         let connected = TlsConnector::from(Arc::new(config)).connect(name, stream).into_fallible().await;
@@ -102,6 +104,8 @@ async fn is_tls(stream: &TcpStream) -> Result<(), Reject> {
     }
 }
 
+/// Extracts what authentication needs from a completed TLS handshake: the node names that the peer's certificate
+/// allows, and the channel binding. `shared` lists the certificate names that allow any node name.
 fn peer_of<Side>(connection: &ConnectionCommon<Side>, shared: &[String]) -> Result<TlsPeer, Reject> {
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
     let identity = certificate.and_then(|der| CertificateInfo::of(der)).map(|info| info.identity(shared));

@@ -2,6 +2,9 @@
 //!
 //! Before credentials are used, [`Credentials::check`] verifies them as a peer with the same authorities
 //! would, so that an unusable certificate fails at load time and not at the next connection.
+//!
+//! A `shared` parameter lists the shared identities: subject alternative names that entitle a certificate to any node
+//! name. If there are none, a certificate must name its node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +38,8 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
+    /// Parses the PEM texts of the authorities, the chain and the key, and checks that the key matches a certificate in
+    /// the chain. The chain itself is not verified yet.
     pub(super) fn parse(
         ca: &[u8],
         cert: &[u8],
@@ -130,7 +135,8 @@ impl Credentials {
         }
     }
 
-    /// Returns the time closest to `now` at which the leaf is valid.
+    /// Returns the time closest to `now` at which the leaf is valid. Verifying the chain at that time keeps an expired
+    /// leaf from hiding other faults.
     fn valid_time(&self, now: i64) -> UnixTime {
         let within = now.max(self.own.not_before).min(self.own.not_after);
         UnixTime::since_unix_epoch(Duration::from_secs(within.try_into().unwrap_or(0)))

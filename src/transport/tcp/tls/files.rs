@@ -30,8 +30,9 @@ pub(super) struct Files {
 }
 
 impl Files {
-    /// Chooses the first layout with a certificate and a key, or else with one of them, so that loading names
-    /// the missing file. The authorities often come from another source, so any layout's name may stand in.
+    /// Chooses the first layout with a certificate and a key, or else with one of them, so that loading names the
+    /// missing file. The file of trusted authorities often comes from another source, so it may have the name from any
+    /// layout.
     pub(super) fn find(directory: &Path) -> Result<Self, TlsError> {
         // a file that cannot be examined counts as present, so that loading reports the reason
         let has = |name: &str| directory.join(name).try_exists().unwrap_or(true);

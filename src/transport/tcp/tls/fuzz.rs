@@ -60,6 +60,7 @@ fn sections(file: &[u8]) -> String {
     key.into_iter().chain(certificates.iter().map(|der| section(LABELS[0], der))).collect()
 }
 
+/// Returns the last section of the PEM text, which is a certificate if it has any.
 fn last_certificate(plain: &str) -> &str {
     &plain[plain.rfind("-----BEGIN").unwrap_or(0)..]
 }

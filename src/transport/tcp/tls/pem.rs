@@ -1,8 +1,8 @@
 //! PEM as editors, shells and templates produce it.
 //!
-//! The text is normalized and then parsed by rustls. A boundary counts only at the start of a line or after
-//! another boundary, so an authority that was commented out stays untrusted. Errors never quote the contents,
-//! which may be a private key.
+//! The text is normalized and then parsed by rustls. A boundary (a `BEGIN` or `END` marker) counts only at the start of
+//! a line or after another boundary, so an authority that was commented out stays untrusted. Errors never quote the
+//! contents, which may be a private key.
 
 use tokio_rustls::rustls::pki_types::pem::{Error, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};

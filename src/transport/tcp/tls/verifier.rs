@@ -28,10 +28,12 @@ impl Verifier {
         Self { loaded, refusal: Mutex::default() }
     }
 
+    /// Takes the reason why the peer's certificate was refused, which has more detail than rustls's error.
     pub(super) fn take_refusal(&self) -> Option<Reject> {
         self.refusal.lock().take()
     }
 
+    /// Returns `checked` unchanged. If it is an error, first records why the certificate `der` was refused.
     fn record_failure<T>(
         &self,
         der: &CertificateDer<'_>,
@@ -136,6 +138,7 @@ impl ClientCertVerifier for Verifier {
 
 // Messages for refusals.
 impl Credentials {
+    /// Translates a rustls error into the reason for a failed handshake.
     pub(super) fn reject(&self, error: &Error) -> Reject {
         match error {
             Error::AlertReceived(alert) => self.refused_by_alert(*alert),
