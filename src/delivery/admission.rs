@@ -1,9 +1,13 @@
 //! The queue of this node's broadcasts that have not started yet.
 //!
-//! A broadcast waits here if the relay or the fan-out has refused it, if it was made during a delivery, or if
-//! an earlier one to its group waits. Each group has a FIFO [`GroupQueue`], and the groups take turns one broadcast at
-//! a time. The groups that the relay has refused are filed in one *class* for each exhausted budget, so that a retry
-//! costs one attempt for each budget that is still exhausted, however many groups wait for it.
+//! A broadcast waits here if the relay (which sends it to other nodes) or the fan-out (which delivers it to this node's
+//! members) has refused it, if it was made during a delivery, or if an earlier one to its group waits. Each group has a
+//! FIFO [`GroupQueue`], and the groups take turns one broadcast at a time. The groups that the relay has refused are
+//! filed in one *class* for each exhausted budget, so that a retry costs one attempt for each budget that is still
+//! exhausted, however many groups wait for it.
+//!
+//! A *budget* limits the unacknowledged broadcasts, for example those for one destination node. A refusal is
+//! *backpressure* unless the broadcast only waits for a congestion window or for a routing lookup.
 //!
 //! # Invariants
 //!
@@ -21,9 +25,9 @@ use crate::types::Group;
 
 /// The length at which a group's queue refuses broadcasts whose callers do not wait, unless it is [paced](Mode::Paced).
 const MAX_QUEUE_LEN: usize = 1024;
-/// The memory limit for those broadcasts in all groups together, in bytes.
+/// The memory limit for the broadcasts whose callers do not wait, in all groups together, in bytes.
 const MAX_BYTES: usize = 64 << 20;
-/// The memory limit for paced broadcasts in all groups together, in budgets.
+/// The memory limit for paced broadcasts in all groups together, as a multiple of one destination's budget.
 const DETACHED_BUDGETS: usize = 4;
 
 /// How a caller hands over a broadcast.
@@ -33,8 +37,8 @@ pub(crate) enum Mode {
     Waiting,
     /// The caller moves on. Refused if the queue is full or the group is under backpressure.
     Detached,
-    /// Like `Detached`, after a refusal that is not backpressure. The group's queue may then hold a destination's
-    /// budget: the congestion windows pace a burst, and must not refuse one that the budgets allow.
+    /// Like `Detached`, after a refusal that is not backpressure. The group's queue may then grow to the size of one
+    /// destination's budget: the congestion windows pace a burst, and must not refuse one that the budgets allow.
     Paced,
     /// The caller is a subscriber. The broadcast is held until [`Admission::release`]. Refused if the queue
     /// is full.
@@ -51,7 +55,8 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
-    /// False if the broadcast only waits for a congestion window, or for the router to name its holders.
+    /// True if the refusal is backpressure. False if the broadcast only waits for a congestion window, or for the
+    /// group's router to list the nodes that have members.
     pub(crate) fn is_pressure(&self) -> bool {
         !matches!(
             self,
@@ -131,6 +136,7 @@ pub(crate) struct Admission<T> {
 type ClassKey = Option<Option<Blocker>>;
 
 impl<T> GroupQueue<T> {
+    /// Returns the key of the class in which this group waits after its last refusal.
     fn class(&self) -> ClassKey {
         match &self.refusal {
             Some(Refusal::FanOut | Refusal::Relay(Some(Blocker::GroupWindow))) | None => None,
@@ -359,7 +365,8 @@ impl<T> Admission<T> {
 
 // Internal helpers.
 impl<T> Admission<T> {
-    /// True if `queue` holds a destination's budget, or all groups together hold their limit.
+    /// True if `queue` is as large as one destination's budget, or all queues together have reached the limit for paced
+    /// broadcasts.
     fn exceeds_budget(&self, queue: Option<&GroupQueue<T>>) -> bool {
         let Budget { bytes, count } = self.budget;
         let content = |queue: &GroupQueue<T>| queue.bytes.saturating_sub(OVERHEAD * queue.entries.len());

@@ -12,6 +12,11 @@
 //!
 //! Members run user code, so a [`Turn`] takes the group's jobs with it and runs without the lock on the [`FanOut`].
 //!
+//! A *turn* is one group's share of a round. An *own* broadcast is one that this node has made. A *gap* tells members
+//! that they have or may have missed messages, and a *sweep* queues one gap for all groups, a shard of groups at a
+//! time. A member's *generation* numbers its join, in ascending order, so a range of generations selects members by
+//! when they joined.
+//!
 //! # Invariants
 //!
 //! * The broadcasts that a group receives from peers are delivered in order of arrival, one at a time. A
@@ -64,8 +69,8 @@ pub(crate) struct FanOut<T> {
     next_own_id: u64,
     /// The work of one turn, in deliveries.
     quantum: usize,
-    /// The memory limit for at-most-once broadcasts. Each peer may add as much again in acknowledged ones,
-    /// which is more than its own budget lets it send.
+    /// The memory limit for at-most-once broadcasts. Each peer may add as much again in acknowledged ones, which is
+    /// more than that peer may have unacknowledged.
     max_bytes: usize,
     /// The seed for [`shard_of`](super::shard_of).
     seed: u64,
@@ -202,7 +207,7 @@ impl<T> FanOut<T> {
         self.next_own_id
     }
 
-    /// Returns the number of unfinished own broadcasts with a lower id than `id`.
+    /// Returns the number of unfinished own broadcasts with a lower id than `id`. A drain waits for this to reach 0.
     pub(crate) fn own_before(&self, id: u64) -> usize {
         self.queues.values().map(|queue| queue.own.partition_point(|own| own.id < id)).sum()
     }
@@ -252,7 +257,8 @@ impl<T> FanOut<T> {
         Some(Inline::new(Places::ALL - queued, buckets))
     }
 
-    /// Queues the broadcasts at `places`, and replaces those beyond the memory limit with gaps.
+    /// Queues the broadcasts whose indices in the frame are in `places`, and replaces those beyond the memory limit
+    /// with gaps.
     #[inline(never)]
     fn queue_frame(&mut self, frame: &Received, places: Places, recipients: &impl Recipients) {
         let node = recipients.node();
@@ -357,7 +363,8 @@ impl<T> FanOut<T> {
         }
     }
 
-    /// Ends the waits whose deadline has passed. Call it after a yield.
+    /// Makes the `Parked` queues whose deadline has passed `Ready`. Call it after a yield, which has given the readers
+    /// of the full mailboxes a chance to run.
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         while self.deadline().is_some_and(|deadline| deadline <= now)
             && let Some((_, group)) = self.parked.pop_first()
@@ -468,6 +475,7 @@ impl<T> FanOut<T> {
         self.append(group, job);
     }
 
+    /// Queues now the gaps of the sweeps that have not reached `group`, so that its next job cannot overtake them.
     fn append_owed_gaps(&mut self, group: &Group) {
         let mut owed = Vec::new();
         for sweep in self.sweeps.iter_mut().filter(|sweep| sweep.owes(self.seed, group)) {
@@ -486,7 +494,8 @@ impl<T> FanOut<T> {
         }
     }
 
-    /// Counts a job that is about to be added, and returns its group's queue, which it creates if necessary.
+    /// Adds the size of a job that is about to be queued to the totals, and returns its group's queue, which it creates
+    /// if necessary.
     fn queue_for(&mut self, group: &Group, job: &Job<T>) -> Option<&mut GroupQueue<T>> {
         self.jobs += 1;
         self.bytes += job.bytes;
@@ -495,6 +504,8 @@ impl<T> FanOut<T> {
         self.queues.get_mut(id).map(|(_, queue)| queue)
     }
 
+    /// Creates a group's queue. It is `Blocked` while an inline delivery has a claim on the group, and `Ready`
+    /// otherwise.
     fn add_queue(&mut self, key: Hashed<'_>) -> QueueId {
         let bucket = Bucket::of(key);
         let state = if self.claims.contains(bucket) { State::Blocked } else { State::Ready };

@@ -1,4 +1,7 @@
 //! The notice that a member has, or may have, missed messages.
+//!
+//! A peer's *record* is its list of the broadcasts that this node may lack. The peer *reports* the record when the two
+//! nodes reconnect.
 
 use super::Message;
 use crate::types::{Group, NodeId};
@@ -73,7 +76,8 @@ pub struct Gap {
     node: Option<NodeId>,
     group: Option<Group>,
     missed: u64,
-    /// The number of the sweep that brings this gap to all groups, or 0. Always 0 once a member has the gap.
+    /// If the delivery queue passes this gap to all groups (a *sweep*), the number of that sweep, and otherwise 0.
+    /// Always 0 once a member has the gap.
     pub(super) sweep: u64,
 }
 
@@ -123,12 +127,14 @@ impl Gap {
         Self { group: message.sole_group().cloned(), ..Self::known(GapCause::Overflow, None, 1) }
     }
 
-    /// Marks the gap as that of a sweep. The numbers of sweeps begin at 1 and ascend.
+    /// Marks the gap as one that goes to all groups, so that a mailbox in several groups can recognize its repeats. The
+    /// numbers of sweeps begin at 1 and ascend.
     pub(crate) fn in_sweep(self, sweep: u64) -> Self {
         Self { sweep, ..self }
     }
 
-    /// Returns the gap as a member gets it.
+    /// Returns the gap as a member gets it: for `group`, or for all its groups if that is `None`, and without the
+    /// sweep's number.
     pub(crate) fn concerning(&self, group: Option<&Group>) -> Self {
         Self {
             cause: self.cause,

@@ -32,11 +32,17 @@
 //!   broadcasting.
 //! * A refused dial proves nothing, because a stopped proxy refuses for a peer that runs. It counts only once the
 //!   majority has agreed on a view without the peer, within [`GRACE`]. The peer is then presumed dead at once, and the
-//!   members are told only then. A node that is being cut off reaches no such agreement, so it treats the peer as silent.
+//!   members are told only then. A node that is being cut off reaches no such agreement, so it treats the peer as
+//!   silent.
 //! * All records together stay within [`Limits::total_bytes`], plus the unconfirmed broadcasts of one peer and
 //!   one shared record.
 //!
-//! Members are selected by *generation*, a number that the node assigns to joins in ascending order.
+//! # Terms
+//!
+//! * A *gap* tells members that they have missed broadcasts (a *known* gap) or may have (a *possible* gap).
+//! * Members are selected by *generation*, a number that the node assigns to joins in ascending order.
+//! * A *goodbye* is the transport's report that a peer has shut down in order.
+//! * The *relay* is the part of the node that sends, acknowledges and deduplicates broadcasts.
 
 mod receiver;
 mod record;
@@ -66,7 +72,8 @@ const RECORD_TTL: Time = Time::from_secs(3600);
 /// The bounds on a node's records.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Limits {
-    /// The size of the record for one peer. Sequence numbers add up to half as much, and a report must fit into one frame.
+    /// The size of the record for one peer. Sequence numbers add up to half as much, and a report must fit into one
+    /// frame.
     pub(crate) record_bytes: usize,
     /// The size of all records together.
     pub(crate) total_bytes: usize,
@@ -87,7 +94,7 @@ pub(crate) struct Now {
     pub(crate) generation: u64,
 }
 
-/// The support for this node's view.
+/// Whether this node's view is agreed and has the majority. A refused dial counts as a death only if both hold.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Support {
     /// True if all nodes in the view agree on it.
@@ -181,7 +188,8 @@ struct Absent {
     refused: bool,
     /// When this node was first `Ready` without the peer.
     agreed_at: Option<Time>,
-    /// True if there are signs that the peer has outlived its session here.
+    /// True if the peer may have kept running after its session with this node ended, so that the members may need one
+    /// more gap.
     outlived: bool,
 }
 
@@ -229,7 +237,7 @@ impl Gaps {
         Self { rules: settings.rules, limits, presume_dead_after: settings.tombstone_ttl, ..Self::default() }
     }
 
-    /// Returns false while [`Gaps::handle_broadcast`] would have no effect.
+    /// Returns false while [`Gaps::handle_broadcast`] would have no effect, so that the driver can skip that call.
     pub(crate) fn needs_broadcasts(&self) -> bool {
         !self.has_broadcast
             || !self.absent_but_running.is_empty()
@@ -243,8 +251,8 @@ impl Gaps {
         alive.map(|(peer, _)| peer).chain(self.beyond_split()).cloned().collect()
     }
 
-    /// Returns the absent peers whose address has not refused a dial. Only these fail a drain, so that the survivor of a
-    /// crash can shut down.
+    /// Returns the absent peers whose address has not refused a dial. Only these fail a drain, so that the survivor of
+    /// a crash can shut down.
     pub(crate) fn silent_peers(&self) -> Vec<Peer> {
         let mut peers = self.absent_peers();
         peers.retain(|peer| self.absent.get(peer).is_none_or(|absent| !absent.refused));
@@ -275,6 +283,7 @@ impl Gaps {
         self.absent.get(peer).is_some_and(|absent| absent.stage != Stage::Dead)
     }
 
+    /// Returns the absent peers for which `is_dead` holds.
     #[cfg(any(feature = "cache", test))]
     pub(crate) fn dead_peers(&self) -> Vec<Peer> {
         self.absent.keys().filter(|peer| self.is_dead(peer)).cloned().collect()
@@ -288,12 +297,12 @@ impl Gaps {
             && !self.absent_but_running.contains(peer)
     }
 
-    /// Returns false for a connected peer of an older release.
+    /// Returns false for a connected peer of an older release, which neither sends nor accepts reports.
     pub(crate) fn sends_reports(&self, peer: &Peer) -> bool {
         self.connected.get(peer).is_none_or(|connected| connected.reports != Some(false))
     }
 
-    /// Returns false while [`Gaps::handle_heard`] would have no effect.
+    /// Returns false while [`Gaps::handle_heard`] would have no effect, so that the driver can skip that call.
     pub(crate) fn needs_frames(&self) -> bool {
         self.connected.values().any(|connected| connected.heard_at.is_none())
     }
@@ -350,8 +359,8 @@ impl Gaps {
 impl Gaps {
     /// Handles a new session. Call it after the node has handled it, so that no broadcast goes unrecorded.
     ///
-    /// `delivered` must predate the session's frames. Their low watermark makes the relay forget the abandoned broadcasts,
-    /// and they can overtake the report.
+    /// `delivered` must predate the session's frames. Those frames can overtake the peer's report, and their low
+    /// watermark makes the relay forget which of the abandoned broadcasts it has delivered.
     pub(crate) fn handle_peer_up(&mut self, peer: &Peer, mut delivered: Option<DeliveredSet>, now: Now) {
         let earlier = |other: &&Peer| other.node == peer.node && other.incarnation <= peer.incarnation;
         for other in self.connected.keys().filter(earlier).cloned().collect::<Vec<_>>() {
@@ -391,8 +400,9 @@ impl Gaps {
         self.absent_but_running = absent;
     }
 
-    /// Notes a control or bulk frame from `peer`. Call it before the node handles the frame: a member that
-    /// joins once the node is `Ready` then never predates the meeting.
+    /// Notes a control or bulk frame from `peer`. The first one proves that the peer knows of the session, so members
+    /// that join later need no gap for it. Call it before the node handles the frame, so that this covers every member
+    /// that joins once the node is `Ready`.
     pub(crate) fn handle_heard(&mut self, peer: &Peer, now: Now) {
         if let Some(connected) = self.connected.get_mut(peer) {
             connected.heard_at.get_or_insert(now.generation);
@@ -431,8 +441,8 @@ impl Gaps {
 
     /// Notes that the session of a draining peer is about to end although its link works.
     ///
-    /// An older release closes a session in the same way whether it shuts down or gives this node up, so this is
-    /// the only goodbye that it can say. If it returns after all, members get a gap then.
+    /// An older release closes a session in the same way whether it shuts down or gives this node up, so for such a
+    /// peer this counts as a goodbye. If it returns after all, members get a gap then.
     pub(crate) fn handle_drained_exit(&mut self, peer: &Peer) {
         if self.connected.get(peer).is_some_and(|connected| connected.reports == Some(false)) {
             self.handle_goodbye(peer);

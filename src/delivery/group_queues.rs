@@ -1,4 +1,5 @@
-//! The fan-out's table of group queues. A group is looked up once per job, and its turns find its queue by [`QueueId`].
+//! The table of the queues in which each group's local deliveries wait. A group is looked up by name once per queued
+//! delivery. After that, the scheduler finds its queue by [`QueueId`].
 
 use hashbrown::HashTable;
 use slab::Slab;
@@ -6,7 +7,7 @@ use slab::Slab;
 use super::shard_of;
 use crate::types::Group;
 
-/// The queues for which an idle table keeps its memory.
+/// The number of queues for which an idle table keeps its memory.
 pub(super) const KEPT_QUEUES: usize = 256;
 
 /// Identifies a queue until it is removed.

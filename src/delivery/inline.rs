@@ -1,4 +1,7 @@
 //! The delivery of a frame by the thread that has received it, and that thread's claim to the frame's groups.
+//!
+//! A *claim* keeps other threads from delivering to a group meanwhile, which preserves the order of the group's
+//! messages. Claims are kept as one bit for each bucket of groups.
 
 use smallvec::SmallVec;
 
@@ -52,6 +55,7 @@ impl Claims {
 /// [`FanOut::end_inline`](super::FanOut::end_inline).
 #[must_use]
 pub(crate) struct Inline<T> {
+    /// The indices in the frame of the broadcasts to deliver.
     places: Places,
     /// The claims that this delivery holds.
     buckets: SmallVec<[Bucket; 8]>,
@@ -70,7 +74,8 @@ impl<T> Inline<T> {
         &self.buckets
     }
 
-    /// Takes the last of the jobs that [`Inline::deliver`] has left.
+    /// Takes the last of the jobs that [`Inline::deliver`] has left, so that the caller can put it at the front of its
+    /// group's queue.
     #[inline]
     pub(super) fn pop_rest(&mut self) -> Option<(Group, Job<T>)> {
         self.rest.pop()

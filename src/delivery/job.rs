@@ -3,6 +3,12 @@
 //! An interrupted delivery remembers the number of the next member, not a snapshot of the group. Members are
 //! visited in ascending order of number, so none is visited twice, and one that leaves meanwhile is not
 //! visited.
+//!
+//! * A *gap* tells a member that it has or may have missed messages.
+//! * A *turn* is the limited amount of delivery work that runs before other groups are served.
+//! * A broadcast's *place* is its index in a received frame. To *complete* it lets the node acknowledge it.
+//! * A node *holds* a group if it has members of it.
+//! * A member's *generation* numbers its join, in ascending order.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -44,7 +50,8 @@ pub(crate) trait Recipients {
     /// Delivers a gap if the member's generation is in `generations`.
     fn tell(&mut self, member: &MemberRef<Self::Member>, gap: &Gap, generations: &Range<u64>);
 
-    /// Called when all members have a message or gap. Returns the work that their own broadcasts have caused.
+    /// Called when all members have received a message or gap. Returns the work caused by the broadcasts that they made
+    /// while they handled it.
     fn end_message(&mut self) -> usize {
         0
     }
@@ -160,7 +167,8 @@ impl Cursor {
         })
     }
 
-    /// Delivers to the members that the other jobs of `joint` have not reached.
+    /// Delivers a broadcast to several groups, skipping the members that have received it through another of those
+    /// groups.
     fn deliver_once<R: Recipients>(
         &mut self,
         joint: &Joint,
@@ -227,11 +235,12 @@ impl OwnDelivery {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Remainder {
     pub(super) places: Places,
-    /// The member at which the first of them resumes.
+    /// The number of the member at which the delivery of the first broadcast in `places` resumes.
     pub(super) next_member: u64,
 }
 
-/// Delivers the broadcasts at `places`, and completes those that were delivered.
+/// Delivers the broadcasts at `places`, and completes those that were delivered. Returns the rest if the delivery was
+/// interrupted.
 pub(super) fn deliver_frame<R: Recipients>(
     frame: &Received,
     places: Places,
@@ -266,7 +275,8 @@ pub(super) fn deliver_frame<R: Recipients>(
     None
 }
 
-/// Tells the router that its table wrongly lists this node for `group`.
+/// Handles a broadcast for a group without local members. If the sender chose this node from its routing table, tells
+/// it that the entry is stale.
 fn report_vacant<R: Recipients>(frame: &Received, group: &Group, recipients: &R) {
     if frame.targeted {
         recipients.node().tell_not_held(frame.frame.peer(), group, recipients.now());
@@ -305,6 +315,7 @@ impl<T> Job<T> {
         Self::single(delivery.message, Source::Own(caller), delivery.cursor, delivery.joint)
     }
 
+    /// Creates the job for one message. The jobs of a broadcast to several groups each count a share of its bytes.
     fn single(message: Message, source: Source<T>, cursor: Cursor, joint: Option<Arc<Joint>>) -> Self {
         let bytes = OVERHEAD + message.size() / joint.as_ref().map_or(1, |joint| joint.jobs);
         Self { content: Content::Messages([message].into()), source, cursor, joint, bytes }

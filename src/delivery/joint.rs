@@ -1,7 +1,8 @@
 //! The delivery of one broadcast to several groups.
 //!
-//! Each group gets a job in its own queue, so the broadcast keeps its place in each. The jobs share a [`Joint`]: a
-//! member gets the message from the first job that reaches it, and the last job to end acknowledges the broadcast.
+//! Each group gets a job in its own queue, so the broadcast stays in order with each group's other messages. The jobs
+//! share a [`Joint`]: a member gets the message from the first job that reaches it, and the last job to end
+//! acknowledges the broadcast.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,15 +16,17 @@ use crate::node::{Node, group_list};
 use crate::sync::Mutex;
 use crate::types::BroadcastId;
 
+/// The state that the jobs of one broadcast to several groups share.
 pub(super) struct Joint {
-    /// The numbers of the members that have had the message. Only a turn locks it.
+    /// The numbers of the members that have had the message. Only a running job locks it.
     pub(super) reached: Mutex<BTreeSet<u64>>,
     pub(super) jobs: usize,
     unfinished: AtomicUsize,
 }
 
 impl Joint {
-    /// Returns a message for each group of the list in `headers` that `node` holds, and their joint.
+    /// Returns a message for each group that `headers` lists and that has members on `node`, and the state that their
+    /// jobs share.
     pub(super) fn split<M: Clone>(
         node: &Node<M>,
         id: &BroadcastId,

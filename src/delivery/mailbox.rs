@@ -1,7 +1,7 @@
 //! The bounded multi-producer, single-consumer queue behind an inbox or a subscription.
 //!
-//! A burst can fill a mailbox before its reader is even scheduled. The fan-out then waits for the scheduler, never for
-//! the application:
+//! A burst can fill a mailbox before its reader is even scheduled. The fan-out (the code that delivers to the node's
+//! members) then waits for the scheduler, never for the application:
 //!
 //! 1. It yields to the other tasks until it has done so [`YIELDS`] times since it woke the reader.
 //! 2. If the reader runs on the runtime's only thread, it has had its turn by then, and is slow.
@@ -43,8 +43,8 @@ pub(super) const YIELDS: u32 = 8;
 /// A reader that has taken this many messages is running, and may have stopped only because its cooperative budget in
 /// Tokio ran out. The count of yields then starts again.
 const READS_PER_TURN: u8 = 128;
-/// The receives for one unit of the reader's cooperative budget. With a unit for each, a reader that also awaits something
-/// else would take fewer messages in a turn, and could count as slow.
+/// The number of receives that cost the reader one unit of its cooperative budget. If each cost a unit, a reader that
+/// also awaits something else would take fewer messages in a turn, and could count as slow.
 const RECEIVES_PER_UNIT: u8 = 8;
 /// How long a burst buffer may last, from the timer tick that first sees it.
 pub(super) const BURST_TIME: Time = Time::from_millis(250);
@@ -94,7 +94,7 @@ pub(crate) struct Mailbox {
     max_bytes: usize,
     /// True if the mailbox may exceed `max_bytes` out of the shared memory.
     borrows: bool,
-    /// True once it has had a burst buffer.
+    /// True once the mailbox has had a burst buffer.
     has_burst: AtomicBool,
     /// The completed asynchronous receives. It wraps around, and only the reader changes it.
     receives: AtomicU8,
@@ -299,7 +299,7 @@ impl Mailbox {
         self.change(&mut state.queue, |queue| queue.push_message(message));
     }
 
-    /// Appends a gap in `group`, also if the mailbox is full.
+    /// Appends a gap (a notice of missed messages) for `group`, also if the mailbox is full.
     pub(crate) fn push_gap(&self, gap: &Gap, group: &Group) {
         let mut state = self.state.lock();
         if state.closed.is_none() {
@@ -417,6 +417,8 @@ impl Mailbox {
         })
     }
 
+    /// Takes an item with `take`, or registers `waker` if there is none. Also classifies the reader: one that waits on
+    /// an empty mailbox is prompt, and one whose first read does not wait is slow.
     #[inline]
     fn poll<T>(&self, waker: Option<&Waker>, take: impl FnOnce(&mut Queue) -> Option<T>) -> Poll<Option<T>> {
         let mut state = self.state.lock();
@@ -474,7 +476,7 @@ impl Mailbox {
         self.state.lock().closed
     }
 
-    /// Returns the sum of all known gaps.
+    /// Returns the total number of messages that the reader is known to have missed.
     pub(crate) fn missed(&self) -> u64 {
         self.state.lock().queue.missed()
     }

@@ -60,14 +60,15 @@ impl Message {
         Self { shared: Arc::new(shared), gap: 0 }
     }
 
-    /// Marks a new message as one that stands for several groups.
+    /// Marks a new message as part of a broadcast to several groups. If a mailbox drops it, the gap then concerns all
+    /// the member's groups.
     pub(super) fn set_joint(&mut self) {
         if let Some(shared) = Arc::get_mut(&mut self.shared) {
             shared.is_joint = true;
         }
     }
 
-    /// Returns the group, unless the message stands for several.
+    /// Returns the group, unless the broadcast addresses several groups on this node.
     pub(super) fn sole_group(&self) -> Option<&Group> {
         if self.shared.is_joint { None } else { Some(&self.shared.group) }
     }

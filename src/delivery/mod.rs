@@ -8,6 +8,9 @@
 //! A broadcast waits in one place on the way out and in one on the way in. Both keep a FIFO queue per group and
 //! serve the groups in turn, so a busy group or a slow node delays only the groups involved. Both are empty on a
 //! node that keeps up, where a broadcast is sent on its caller's thread and delivered on the thread that receives it.
+//!
+//! The *relay* sends broadcasts between nodes and acknowledges them. A *member* is a local receiver of a group's
+//! messages.
 
 mod admission;
 mod fanout;

@@ -85,7 +85,7 @@ impl MailboxOptions {
         self.capacity == DEFAULT_CAPACITY
     }
 
-    /// Assigning to the `capacity` field also removes the default byte limit.
+    /// True if the default byte limit applies. Assigning to the `capacity` field removes it, as the setters do.
     pub(super) fn has_default_byte_limit(&self) -> bool {
         self.byte_limit == ByteLimit::Default && self.has_default_capacity()
     }

@@ -1,4 +1,5 @@
-//! A gap for all groups, queued one shard of groups at a time.
+//! A *sweep* queues one gap (a notice that members may have missed messages) for all groups. It handles one shard of
+//! groups at a time, so that a node with many groups does not stall.
 //!
 //! The gap must precede every later broadcast. So if a broadcast arrives for a group that the sweep has not reached,
 //! the gap is queued for that group at once, and the sweep later skips the group.
@@ -26,7 +27,7 @@ pub(crate) fn shard_of(seed: u64, group: &Group) -> (u64, usize) {
 #[derive(Clone, Debug)]
 pub(super) struct Sweep {
     gap: Gap,
-    /// The generations of the members that get the gap.
+    /// Selects the members that get the gap, by the numbers that their joins were given in ascending order.
     generations: Range<u64>,
     /// All groups in lower shards have the gap in their queues.
     next_shard: usize,

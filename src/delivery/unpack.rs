@@ -1,4 +1,6 @@
 //! Turns the broadcasts of a received frame into [`Message`]s.
+//!
+//! A broadcast's *place* is its index in the frame. A node *holds* a group if it has members of it.
 
 use bytes::Bytes;
 
@@ -19,6 +21,7 @@ pub(super) struct Item<'a> {
     frame: &'a Received,
     seq: u64,
     payload: &'a [u8],
+    /// This broadcast's own headers and excluded member, if the broadcasts of the frame do not share them.
     annotation: Option<Annotation<'a>>,
 }
 
@@ -62,6 +65,7 @@ impl Item<'_> {
         matches!(unpacked.get(self.place), Some(Some(_)))
     }
 
+    /// Returns the payload: a copy if it is short, and otherwise a slice of the frame.
     #[inline]
     fn payload(&self) -> Bytes {
         let copied = self.payload.len() < COPY_BELOW;
@@ -78,6 +82,7 @@ impl Item<'_> {
         }
     }
 
+    /// Creates this broadcast's message. Reuses `previous` if all broadcasts of the frame share their headers.
     fn build(&self, previous: Option<Message>) -> Message {
         let metadata = &self.frame.cast;
         let payload = self.payload();

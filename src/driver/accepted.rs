@@ -1,4 +1,5 @@
-//! Counts the work that an extension has accepted, so that a drain can wait for it.
+//! Counts the work that an extension (a layer above the router) has accepted, so that a drain can wait for it before
+//! the node shuts down.
 
 use std::sync::{Arc, Weak};
 
@@ -30,16 +31,19 @@ pub(crate) struct Accepted {
 }
 
 impl Accepted {
+    /// Counts one piece of work until the returned guard is dropped.
     pub(crate) fn begin(&self) -> Held {
         self.since_drain.hold()
     }
 
+    /// Notes the start of a drain: all work that is unfinished now counts in `before_drain`.
     pub(crate) fn handle_drain(&mut self) {
         let Gauge(earlier) = std::mem::take(&mut self.since_drain);
         self.before_drain.retain(|work| work.strong_count() > 0);
         self.before_drain.push(Arc::downgrade(&earlier));
     }
 
+    /// Returns the number of unfinished pieces of work that began before the latest drain.
     pub(crate) fn before_drain(&self) -> usize {
         self.before_drain.iter().map(Weak::strong_count).sum()
     }

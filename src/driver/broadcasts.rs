@@ -2,6 +2,10 @@
 //!
 //! A broadcast starts on the calling thread if it can. Otherwise it waits in the [`Admission`] queue, and the
 //! delivery task starts it. The task does that, not the caller, so a future that is no longer polled delays nothing.
+//!
+//! The *relay* sends a broadcast to the other nodes, and the *fan-out* delivers it to this node's members. The
+//! *receipt* is issued once the other nodes have acknowledged it. A broadcast that a subscriber makes during a delivery
+//! is *held* in the queue until that delivery ends, so that deliveries never recurse.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -32,7 +36,7 @@ pub(super) struct Broadcasts {
     /// Wakes the delivery task, which starts the queued broadcasts.
     delivery_task: Arc<Notify>,
     receipts: Receipts,
-    /// Wakes the task that sends the batches that the relay holds.
+    /// Wakes the task that sends the batches that the relay has kept back for more broadcasts.
     release_due: Notify,
     /// True once a [`Barrier`] exists.
     watched: AtomicBool,
@@ -89,7 +93,8 @@ impl Broadcasts {
         &self.receipts
     }
 
-    /// Wakes the task that waits in [`Broadcasts::release_requested`], and then sends the relay's held batches.
+    /// Wakes the task that waits in [`Broadcasts::release_requested`]. That task sends the batches that the relay has
+    /// kept back for more broadcasts.
     pub(super) fn request_release(&self) {
         self.release_due.notify_one();
     }
@@ -196,8 +201,8 @@ impl Broadcasts {
         let Some(mut receipt) = receipt else { return Ok((started.id, None)) };
         let outcome = poll_fn(|cx| receipt.poll(cx)).await?;
         if !outcome.skipped.is_empty() {
-            // A receipt that skips a peer can come at once, so a loop of broadcasts might never wait. It must not starve
-            // the tasks that restore the link.
+            // A receipt that skips a peer can come at once, so a loop of broadcasts might never wait. It must not
+            // starve the tasks that restore the link.
             tokio::task::yield_now().await;
         }
         Ok((started.id, Some(outcome)))
@@ -220,7 +225,7 @@ impl Broadcasts {
 
     /// True if one of this node's broadcasts to `group` is queued or in flight, or if its members here are behind.
     pub(super) fn is_sending_to(&self, driver: &Driver, group: &Group) -> bool {
-        // In the order in which a broadcast passes them.
+        // Checked in the order in which a broadcast passes these stages, so that one that moves on is not missed.
         self.has_queued(group) || driver.node.is_sending_to(group) || !driver.deliveries.accepts_own(group)
     }
 
@@ -257,6 +262,7 @@ impl Broadcasts {
         Ok(Beginning::Queued(Queued { driver: driver.clone(), group, id, started }))
     }
 
+    /// Adds a broadcast to the admission queue and returns its id. During a delivery it is held, whatever `mode` is.
     fn enqueue(
         &self,
         driver: &Arc<Driver>,
@@ -340,7 +346,8 @@ impl Broadcasts {
         }
     }
 
-    /// Releases a broadcast that a subscriber made, and starts one on this thread if `start` is set.
+    /// Ends the hold on the queued broadcast `id`, which a subscriber made during a delivery. If `start` is set, also
+    /// attempts the next queued broadcast on this thread.
     pub(super) fn release(&self, driver: &Driver, group: &Group, id: u64, start: bool) {
         self.attempt_next(driver, |queue| {
             queue.release(group, id);
@@ -377,6 +384,7 @@ impl Broadcasts {
         true
     }
 
+    /// Tries to start a queued broadcast in the way that its caller asked for. Fails if a waiting caller has gone.
     fn attempt(driver: &Driver, caller: &Caller, broadcast: NewCast) -> Result<Started, NotStarted> {
         match caller {
             Caller::Waiting(reply) if reply.is_closed() || driver.is_stopped() => {
@@ -392,7 +400,7 @@ impl Broadcasts {
         }
     }
 
-    /// Retries the broadcasts that the relay has refused.
+    /// Lets the delivery task retry the broadcasts that the relay has refused, because capacity may have been freed.
     pub(super) fn retry(&self) {
         // An entry that is queued after this check has not been attempted from the queue yet.
         if self.queued() > 0 {

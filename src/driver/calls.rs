@@ -96,7 +96,8 @@ impl Drop for Entry<'_> {
 
 // Calling.
 impl Calls {
-    /// See [`Driver::call_and_report`].
+    /// Sends a request and waits for its response, for as long as the peer makes progress every `idle_timeout`. Runs
+    /// `on_sent` once the transport has accepted the request. Implements [`Driver::call_and_report`].
     pub(super) async fn call(
         &self,
         driver: &Driver,
@@ -170,6 +171,7 @@ impl Calls {
         }
     }
 
+    /// Passes a peer's response to the caller that waits for it, if that call is still open.
     fn finish(&self, from: &Peer, call: u64, answer: Answer) {
         if let Some(waiter) = self.with(|table| table.handle_end(from, call)).flatten() {
             // The caller may have been cancelled.
@@ -200,6 +202,8 @@ fn call_refused(stats: &Stats, error: SendError) -> CallError {
     }
 }
 
+/// Encodes a call message. A request to a named handler always takes the bulk lane, so that such requests stay in
+/// order. Other messages get their lane by size.
 fn call_frame(message: &CallMessage, body: Bytes) -> Option<Frame> {
     let lane = match message {
         CallMessage::Request { service, .. } if Service::of(*service).is_some_and(Service::is_request) => {
@@ -249,7 +253,8 @@ fn serve(driver: &Arc<Driver>, from: &Peer, call: u64, service: u8, request: &By
     answer(driver, session, permit, message, body);
 }
 
-/// Sends a response, and holds `permit` until the transport has taken it. Spawns a task only if its queue is full.
+/// Sends a response, and holds `permit` until the transport has taken it. Spawns a task only if the transport's queue
+/// is full.
 fn answer(
     driver: &Arc<Driver>,
     session: Arc<Session>,
@@ -275,7 +280,8 @@ pub(crate) async fn answer_from_task(carrier: &Carrier, session: &Session, call:
     }
 }
 
-/// Returns false if the transport's queue is full, and true if the frame was sent or never can be.
+/// Sends a response without waiting. Returns false if the transport's queue is full, and true if the frame was sent or
+/// never can be.
 fn try_answer(driver: &Driver, to: &Peer, message: &CallMessage, body: Bytes) -> bool {
     let Some(frame) = call_frame(message, body) else { return true };
     match driver.carrier.try_send(to, frame) {

@@ -1,5 +1,5 @@
-//! Asks each peer for its capabilities, once per session, and compares its size limits. The rules are in
-//! `wire/capabilities.rs`.
+//! Asks each peer for its capabilities (the protocol features of its release), once per session, and compares its size
+//! limits. The rules are in `wire/capabilities.rs`.
 
 use std::sync::Arc;
 
@@ -15,7 +15,9 @@ use crate::wire::calls::Service;
 use crate::wire::capabilities::{Capabilities, Capability};
 use crate::wire::limits::SizeLimits;
 
-/// The task that learns the peer's capabilities, and then sends the flood requests, which need one of them.
+/// The task that learns the peer's capabilities. If the peer supports it, the task then stays to handle the peer's
+/// undecodable broadcast frames: it asks the peer to send directly to all nodes the broadcasts that wait for this node
+/// to route them.
 pub(super) async fn negotiate(driver: Arc<Driver>, session: Arc<Session>) {
     let Some(learned) = session.while_open(Lane::Bulk, ask(&driver, &session.peer)).await else { return };
     // The task is restarted if it panics, and must not announce the capabilities twice.
@@ -62,7 +64,7 @@ fn announce(driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities)
     driver.pulse.notify_waiters();
 }
 
-/// Answers the peer's request, and warns if it states other size limits.
+/// Answers the peer's request with this node's capabilities, and warns if it states other size limits.
 pub(super) fn serve(driver: &Driver, session: &Session, request: &[u8]) -> Bytes {
     // The peer repeats a request that times out, and one warning is enough.
     if let Some(theirs) = SizeLimits::decode(request)

@@ -1,7 +1,7 @@
 //! Calls the transport, and contains its panics.
 //!
-//! A panic must not end one of the scope's tasks or leave the relay half updated. The frame then counts as
-//! not accepted, and is sent again.
+//! A panic must not end one of the scope's tasks or leave the state of a broadcast half updated. The frame then counts
+//! as not accepted, and is sent again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub(crate) struct Carrier {
     transport: Arc<dyn Transport>,
     max_frame: usize,
-    /// See [`Transport::allows_deferred_sends`].
+    /// True if data frames may be queued, and sent after the node is unlocked. See
+    /// [`Transport::allows_deferred_sends`].
     defers: bool,
     stats: Arc<Stats>,
 }
@@ -44,13 +45,14 @@ impl Carrier {
         Some(sent.inspect(|()| self.stats.bytes_out.add(bytes)))
     }
 
-    /// See [`Transport::try_send`].
+    /// Sends a frame without waiting, with [`Transport::try_send`]. After a panic, returns the frame in `Busy` so that
+    /// the caller can retry.
     pub(crate) fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
         let again = frame.clone();
         self.offer(to, frame).unwrap_or(Err(SendError::Busy(again)))
     }
 
-    /// See [`Transport::send`].
+    /// Waits until [`Transport::send`] has accepted or refused the frame. Retries after a panic.
     pub(super) async fn send(&self, to: &Peer, mut frame: Frame) -> Result<(), SendError> {
         loop {
             let again = frame.clone();
@@ -69,7 +71,7 @@ impl Carrier {
         tracing::error!(%peer, bytes = frame.len(), limit = self.max_frame(), "message exceeds the transport's frame limit");
     }
 
-    /// See [`Transport::shutdown`].
+    /// Calls [`Transport::shutdown`], and records a panic so that the scope's shutdown can go on.
     pub(super) async fn shutdown(&self) {
         if let Err(panicked) = catch_future(|| self.transport.shutdown()).await {
             self.stats.record_panic("shutdown", panicked);

@@ -1,4 +1,7 @@
 //! Calls the local members on behalf of the fan-out, and removes those that have ended.
+//!
+//! The *fan-out* is the queue of local deliveries. It serves the groups in *turns*, each limited to an amount of
+//! *work*; an ordinary delivery costs one unit. A *gap* tells a member that it has or may have missed messages.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -57,7 +60,7 @@ impl<'a> DeliveryContext<'a> {
         work.clamp(1, 1 << 24) as usize
     }
 
-    /// Records the result of a delivery.
+    /// Counts the result of a delivery, and notes a member that has closed for removal.
     ///
     /// # Errors
     /// The deadline of an [`Offer::Wait`].
@@ -79,6 +82,7 @@ impl<'a> DeliveryContext<'a> {
         Ok(())
     }
 
+    /// Adds the counts to the scope's statistics, and removes the members that have ended.
     #[inline]
     fn flush(&mut self) {
         self.driver.stats.delivered.add(std::mem::take(&mut self.accepted));
@@ -153,7 +157,8 @@ impl Recipients for DeliveryContext<'_> {
 
     fn end_message(&mut self) -> usize {
         self.flush();
-        // After each message, because a burst may cause more answers than the admission queue holds.
+        // After each message, because the subscribers may answer a burst with more broadcasts than the admission queue
+        // holds.
         let caused = reentry::release_deferred();
         if caused > 0 {
             self.clock = None;

@@ -1,4 +1,7 @@
 //! The only way to change the node: [`Driver::update`] runs an input and then carries out its effects.
+//!
+//! The *node* is the sans-IO routing core, and its *relay* sends broadcasts. An *effect* is an action that the node
+//! asks of the driver, such as waking a task or answering a join.
 
 use super::events::Event;
 use super::member::Member;
@@ -38,13 +41,15 @@ impl Driver {
             if reopened {
                 self.update(|_, _| {});
             }
-            // A full flush queue is no reason to refuse the broadcast if the transport has just emptied it.
+            // A session's full queue of data frames is no reason to refuse the broadcast if the transport has just
+            // emptied it.
             if !reopened || attempt.blocker.is_none() {
                 return attempt;
             }
         }
     }
 
+    /// Carries out `actions`. Records all their broadcast receipts first, in one batch.
     fn carry_out_all(&self, actions: &[Action]) {
         let receipts = actions.iter().filter_map(|action| match action {
             Action::Receipt(receipt) => Some(receipt),
@@ -58,7 +63,7 @@ impl Driver {
         }
     }
 
-    /// Notifies [`Driver::pulse`] if a drain or a shutdown has begun.
+    /// Notifies [`Driver::pulse`] if a drain or a shutdown has begun, so that it checks again what it still waits for.
     pub(crate) fn report_progress(&self) {
         if self.broadcasts.is_watched() {
             self.pulse.notify_waiters();

@@ -3,6 +3,9 @@
 //! The set of extensions is fixed when the scope starts, so each one sees every session from its start. The
 //! driver holds none of its locks during a callback. A callback must not wait, and must not run application
 //! code.
+//!
+//! A *session* is the reliable stream of frames with one peer. A *drain* hands this node's data over to other nodes
+//! before it shuts down.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -21,7 +24,8 @@ use crate::wire::capabilities::Capabilities;
 /// The data that extensions have not handed over to other nodes, by cache name.
 #[derive(Debug, Default)]
 pub(crate) struct HandOver {
-    /// Set by the driver, for the extensions to read: the nodes that have vanished and may still be running, across a network split.
+    /// Set by the driver, for the extensions to read: the nodes that have vanished and may still be running, across a
+    /// network split.
     pub(crate) absent: Vec<Peer>,
     pub(crate) pending: Vec<String>,
     /// The subset of `pending` that no remaining node can take over.
@@ -93,10 +97,10 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// The session with `peer` has ended.
     fn peer_down(&self, _driver: &Driver, _peer: &Peer) {}
 
-    /// A peer has become suspect or has resumed.
+    /// The link to a peer has stopped making progress (the peer is *suspect*), or has resumed.
     fn suspicion_changed(&self, _driver: &Driver) {}
 
-    /// The node has published a new view or status.
+    /// The node has published a new view or status, has lost or regained the majority, or has found a peer dead.
     fn view_changed(&self, _driver: &Driver) {}
 
     /// Handles the cache frames of one batch from `from`, or returns `false` if they are not for this extension.
@@ -119,10 +123,11 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// Adds the states and messages that a drain has lost since the last call, and resets their counts.
     fn take_losses(&self, _losses: &mut Losses) {}
 
-    /// A graceful shutdown has drained. Refuses further requests; [`HandOver::requests`] then counts all accepted ones.
+    /// Called when a graceful shutdown has finished waiting for its drain. Refuses further requests;
+    /// [`HandOver::requests`] then counts all accepted ones.
     fn refuse_requests(&self, _driver: &Arc<Driver>) {}
 
-    /// Adds the data that a drain still waits for.
+    /// Adds to `state` the data and work of this extension that a drain still waits for.
     fn hand_over(&self, _state: &mut HandOver) {}
 
     /// The operator has declared the reachable nodes to be the whole cluster.

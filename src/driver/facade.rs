@@ -1,6 +1,9 @@
 //! The calls of the public handles and the extensions that involve several parts of the driver.
 //!
 //! These methods keep no state. A call that needs only one part goes to that part directly.
+//!
+//! A *drain* hands this node's data over to other nodes before it shuts down. A peer is *absent* if it has vanished
+//! without an orderly shutdown, and *suspect* if its link is up but makes no progress.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -33,8 +36,8 @@ impl Driver {
         self.extensions.iter().map(|extension| &**extension)
     }
 
-    /// Returns the data that a drain still waits for. Once its wait for the absent peers `has_ended`, a peer that
-    /// refuses connections counts as crashed.
+    /// Returns the data that a drain still waits for. `has_ended` is true once the drain has stopped waiting for the
+    /// absent peers. A peer that refuses connections then counts as crashed.
     pub(crate) fn hand_over(&self, has_ended: bool) -> HandOver {
         let absent = if has_ended { self.gaps.silent_peers() } else { self.absent_peers() };
         let mut state = HandOver { absent, ..HandOver::default() };
@@ -126,9 +129,10 @@ impl Driver {
     }
 }
 
-// Members and broadcasts. `Broadcasts` documents the methods that only forward.
+// Members and broadcasts.
 impl Driver {
-    /// Tells a member that has just joined if the broadcasts of running nodes cannot reach it.
+    /// Tells a member that has just joined that it may miss messages, if this node is cut off from running nodes.
+    /// `generation` is the number of the member's join.
     pub(crate) fn tell_if_cut_off(&self, group: &Group, generation: u64) {
         if self.majority.is_cut_off() {
             self.gaps.tell_new_member(self, group, generation);
@@ -143,6 +147,7 @@ impl Driver {
         });
     }
 
+    /// Starts a broadcast when there is capacity, and waits for its acknowledgements unless it is at-most-once.
     pub(crate) fn broadcast(
         self: &Arc<Self>,
         broadcast: NewCast,
@@ -150,31 +155,37 @@ impl Driver {
         self.broadcasts.broadcast(self, broadcast)
     }
 
+    /// Starts or queues a broadcast without waiting. Returns `false` if there is no capacity.
     #[inline]
     pub(crate) fn try_broadcast(self: &Arc<Self>, broadcast: NewCast) -> bool {
         self.broadcasts.try_broadcast(self, broadcast)
     }
 
+    /// Delivers to this node's members only. Returns their number, or 0 if there is no capacity.
     #[inline]
     pub(crate) fn broadcast_local(self: &Arc<Self>, broadcast: NewCast) -> usize {
         self.broadcasts.broadcast_local(self, broadcast)
     }
 
+    /// True if one of this node's broadcasts to `group` is queued or in flight, or its members here are behind, so that
+    /// a broadcast on another path could overtake it.
     pub(crate) fn is_sending_to(&self, group: &Group) -> bool {
         self.broadcasts.is_sending_to(self, group)
     }
 
+    /// Returns a marker behind all broadcasts accepted so far, so that a drain or a shutdown can wait for only those.
     pub(crate) fn broadcast_barrier(&self) -> Barrier {
         self.broadcasts.barrier(self)
     }
 
+    /// Returns the number of broadcasts before `barrier` that are queued, unacknowledged or not yet delivered here.
     pub(crate) fn unfinished_before(&self, barrier: &mut Barrier) -> usize {
         self.broadcasts.unfinished_before(self, barrier)
     }
 
-    /// Waits for the acknowledgement of broadcast `seq` to `peer` alone, which its receipt omits for a suspect peer.
-    /// Returns `false` if the session `connection` has ended. A later session with the same incarnation does not count,
-    /// because the frames in flight were lost.
+    /// Waits for the acknowledgement of broadcast `seq` to `peer` alone, because a broadcast's receipt does not wait
+    /// for a suspect peer. Returns `false` if the session `connection` has ended. A later session with the same
+    /// incarnation does not count, because the frames in flight were lost.
     pub(crate) async fn until_acknowledged(&self, peer: &Peer, connection: Option<u32>, seq: u64) -> bool {
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
@@ -217,7 +228,7 @@ impl Driver {
     }
 }
 
-// Readiness and the majority. `Majority` documents the methods that only forward.
+// Readiness and the majority.
 impl Driver {
     /// Waits for the initial discovery, before which an empty result would look complete. Returns the timeout if it
     /// passes first.
@@ -244,16 +255,22 @@ impl Driver {
         self.readiness.superseded_by()
     }
 
+    /// Returns the current view, and whether this node is in the majority in that view. The caches need both from the
+    /// same moment.
     #[cfg(feature = "cache")]
     pub(crate) fn view_and_side(&self) -> (Arc<crate::node::Published>, crate::majority::Side) {
         self.majority.view_and_side(self)
     }
 
+    /// True if nodes outside the view may still be running, or may be about to dial this one. A service checks this
+    /// before it acquires partitions on a node that has met no other.
     #[cfg(feature = "cache")]
     pub(crate) fn misses_nodes(&self) -> bool {
         self.majority.misses_nodes(self)
     }
 
+    /// Returns the nodes that a drain waits for, because they would lose the majority if this node left before they
+    /// have agreed on new voters.
     pub(crate) fn awaited_voters(&self) -> Vec<NodeId> {
         self.majority.awaited_voters(self)
     }

@@ -1,10 +1,15 @@
 //! Runs the [`FanOut`]: inline on the thread that brings a broadcast, and in the delivery task.
 //!
-//! All of them share a budget of one [`SLICE`] of work, which only the delivery task renews, after it has
-//! yielded. So the transport and the application's tasks get to run between slices, however many threads
-//! bring broadcasts.
+//! These threads and the task share a budget of one [`SLICE`] of work, which only the delivery task renews, after it
+//! has yielded. So the transport and the application's tasks get to run between slices, however many threads bring
+//! broadcasts.
 //!
 //! The queue's lock comes before the node's locks. No member is called under it.
+//!
+//! The fan-out is the queue of deliveries to this node's members. It serves the groups in *turns*. An *own* broadcast
+//! is one that this node has made. A *gap* tells members that they have or may have missed messages, and a *sweep*
+//! passes one gap to all groups. A *burst buffer* keeps the messages behind a full mailbox until its reader is
+//! scheduled.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,7 +38,7 @@ const SLICE: usize = 10_000;
 const QUANTUM: usize = SLICE / 10;
 /// The work charged for a turn apart from its deliveries.
 const TURN_WORK: usize = 16;
-/// A caller delivers to a smaller group itself, whatever the budget.
+/// A caller delivers to a group with fewer members than this itself, whatever the budget.
 const LARGE_GROUP: usize = 256;
 /// The number of queued broadcasts that start between two turns, and the work charged for each.
 const STARTS_PER_TURN: usize = 32;
@@ -92,21 +97,24 @@ impl Deliveries {
         self.queue.lock().len()
     }
 
-    /// See [`FanOut::next_own_id`].
+    /// Returns the id of the next own broadcast to be queued, which a drain later passes to `own_before`.
     pub(super) fn next_own_id(&self) -> u64 {
         self.with(|queue| queue.next_own_id())
     }
 
-    /// See [`FanOut::own_before`].
+    /// Returns the number of own broadcasts with a lower id than `id` that have not reached all local members.
     pub(super) fn own_before(&self, id: u64) -> usize {
         self.with(|queue| queue.own_before(id))
     }
 
+    /// Returns how often the delivery task has yielded. A full mailbox uses it to judge whether its reader has had a
+    /// chance to run.
     pub(super) fn yields(&self) -> u32 {
         self.yields.load(Ordering::Relaxed)
     }
 
-    /// Renews the budget and ends the waits for readers that are due. Call it after a yield.
+    /// Renews the budget, and resumes the groups whose wait for the reader of a full mailbox is over. Call it after a
+    /// yield.
     fn renew(&self, now: Time) {
         self.yields.fetch_add(1, Ordering::Relaxed);
         self.spent.store(0, Ordering::Relaxed);
@@ -137,12 +145,14 @@ impl Deliveries {
         SLICE.saturating_sub(self.spent.load(Ordering::Relaxed))
     }
 
+    /// Charges `work` to the current slice. Once that is used up, wakes the delivery task to renew it.
     fn spend(&self, work: usize) {
         if work > 0 && self.spent.fetch_add(work, Ordering::Relaxed) + work >= SLICE {
             self.wake.notify_one();
         }
     }
 
+    /// True if this node may start another broadcast to `group`, and false while its local members are too far behind.
     /// See [`FanOut::accepts_own`].
     pub(super) fn accepts_own(&self, group: &Group) -> bool {
         !self.is_occupied() || self.queue.lock().accepts_own(group, self.spent.load(Ordering::Relaxed))
@@ -196,7 +206,8 @@ impl Deliveries {
         });
     }
 
-    /// True if a caller that can wait should leave a broadcast to `group` to the delivery task.
+    /// True if a caller that can wait should leave a broadcast to `group` to the delivery task, because the group is
+    /// large and the slice is used up.
     pub(super) fn should_yield_for(&self, driver: &Driver, group: &Group) -> bool {
         self.remaining() == 0 && driver.node.local_members(group.as_bytes()).len() >= LARGE_GROUP
     }
@@ -254,9 +265,9 @@ impl Deliveries {
         })
     }
 
-    /// Tells the members whose generation is in `generations` of a gap, after the broadcasts that are queued
-    /// for them and before all later ones. `None` stands for all groups, and includes the joins that are
-    /// waiting.
+    /// Tells the members whose generation (the ascending number of their join) is in `generations` of a gap, after the
+    /// broadcasts that are queued for them and before all later ones. `None` stands for all groups, and includes the
+    /// joins that are waiting.
     ///
     /// May call subscribers, so the caller must hold no lock.
     pub(super) fn raise_gap(

@@ -1,12 +1,13 @@
-//! The queue between the relay and the transport, for the data frames of one session.
+//! The queue between the relay (which sends and forwards broadcasts) and the transport, for the data frames of one
+//! session.
 //!
-//! The relay numbers a frame and pushes it under its node-wide lock. The same thread flushes the queue once it has released
-//! that lock, so encoding, copying and the transport hold up only the threads that send to the same peer.
+//! The relay numbers a frame and pushes it under its node-wide lock. The same thread flushes the queue once it has
+//! released that lock, so encoding, copying and the transport hold up only the threads that send to the same peer.
 //!
 //! # Invariants
 //! * Frames reach the transport in the order of their pushes, and none does after [`FlushQueue::end`].
 //! * A push never waits for a flush.
-//! * The relay counts a queued frame as unacknowledged, so its budgets bound the queue in bytes.
+//! * The relay counts a queued frame as unacknowledged, so its limits on unacknowledged data bound the queue in bytes.
 
 use std::collections::VecDeque;
 
@@ -102,7 +103,8 @@ impl<T> FlushQueue<T> {
         self.back.with(|back| back.frames.shrink_to(4));
     }
 
-    /// Waits for a running flush, and drops the queued frames like those in flight.
+    /// Waits for a running flush, drops the queued frames and refuses further ones. The session has ended, so they are
+    /// lost like those in flight.
     pub(super) fn end(&self) {
         let dropped = self.front.with(|front| {
             self.back.with(|back| {

@@ -1,6 +1,11 @@
 //! Feeds the gap state machine ([`Gaps`]), sends its reports and passes its gaps to the members.
 //!
 //! The state machine's lock comes after the relay's, and no other lock is taken under it.
+//!
+//! * A *gap* tells local members that they have or may have missed broadcasts.
+//! * A *report* tells a peer which of this node's broadcasts it may lack. A shutdown sends each peer a *last report*.
+//! * A peer is *absent* if its session has ended without an orderly shutdown.
+//! * The *relay* is the part of the node that sends and acknowledges broadcasts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,26 +52,30 @@ impl GapTracker {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Called under the relay's lock, which orders the broadcast with the start and the end of each session.
+    /// True if the state machine must be told of new broadcasts. Called under the relay's lock, which orders the
+    /// broadcast with the start and the end of each session.
     pub(super) fn needs_broadcasts(&self) -> bool {
         self.needs_broadcasts.load(Ordering::Acquire)
     }
 
+    /// Records a new acknowledged broadcast to `group`, so that the absent peers get it reported when they return.
     pub(super) fn broadcast_accepted(&self, group: &Group) {
         let mut core = self.core.lock();
         core.handle_broadcast(group);
         self.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
     }
 
+    /// Returns the absent peers that may still be running. Takes no lock in the usual case that there are none.
     pub(super) fn absent_peers(&self) -> Vec<Peer> {
         if self.needs_broadcasts() { self.core.lock().absent_peers() } else { Vec::new() }
     }
 
+    /// Returns the absent peers that may still be running and whose address has not refused a dial.
     pub(super) fn silent_peers(&self) -> Vec<Peer> {
         self.core.lock().silent_peers()
     }
 
-    /// See [`Gaps::is_dead`].
+    /// True if the absent `peer` counts as dead, so that its data is no longer awaited. See [`Gaps::is_dead`].
     #[cfg(feature = "cache")]
     pub(super) fn is_dead(&self, peer: &Peer) -> bool {
         self.core.lock().is_dead(peer)
@@ -77,21 +86,25 @@ impl GapTracker {
         self.core.lock().dead_peers()
     }
 
+    /// True if `peer` is absent and does not count as dead.
     pub(super) fn has_vanished(&self, peer: &Peer) -> bool {
         self.core.lock().has_vanished(peer)
     }
 
-    /// See [`Gaps::sends_reports`].
+    /// False for a connected peer of an older release, which sends no reports.
     pub(super) fn sends_reports(&self, peer: &Peer) -> bool {
         self.core.lock().sends_reports(peer)
     }
 
+    /// Sets the absent peers that must not be presumed dead, because they may be running across a network split.
     pub(super) fn handle_minority(&self, absent: Vec<Peer>) {
         let mut core = self.core.lock();
         core.handle_minority(absent);
         self.needs_broadcasts.store(core.needs_broadcasts(), Ordering::Release);
     }
 
+    /// Records a batch of broadcasts that `peer` has not confirmed and will not be sent again, for the next report to
+    /// that peer.
     pub(super) fn broadcast_abandoned(&self, peer: &Peer, broadcast: &Cast) {
         self.core.lock().handle_abandoned(peer, broadcast.numbered_groups());
     }
@@ -119,8 +132,9 @@ impl GapTracker {
         }
     }
 
-    /// See [`Gaps::handle_view`] and [`Gaps::handle_ended`]. If it returns true, call [`GapTracker::tell_of_deaths`] once no
-    /// lock is held.
+    /// Marks as dead the absent peers that refuse dials and that the majority has dropped ([`Gaps::handle_view`]), and
+    /// those that `has_ended` selects ([`Gaps::handle_ended`]). If it returns true, call [`GapTracker::tell_of_deaths`]
+    /// once no lock is held.
     pub(super) fn confirm_deaths(
         &self,
         driver: &Driver,
@@ -141,7 +155,8 @@ impl GapTracker {
         raise_notices(driver, notices);
     }
 
-    /// Notes a control or bulk frame, before the node handles it.
+    /// Notes a control or bulk frame, before the node handles it. The first one proves that `peer` knows of the
+    /// session, so members that join later need no gap for its earlier broadcasts.
     pub(super) fn heard_from(&self, driver: &Driver, peer: &Peer) {
         if self.needs_frames.load(Ordering::Acquire) {
             let mut core = self.core.lock();
@@ -162,7 +177,8 @@ impl GapTracker {
         });
     }
 
-    /// Tells a member that has just joined of a possible gap, if some running nodes cannot reach it.
+    /// Tells a member that has just joined of a possible gap, if some running nodes cannot reach it. `generation` is
+    /// the number of its join.
     pub(super) fn tell_new_member(&self, driver: &Driver, group: &Group, generation: u64) {
         let node = match self.core.lock().lost_to_new_members()[..] {
             [] => return,
@@ -178,6 +194,7 @@ impl GapTracker {
         self.update(driver, |gaps, now| gaps.handle_timeout(is_ready(), now));
     }
 
+    /// Handles a peer's report, and raises gaps for the listed broadcasts that this node has not delivered.
     pub(super) fn serve_report(&self, driver: &Arc<Driver>, from: &Peer, request: &Bytes) {
         let report = Report::decode(request);
         let delivered = driver.node.delivered_from(from);
@@ -235,7 +252,7 @@ fn raise_notices(driver: &Driver, notices: Vec<Notice>) {
     }
 }
 
-/// Returns the time, and the generation that separates the current members from later ones.
+/// Returns the time, and the number of the next join, which separates the current members from later ones.
 fn now(driver: &Driver) -> Now {
     Now { time: driver.now(), generation: driver.registry.next_generation() }
 }

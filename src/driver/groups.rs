@@ -85,7 +85,7 @@ impl Names {
     }
 }
 
-/// Collects the first [`PAGE_BYTES`] of names from sorted runs.
+/// Collects the first [`PAGE_BYTES`] of names from several sorted sequences (*runs*).
 #[derive(Default)]
 struct PageBuilder {
     names: Names,

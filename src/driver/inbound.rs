@@ -1,4 +1,7 @@
 //! Dispatches the transport's reports and frames to the node, the calls and the extensions.
+//!
+//! The *node* is the sans-IO routing core. The *extensions* are the layers above it, such as the cache. A *session* is
+//! the reliable stream of frames with one peer.
 
 use std::sync::Arc;
 
@@ -15,6 +18,7 @@ use crate::view::Standing;
 use crate::wire::{self, CacheHead};
 
 impl Driver {
+    /// Starts the session with a peer that has connected, and tells all parts of the driver.
     pub(super) fn peer_up(self: &Arc<Self>, peer: Peer) {
         // The session comes first, because the node may have a message for the peer at once.
         let session = self.sessions.open(self, &peer);
@@ -29,6 +33,7 @@ impl Driver {
         session.spawn(self, "departures", majority::share_departures);
     }
 
+    /// Handles a link that is up but has stopped making progress.
     pub(super) fn peer_suspect(&self, peer: &Peer) {
         self.update(|node, wire| node.handle_peer_suspect(peer, wire, self.now()));
         for extension in self.extensions() {
@@ -36,6 +41,7 @@ impl Driver {
         }
     }
 
+    /// Handles a suspect link that makes progress again, and retries the data frames that it had refused.
     pub(super) fn peer_resumed(&self, peer: &Peer) {
         self.update(|node, wire| {
             node.handle_peer_resumed(peer, wire, self.now());
@@ -46,6 +52,7 @@ impl Driver {
         }
     }
 
+    /// Handles the orderly shutdown of a peer, which must not count as a crash or a split. `peer_down` follows.
     pub(super) fn peer_left(self: &Arc<Self>, peer: &Peer) {
         self.gaps.update(self, |gaps, _| gaps.handle_goodbye(peer));
         self.majority.handle_goodbye(self, peer);
@@ -54,6 +61,7 @@ impl Driver {
         }
     }
 
+    /// Ends the session with a peer, fails the calls to it, and tells all parts of the driver.
     pub(super) fn peer_down(self: &Arc<Self>, peer: &Peer) {
         // The session ends first, so that its senders take no message that is meant for the next one.
         self.sessions.close(peer);
@@ -74,13 +82,17 @@ impl Driver {
         }
     }
 
+    /// Tells the node that the transport's initial discovery of peers has finished. Joins wait for that.
     pub(super) fn discovery_settled(&self) {
         self.update(|node, _| node.handle_discovery_settled(self.now()));
     }
 
+    /// Records why the transport cannot take part in the cluster, or with `None` that it has recovered. If another
+    /// process has taken this node's name, the node is superseded instead.
     pub(super) fn transport_problem(&self, problem: Option<Problem>) {
         if let Some(Problem::NameTaken { by }) = &problem {
-            // The core yields only to a later incarnation, but the transport may have chosen an earlier one.
+            // The node gives up its name only to a later incarnation, but the transport may have let an earlier one
+            // win.
             let me = self.node.me();
             let by = Peer::new(me.node.clone(), by.incarnation.max(me.incarnation.next()));
             self.update(|node, wire| node.handle_peer_up(by, wire, self.now()));
@@ -163,6 +175,9 @@ impl Driver {
         }
     }
 
+    /// Decodes a frame of broadcasts and delivers them. If it is undecodable, tells the members that they may have
+    /// missed messages, and asks the sender to send directly to all nodes the broadcasts that wait for this node to
+    /// route them.
     fn data_frame(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time) {
         match wire::decode_data(&frame) {
             Ok(message) => {

@@ -1,5 +1,10 @@
 //! Feeds the scope's [`StableView`], and reports when this node loses or regains the majority.
 //!
+//! The *stable view* decides by dynamic voting which side of a network split is the majority. A peer is *absent* if it
+//! has left the view without an orderly shutdown. The nodes exchange their *departures* (the former members that they
+//! know to be absent, ended or given up) and their *ballots* (their set of voters, and the next set that they accept).
+//! A *gap* tells local members that they may have missed broadcasts.
+//!
 //! Lock order: the event hub, the stable view, the gap state.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +49,8 @@ enum SideChange {
         reason: Reason,
         absent: Vec<Peer>,
     },
-    /// See [`StableView::is_provisional`].
+    /// `is_provisional` is true if this side continues only because new nodes have replaced the absent ones, which may
+    /// still return. See [`StableView::is_provisional`].
     Regained {
         is_provisional: bool,
     },
@@ -129,10 +135,13 @@ impl Majority {
         self.stable.lock().absent().map(|(peer, _)| peer.clone()).collect()
     }
 
+    /// Tells the stable view that the session with `peer` has ended. The peer sends its departures and ballot again in
+    /// the next one.
     pub(super) fn link_down(&self, peer: &Peer) {
         self.stable.lock().handle_link_down(peer);
     }
 
+    /// True while some absent peer may be running across a split, so that a new member may miss its broadcasts.
     pub(super) fn is_cut_off(&self) -> bool {
         self.cut_off.load(Ordering::Acquire)
     }
@@ -164,10 +173,12 @@ impl Majority {
         if driver.is_stopped() { None } else { Some(reason) }
     }
 
+    /// Notes that no seed answered at the start. The node is then outside the majority until it meets another.
     pub(super) fn set_started_alone(&self) {
         self.started_alone.store(true, Ordering::Release);
     }
 
+    /// Notes that nodes which knew an earlier process at this address may dial it until `time`.
     pub(super) fn expect_dials_until(&self, time: Duration) {
         *self.dialled_by.lock() = time;
     }
@@ -191,12 +202,12 @@ impl Majority {
         (published, crate::majority::Side { disputed, joined_in_dispute, minority, absent, dead })
     }
 
-    /// Gives the stable view the current view, and returns that.
+    /// Passes the node's current view to the stable view, and returns the snapshot that it was read from.
     fn follow_view(&self, driver: &Driver, stable: &mut StableView) -> Arc<Published> {
         let published = driver.node.published();
         let view: BTreeSet<Peer> = published.view.peers().cloned().collect();
         let is_alone = view.len() <= 1;
-        // A peer says goodbye before it leaves the view, and has no vote from then on.
+        // A peer announces its shutdown before it leaves the view, and has no vote from then on.
         let ended: BTreeSet<&Peer> = stable.with_fate(Fate::Ended).collect();
         let members: BTreeMap<Peer, Voting> = view
             .iter()
@@ -223,7 +234,7 @@ impl Majority {
         published
     }
 
-    /// Returns the nodes whose votes a drain waits for, because they would lose the majority with this node.
+    /// Returns the nodes whose votes a drain waits for, because they would lose the majority if this node left now.
     pub(super) fn awaited_voters(&self, driver: &Driver) -> Vec<NodeId> {
         let mut stable = self.stable.lock();
         let published = self.follow_view(driver, &mut stable);
@@ -304,7 +315,8 @@ impl Majority {
         Effects { change, audience, has_deaths }
     }
 
-    /// Reports the side if the stable view has a timeout, or has had an input that is not reported yet.
+    /// Decides this node's side again if a timer of the stable view is due, or if the result of an input has not been
+    /// reported yet.
     pub(super) fn handle_timeout(&self, driver: &Driver) {
         let is_due = self.stable.lock().poll_timeout().is_some_and(|due| due <= driver.now());
         if self.is_unreported.swap(false, Ordering::AcqRel) || is_due {
@@ -312,13 +324,15 @@ impl Majority {
         }
     }
 
-    /// Makes this side the majority of the scope.
+    /// Makes this side the majority of the scope, because the operator has declared that the absent nodes will not
+    /// return.
     pub(super) fn accept_loss(&self, driver: &Driver) {
         self.started_alone.store(false, Ordering::Release);
         self.update(driver, |stable| stable.accept_loss(driver.now()));
     }
 
-    /// Returns the call that tells `peer` of this node's departures and ballot, unless it reads or needs neither.
+    /// Returns the call that tells `peer` of this node's departures and ballot, or `None` if the peer's release reads
+    /// neither or there is nothing to tell it.
     fn departures_call(&self, driver: &Driver, peer: &Peer) -> Option<(Service, Bytes)> {
         let voting = voting(driver, peer);
         let stable = self.stable.lock();
@@ -335,6 +349,7 @@ impl Majority {
         Some((service, request.ok()?.into()))
     }
 
+    /// Handles the departures of a peer whose release sends no ballots.
     pub(super) fn serve_departures(
         &self,
         driver: &Driver,
@@ -346,6 +361,7 @@ impl Majority {
         Ok(Bytes::new())
     }
 
+    /// Handles a peer's departures and ballot.
     pub(super) fn serve_ballot(
         &self,
         driver: &Driver,

@@ -2,6 +2,8 @@
 //!
 //! The wrapper isolates user code from the rest of the node. A panic during delivery removes only that
 //! member, a panic in the subscriber's destructor is caught, and slow deliveries are counted and logged.
+//!
+//! A *gap* tells a member that it has or may have missed messages.
 
 use std::any::Any;
 use std::fmt;
@@ -33,14 +35,14 @@ pub(crate) enum Target {
     /// Any other subscriber.
     User {
         subscriber: Box<dyn Subscriber>,
-        /// See [`Subscriber::is_prompt`].
+        /// True if deliveries return at once, and so are not timed. See [`Subscriber::is_prompt`].
         prompt: bool,
         gap: PendingGap,
     },
 }
 
 impl Target {
-    /// Calls the subscriber, so the caller must hold no lock.
+    /// Wraps an application's subscriber. Calls its `is_prompt`, so the caller must hold no lock.
     pub(crate) fn user(subscriber: impl Subscriber) -> Self {
         let gap = PendingGap::default();
         if let Some(channel) = (&subscriber as &dyn Any).downcast_ref::<mpsc::Sender<Message>>() {
@@ -56,6 +58,7 @@ impl Target {
 pub(crate) struct PendingGap(AtomicU32);
 
 impl PendingGap {
+    /// Notes a gap in which `missed` messages are known to be lost. 0 stands for a possible loss.
     #[cold]
     fn add(&self, missed: u64) {
         let missed = u32::try_from(missed).unwrap_or(u32::MAX);
@@ -143,8 +146,8 @@ impl Member {
         self.0.target.as_ref()
     }
 
-    /// Loads the memory that a delivery needs. A delivery takes a lock, which stops the processor from
-    /// reading ahead to the next member.
+    /// Loads the memory that a delivery needs into the processor's cache. A delivery takes a lock, which stops the
+    /// processor from reading ahead to the next member.
     #[inline]
     pub(super) fn prefetch(&self) {
         let seen = match &self.0.target {
@@ -216,6 +219,7 @@ impl Member {
         (offer, Some(took))
     }
 
+    /// Delivers `message` with the pending gap, and catches a panic. A dropped message adds to the pending gap.
     #[inline]
     fn call(&self, subscriber: &(impl Subscriber + ?Sized), gap: &PendingGap, message: &Message) -> Offer {
         let marked = gap.take(message);

@@ -6,6 +6,9 @@
 //!   timer task ──────────────────────┘                    └─▶ watchers, events, the work task
 //! ```
 //!
+//! A *scope* is a named cluster with its own groups. The `Node` is its sans-IO routing core, and an *extension* is a
+//! layer above that, such as the cache.
+//!
 //! The [`Driver`] connects parts that each own their state, such as [`Sessions`], [`Broadcasts`] and [`Deliveries`]. A
 //! part that needs another one takes the driver as an argument. The driver's own methods are in four files: this one
 //! starts and stops it, `inbound` has the transport's inputs, `facade` has the calls of the handles and extensions, and

@@ -1,4 +1,7 @@
 //! The relay's [`Wire`]: queues its data frames, and encodes and sends them once the node is unlocked.
+//!
+//! The *relay* is the part of the node that sends and forwards broadcasts. Through the `Wire` it also tells the gap
+//! tracker which broadcasts a disconnected peer misses, so that the peer's members can be told later.
 
 use std::borrow::Borrow;
 use std::sync::Arc;
@@ -69,6 +72,8 @@ impl<'a> Out<'a> {
         reopened
     }
 
+    /// Queues a data frame in the session with `to`, for the next flush. Sends it at once instead if the transport
+    /// allows no deferred sends.
     #[inline]
     fn push(&mut self, to: &Peer, message: &DataMessage<&Cast>, body: impl FnOnce() -> Body) -> Sent {
         if !self.driver.carrier.allows_deferred_sends() {
@@ -143,8 +148,8 @@ fn send_data(carrier: &Carrier, to: &Peer, message: &DataMessage<impl Borrow<Cas
     if let Some(Err(SendError::TooLarge(frame))) = &sent {
         carrier.record_too_large(to, frame);
         if carrier.allows_deferred_sends() {
-            // The relay has numbered the frame already. An undecodable frame takes that number, and makes the peer
-            // tell its members of a gap.
+            // The relay has numbered the frame already. An undecodable frame takes that number, and makes the peer tell
+            // its members that they may have missed messages.
             sent = carrier.offer(to, Frame::new(Lane::Data, Bytes::from_static(&[0]), Bytes::new()));
         }
     }

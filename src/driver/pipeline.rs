@@ -1,5 +1,8 @@
 //! One caller's pipeline of broadcasts: starts them in order, within its congestion window, and counts their receipts.
 //!
+//! A *receipt* says that a broadcast has been acknowledged. The *credit* is the number of bytes that the pipeline may
+//! send before it consults its window again. The *admission queue* holds the broadcasts that wait for capacity.
+//!
 //! Invariant: at most one broadcast of a pipeline waits in the admission queue.
 
 use std::collections::VecDeque;
@@ -17,7 +20,7 @@ use crate::node::message::MOST_IN_RUN;
 use crate::node::relay::{Credit, NewCast};
 use crate::types::NodeId;
 
-/// See [`Publisher`](crate::Publisher).
+/// The state behind a [`Publisher`](crate::Publisher), which keeps many broadcasts in flight.
 pub(crate) struct Pipeline {
     driver: Arc<Driver>,
     ticket: Ticket,
@@ -108,11 +111,13 @@ impl Pipeline {
         self.driver.broadcasts.receipts().poll(self.ticket, self.started, cx)
     }
 
-    /// Returns the nodes that receipts have skipped since the last call, sorted.
+    /// Returns the nodes whose acknowledgements some receipt since the last call did not wait for, sorted.
     pub(crate) fn take_skipped(&mut self) -> Vec<NodeId> {
         self.driver.broadcasts.receipts().take_skipped(self.ticket)
     }
 
+    /// Notes a started broadcast: charges its `cost` to the credit, and keeps its local deliveries for a flush to
+    /// await. Fails if the shutdown may not cover the broadcast.
     fn record(&mut self, started: Started, cost: Option<usize>) -> Result<(), BroadcastError> {
         if let Some(bytes) = cost {
             self.started += 1;

@@ -25,8 +25,8 @@ enum Input {
     Missed(Peer, u64),
 }
 
-/// The buffer's limit for broadcasts, in bytes. Further ones are acknowledged and dropped. That loses
-/// nothing, because this node has no members yet and is not a router in any view.
+/// The buffer's limit for broadcasts, in bytes. Further ones are acknowledged and dropped. That loses nothing, because
+/// this node has no members yet and routes no group's broadcasts in any view.
 const EARLY_DATA: usize = 4 << 20;
 /// The limit for all other frames, in bytes. Correct peers send little before they get a response, and never
 /// reach it.
@@ -66,7 +66,8 @@ impl Early {
         }
     }
 
-    /// Data frames are numbered, so a dropped frame must be counted in its place.
+    /// Buffers a data frame, or drops it if the buffer is full. Data frames are numbered by their order on the link, so
+    /// the dropped ones are counted at that position in the buffer.
     fn push_data(&mut self, peer: Peer, frame: Frame) {
         let place = self.missed.get(&peer).copied();
         if let Some(Input::Missed(_, count)) = place.and_then(|place| self.inputs.get_mut(place)) {

@@ -198,9 +198,10 @@ struct State {
     /// cluster.
     expects_discovery: bool,
     dispute: Option<Dispute>,
-    /// True if a peer has named a node that this one does not reach, since they last agreed.
+    /// True if a peer has named a node that this one does not reach, since the nodes last agreed on a view.
     lacks_link: bool,
-    /// See [`ReadinessGate::is_past_waiting`].
+    /// True while a lasting disagreement between other nodes keeps this one from being `Ready`. See
+    /// [`ReadinessGate::is_past_waiting`].
     past_waiting: bool,
 }
 
@@ -255,7 +256,9 @@ impl ReadinessGate {
         self.state.lock().past_waiting
     }
 
-    /// Lets a node that [is past waiting](Self::is_past_waiting) serve. Returns `true` if that state has changed.
+    /// Tracks how long the nodes have disagreed about the view. After a few heartbeats, a node that reaches them all
+    /// [is past waiting](Self::is_past_waiting), and counts as started although it is not `Ready`. Returns `true` if
+    /// that state has changed.
     pub(super) fn handle_timeout(&self, published: &Published, now: Duration) -> bool {
         if published.status == Status::Ready || !published.settled || published.superseded {
             return false;

@@ -1,8 +1,10 @@
 //! The callers that wait for the receipts of their broadcasts.
 //!
-//! A caller has one slot, whose ticket its broadcasts carry: one for a single call, and any number for a pipeline.
-//! Receipts arrive in batches, so one lock serves a whole batch, and a slot needs no allocation of its own.
-//! The slots are striped by the thread that adds them. A pipeline's slot also has its [`PublisherWindow`].
+//! A *receipt* says that a broadcast has been acknowledged. A caller has one *slot*, and its broadcasts carry the
+//! slot's *ticket*. A single call has one broadcast, and a *pipeline* (the state behind a `Publisher`) any number.
+//! Receipts arrive in batches, so one lock serves a whole batch, and a slot needs no allocation of its own. The slots
+//! are striped by the thread that adds them. A pipeline's slot also has its congestion window ([`PublisherWindow`]),
+//! which grants it *credit*: the bytes that it may send before it asks again.
 //!
 //! No waker is woken or dropped under the lock.
 
@@ -70,8 +72,8 @@ impl Table {
         self.slots.get_mut(index(ticket)).filter(|slot| slot.ticket == ticket)
     }
 
-    /// Waits until the slot has `due` receipts. Moves an earlier waiter to `replaced`, so that the caller drops it after
-    /// the lock.
+    /// Waits until the slot has `due` receipts. Moves an earlier waiter to `replaced`, so that the caller drops it
+    /// after the lock.
     fn poll(
         &mut self,
         ticket: Ticket,
@@ -171,6 +173,7 @@ impl Receipts {
         Poll::Pending
     }
 
+    /// Returns the nodes that the slot's receipts did not wait for since the last call.
     pub(super) fn take_skipped(&self, ticket: Ticket) -> Vec<NodeId> {
         self.table(ticket)
             .lock()
@@ -216,8 +219,8 @@ impl Receipts {
         }
     }
 
-    /// Wakes the pipelines that wait for their windows, which admit more during a pause. Stops counting the idle ones
-    /// as busy.
+    /// Called on each timer tick. Wakes the pipelines that wait for their windows, because a window also admits more
+    /// while no receipts arrive. Stops counting the idle ones as busy.
     pub(super) fn tick_windows(&self, longest_round_trip: Time) {
         let micros = u64::try_from(longest_round_trip.as_micros()).unwrap_or(u64::MAX);
         self.longest_round_trip_micros.store(micros, Ordering::Relaxed);

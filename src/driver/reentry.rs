@@ -1,7 +1,7 @@
 //! Defers the broadcasts that subscribers make during a delivery, so that deliveries never recurse.
 //!
-//! Such a broadcast goes into its scope's admission queue, and is held there until the thread's outermost
-//! delivery has ended. The thread keeps only a list of the entries to release.
+//! Such a broadcast goes into its scope's admission queue (of the broadcasts that have not started), and is held there
+//! until the thread's outermost delivery has ended. The thread keeps only a list of the entries to release.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -49,7 +49,7 @@ pub(super) fn is_delivering() -> bool {
     DEPTH.get() > 0
 }
 
-/// Remembers a held entry of the admission queue.
+/// Remembers a held entry of the admission queue, to release it when this thread's outermost delivery ends.
 pub(super) fn defer(driver: &Arc<Driver>, group: Group, id: u64) {
     let remembered = DEFERRED.try_with(|all| {
         all.borrow_mut().push_back(Deferred { driver: driver.clone(), group: group.clone(), id });
@@ -70,6 +70,7 @@ pub(super) fn release_deferred() -> usize {
     release_all()
 }
 
+/// Releases all of this thread's deferred broadcasts, and returns the number of local deliveries that they cause.
 #[inline(never)]
 fn release_all() -> usize {
     let mut released = 0;

@@ -7,6 +7,9 @@
 //!
 //! The registry keeps a handle to every member for as long as the node might have one, so that a subscriber
 //! is never dropped under one of the node's locks. All memberships of a group are in one shard.
+//!
+//! A *guard* is a handle that keeps a membership alive. A membership's *generation* is a number that no other
+//! membership has, assigned in the order in which the joins begin.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,7 +64,7 @@ impl Slot {
 
 /// The result of [`Registry::begin`].
 pub(crate) enum Begin {
-    /// The membership is new, and the caller must join the node.
+    /// The membership is new, and the caller must register the member with the node.
     New(Member),
     /// The membership exists, and the caller has another guard of this generation.
     Shared(u64),
@@ -140,7 +143,7 @@ impl Registry {
         self.shards.iter().flat_map(of_shard).collect()
     }
 
-    /// Returns a generation below which every join has ended.
+    /// Returns a generation below which every join has completed or failed.
     pub(crate) fn oldest_pending(&self) -> u64 {
         // Read first: a join that the scan misses has a later generation.
         let next = self.next_generation();
@@ -160,7 +163,8 @@ impl Registry {
         self.shard(member.group(), member.id().number)
     }
 
-    /// Returns `false`, and adds nothing, if the registry is closed.
+    /// Registers the mailbox of an inbox, so that it closes with the scope. Returns `false`, and adds nothing, if the
+    /// registry is closed.
     pub(crate) fn add_inbox(&self, number: u64, mailbox: &Arc<Mailbox>) -> bool {
         let Some(mut shard) = self.shards.get(number as usize % SHARDS).map(Mutex::lock) else {
             return false;

@@ -1,7 +1,9 @@
 //! The driver's state and tasks for one session with a peer.
 //!
-//! Invariant: nothing that belongs to a session is sent after it has ended. The transport addresses frames by peer,
-//! so a late frame would otherwise arrive in the next session with the same incarnation.
+//! A *session* is the reliable stream of frames with a peer. It has three ordered *lanes*: control, data and bulk.
+//!
+//! Invariant: nothing that belongs to a session is sent after it has ended. The transport addresses frames by peer, so
+//! a late frame would otherwise arrive in the next session with the same incarnation.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -45,7 +47,7 @@ pub(crate) struct Session {
     serving: Arc<Semaphore>,
     /// Notified for each broadcast frame of the peer that cannot be decoded.
     undecodable: Notify,
-    /// Notified when the peer needs this node's departures and ballot.
+    /// Notified when the peer needs this node's list of former members and its vote, which decide the majority.
     departures_due: Notify,
     data: FlushQueue<DataFrame>,
     control: LaneState,
@@ -126,6 +128,7 @@ impl Session {
         self.refuses_requests.load(Ordering::Acquire)
     }
 
+    /// Notes that the peer is shutting down and runs no further requests, so that those still open have not run.
     pub(crate) fn set_refuses_requests(&self) {
         self.refuses_requests.store(true, Ordering::Release);
     }
@@ -135,20 +138,24 @@ impl Session {
         self.serving.clone().try_acquire_owned().ok()
     }
 
-    /// Wakes the task that waits in [`Session::flood_request_due`].
+    /// Wakes the task that waits in [`Session::flood_request_due`], after a broadcast frame could not be decoded. The
+    /// task asks the peer to send directly to all nodes the broadcasts that wait for this node to route them.
     pub(super) fn schedule_flood_request(&self) {
         self.undecodable.notify_one();
     }
 
+    /// Waits until a broadcast frame of the peer could not be decoded.
     pub(super) async fn flood_request_due(&self) {
         self.undecodable.notified().await;
     }
 
-    /// Wakes the task that waits in [`Session::departures_due`].
+    /// Wakes the task that waits in [`Session::departures_due`]. The task sends the peer this node's list of former
+    /// members and its vote on the majority.
     pub(super) fn schedule_departures(&self) {
         self.departures_due.notify_one();
     }
 
+    /// Waits until the peer needs this node's list of former members and its vote on the majority.
     pub(super) async fn departures_due(&self) {
         self.departures_due.notified().await;
     }
@@ -198,12 +205,13 @@ impl Session {
         }
     }
 
+    /// Wakes the tasks of the control and bulk lanes, because the node has a message for the peer.
     pub(super) fn wake_senders(&self) {
         self.control.wake.notify_one();
         self.bulk.wake.notify_one();
     }
 
-    /// Sends the relay's acknowledgements for the peer from this thread, or else leaves them to the lane's task.
+    /// Sends the acknowledgements of the peer's broadcasts from this thread, or else leaves them to the lane's task.
     pub(super) fn send_acks(&self, driver: &Driver) {
         let peer = &self.peer;
         if let Some(mut sender) = self.control.sender.try_lock()
@@ -226,6 +234,7 @@ impl Session {
         self.control.wake.notify_one();
     }
 
+    /// Ends the session: stops all sending, discards its queued data frames and aborts its tasks.
     fn end(&self) {
         self.transfers.end();
         self.data.end();
@@ -312,7 +321,8 @@ impl Sessions {
         self.data_blocked.load(Ordering::Acquire)
     }
 
-    /// Resets the flag. If it was set, the caller must flush the data queues of all sessions.
+    /// Returns and resets the flag that the transport has refused a data frame. If it was set, the caller must flush
+    /// the data queues of all sessions.
     pub(super) fn take_data_blocked(&self) -> bool {
         self.data_blocked.swap(false, Ordering::AcqRel)
     }

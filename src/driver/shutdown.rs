@@ -46,7 +46,7 @@ impl Drop for StopOnDrop {
     fn drop(&mut self) {
         let driver = &self.0;
         driver.begin_stop();
-        // The supervisor has not done this if its runtime was dropped.
+        // The supervisor has not closed the extensions if its runtime was dropped.
         close_extensions(driver);
         driver.close();
         driver.shutdown.complete.send_replace(true);

@@ -101,6 +101,7 @@ pub(super) fn spawn_all(driver: &Arc<Driver>) {
     driver.spawn_lasting("delivery", super::fanout::run);
 }
 
+/// Runs the timers of all parts of the driver on each tick.
 async fn timer(driver: Arc<Driver>) {
     let mut ticks = interval(driver.node.settings().tick());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -120,7 +121,8 @@ async fn work(driver: Arc<Driver>) {
     }
 }
 
-/// Sends the relay's held batches after the other runnable tasks have had the chance to add to them.
+/// Sends the batches of broadcasts that the node has kept back, after the other runnable tasks have had the chance to
+/// add to them.
 async fn release_batches(driver: Arc<Driver>) {
     let mut yielder = BoundedYield::new();
     loop {

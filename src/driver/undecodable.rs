@@ -1,11 +1,12 @@
 //! Handles the frames that this node cannot decode.
 //!
-//! A broadcast frame is counted, logged, acknowledged and reported to the members as a possible gap.
+//! A broadcast frame is counted, logged, acknowledged and reported to the members as a possible gap: they may have
+//! missed messages.
 //!
-//! It may have been a route request, whose origin waits for a response that this node cannot give, as it does
-//! not know the broadcast's number. So this node asks the sender to flood every broadcast that still waits for
-//! this router. Flooding is always safe, so a needless or repeated request does no harm, and one request covers
-//! all frames received before it.
+//! It may have been a request to route a broadcast, whose origin waits for a response that this node cannot give, as it
+//! does not know the broadcast's number. So this node asks the sender to *flood* (send directly to all nodes) every
+//! broadcast that still waits for this node to route it. Flooding is always safe, so a needless or repeated request
+//! does no harm, and one request covers all frames received before it.
 
 use std::sync::Arc;
 
@@ -40,6 +41,7 @@ impl DecodeErrors {
         self.log_once(peer, error);
     }
 
+    /// Logs `error` the first time that it occurs, up to `MAX_LOGGED` distinct errors.
     pub(crate) fn log_once(&self, peer: &Peer, error: WireError) {
         let mut logged = self.logged.lock();
         if logged.len() < MAX_LOGGED && !logged.contains(&error) {

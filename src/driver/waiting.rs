@@ -1,4 +1,5 @@
-//! The callers that wait for a result from the node, by ticket.
+//! The callers that wait for a result from the node, by ticket: a number that the caller passes with its request, and
+//! that the node returns with the result.
 
 use std::hash::{BuildHasherDefault, Hash};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -137,7 +137,7 @@ impl Receipt {
     }
 }
 
-/// Validates the arguments and the state of the scope, and builds the request for the relay.
+/// Validates the arguments and the state of the scope, and builds the broadcast that the driver takes.
 pub(super) fn prepare_broadcast(
     driver: &Driver,
     group: Group,

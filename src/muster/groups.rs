@@ -24,7 +24,8 @@ impl Muster {
     /// unless a page names its nodes as missing.
     ///
     /// For each page, every node sends about 48 KiB of names at most. It sorts its groups for the first page, and keeps
-    /// that index, of about 30 bytes a group, until 30 s after the last. Use this for administration, not once per client.
+    /// that index, of about 30 bytes a group, until 30 s after the last. Use this for administration, not once per
+    /// client.
     ///
     /// # Errors
     /// Returns a [`GroupsError`] if a peer runs an older release, if `after` is not a valid name, if the scope has

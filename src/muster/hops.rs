@@ -1,4 +1,7 @@
 //! The first hop of a message, for applications that carry payloads over their own network.
+//!
+//! A group's *router* is the node that knows which nodes have members of it. While that cannot be trusted, a message is
+//! *flooded*: sent to every connected node.
 
 use std::sync::Arc;
 

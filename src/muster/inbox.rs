@@ -76,7 +76,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Groups {
-    /// Each entry stands for one guard of its membership.
+    /// The joined groups. Each entry keeps its membership alive as a `Membership` guard would, and must be released.
     joined: HashSet<Joined>,
     joining: Joining<Membership>,
 }
@@ -103,7 +103,7 @@ impl Drop for Call<'_> {
     }
 }
 
-/// A membership, keyed by its group. The handle takes a third of the space of a name.
+/// A membership, keyed by its group. The `Member` handle takes a third of the space of a group's name.
 struct Joined(Member);
 
 impl Borrow<[u8]> for Joined {
@@ -262,6 +262,7 @@ impl InboxHandle {
         self.0.mailbox.closed()
     }
 
+    /// Gives up the membership of an entry that was removed from `joined`, which leaves the group.
     fn release(&self, Joined(member): &Joined) {
         if let Some(driver) = self.0.driver.upgrade() {
             driver.release(member.group(), member.id().number, member.generation());
@@ -278,6 +279,7 @@ impl InboxHandle {
         Ok(driver)
     }
 
+    /// Joins all of `groups` concurrently, and adds them to the inbox only if every join succeeds.
     async fn join_groups(&self, groups: Vec<Group>) -> Result<(), JoinError> {
         let driver = coop::spend_on_error(self.check_join(&groups)).await?;
         if groups.is_empty() {
@@ -303,6 +305,7 @@ impl InboxHandle {
         self.commit(&driver, &call)
     }
 
+    /// Joins the group of `ticket`, and stores the membership until the whole call commits or is undone.
     async fn join_one(&self, driver: &Arc<Driver>, ticket: &Ticket) -> Result<(), JoinError> {
         // Shares the allocation of a long name with the group's other members.
         let members = driver.node.local_members(ticket.group().as_bytes());

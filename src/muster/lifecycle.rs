@@ -75,6 +75,8 @@ impl Muster {
         amend(result, losses.messages, |left| &mut left.lost_messages)
     }
 
+    /// Starts the drain, and waits until other nodes have taken over and the accepted work has finished. The error says
+    /// what is left.
     async fn hand_over(&self, timeout: Duration) -> Result<(), DrainTimeout> {
         let driver = self.driver();
         if driver.is_stopped() {
@@ -95,7 +97,8 @@ impl Muster {
             let HandOver { absent, pending, without_taker, publishes, requests, .. } =
                 driver.hand_over(has_waited);
             if last.as_ref().is_some_and(|last| last.publishes + last.requests > 0) {
-                // A publish ends with a broadcast, and a request may.
+                // A publish to a history ends with a broadcast, and a request may too. Move the barrier, so that the
+                // drain waits for those broadcasts as well.
                 barrier = driver.broadcast_barrier();
             }
             let mut waiting_for = driver.node.drain_waiting_for();
@@ -133,7 +136,8 @@ impl Muster {
     /// Unlike [`Muster::drain`], this succeeds on the last node of a cluster; the report names the caches whose
     /// data ended with it. Choose a `timeout` below the time after which the process is killed.
     ///
-    /// After the drain, the node refuses further [requests](crate::requests) as not run, and lets the accepted ones finish.
+    /// After the drain, the node refuses further [requests](crate::requests) as not run, and lets the accepted ones
+    /// finish.
     ///
     /// # Errors
     /// Returns [`DrainTimeout`] if the drain or a request did not finish within `timeout`, if a state or a message was

@@ -150,7 +150,9 @@ impl Subscription {
     }
 }
 
-/// Returns the mailbox for a call that does not wait; see [`Mailbox::handle_inspection`].
+/// Returns the mailbox for a call that does not wait. Such a call shows that the application is running, so a mailbox
+/// that has never been read first applies its overflow policy to any excess messages. See
+/// [`Mailbox::handle_inspection`].
 #[inline]
 pub(super) fn inspect<'a>(mailbox: &'a Mailbox, driver: &Weak<Driver>) -> &'a Mailbox {
     if let Some(Offer::Dropped(count)) = mailbox.handle_inspection()

@@ -213,8 +213,8 @@ impl Muster {
 
     /// Returns a snapshot of the members of `group` on this node.
     ///
-    /// This is the last hop of manual routing (see [`Muster::router`]): call [`Member::deliver`](crate::Member::deliver) on each
-    /// member.
+    /// This is the last hop of manual routing (see [`Muster::router`]): call
+    /// [`Member::deliver`](crate::Member::deliver) on each member.
     ///
     /// # Examples
     /// ```

@@ -1,9 +1,9 @@
 //! The join procedure, and the [`Membership`] guard that leaves the group on drop.
 //!
-//! A join first reserves the (group, member) slot in the registry, then registers the member with the node,
-//! which may have to claim the group at its router. A drop guard undoes both steps, so a join that fails or
-//! is cancelled at any await point leaves no member behind. Concurrent joins of the same member wait for the
-//! first one and then share its slot.
+//! A join first reserves the (group, member) slot in the registry, then registers the member with the node, which may
+//! have to *claim* the group: register this node with the group's *router*, the node that forwards its broadcasts. A
+//! drop guard undoes both steps, so a join that fails or is cancelled at any await point leaves no member behind.
+//! Concurrent joins of the same member wait for the first one and then share its slot.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -74,6 +74,7 @@ impl Membership {
         self.released = true;
     }
 
+    /// Gives up this guard's share of the membership, once. The member leaves if it was the last guard.
     pub(super) fn release(&mut self) {
         if std::mem::replace(&mut self.released, true) {
             return;
@@ -148,6 +149,7 @@ pub(crate) async fn join(
     result
 }
 
+/// Reserves the member's slot and registers it with the node, or shares the slot of an earlier join of the same member.
 async fn add_member(
     driver: &Arc<Driver>,
     group: Group,
@@ -270,7 +272,8 @@ fn join_error(driver: &Driver, group: &Group, refused: JoinRefused) -> JoinError
     }
 }
 
-/// Returns the error for a closed registry.
+/// Returns the error for a join after the registry has closed: the scope has stopped, or another process has taken over
+/// this node's name.
 pub(super) fn closed(driver: &Driver) -> JoinError {
     let (node, live) = superseded(driver);
     if driver.is_stopped() { JoinError::Stopped } else { JoinError::Superseded { node, live } }

@@ -1,4 +1,7 @@
 //! The routing steps, for applications that carry payloads themselves.
+//!
+//! A group's *router* is the node that knows which nodes *hold* the group, that is, have members of it. While that
+//! cannot be trusted, a message is *flooded*: sent to every connected node.
 
 use std::sync::Arc;
 
@@ -10,10 +13,12 @@ use crate::types::NodeId;
 use crate::view::ViewHash;
 
 impl Muster {
+    /// Returns the driver, unless the scope has stopped.
     pub(super) fn running(&self) -> Option<&Arc<Driver>> {
         Some(self.driver()).filter(|driver| !driver.is_stopped())
     }
 
+    /// Calls `look` with the node's latest snapshot of its view and status. Returns `None` if the scope has stopped.
     pub(super) fn read<R>(&self, look: impl FnOnce(&Published) -> R) -> Option<R> {
         self.running().map(|driver| driver.node.with_published(look))
     }

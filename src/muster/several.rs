@@ -1,10 +1,11 @@
 //! The broadcast to several groups.
 //!
-//! It is always a flood, with the list of groups in its head. Each node queues it for the groups that it holds, and
-//! delivers it once per member. The origin first waits for those of its earlier broadcasts to these groups that a
-//! router may still have to forward. While the flood is queued for a suspect node, the origin sends all its broadcasts
-//! to their holders itself, so that none overtakes it. If that link goes down, the flood can still arrive after a later
-//! broadcast, and comes with a gap.
+//! It is always a *flood*: it goes directly to every connected node, with the list of groups in its head. Each node
+//! queues it for the groups that it *holds* (has members of), and delivers it once per member. The origin first waits
+//! for those of its earlier broadcasts to these groups that a router may still have to forward. While the flood is
+//! queued for a suspect node (whose link makes no progress), the origin sends all its broadcasts to their holders
+//! itself, so that none overtakes it. If that link goes down, the flood can still arrive after a later broadcast, and
+//! comes with a gap, which tells the members that they may have missed messages.
 
 use std::collections::HashSet;
 use std::future::poll_fn;
@@ -77,6 +78,8 @@ impl Muster {
         }
     }
 
+    /// Broadcasts to `groups`, which has no duplicates. A single group gets an ordinary broadcast, and several get one
+    /// flood.
     async fn broadcast_to_list(
         &self,
         groups: Vec<Group>,
@@ -111,7 +114,7 @@ impl Muster {
 }
 
 /// Fails if a peer cannot read a list. Waits for the capabilities of a peer that has just connected; if they do not
-/// come, the relay skips it and records a gap.
+/// come, the broadcast skips that peer, whose members get a gap.
 async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
     let deadline = Instant::now() + driver.config.rpc_timeout;
     loop {
@@ -129,7 +132,8 @@ async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
     }
 }
 
-/// Waits until a flood cannot overtake this node's broadcasts to `groups` so far. Most groups have none in flight.
+/// Waits until a flood cannot overtake this node's broadcasts to `groups` so far. Each group with a broadcast in flight
+/// gets a *fence*, an empty broadcast that is acknowledged only after the earlier ones. Most groups need none.
 async fn follow_earlier_broadcasts(driver: &Arc<Driver>, groups: Vec<Group>) -> Result<(), BroadcastError> {
     let mut fences = None;
     for group in groups.into_iter().filter(|group| driver.is_sending_to(group)) {

@@ -1,4 +1,6 @@
 //! The calling side: a request to one node, and to the holders of a group.
+//!
+//! A *holder* is a node with members of the group. The group's *router* is the node that keeps the list of holders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -41,7 +43,8 @@ struct Outgoing {
     address: Address,
     payload: Bytes,
     deadline: Instant,
-    /// The encoded request, which all recipients share: with a timeout, and for releases that read none.
+    /// The encoded request, which all recipients share: one form with the timeout, and one without it for older
+    /// releases.
     timed_body: OnceLock<Bytes>,
     plain_body: OnceLock<Bytes>,
 }
@@ -71,7 +74,7 @@ impl Outgoing {
         })
     }
 
-    /// Asks on behalf of the application, and counts the outcome.
+    /// Sends an application's request to `node`, and counts the outcome for the metrics.
     async fn ask_and_count(&self, node: NodeId) -> Result<Option<Bytes>, RequestError> {
         let answer = self.ask(node, || {}).await;
         if let Some(handlers) = self.driver.extension::<Handlers>() {
@@ -86,8 +89,8 @@ impl Outgoing {
         answer
     }
 
-    /// Returns `None` if the request is for a group that `node` does not hold. Runs `on_sent` once no later request
-    /// to `node` can overtake this one.
+    /// Sends the request to `node`, and waits for the reply until the deadline. Returns `None` if the request is for a
+    /// group that `node` does not hold. Runs `on_sent` once no later request to `node` can overtake this one.
     async fn ask(&self, node: NodeId, on_sent: impl FnOnce()) -> Result<Option<Bytes>, RequestError> {
         let answer = async {
             if self.address.handler.len() > MAX_NAME_LEN {
@@ -113,6 +116,7 @@ impl Outgoing {
         }
     }
 
+    /// Runs the request on this node's own handler, without the network.
     async fn ask_here(&self, me: &NodeId, on_sent: impl FnOnce()) -> Result<(Status, Bytes), RequestError> {
         let handlers = self.driver.extension::<Handlers>().ok_or(RequestError::Stopped)?;
         let (sender, answer) = oneshot::channel();
@@ -130,6 +134,7 @@ impl Outgoing {
         answer.await.map_err(|_| RequestError::NodeLost { node: me.clone() })
     }
 
+    /// Sends the request to a connected peer, and converts the failures of the call.
     async fn ask_peer(&self, node: &NodeId, on_sent: impl FnOnce()) -> Result<(Status, Bytes), RequestError> {
         let node = node.clone();
         let Some(session) = self.driver.session_with(&node) else {
@@ -158,6 +163,8 @@ impl Outgoing {
         }
     }
 
+    /// Returns the service and the body for the peer of `session`: with the timeout only if the peer is known to read
+    /// it.
     fn encode_for(&self, session: &Session) -> (Service, Bytes) {
         if !session.capabilities().is_some_and(|all| all.has(Capability::Deadlines)) {
             let body = self.plain_body.get_or_init(|| wire::encode(&self.address, &self.payload));

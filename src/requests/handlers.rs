@@ -1,4 +1,7 @@
 //! The serving side: a node's handlers, their budgets and their tasks.
+//!
+//! A handler's *budget* limits the bytes of one calling node's unfinished requests. A *farewell* tells a peer that this
+//! node is shutting down and runs no further requests.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -82,6 +85,7 @@ impl Charge {
         Some(Self { entry: entry.clone(), from: from.clone(), bytes })
     }
 
+    /// Adds the bytes of the reply, even beyond the budget, because the handler has already run.
     fn add(&mut self, bytes: usize) {
         *self.entry.used.lock().entry(self.from.clone()).or_default() += bytes;
         self.bytes += bytes;
@@ -114,6 +118,7 @@ struct State {
     /// The running requests to the application's handlers, and to the library's own.
     application: Accepted,
     reserved: Accepted,
+    /// True once the application has served a handler. Otherwise the peers need no farewell.
     has_served_application: bool,
     /// True once the application's handlers get no further requests.
     is_refusing: bool,
@@ -165,6 +170,8 @@ impl Handlers {
         Ok(())
     }
 
+    /// Charges a request to its handler's budget, and counts it as running so that a drain can wait for it. Fails if
+    /// there is no such handler, the budget is full, or the node refuses requests.
     fn admit(&self, handler: &str, request: &Request) -> Result<(Charge, Held), Status> {
         let state = self.state.lock();
         let entry = state.entries.get(handler).ok_or(Status::NoSuchHandler)?;
@@ -180,6 +187,7 @@ impl Handlers {
         Ok((charge, accepted.begin()))
     }
 
+    /// Runs `task` until it ends or the scope stops. Does nothing if the scope has stopped already.
     fn spawn(&self, driver: &Driver, task: impl Future<Output = ()> + Send + 'static) {
         let mut state = self.state.lock();
         while state.tasks.try_join_next().is_some() {}
@@ -207,7 +215,8 @@ fn decode_request(from: &NodeId, service: Service, body: &[u8]) -> Option<(Strin
 /// not run.
 async fn say_farewell(driver: Arc<Driver>) {
     loop {
-        // Created before the check, so that it sees the end of every request. The drain has enabled those notifications.
+        // Created before the check, so that it sees the end of every request. The drain has enabled those
+        // notifications.
         let pulse = driver.pulse.notified();
         if driver.extension::<Handlers>().is_none_or(|handlers| handlers.running() == 0) {
             break;
@@ -331,8 +340,8 @@ impl fmt::Debug for Handler {
 impl Muster {
     /// Serves [requests](crate::requests) to `name` on this node, until the guard is dropped.
     ///
-    /// `handler` is called in a new task for each request, and its future returns the reply. If it holds a clone of this
-    /// `Muster`, the scope runs until the guard is dropped or [`Muster::shutdown`] is called.
+    /// `handler` is called in a new task for each request, and its future returns the reply. If it holds a clone of
+    /// this `Muster`, the scope runs until the guard is dropped or [`Muster::shutdown`] is called.
     ///
     /// # Errors
     /// Returns a [`ServeError`] if the name is invalid or in use on this node, or if the scope has stopped.
@@ -356,8 +365,8 @@ impl Muster {
 
 /// Serves a handler whose replies may have up to `max_reply_len` bytes.
 ///
-/// `handler` is called in the order in which each node's requests arrive, and must neither wait nor run the application's
-/// code. Its future runs in a task.
+/// `handler` is called in the order in which each node's requests arrive, and must neither wait nor run the
+/// application's code. Its future runs in a task.
 pub(crate) fn serve<F, R>(
     driver: &Arc<Driver>,
     name: String,

@@ -1,4 +1,4 @@
-//! The counters of a caller's results.
+//! Counts how this node's requests and calls end, for the metrics: replied, not run, or unknown (it may have run).
 
 use crate::driver::stats::Count;
 

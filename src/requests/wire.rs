@@ -11,7 +11,7 @@ use crate::types::Group;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Address {
     pub(crate) handler: String,
-    /// If set, the handler runs only on a node that holds this group.
+    /// If set, the handler runs only on a node that has members of this group.
     pub(crate) group: Option<Group>,
 }
 

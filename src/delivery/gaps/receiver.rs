@@ -1,4 +1,9 @@
 //! The receiver's role: turns reports, undecodable frames and lasting absences into gaps.
+//!
+//! A *gap* tells local members that they have missed broadcasts of a peer (a *known* gap) or may have (a *possible*
+//! gap). The driver receives each one as a `Notice`. A *report* is a peer's list of the broadcasts that this node may
+//! lack. A member's *generation* numbers its join, in ascending order, so `0..now.generation` selects all current
+//! members.
 
 use std::ops::Range;
 
@@ -13,8 +18,9 @@ use crate::view::View;
 const UNDECODABLE_INTERVAL: Time = Time::from_secs(1);
 
 impl Gaps {
-    /// Handles a peer's report, given the relay's current record of that peer's broadcasts. Confirm the report only after
-    /// the resulting notices have been passed on.
+    /// Raises the gaps for a peer's report, less the broadcasts that did arrive. `delivered` has the sequence numbers
+    /// of the peer's broadcasts that this node has delivered. Confirm the report only after the resulting notices have
+    /// been passed on.
     pub(crate) fn handle_report(
         &mut self,
         peer: &Peer,
@@ -54,7 +60,8 @@ impl Gaps {
         self.tell_undecodable(now);
     }
 
-    /// Handles the current view. Returns true if a peer whose address has refused a dial now counts as dead.
+    /// Declares dead each absent peer whose address has just refused a dial, once the majority agrees on a view without
+    /// it, and tells the members. Returns true if there was such a peer.
     pub(crate) fn handle_view(&mut self, view: &View, support: Support, now: Now) -> bool {
         if !support.is_majority && !self.rules.breaks(Mutation::RefusalTrustedInMinority) {
             return false;
@@ -94,8 +101,8 @@ impl Gaps {
         !ended.is_empty()
     }
 
-    /// Runs the timers. `ready` is true if the node is `Ready`, so that no connected peer has an absent peer in its
-    /// view.
+    /// Raises the gaps that time has made due: for an absent peer at the end of its grace period, and again when it is
+    /// presumed dead. `ready` is true if the node is `Ready`, so that no connected peer has an absent peer in its view.
     pub(crate) fn handle_timeout(&mut self, ready: bool, now: Now) {
         self.tell_undecodable(now);
         let mut due = Vec::new();
@@ -166,11 +173,13 @@ impl Gaps {
         }
     }
 
-    /// Raises a possible gap, in all groups, for the members in `generations`.
+    /// Tells the members whose join numbers are in `generations`, in all groups, that they may have missed broadcasts
+    /// from `peer`.
     pub(super) fn possible(&mut self, cause: GapCause, peer: &Peer, generations: Range<u64>) {
         self.raise(Notice { cause, peer: peer.clone(), known: None, generations });
     }
 
+    /// Queues `notice` for the driver, unless it selects no member or this node is shutting down.
     fn raise(&mut self, notice: Notice) {
         // A node that shuts down loses all its peers, and closes its subscriptions with a reason instead.
         if self.leaving.is_none() && !notice.generations.is_empty() {

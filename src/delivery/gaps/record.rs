@@ -4,11 +4,12 @@
 //! broadcasts per group. It reports the record when the peer returns, and keeps it until the peer confirms. A record
 //! holds 1 MiB, at 64 bytes per group plus the name. All records of a node share 16 MiB, and each expires after an
 //! hour. While no peer is absent, a broadcast costs one atomic load. The same record lists the broadcasts that left out
-//! a stalled holder.
+//! a stalled node with members.
 //!
 //! The record also has the sequence numbers of the unconfirmed broadcasts, in up to 32,768 runs (512 KiB). The receiver
 //! looks them up in its deduplication window, as that was when the new session began and as it is when the report
-//! arrives. It discounts no broadcast that it has dropped for being late, nor any earlier one.
+//! arrives. It *discounts* those that it has delivered, so that its members are not told of a loss that did not happen.
+//! It discounts no broadcast that it has dropped for being late, nor any earlier one.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -104,6 +105,8 @@ impl Record {
         self.add_run(group, Run { first: seq, len: 1 }, limit);
     }
 
+    /// Adds sequence numbers to the entry of `group`, extending its last run if possible. Omits them if the budget for
+    /// runs is used up.
     fn add_run(&mut self, group: &Group, run: Run, limit: usize) {
         let Some(entry) = self.groups.get_mut(group) else { return };
         if let Some(last) = entry.runs.last_mut()
@@ -128,6 +131,7 @@ impl Record {
         }
     }
 
+    /// Drops the sequence numbers and keeps the counts, to save memory or for a peer that cannot read numbers.
     pub(super) fn forget_numbers(&mut self) {
         self.runs = 0;
         for entry in self.groups.values_mut() {
@@ -135,6 +139,7 @@ impl Record {
         }
     }
 
+    /// Builds the report for the peer. `last` is true if this node is shutting down.
     pub(super) fn to_report(&self, last: bool) -> Report {
         let groups = self.groups.iter().map(|(group, entry)| (group.clone(), entry.count)).collect();
         let mut runs = Vec::new();
@@ -147,8 +152,8 @@ impl Record {
 
 /// The body of a request to the `Gaps` call service. The empty response confirms it.
 ///
-/// There are two messages. The plain one is the encoding of this struct. The numbered one is [`NUMBERED`], the plain one
-/// and then `runs`, and needs the capability `NumberedGaps`.
+/// There are two messages. The plain one is the encoding of this struct. The numbered one is [`NUMBERED`], the plain
+/// one and then `runs`, and needs the capability `NumberedGaps`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     /// True if the origin is shutting down, and has reported everything with this report.

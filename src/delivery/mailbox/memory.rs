@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub(crate) struct SharedMemory {
     /// For the bytes above the limit of a default mailbox.
     pub(super) large: Allowance,
-    /// For the messages in burst buffers.
+    /// For the messages in burst buffers, which wait behind a full mailbox until its reader is scheduled.
     pub(super) bursts: Allowance,
 }
 
@@ -17,7 +17,8 @@ impl Default for SharedMemory {
     }
 }
 
-/// A number of bytes. Threads that check it at the same moment can exceed it by one message each.
+/// A limit in bytes, with the amount in use. Threads that check it at the same moment can exceed it by one message
+/// each.
 pub(super) struct Allowance {
     limit: usize,
     used: AtomicUsize,

@@ -1,14 +1,14 @@
 //! The messages of a mailbox, with the gaps between them.
 //!
-//! Gaps take no capacity: before each message and at the end, there is one for all groups, or a row with at most
-//! one for each group.
+//! A *gap* tells the reader that messages are or may be missing. Gaps take no capacity. The gaps before one message, or
+//! at the end, form a *row*: either one gap for all groups, or at most one for each group.
 
 use std::collections::VecDeque;
 
 use crate::delivery::{Gap, Message};
 use crate::types::Group;
 
-/// A longer row becomes one gap for all groups.
+/// The most gaps in a row. A longer row becomes one gap for all groups.
 const MAX_ROW: usize = 64;
 /// The slots that a queue keeps when its last message is read, and when the reader then finds it empty.
 const KEPT_WHEN_DRAINED: usize = 128;
@@ -97,10 +97,11 @@ impl Queue {
         gaps.add(gaps.head + self.messages.len() as u64, gap);
     }
 
-    /// Appends a gap that the fan-out has for `group`.
+    /// Appends a gap that the node delivers to the members of `group`.
     ///
-    /// A sweep comes once for each group. The first time, its gap concerns all of them. It is repeated for a group
-    /// only if a message has come since, because that may be one which the group had queued before the sweep.
+    /// A gap for all groups (a sweep) arrives once for each group that this mailbox is in. The first time, it is stored
+    /// as a gap for all of them. It is repeated for a group only if a message has come since, because that may be one
+    /// which the group had queued before the sweep.
     pub(super) fn tell(&mut self, gap: &Gap, group: &Group) {
         let gaps = self.gaps.get_or_insert_default();
         let here = SweepGap { sweep: gap.sweep, position: gaps.head + self.messages.len() as u64 };
@@ -138,6 +139,7 @@ impl Queue {
         Some((gap, message))
     }
 
+    /// True if the queue has never had a gap, so that a read need not track positions.
     #[inline]
     pub(super) fn has_had_no_gap(&self) -> bool {
         self.gaps.is_none()

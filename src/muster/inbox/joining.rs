@@ -2,6 +2,9 @@
 //!
 //! Concurrent calls share the entry of a group, so a join or a leave touches only its own groups. A leave removes the
 //! entry, and the calls that have begun before then find their [`Ticket`]s void.
+//!
+//! `G` is the *guard* of a membership, whose drop leaves the group. A call *commits* its guards to the inbox once all
+//! its joins have succeeded.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +30,8 @@ struct Entry<G> {
     guard: Option<G>,
 }
 
-/// The methods return the guards that they remove, so that the caller can drop them outside its lock.
+/// The joins in progress, by group. The methods return the guards that they remove, so that the caller can drop them
+/// outside its lock.
 pub(super) struct Joining<G> {
     entries: BTreeMap<Group, Entry<G>>,
     last_id: u64,
