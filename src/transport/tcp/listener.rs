@@ -175,8 +175,9 @@ pub(super) fn is_refusal(reject: &Reject) -> bool {
 
 /// Runs TLS, if configured, and the handshake within the handshake timeout.
 ///
-/// # Errors Returns the reason for the failure. The peer has been sent a refusal if it speaks this protocol and did not
-/// refuse first.
+/// # Errors
+/// Returns the reason for the failure. The peer has been sent a refusal if the ends are incompatible and the peer
+/// speaks this protocol, unless it refused first.
 pub(super) async fn authenticate(
     mesh: &Mesh,
     role: Role,
