@@ -1,5 +1,10 @@
 //! Per-peer state of the view protocol: the peer's agreement, and the control messages that this node owes it.
 //!
+//! A *view* is the set of nodes that a node routes by. It changes in a *round*: the node sends `Leaving` to revoke its
+//! old view, collects the acknowledgements, commits, and *announces* the new view's hash. A node with members of a
+//! group is a *source* of it. It registers with the group's *router* by a *claim*, which the router stores as a *row*
+//! of its routing table. A *draining* node is handing the groups that it routes to the other nodes.
+//!
 //! A peer *agrees* with this node if its latest statement announces our view hash. Statements travel on two
 //! lanes and can be reordered, so [`Agreement`] is a last-writer-wins register ordered by the peer's
 //! versions. In particular, a delayed announcement cannot undo a later `Leaving`.
@@ -65,7 +70,7 @@ impl LeavingExchange {
         self.ack_due = self.ack_due.max(Some(round));
     }
 
-    /// Makes the `Leaving` of the current round due again.
+    /// Makes the `Leaving` of the current round due again, because the peer has not acknowledged it in time.
     pub(crate) fn retransmit(&mut self) {
         self.sent = 0;
     }
@@ -105,7 +110,8 @@ impl DrainNotice {
         true
     }
 
-    /// Records that the peer has begun a view change.
+    /// Records that the peer has begun a view change. The first round after `Draining` was sent is the first whose view
+    /// is certain to reflect the drain.
     pub(crate) fn handle_leaving(&mut self, round: u64) {
         if self.sent {
             self.first_informed_round.get_or_insert(round);
@@ -123,6 +129,7 @@ impl DrainNotice {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PeerRecord {
     pub(crate) peer: Peer,
+    /// The number of this connection, never reused, which keys the peer's rows in the routing table.
     pub(crate) slot: u32,
     pub(crate) suspect: bool,
     /// True if the peer is draining.
@@ -172,7 +179,7 @@ impl PeerRecord {
         self.drain_notice.is_confirmed_by(self.agreement)
     }
 
-    /// True until the peer has acknowledged the whole transfer of the last commit.
+    /// True until the peer has acknowledged the whole row transfer that this node's last view change began.
     pub(crate) fn has_transfer(&self) -> bool {
         self.outgoing.has_transfer()
     }

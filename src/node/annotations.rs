@@ -1,4 +1,5 @@
-//! The exclusions and headers of the single broadcasts in a batch.
+//! The exclusions and headers of the single broadcasts in a batch. An *exclusion* names a member that must not get the
+//! broadcast.
 //!
 //! Release 0.1.0 batches only broadcasts that have neither, and its message has no field for them. An *annotated*
 //! batch therefore has one header with an empty name, whose value is a table. Such a batch goes only to peers with
@@ -32,7 +33,7 @@ fn take<'a, T: Deserialize<'a>>(rest: &mut &'a [u8]) -> Option<T> {
 }
 
 impl<'a> Annotation<'a> {
-    /// Removes the first entry from `table`. Leaves it unchanged if that is malformed.
+    /// Removes the first entry from `table`. Leaves the table unchanged if the entry is malformed.
     fn take(table: &mut &'a [u8]) -> Option<Self> {
         let (place, start) = table.split_first()?;
         let mut rest = start;

@@ -1,4 +1,9 @@
 //! The node's interface to the [relay](super::relay): starting, receiving and acknowledging broadcasts.
+//!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. A *receipt* tells the caller that every recipient that is neither suspect nor down has
+//! acknowledged a broadcast. The broadcast has then *settled*. An origin's *low watermark* is its oldest broadcast that
+//! is still *open*, that is, waits for an acknowledgement.
 
 use bytes::Bytes;
 
@@ -30,7 +35,8 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.longest_round_trip())
     }
 
-    /// Records that a publisher's window is full, so that the transport soon suspects a holder that has stopped.
+    /// Sends a probe on each idle link, because a publisher's congestion window is full. The window may wait for a
+    /// holder that has stopped, and the transport suspects a peer only while a frame to it is outstanding.
     pub(crate) fn handle_full_window(&self) {
         self.relay.with(Relay::probe_peers);
     }
@@ -89,7 +95,7 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.abandon(seq));
     }
 
-    /// Floods the broadcasts that wait for `router`, which could not decode a frame.
+    /// Sends the broadcasts that wait for `router` directly to all peers, because the router could not decode a frame.
     pub(crate) fn handle_flood_request(&self, router: &Peer, wire: &mut impl Wire) {
         self.relay.with(|relay| relay.handle_flood_request(router, wire));
     }
@@ -104,7 +110,8 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.handle_selective(from, progress, self, wire));
     }
 
-    /// Returns how many of this node's acknowledged broadcasts have settled with this reach.
+    /// Returns how many of this node's acknowledged broadcasts have settled as targeted or as flooded, as `reach`
+    /// selects.
     pub(crate) fn settled_as(&self, reach: Reach) -> u64 {
         self.relay.with(|relay| relay.settled_as(reach))
     }
@@ -194,14 +201,15 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.receive(arrival, wire, now))
     }
 
-    /// Records that the local members have the broadcasts at `places` of a frame. Frames and places may
-    /// complete in any order. No-op if the frame's session has ended.
+    /// Records that the local members have the broadcasts at the indices `places` of a frame, so that they can be
+    /// acknowledged. Frames and places may complete in any order. No-op if the frame's session has ended.
     pub fn complete(&self, frame: &FrameId, places: Places) {
         self.relay.with(|relay| relay.complete(frame, places));
     }
 
     /// Returns the broadcasts of `origin` that this node has delivered or queued for its members, from the origin's low
-    /// watermark on. Returns `None` if it knows of none.
+    /// watermark on. Returns `None` if it knows of none. The driver uses the set to avoid reporting those broadcasts as
+    /// missed.
     pub(crate) fn delivered_from(&self, origin: &Peer) -> Option<DeliveredSet> {
         self.relay.with(|relay| relay.delivered_from(origin))
     }

@@ -1,5 +1,10 @@
 //! The source side of routing: local members, and the claims that register their groups with the routers.
 //!
+//! A node with members of a group is a *source* of it. It registers with the group's *router* by a *claim*, which the
+//! router stores as a *row* of its routing table; a *retraction* withdraws the claim. A *commit* installs a new view of
+//! the cluster, and with it a new ring of routers. A *transfer* then sends a router this node's groups: all that it
+//! routes (a *snapshot*), or those that have moved to it (a *delta*).
+//!
 //! Each group has its own state machine; a [`ClaimShard`] holds those of one shard.
 //!
 //! ```text
@@ -621,8 +626,9 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
-    /// Returns a version for a `NotHeld` message if the group is `Vacant`. The version is drawn under the
-    /// shard lock, so any later claim wins over the resulting tombstone.
+    /// Returns a version for a `NotHeld` message, which tells a router that its row for this node is stale, if the
+    /// group is `Vacant`. The version is drawn under the shard lock, so any later claim wins over the resulting
+    /// tombstone.
     pub(crate) fn not_held(&self, group: &[u8], ctx: &Context<'_>) -> Option<u64> {
         let vacant = !self.entries.contains_key(group);
         if !vacant && !ctx.settings.rules.breaks(Mutation::NotHeldWhileHeld) {
@@ -634,6 +640,7 @@ impl<M: Clone> ClaimShard<M> {
 
 // Internal helpers.
 impl<M: Clone> ClaimShard<M> {
+    /// Emits one retraction batch under a fresh version, and keeps it until `router` acknowledges it.
     fn flush_batch(&mut self, router: &Peer, groups: &[Group], ctx: &Context<'_>, output: &mut ShardOutput) {
         let version = ctx.versions.next();
         for group in groups {
@@ -672,6 +679,7 @@ impl<M: Clone> ClaimShard<M> {
         }
     }
 
+    /// Handles a due item of the `cooling` queue: queues the group's retraction if its cooldown has really ended.
     fn end_cooldown(&mut self, group: Group, ctx: &Context<'_>) {
         let Some(entry) = self.entries.get_mut(&group) else { return };
         entry.cooling = false;
@@ -705,7 +713,8 @@ impl<M: Clone> ClaimShard<M> {
         self.retracting.insert(group.clone());
     }
 
-    /// Removes the entry without a retraction. Used only by [`Mutation::LateClaimForgotten`].
+    /// Removes the entry without a retraction. Used only by [`Mutation::LateClaimForgotten`], a deliberate bug that the
+    /// checkers must find.
     fn forget(&mut self, group: &Group) {
         if let Some(index) = self.entries.get_index_of(group) {
             self.remove_at(index);

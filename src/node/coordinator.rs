@@ -1,5 +1,16 @@
 //! Group membership: the committed view, the two-phase view change and the node's status.
 //!
+//! A *view* is the set of nodes whose hash ring assigns a *router* to each group. A node with members of a group is a
+//! *source* of it. It registers with the group's *router* by a *claim*, which the router stores as a *row* of its
+//! routing table. Further terms:
+//!
+//! * A node is `Ready` when every other view member has *announced* the same view hash. Otherwise it *floods*: it sends
+//!   each broadcast to every connected peer.
+//! * After a commit, a *gather* passes over this node's groups and fills a *transfer* for each router: a *snapshot* of
+//!   all groups claimed there, or a *delta* of those that have moved there.
+//! * A *draining* node stays in the view but gives up its share of the ring. A *superseded* node has been replaced by a
+//!   later incarnation.
+//!
 //! There is no leader and no consensus. Each node derives its target view from its own connections, and nodes
 //! detect agreement by comparing view hashes.
 //!
@@ -92,7 +103,8 @@ pub(super) struct Gather {
 pub(super) struct FollowUp {
     /// Set by a commit: the gather to start in every claim shard, before the coordinator lock is released.
     pub(super) gather: Option<Arc<GatherPlan>>,
-    /// Set if the step published a `Ready` state; the node then restarts the sweep.
+    /// Set if the step published a `Ready` state; the node then restarts the sweep that removes stale rows from its
+    /// routing table.
     pub(super) became_ready: bool,
 }
 
@@ -111,7 +123,7 @@ pub(super) struct Coordinator {
     me: Peer,
     parameters: Parameters,
     rotation: HeartbeatRotation,
-    /// True once initial discovery has finished or the singleton timeout has expired.
+    /// True once initial discovery has finished, or the node has stopped waiting for it after `singleton_timeout`.
     settled: bool,
     draining: bool,
     superseded: bool,
@@ -227,7 +239,7 @@ impl Coordinator {
     /// Returns the peers that hold up the drain. Empty once each has announced a view in which this node
     /// drains, and has acknowledged its transfer. The views differ for as long as a link is broken.
     ///
-    /// A silent peer stalls the view change on every node. The nodes that only wait for it are not listed.
+    /// A silent peer stalls the view change on every node. The nodes that only wait for the silent peer are not listed.
     pub(super) fn drain_waiting_for(&self) -> Vec<NodeId> {
         if self.draining
             && let Some(round) = &self.round
@@ -383,8 +395,8 @@ impl Coordinator {
         self.republish(step);
     }
 
-    /// Treats a heartbeat as an announcement. Reports this node's view if the peer's keeps differing from it, and
-    /// requests a repair if the digests do.
+    /// Treats a heartbeat as an announcement. Sends the peer this node's view if the two views keep differing. Asks the
+    /// peer to resend its claims (a *repair*) if its digest of them keeps differing from this node's rows.
     pub(super) fn handle_heartbeat(
         &mut self,
         from: &Peer,
@@ -412,8 +424,8 @@ impl Coordinator {
         self.republish(step);
     }
 
-    /// Records the result of a digest scan and schedules heartbeats. `claim_digests` summarises our claims by
-    /// router; `table_digests` summarises our table by source slot.
+    /// Records the result of a digest scan and schedules heartbeats. `claim_digests` summarises our claims by router;
+    /// `table_digests` summarises our table by the source's connection number (`slot`).
     pub(super) fn schedule_heartbeats(
         &mut self,
         claim_digests: &BTreeMap<NodeId, Digest>,
@@ -433,6 +445,7 @@ impl Coordinator {
         }
     }
 
+    /// Handles a router's acknowledgement of transfer chunks, and asks the driver to send the next chunks or messages.
     pub(super) fn handle_data_ack(
         &mut self,
         from: &Peer,
@@ -785,7 +798,7 @@ impl<'a> Step<'a> {
     }
 }
 
-/// The view hash, weakened if the rules ask for a mutation.
+/// Returns the view hash. It omits a part of the view only if `rules` enable a deliberate bug for the checkers.
 fn hash_of(view: &View, ring: &RingConfig, rules: Rules) -> ViewHash {
     if rules.breaks(Mutation::NamesOnlyHash) {
         let anonymous = view.iter().map(|(p, s)| (Peer::new(p.node.clone(), Incarnation::MIN), s));

@@ -23,7 +23,8 @@ pub enum JoinStart<M> {
     Joined,
     /// The member was already in the group and keeps its earlier handle.
     AlreadyMember,
-    /// The join waits for the router to acknowledge the claim. The result arrives as [`Effect::Joined`].
+    /// The join waits for the router to acknowledge the claim, which registers this node for the group. The result
+    /// arrives as [`Effect::Joined`].
     Waiting,
     /// Initial discovery has not finished. Retry with the returned handle once it has.
     Unsettled(M),
@@ -39,7 +40,7 @@ pub enum JoinRefused {
         /// The router that the claim was last sent to.
         router: NodeId,
     },
-    /// This node is draining.
+    /// This node is draining: it is handing the groups that it routes to the other nodes.
     Draining,
     /// A later incarnation of this node has replaced it.
     Superseded,
@@ -59,12 +60,12 @@ pub enum Effect {
         /// `Ok` if the member is now in the group.
         result: Result<(), JoinRefused>,
     },
-    /// The published state has changed.
+    /// The published state (the node's view, status and connections) has changed.
     Changed,
-    /// A broadcast's receipt is available.
+    /// A broadcast's receipt is available: every recipient that is neither suspect nor down has acknowledged it.
     Settled(Settled),
-    /// Broadcasts are held for batching, or a lost peer's backlog remains: yield to the other runnable tasks, then call
-    /// [`super::Node::release`].
+    /// Broadcasts are held for batching, or some have yet to stop waiting for a disconnected peer: yield to the other
+    /// runnable tasks, then call [`super::Node::release`].
     Release,
     /// Capacity may have been freed: retry the broadcasts that were refused as busy.
     Room,
@@ -132,10 +133,12 @@ impl Effects {
         self.joined.push_back((ticket, result));
     }
 
+    /// Tells the driver to reload the node's published view, status and connections.
     pub(crate) fn changed(&mut self) {
         self.changed = true;
     }
 
+    /// Asks the driver to poll and send the messages for `peer`.
     pub(crate) fn transmit(&mut self, peer: &Peer) {
         if !self.transmit.contains(peer) {
             self.transmit.insert(peer.clone());
@@ -147,6 +150,7 @@ impl Effects {
         self.transmit.remove(peer);
     }
 
+    /// Asks the driver to run the node's background work.
     pub(crate) fn work(&mut self) {
         self.work = true;
     }

@@ -1,8 +1,9 @@
 //! A broadcast to several groups.
 //!
 //! It is one broadcast to the empty name, which no member can join. Its first header has an empty name, and holds the
-//! groups, each as a length and the bytes. The origin floods it, so each link carries the payload once, and only to
-//! peers with the `group-lists` capability. Gap records count it under each of its groups.
+//! groups, each as a length and the bytes. The origin sends it directly to every peer with the `group-lists`
+//! capability, so each link carries the payload once. The records of the broadcasts that a peer has missed count it
+//! under each of its groups.
 
 use bytes::Bytes;
 
@@ -36,7 +37,7 @@ pub(crate) fn encode(groups: &[Group]) -> Bytes {
     list.into()
 }
 
-/// Removes the first name from `list`. Leaves it unchanged if that is malformed.
+/// Removes the first name from `list`. Leaves the list unchanged if the name is malformed.
 fn take<'a>(list: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (name, rest) = postcard::take_from_bytes::<&[u8]>(list).ok()?;
     if name.is_empty() {
@@ -65,7 +66,8 @@ impl NewCast {
     }
 
     /// Returns a *fence*: an empty broadcast to `group` that no member receives. It is ordered behind this origin's
-    /// earlier broadcasts to the group, so a flood that starts after its receipt cannot overtake them.
+    /// earlier broadcasts to the group, so a broadcast to several groups that starts after the fence has completed
+    /// cannot overtake them.
     pub(crate) fn fence(me: &Peer, group: Group) -> Self {
         let except = Some(MemberId::new(me.clone(), FENCE_MEMBER));
         let audience = Audience::Node(me.clone());

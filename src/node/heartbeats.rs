@@ -1,4 +1,9 @@
 //! Heartbeats: which peers get one, and when a received one leads to a repair or to a report of this node's view.
+//!
+//! A node *claims* each group that has members on it at the group's router, which stores the claim as a *row*. A
+//! heartbeat carries a *digest* of the sender's claims at the receiver, with one checksum per hash *bucket*. In a
+//! *repair*, the sender resends the buckets that differ from the receiver's rows. A node is `Ready` when all its peers
+//! have announced the same view of the cluster.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +56,7 @@ pub(crate) struct DigestExchange {
 }
 
 impl DigestExchange {
-    /// Records that the peer accepts a summary in place of an unchanged digest.
+    /// Records that the peer accepts a one-bucket summary in place of an unchanged digest.
     pub(crate) fn enable_summaries(&mut self) {
         self.repeats.enable();
     }
@@ -68,7 +73,8 @@ impl DigestExchange {
         self.table[1] = Some(digest);
     }
 
-    /// Discards the digests of the routing table. Those taken while a transfer fills it are not comparable.
+    /// Discards the digests of the routing table. Those taken while the peer is still transferring its rows are not
+    /// comparable with the peer's.
     pub(crate) fn forget_table_digests(&mut self) {
         self.table = [None, None];
     }

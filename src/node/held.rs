@@ -1,7 +1,7 @@
-//! The groups of one claim shard that have members: their number, and their order while a caller lists them.
+//! The groups of one shard that have local members: their number, and their order while a caller lists them.
 //!
-//! The sorted index exists from the first page of a listing until [`IDLE_TIME`] after the last. Joins and leaves keep it
-//! exact meanwhile, so a page costs only its own names, and a node that lists nothing pays nothing.
+//! The sorted index exists from the first page of a listing until [`IDLE_TIME`] after the last. Joins and leaves keep
+//! it exact meanwhile, so a page costs only its own names, and a node that lists nothing pays nothing.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

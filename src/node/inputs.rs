@@ -9,7 +9,8 @@ use super::{Node, Time};
 use crate::types::Peer;
 
 impl<M: Clone> Node<M> {
-    /// Starts draining: the node refuses joins and hands its ring tokens to the other nodes. Irreversible.
+    /// Starts draining: the node refuses joins and gives up its tokens on the hash ring, so that the other nodes take
+    /// over the groups that it routes. Irreversible.
     pub fn drain(&self, now: Time) {
         self.step(now, |coordinator, step| coordinator.drain(step));
     }
@@ -36,7 +37,8 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.handle_peer_up(&peer, wire));
         let slot = u32::try_from(self.slots.next()).unwrap_or(u32::MAX);
         self.step(now, |coordinator, step| {
-            // The outbox must exist before a claim can be routed to the peer.
+            // The peer's outbox must exist before the peer can become a router, because a join queues its claim (the
+            // registration of its group) there.
             self.outboxes.with(|outboxes| outboxes.open(&peer, slot));
             coordinator.handle_peer_up(&peer, slot, step);
         });
@@ -55,8 +57,8 @@ impl<M: Clone> Node<M> {
         self.step(now, |coordinator, step| coordinator.handle_suspect(peer, false, step));
     }
 
-    /// Handles the loss of a peer: invalidates its rows and its agreement, and drops the messages queued for
-    /// it.
+    /// Handles the loss of a peer: invalidates its rows in the routing table and its agreement with this node's view,
+    /// and drops the messages queued for it.
     pub fn handle_peer_down(&self, peer: &Peer, wire: &mut impl Wire, now: Time) {
         self.step(now, |coordinator, step| {
             // One store publishes both the lost connection and the status, so a reader never sees `Ready`

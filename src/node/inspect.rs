@@ -1,6 +1,10 @@
 //! Read-only views of a node's tables, for summaries, diagnostics and tests.
 //!
 //! Shards are locked one at a time, so no result is an atomic snapshot.
+//!
+//! A node with members of a group is a *source* of it. It registers with the group's *router* by a *claim*, which the
+//! router stores as a *row* of its routing table. A *retraction* withdraws the claim, after a *cooldown* without
+//! members, and leaves a tombstone.
 
 use super::{Node, Time};
 use crate::types::{Group, NodeId, Peer, VisitGroups};
@@ -22,7 +26,8 @@ pub struct Counts {
 }
 
 impl<M: Clone> Node<M> {
-    /// Returns the recorded holders of `group`, sorted, including this node if it has members.
+    /// Returns the nodes that the routing table lists with members of `group`, sorted, including this node if it has
+    /// members.
     ///
     /// For diagnostics only: unlike [`Node::targets`], this does not check that the table is complete.
     pub fn occupancy(&self, group: &[u8]) -> Vec<NodeId> {
@@ -62,8 +67,8 @@ impl<M: Clone> Node<M> {
         all
     }
 
-    /// Passes each shard's groups with local members to `visit`, in order from the name after `after`. `visit` runs under
-    /// the shard's lock.
+    /// Passes each shard's groups with local members to `visit`, in order from the name after `after`. `visit` runs
+    /// under the shard's lock.
     pub(crate) fn visit_groups(&self, after: &[u8], now: Time, visit: &mut VisitGroups<'_>) {
         for shard in &self.claims {
             shard.with(|shard| visit(&mut shard.held_after(after, now)));
@@ -87,19 +92,20 @@ impl<M: Clone> Node<M> {
         all
     }
 
-    /// Returns the version of this node's current announcement. Claims and retractions with a lower version
-    /// predate the last commit or cancelled round.
+    /// Returns the version with which this node announces its current view. Claims and retractions with a lower version
+    /// predate the last view change, whether that was committed or cancelled.
     pub fn announced(&self) -> u64 {
         self.coordinator.with(|coordinator| coordinator.announced())
     }
 
-    /// Returns the peers that hold up this node's drain. Empty once the drain is complete.
+    /// Returns the peers that hold up this node's drain, the handover of the groups that it routes. Empty once the
+    /// drain is complete.
     pub fn drain_waiting_for(&self) -> Vec<NodeId> {
         self.coordinator.with(|coordinator| coordinator.drain_waiting_for())
     }
 
-    /// Returns the number of this node's open broadcasts, and the number of frames that it is relaying for
-    /// other origins.
+    /// Returns the number of this node's broadcasts that still wait for a peer, and the number of frames that it is
+    /// relaying for other origins.
     pub fn in_flight(&self) -> (usize, usize) {
         self.relay.with(|relay| (relay.open(), relay.serving()))
     }

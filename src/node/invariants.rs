@@ -17,6 +17,7 @@ impl<M: Clone> Node<M> {
         self.check_up_to(usize::MAX)
     }
 
+    /// Runs all checks, but skips the claim shards with more than `size` groups.
     fn check_up_to(&self, size: usize) -> Result<(), String> {
         self.relay
             .with(|relay| relay.check_invariants())
@@ -33,6 +34,7 @@ impl<M: Clone> Node<M> {
         })
     }
 
+    /// Panics in a debug build if an invariant is broken. No-op in a release build.
     #[inline]
     pub(super) fn debug_check(&self) {
         #[cfg(debug_assertions)]

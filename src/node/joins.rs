@@ -1,4 +1,8 @@
 //! Group membership: joins and leaves on this node, and the claims and retractions that they cause at routers.
+//!
+//! A node with members of a group is a *source* of it. It registers with the group's *router* by a *claim*, which the
+//! router stores as a *row* of its routing table. A *retraction* withdraws the claim. A *claim shard* has the local
+//! members and the claim state of the groups that hash to it.
 
 use super::claims::{Admission, Context, OutgoingClaim, OutgoingRetract, ShardOutput};
 use super::{JoinRefused, JoinStart, LocalMembers, Node, Published, Ticket, Time};
@@ -51,8 +55,8 @@ impl<M: Clone> Node<M> {
         let mut output = ShardOutput::default();
         let shard = self.claim_shard(group.as_bytes());
         let start = shard.with(|shard| {
-            // Load the ring under the shard lock. A join that sees the old ring then precedes the shard's
-            // gather, which moves the group to its new router.
+            // Load the ring under the shard lock. A join that sees the old ring then precedes the shard's pass after
+            // the view change (the gather), which moves the group to its new router.
             let published = self.published.load();
             if published.superseded {
                 return JoinStart::Refused(JoinRefused::Superseded);
@@ -96,6 +100,7 @@ impl<M: Clone> Node<M> {
         handle
     }
 
+    /// Handles a router's acknowledgement of `Claims` messages, and completes the joins that wait for those claims.
     pub(super) fn handle_claims_ack(&self, from: &Peer, calls: &[u64], now: Time) {
         let mut done = Vec::new();
         self.to_outbox(from, |outbox| done = outbox.claims_acknowledged(calls));
@@ -112,6 +117,7 @@ impl<M: Clone> Node<M> {
         self.debug_check();
     }
 
+    /// Handles a router's acknowledgement of retraction batches, so that their shards can forget the groups.
     pub(super) fn handle_retract_ack(&self, from: &Peer, versions: &[u64], now: Time) {
         for version in versions {
             let mut shard = None;
@@ -124,7 +130,8 @@ impl<M: Clone> Node<M> {
         self.debug_check();
     }
 
-    /// Reports a stale row to `router` after a targeted broadcast found no local member (read repair).
+    /// Reports a stale row to `router` after a broadcast that it sent here by its table found no local member (read
+    /// repair).
     ///
     /// Has no effect while the group has claim state, because the row is then intended or already being
     /// retracted.
@@ -179,6 +186,7 @@ impl<M: Clone> Node<M> {
 
 // As a router.
 impl<M: Clone> Node<M> {
+    /// Writes a row for each group that source `from` claims, and queues the acknowledgement.
     pub(super) fn handle_claims(&self, from: &Peer, call: u64, claims: &[(Group, u64)], now: Time) {
         let Some(slot) = self.slot_of(from) else { return };
         for (group, version) in claims {
@@ -187,6 +195,7 @@ impl<M: Clone> Node<M> {
         self.to_outbox(from, |outbox| outbox.acknowledge_claims(call));
     }
 
+    /// Writes a tombstone for each group that source `from` retracts, and queues the acknowledgement.
     pub(super) fn handle_retract(&self, from: &Peer, version: u64, groups: &[Group], now: Time) {
         let Some(slot) = self.slot_of(from) else { return };
         for group in groups {

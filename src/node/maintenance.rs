@@ -1,5 +1,9 @@
 //! The timers and the pending tasks of the periodic background work: table sweeps, digest scans and repair scans.
 //!
+//! A *sweep* removes stale rows from the routing table. A *digest scan* computes the anti-entropy checksums for the
+//! next heartbeats. A *repair scan* collects the groups that a router has asked this node to resend because its
+//! checksums differ.
+//!
 //! Each task is an incremental scan that can be resumed after the shard lock was released. At most one sweep,
 //! one digest scan and one repair scan per peer are scheduled at a time. The `rebalance` module runs the
 //! steps.
@@ -13,7 +17,7 @@ use crate::types::NodeId;
 
 /// The result of [`Maintenance::handle_timeout`].
 pub(super) struct DueTimers {
-    /// The queued retractions must be sent.
+    /// The queued retractions, which unregister this node from groups that it no longer has members of, must be sent.
     pub(super) flush: bool,
     /// A sweep or a digest scan was scheduled, so the driver must call [`Node::work`](super::Node::work).
     pub(super) background_work: bool,

@@ -1,5 +1,10 @@
 //! The messages of the routing protocol.
 //!
+//! A node with members of a group is a *source* of it. It registers with the group's *router* by a *claim*, which the
+//! router stores as a *row* of its routing table. A source is also called a *holder*. A broadcast goes from its
+//! *origin* to the router, and from there to the holders. A *view* is the set of nodes whose hash ring assigns the
+//! routers, and a *round* is one attempt to change it.
+//!
 //! [`Message`] travels on the control and bulk lanes, [`DataMessage`] on the data lane. Each lane is FIFO,
 //! but lanes can overtake each other. The link identifies the sending [`Peer`], so a version is transmitted
 //! as a bare sequence number of that incarnation.
@@ -44,12 +49,12 @@ pub struct Bucket {
 /// A control message. All kinds use the control lane except [`Message::Data`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Message {
-    /// Prepares a view change. The receiver must stop counting the sender as agreeing, then acknowledge.
+    /// Prepares a view change. The receiver must stop counting the sender as agreeing with its view, then acknowledge.
     Leaving {
         /// The sender's version that identifies the round.
         round: u64,
     },
-    /// Confirms that the sender has revoked the receiver's agreement.
+    /// Answers `Leaving`: the sender no longer counts the receiver as agreeing with its view.
     LeavingAck {
         /// The round from the `Leaving` message.
         round: u64,
@@ -75,8 +80,8 @@ pub enum Message {
         /// of all its hashes.
         digest: Vec<Bucket>,
     },
-    /// Declares that the sender is draining. It remains a view member, source and origin, but gives up its
-    /// ring tokens.
+    /// Declares that the sender is draining: it gives up its tokens on the hash ring, so that other nodes take over the
+    /// groups that it routes. It stays in the view, and still receives and starts broadcasts.
     Draining,
     /// One chunk of a row transfer, sent on the bulk lane. The receiver applies chunks in index order.
     Data {
@@ -156,7 +161,7 @@ pub enum Message {
 /// frames.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Progress {
-    /// Cumulative acknowledgement: all frames up to and including this hop number have been handled.
+    /// Cumulative acknowledgement: all frames up to and including this frame number have been handled.
     pub hop: u64,
     /// The sender's results, as router, for broadcasts that the receiver originated.
     pub routed: Vec<Routed>,
@@ -265,8 +270,8 @@ pub enum DataMessage<C = Cast> {
         cast: C,
         /// The origin's view hash. The router floods unless it is `Ready` with the same hash.
         hash: ViewHash,
-        /// For a hot group, a checksum of the holders that the origin sends to directly. The router then
-        /// verifies that set instead of forwarding.
+        /// A checksum of the holders that the origin sends to directly, as it does for a group that it broadcasts to
+        /// often. The router then verifies that set instead of forwarding.
         sent_to: Option<PeersMark>,
     },
     /// From a router or an origin: deliver this broadcast to the local members.
@@ -502,7 +507,8 @@ impl Cast {
         self.lengths.get(places).unwrap_or_default().iter().map(|length| *length as usize).sum()
     }
 
-    /// Returns the headers for the [part](Cast::part) at `places`.
+    /// Returns the headers for the [part](Cast::part) at `places`. A table of per-broadcast headers is reduced to those
+    /// broadcasts and renumbered.
     fn headers_of(&self, places: Places) -> Vec<(String, Bytes)> {
         if self.annotation_table().is_none() {
             return self.headers.clone();

@@ -1,5 +1,9 @@
 //! One shard of the routing table: the remote sources of each group.
 //!
+//! A *source* is a node with members of a group. It registers the group here by a *claim* or in a bulk *transfer*, and
+//! unregisters it by a *retraction*. A *slot* is the number that this node gives a connection. The *sweep* is the
+//! table's periodic garbage collection.
+//!
 //! A row is a last-writer-wins register keyed by group and connection slot. The higher version wins, and a
 //! tombstone wins a tie. Writes are therefore commutative and idempotent: claims, retractions and transfers
 //! give the same table in any arrival order. A retraction writes a tombstone instead of deleting the row, so
@@ -153,8 +157,9 @@ impl OccupancyShard {
         wins
     }
 
-    /// Replaces the slot's rows older than `version` with tombstones of that version, in the groups selected
-    /// by `matches`.
+    /// Replaces the slot's rows older than `version` with tombstones of that version, in the groups selected by
+    /// `matches`. Called after a source has sent a complete list of those groups, to remove the rows that the list did
+    /// not renew.
     pub(crate) fn tombstone_older(
         &mut self,
         slot: u32,
@@ -229,7 +234,8 @@ impl OccupancyShard {
         to
     }
 
-    /// Removes a row without leaving a tombstone. Used only by [`Mutation::DeleteInsteadOfTombstone`].
+    /// Removes a row without leaving a tombstone. Used only by [`Mutation::DeleteInsteadOfTombstone`], a deliberate bug
+    /// that the checkers must find.
     fn delete(&mut self, group: &Group, slot: u32, version: u64) -> bool {
         let Some(rows) = self.rows.get_mut(group.as_bytes()) else { return false };
         let Some(at) = rows.iter().position(|row| row.slot == slot && row.version() <= version) else {

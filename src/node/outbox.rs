@@ -1,12 +1,14 @@
 //! Per-connection queues for claims, retractions, their acknowledgements and `NotHeld` reports.
 //!
+//! A *claim* registers this node with a group's router, which stores it as a *row*, and a *retraction* withdraws it. A
+//! `NotHeld` report tells a router that its row for this node is stale. A *call* is one `Claims` message.
+//!
 //! Claims are batched into requests and retransmitted until acknowledged; duplicates are harmless, because
 //! row writes are idempotent. Retractions are only tracked here: on a timeout, the claim shard reissues them.
 //! Both have a window that limits the unacknowledged messages, and both are split by size to fit the
 //! transport's frame limit.
 //!
-//! An outbox is dropped with its connection. The commit that follows reissues the pending claims and
-//! retractions.
+//! An outbox is dropped with its connection. The view change that follows reissues the pending claims and retractions.
 
 use std::collections::{BTreeMap, VecDeque};
 

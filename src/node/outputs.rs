@@ -7,11 +7,12 @@ use super::relay::{Confirmed, Relay};
 use super::{Effect, Node, NodeEvent, Time};
 use crate::types::{Group, Lane, Peer};
 
-/// The crate's own form of an [`Effect`], with details that the released enum cannot carry.
+/// The crate's own form of an [`Effect`], with details that the public enum cannot gain without a breaking change.
 #[derive(Debug)]
 pub(crate) enum Action {
     Effect(Effect),
-    /// An [`Effect::Settled`], with the peers that the broadcast skipped.
+    /// An [`Effect::Settled`], with the recipients that the broadcast did not wait for because they were suspect or
+    /// unreachable.
     Receipt(Confirmed),
     /// An [`Effect::Transmit`] for acknowledgements of broadcasts, which a caller is waiting for.
     Acknowledge(Peer),

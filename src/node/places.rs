@@ -1,4 +1,4 @@
-//! A set of positions in a batch of broadcasts.
+//! A set of positions in a batch of broadcasts. A *place* is the index of one broadcast in its batch.
 
 use std::fmt;
 use std::ops::{BitAnd, BitOr, Range, Sub};
@@ -72,7 +72,8 @@ impl Places {
         (a.count_ones() + b.count_ones() + c.count_ones() + d.count_ones()) as usize
     }
 
-    /// Maps indices into a part of a batch back to the batch. `self` is the set that the part was made of.
+    /// Maps indices into a part of a batch back to the batch. `self` is the set that the part was made of. A router
+    /// needs this when a peer acknowledges a frame that had only some of a batch's broadcasts.
     pub(super) fn select(self, in_part: Self) -> Self {
         if in_part.is_empty() {
             return Self::NONE;

@@ -2,6 +2,9 @@
 //!
 //! The coordinator replaces the whole value atomically (read-copy-update). A reader therefore always sees a
 //! status, view, ring and connection list that belong together.
+//!
+//! A *view* is the set of nodes whose hash ring assigns a *router* to each group. The router's table lists the group's
+//! *sources* (or *holders*): the nodes with members of it. To *flood* is to send to every connected peer.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -56,7 +59,7 @@ pub struct Published {
     pub me: Peer,
     /// Whether this node routes by its tables or floods.
     pub status: Status,
-    /// The committed view. During a round it differs from `connected`.
+    /// The committed view. While a view change is being prepared, it differs from `connected`.
     pub view: View,
     /// The hash of `view` and the ring parameters.
     pub hash: ViewHash,
@@ -70,7 +73,8 @@ pub struct Published {
     pub slots: Arc<[(u32, u32)]>,
     /// True once initial discovery has finished or timed out. Joins are deferred until then.
     pub settled: bool,
-    /// True once this node has started draining. It then refuses joins.
+    /// True once this node has started draining, that is, handing the groups that it routes to the other nodes. It then
+    /// refuses joins.
     pub draining: bool,
     /// True once a later incarnation of this node has been seen. It then refuses joins and is never `Ready`.
     pub superseded: bool,

@@ -1,5 +1,16 @@
 //! Applies incoming row transfers, and runs the background work: gather, sweep, repair and digest scan.
 //!
+//! A node with members of a group is a *source* of it. It registers with the group's *router* by a *claim*, which the
+//! router stores as a *row* of its routing table. Further terms:
+//!
+//! * A *transfer* sends a router a source's groups in chunks: all of them (a *snapshot*), those that a view change has
+//!   moved to the router (a *delta*), or those in the hash buckets that the router has asked for (a *repair*).
+//! * A source's *agreement* is its announcement of this node's view. With every peer's agreement, this node is `Ready`
+//!   and routes by its table.
+//! * A *gather* is the pass over this node's groups after a view change, which collects the groups that each router
+//!   must be sent.
+//! * A *sweep* removes stale rows. A *digest scan* computes the anti-entropy checksums that heartbeats carry.
+//!
 //! # Transfers
 //!
 //! A router writes a chunk's rows first and records the source's agreement last, so a `Ready` router never
@@ -60,8 +71,8 @@ impl<M: Clone> Node<M> {
         }
     }
 
-    /// Returns `true` if `chunk` is the next one expected. Otherwise repeats the cumulative acknowledgement
-    /// of its transfer, if there is one, in case the sender missed it.
+    /// Returns `true` if `chunk` is the next one expected of a snapshot or delta. Otherwise repeats the cumulative
+    /// acknowledgement of its transfer, if there is one, in case the sender missed it.
     fn accept_round(&self, from: &Peer, chunk: &ReceivedChunk, now: Time) -> bool {
         self.step(now, |coordinator, step| {
             let Some(record) = coordinator.record(from) else { return false };
@@ -95,14 +106,16 @@ impl<M: Clone> Node<M> {
         });
     }
 
+    /// Turns a source's rows that are older than transfer `round` into tombstones, in the groups that `matches`
+    /// selects. The transfer listed all of those groups that the source still claims.
     fn tombstone_older(&self, slot: u32, round: u64, now: Time, matches: impl Fn(&Group) -> bool) {
         for shard in &self.occupancy {
             shard.with(|shard| shard.tombstone_older(slot, round, now, &matches));
         }
     }
 
-    /// Schedules a scan for the requested buckets, unless our view differs or data for that peer is already
-    /// pending.
+    /// Handles a router's request to resend this node's claims in some digest buckets. Schedules a scan for them,
+    /// unless our view differs or data for that peer is already pending.
     pub(super) fn handle_repair_request(&self, from: &Peer, hash: ViewHash, mut buckets: Vec<u8>) {
         let wanted = self.coordinator.with(|coordinator| {
             let in_same_view = coordinator.is_stable_in(hash);

@@ -1,4 +1,9 @@
 //! Incremental scans over a node's shards, for anti-entropy. Each step locks one shard for a bounded number of groups.
+//!
+//! A node *claims* each group that has members on it at the group's router, which stores the claim as a *row*. A
+//! *digest* has one checksum per hash *bucket* of such groups, and heartbeats carry it. In a *repair*, a node resends
+//! its claims in the buckets that differ from the router's rows. A *slot* is the number that this node gives a
+//! connection, and is never reused.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +91,7 @@ impl DigestScan {
         let published = published.load();
         let at = shard.with_fairly(|shard| {
             shard.visit(self.rows_cursor.at, limit, |group, row| {
-                // Rows of groups that are routed elsewhere are left to the sweep.
+                // Rows of groups that are routed elsewhere are left to the table's garbage collection.
                 if row.present() && *published.router(group.as_bytes()) == published.me {
                     self.table_digests.entry(row.slot).or_default().add(group);
                 }

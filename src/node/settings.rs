@@ -13,12 +13,12 @@ pub struct Settings {
     pub ring: RingConfig,
     /// The number of lock shards for groups. May differ between nodes.
     pub shards: usize,
-    /// How long a group stays claimed after its last member leaves. Does not apply to groups that this node
-    /// routes itself.
+    /// How long a group stays claimed (registered with its router) after its last member leaves. Does not apply to
+    /// groups that this node routes itself.
     pub vacancy_cooldown: Time,
-    /// The interval at which queued retractions are sent.
+    /// The interval at which queued retractions, which withdraw claims, are sent.
     pub flush_interval: Time,
-    /// The interval between digest scans and the heartbeats that follow them.
+    /// The interval of the heartbeats, and of the scans that compute their anti-entropy digests.
     pub heartbeat_interval: Time,
     /// The time after startup at which the node stops waiting for discovery and accepts joins, even without
     /// peers.
@@ -29,20 +29,21 @@ pub struct Settings {
     pub join_timeout: Time,
     /// The minimum lifetime of a tombstone, and of the unused deduplication window of a disconnected origin.
     pub tombstone_ttl: Time,
-    /// The interval between sweeps of the routing table.
+    /// The interval between sweeps, which remove stale rows from the routing table.
     pub sweep_interval: Time,
-    /// Twice the number of open broadcasts per destination. Also limits their distance from the low watermark.
+    /// Twice the number of broadcasts that may wait for one destination's acknowledgement. Also limits how far a new
+    /// sequence number may be ahead of the oldest unacknowledged broadcast.
     pub dedupe_window: u64,
     /// The bytes of payloads, headers and group names that an origin retains per destination. A single broadcast
     /// may exceed it.
     pub max_unacknowledged: usize,
-    /// The number of open broadcasts at which new ones are held for batching.
+    /// The number of unacknowledged broadcasts at which new ones are held for batching.
     pub run_from: usize,
-    /// The number of consecutive broadcasts to one group, in one batch or one timer tick, at which the
-    /// origin starts sending directly to that group's holders.
+    /// The number of consecutive broadcasts to one group, in one batch or one timer tick, at which the origin starts
+    /// sending directly to the nodes with members of that group, instead of through its router.
     pub hot_from: usize,
-    /// The number of groups that one gather or sweep step visits. Digest and repair scans visit four times as
-    /// many.
+    /// The number of groups that one step visits, in a sweep or in the pass that moves groups to new routers after a
+    /// view change. Digest and repair scans visit four times as many.
     pub work_step: usize,
     /// The maximum number of groups in one transfer chunk.
     pub chunk_groups: usize,

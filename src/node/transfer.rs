@@ -1,5 +1,10 @@
 //! The sending side of row transfers, by which a source gives a router the groups that it claims there.
 //!
+//! A *source* is a node with members of a group. It *claims* the group at the group's *router*, which stores a *row*
+//! for it. When the source *commits* a new view of the cluster, a pass over its groups (the *gather*) fills one
+//! transfer per router: a *snapshot* of all its claims there, or a *delta* of those that have moved there. A *repair*
+//! resends the claims that anti-entropy has found to differ.
+//!
 //! A transfer uses go-back-N with cumulative acknowledgements. Once cut, a chunk keeps its index, contents
 //! and `last` flag across retransmissions.
 
@@ -67,8 +72,8 @@ impl OutgoingTransfers {
         transfer.can_send(limits.groups)
     }
 
-    /// Records that no more groups will be added. An empty transfer is dropped in favour of a plain announcement,
-    /// unless it replaces an unfinished one that the router may have applied in part.
+    /// Records that no more groups will be added. An empty transfer is dropped in favour of a plain announcement of the
+    /// new view, unless it replaces an unfinished one that the router may have applied in part.
     pub(crate) fn end_gather(&mut self) {
         let Some(transfer) = &mut self.transfer else { return };
         transfer.complete = true;
@@ -85,7 +90,8 @@ impl OutgoingTransfers {
         self.repair = Some(Box::new(repair));
     }
 
-    /// Handles the fields of a [`Message::DataAck`].
+    /// Handles a router's [`Message::DataAck`]: frees the first `chunks` chunks of transfer `round`, and ends the
+    /// transfer if the router has applied all of it.
     pub(crate) fn handle_ack(&mut self, round: u64, chunks: u32, complete: bool, now: Time) -> AckOutcome {
         let Some(transfer) = &mut self.transfer else { return AckOutcome::Ignored };
         if transfer.round != round {

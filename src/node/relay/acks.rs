@@ -1,12 +1,19 @@
 //! Builds and applies the acknowledgement messages of a link, cumulative and selective.
 //!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. A frame's number on its link is called its `hop`.
+//!
 //! A cumulative acknowledgement covers the frames up to the first undelivered one. Beyond that, a node acknowledges
 //! selectively, for each broadcast of a frame. A duplicate is acknowledged only after its first copy has been
 //! delivered. A router acknowledges a lone broadcast of up to 2 KiB in its response, unless the origin's next frame or
 //! a timer tick comes first.
 //!
-//! A router responds when all holders have a batch. It reports earlier if some of the batch's groups are complete, or
-//! if a holder is slow: more than a sixteenth of a budget, or 1 MiB, is unacknowledged there.
+//! A router responds when all holders have a batch. It sends an *interim result* before that if some of the batch's
+//! groups are complete, or if a holder is slow: more than a sixteenth of the per-peer limit on unacknowledged
+//! broadcasts, or 1 MiB, is unacknowledged there.
+//!
+//! A selective message also carries *holder lookups*: an origin's queries for the holders of a group, and the router's
+//! replies.
 
 use crate::node::message::{Interim, Message, Progress, SelectiveProgress};
 use crate::node::outputs::Outbound;
@@ -119,6 +126,8 @@ impl Relay {
         self.handle_acks(from, std::mem::take(&mut message.progress), Some(&mut message), wire);
     }
 
+    /// Applies one message from `from`: first its acknowledgements of frames, then its interim results, its responses
+    /// as router and its lookup replies. Then sends the frames that were waiting for capacity.
     fn handle_acks(
         &mut self,
         from: &Peer,

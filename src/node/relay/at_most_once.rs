@@ -1,7 +1,8 @@
 //! At-most-once broadcasts at their origin: one attempt per peer, with no retention and no receipt.
 //!
-//! They are batched like acknowledged ones, but separately for each link, because no batch outlives its frame. A
-//! link holds at most one batch to route and one to deliver, which precede its `unsent` queue.
+//! They are batched like acknowledged ones, but separately for each link, because no batch outlives its frame. A link
+//! holds back at most two batches for more broadcasts: one that the peer is to forward as router, and one that it is to
+//! deliver. They are sent before its `unsent` queue of acknowledged broadcasts.
 
 use super::batch::{fits, is_annotated, is_small};
 use super::budget::Blocker;
@@ -40,7 +41,8 @@ impl Relay {
         Ok(id)
     }
 
-    /// Sends the next broadcast to one peer, or adds it to a batch of that link.
+    /// Sends `broadcast` to one peer under the next sequence number, or adds it to a batch of that link. The caller
+    /// consumes the number.
     fn offer(
         &mut self,
         broadcast: &NewCast,

@@ -3,8 +3,12 @@
 //! It can reach hundreds of thousands of batches, so no input walks all of it. When a peer disconnects, the relay gives
 //! up on that peer for a limited number of batches in each [`Relay::release`], and other broadcasts pass in between.
 //!
-//! Invariant: the relay has given up on a peer for all batches before that peer has a link again. The gap report for
-//! the peer is then complete.
+//! Invariant: the relay has given up on a peer for all batches before that peer has a link again. The report that tells
+//! the peer which broadcasts it has missed is then complete.
+//!
+//! A batch is *open* while this node, its origin, retains it. It has its *receipts*, which tell the callers that it is
+//! done, once every responsive recipient has acknowledged it. To *give up* on a peer is to stop waiting for its
+//! acknowledgement, and to record the batch as missed by it.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -56,7 +60,8 @@ impl Relay {
         self.give_up_backlog(wire);
     }
 
-    /// Gives up on one lost peer for a limited number of batches, and requests another release if work remains.
+    /// Gives up on one lost peer for a limited number of batches, and asks the driver to call `Relay::release` again if
+    /// work remains.
     pub(super) fn give_up_backlog(&mut self, wire: &mut impl Wire) {
         self.give_up_lost_peer(0, self.budget.backlog_step(), wire);
         if !self.backlog.lost.is_empty() {
@@ -64,7 +69,7 @@ impl Relay {
         }
     }
 
-    /// Gives up on the lost `peer` for all remaining batches at once.
+    /// Gives up on the lost `peer` for all remaining batches at once, as must happen before it gets a new link.
     pub(super) fn finish_backlog(&mut self, peer: &Peer, wire: &mut impl Wire) {
         if let Some(index) = self.backlog.lost.iter().position(|lost| lost.peer == *peer) {
             self.give_up_lost_peer(index, usize::MAX, wire);

@@ -8,6 +8,11 @@
 //! its links. Later ones are appended until the driver calls [`Relay::release`], which it does after yielding
 //! to the other runnable tasks. A batch thus never waits for a broadcast that may not come.
 //!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. A batch is *sealed* once no broadcast can be appended. It is *annotated* if one of its
+//! broadcasts has headers or an excluded member, which needs an encoding that not every release can read. A *deferred*
+//! batch is unsent because its group's earlier broadcasts are in flight on another path.
+//!
 //! # Invariants
 //!
 //! * A broadcast is appended only if it would take the same path on its own: the same router and view hash,
@@ -130,8 +135,8 @@ impl Batching {
 }
 
 impl Relay {
-    /// Handles the news of whether `peer` `reads` annotated batches. Such batches that this node has queued for it as
-    /// router are sent if it does, and are otherwise left to their origins.
+    /// Handles the capabilities of `peer`: `reads` is true if it can decode annotated batches. Such batches that this
+    /// node has queued for it as router are sent if it does, and are otherwise left to their origins.
     pub(super) fn handle_annotation_support(&mut self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
         let Some(link) = self.link(peer) else { return };
         if link.has_annotated_forward() {
@@ -143,7 +148,8 @@ impl Relay {
     /// True if this broadcast may be held or appended to a held batch.
     pub(super) fn may_batch(&self, broadcast: &NewCast, plan: &Plan) -> bool {
         let first_link = || plan.frames.first().and_then(|(peer, _)| self.link(peer));
-        // A batch may have to skip a stalled peer. A held batch cannot, because it is queued on its links at once.
+        // A batch may have to skip a stalled peer, one that has been suspect for too long. A held batch cannot, because
+        // it is queued on its links at once.
         let is_stalled = |peer: &Peer| self.link(peer).is_some_and(Link::is_stalled);
         plan.reach == Reach::Targeted
             && self.open.load().count >= self.batching.threshold
@@ -184,7 +190,8 @@ impl Relay {
     /// could miss a member that has joined since it was started.
     pub(super) fn append_to_held(&mut self, broadcast: &NewCast, plan: &Plan) -> Option<BroadcastId> {
         let first = match plan.router() {
-            // A hot group has its own batch, because other batches go to other holders.
+            // A group whose holders this node sends to directly has its own batch, because other batches go to other
+            // holders.
             Some((_, RouteRequest { sent_to: Some(_), .. })) => self.hot.held_batch(&broadcast.group)?,
             Some((router, request)) => self.last_held(router, FrameKind::Route(request))?,
             None => {
@@ -271,7 +278,8 @@ impl Relay {
         id
     }
 
-    /// Sends the batches that are held for more broadcasts, and gives up the next part of a lost peer's backlog.
+    /// Sends the batches that are held for more broadcasts, and stops waiting for a disconnected peer in a bounded
+    /// number of the batches that it has not acknowledged.
     pub fn release(&mut self, wire: &mut impl Wire) {
         self.send_held(wire);
         self.give_up_backlog(wire);

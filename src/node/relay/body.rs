@@ -61,7 +61,7 @@ impl Hash for Body {
     }
 }
 
-/// The payloads of an unsealed batch.
+/// The payloads of a batch that can still grow. Short ones are copied at once, and long ones when the body is read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Payloads {
     short: Vec<u8>,
@@ -104,12 +104,13 @@ impl Payloads {
     }
 }
 
-/// The bodies that a router has queued. They are copied when this is dropped, because a slice would keep the transport's
-/// whole read buffer alive.
+/// The bodies that a router has queued. They are copied when this value is dropped, because a slice would keep the
+/// transport's whole read buffer alive.
 #[derive(Default)]
 pub(super) struct Copies(Vec<Body>);
 
 impl Copies {
+    /// Returns a body for `slice` that is copied at its first read, or when `self` is dropped at the latest.
     pub(super) fn add(&mut self, slice: Bytes) -> Body {
         let body = Body::lazy(slice.len(), move || Bytes::copy_from_slice(&slice));
         self.0.push(body.clone());

@@ -1,15 +1,19 @@
 //! Admission budgets: how much an origin may have in flight, per destination.
 //!
-//! An open batch is charged in full to every peer that it waits for. While it waits for a router, it is
-//! charged to the router, or to the slow holders that the router has named in an interim result. A new
-//! broadcast is admitted if it fits into the budget of each peer on its path and of each slow holder of its
-//! group. A slow node therefore blocks only the groups that involve it.
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. A batch is *open* while the origin retains it and waits for acknowledgements. A *budget*
+//! limits the open broadcasts, and their bytes, that wait for one peer.
 //!
-//! A *light* group, one with little in flight, may exceed a budget by half. A group that saturates a node thus
-//! leaves capacity for the node's quiet groups.
+//! An open batch is charged in full to every peer that it waits for. While it waits for a router, it is charged to the
+//! router, or to the slow holders that the router has named in a report before its final response. A new broadcast is
+//! admitted if it fits into the budget of each peer on its path and of each slow holder of its group. A slow node
+//! therefore blocks only the groups that involve it.
 //!
-//! A suspect peer does not hold its groups up for long. Once it has stalled, the origin *skips* it for the broadcasts
-//! that exceed its budget, and records a gap for it instead.
+//! A *light* group, one with little in flight, may exceed a budget by half, which is called the *reserve*. A group that
+//! saturates a node thus leaves capacity for the node's quiet groups.
+//!
+//! A suspect peer does not hold its groups up for long. After about 250 ms it counts as *stalled*. The origin then
+//! *skips* it for the broadcasts that exceed its budget, and records them as missed by that peer.
 //!
 //! # Invariants
 //!
@@ -47,10 +51,11 @@ const SLOW_DIVISOR: usize = 16;
 /// Caps that threshold, so that origins with a smaller budget than the router's also learn of the holder in
 /// time.
 const MAX_SLOW_BYTES: usize = 1 << 20;
-/// How far the sequence numbers may run ahead of the low watermark, in multiples of `dedupe_window`.
+/// How far the sequence numbers may run ahead of the low watermark (the oldest open broadcast), in multiples of
+/// `dedupe_window`.
 pub(crate) const DISTANCE_FACTOR: u64 = 32;
 
-/// See [`Load::weight`].
+/// The bytes that [`Load::weight`] adds for each broadcast, for the work and memory that it costs its receiver.
 const BROADCAST_OVERHEAD: usize = 256;
 
 /// An amount of broadcasts.
@@ -142,7 +147,8 @@ impl Budget {
         !charged.within(self.per_peer(light))
     }
 
-    /// The number of open batches for which one step gives up on a disconnected peer.
+    /// The number of open batches from which the relay removes a disconnected peer in one step. The limit lets other
+    /// broadcasts pass between the steps.
     pub(super) fn backlog_step(self) -> usize {
         (self.per_peer.count / 16).clamp(1, 1024)
     }
@@ -152,7 +158,7 @@ impl Budget {
         self.per_peer.bytes
     }
 
-    /// True if a holder with `forwarded` unacknowledged is slow.
+    /// True if a router must report a holder as slow that has yet to acknowledge `forwarded`.
     pub(super) fn is_slow(self, forwarded: Load) -> bool {
         let limit = self.per_peer.map(|limit| limit / SLOW_DIVISOR);
         !forwarded.within(Load { bytes: limit.bytes.min(MAX_SLOW_BYTES), ..limit })
@@ -168,7 +174,7 @@ pub(crate) enum Blocker {
     Deferred { light: bool },
     /// The limit for all destinations together.
     Total { light: bool },
-    /// The distance from the low watermark.
+    /// The limit on the distance of a sequence number from the oldest open broadcast.
     Window,
     /// The router has not yet answered the query for the group's holders.
     Lookup(Peer),
@@ -176,7 +182,8 @@ pub(crate) enum Blocker {
     Queue(Peer),
     /// The at-most-once window of the link to the router.
     AtMostOnce(Peer),
-    /// The congestion window of a link.
+    /// The congestion window of a link. `quiet` is true if the group has so little in flight that it may exceed that
+    /// window. It is the counterpart of `light`, measured against the smallest window instead of a budget.
     LinkWindow { peer: Peer, quiet: bool },
     /// The congestion window of the group. [`Action::Retry`](crate::node::Action::Retry) follows when it opens.
     GroupWindow,

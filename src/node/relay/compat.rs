@@ -69,7 +69,7 @@ impl Relay {
         self.link_mut(to)?.poll_progress()
     }
 
-    /// Returns the next receipt.
+    /// Returns the next receipt: the notice that every responsive recipient has acknowledged a broadcast.
     pub fn poll_settled(&mut self) -> Option<Settled> {
         self.outputs.pop_receipt().map(|receipt| receipt.settled)
     }

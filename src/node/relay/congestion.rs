@@ -1,8 +1,12 @@
 //! Congestion control for all of an origin's broadcasts, however they are sent.
 //!
-//! The budgets bound memory, but not time: callers that outrun a link would fill it with seconds of work, which every
-//! other group on it must wait for. So a broadcast is admitted only while two [`SendWindow`]s are open, and otherwise
-//! waits in the admission queue, where groups take turns.
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. A *receipt* tells the caller that every recipient that is neither suspect nor down has
+//! acknowledged a broadcast.
+//!
+//! The per-peer limits on unacknowledged broadcasts (the *budgets*) bound memory, but not time: callers that outrun a
+//! link would fill it with seconds of work, which every other group on it must wait for. So a broadcast is admitted
+//! only while two [`SendWindow`]s are open, and otherwise waits in the admission queue, where groups take turns.
 //!
 //! * Each **link** has a window for this node's frames, until the peer acknowledges them or a later one. It limits
 //!   the queue on the first hop, however many groups share it. A slow holder behind a router does not count.
@@ -13,15 +17,16 @@
 //! the callers that do not wait for their receipts.
 //!
 //! A window starts at 64 KiB and stays between 16 KiB and 64 MiB. It grows while round trips are about as fast as the
-//! fastest one, and shrinks when they take 25 ms longer than 1.5 times that, unless its [`Tolerance`] finds that the path
-//! has become longer. A payload is never split, so a quiet group can still wait for one or two of them: 84 ms each for
-//! 1 MiB at 100 Mbit/s. A shutdown ignores the windows.
+//! fastest one, and shrinks when they take 25 ms longer than 1.5 times that, unless its [`Tolerance`] finds that the
+//! path has become longer. A payload is never split, so a quiet group can still wait for one or two of them: 84 ms each
+//! for 1 MiB at 100 Mbit/s. A shutdown ignores the windows.
 //!
-//! A *quiet* group may pass a link's full window, by up to another window. Otherwise a group whose members are slow
-//! could keep the window full of unacknowledged frames.
+//! A *quiet* group, one with at most a quarter of the smallest window in flight, may pass a link's full window, by up
+//! to another window. Otherwise a group whose members are slow could keep the window full of unacknowledged frames.
 //!
 //! A full window that gets no acknowledgement goes on admitting at the rate that its path has recently delivered. That
-//! builds no queue at a bottleneck, and lets a group's other holders keep up while one of them pauses.
+//! builds no queue at a bottleneck, and lets a group's other holders keep up while one of them *pauses*, that is, stops
+//! acknowledging for a while.
 
 use std::collections::VecDeque;
 
@@ -68,7 +73,8 @@ impl DeliveryRate {
         self.rates[0].max(self.rates[1])
     }
 
-    /// The bytes that a full window admits in `silence`. It adds an eighth, so that a stream which has waited catches up.
+    /// The bytes that a full window admits after `silence` without an acknowledgement. It adds an eighth, so that a
+    /// stream which has waited catches up.
     pub(super) fn allowance(&self, silence: Time) -> usize {
         // In a queue that windows share, each is silent while the others are served. If that counted as a pause, they
         // would all keep sending an eighth more than the bottleneck delivers.
@@ -127,11 +133,12 @@ pub(super) struct SendWindow {
 /// The send whose round trip is being timed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Timed {
-    /// The value of [`SendWindow::sent`] after it.
+    /// The value of [`SendWindow::sent`] after this send.
     end: u64,
     at: Time,
     used: bool,
-    /// Its bytes if they were most of those in flight, so that its delay is not due to this window.
+    /// The bytes of the send if they were more than half of those in flight. Its delay is then due to its own size, not
+    /// to this window.
     alone: Option<usize>,
 }
 
@@ -201,6 +208,7 @@ impl SendWindow {
         self.full_since = if in_flight >= self.limit { Some(now()) } else { None };
     }
 
+    /// Grows or shrinks the window by the queueing delay of the `timed` send, which has just been acknowledged.
     fn resize(&mut self, timed: Timed, now: Time) {
         let delay = now.saturating_sub(timed.at);
         let fastest = self.fastest.map_or(delay, |fastest| fastest.min(delay));
@@ -270,6 +278,7 @@ impl LinkWindow {
         }
     }
 
+    /// True if the link admits no broadcast now. For a `quiet` group, only the bytes sent beyond the full window count.
     fn is_full(&self, quiet: bool, now: impl FnOnce() -> Time) -> bool {
         self.window.is_full(if quiet { self.in_flight.min(self.beyond) } else { self.in_flight }, now)
     }
@@ -324,7 +333,8 @@ impl Relay {
         self.capacity_freed = true;
     }
 
-    /// See [`Node::longest_round_trip`](crate::node::Node::longest_round_trip).
+    /// Returns the longest round trip of any link, without queueing delay. Backs
+    /// [`Node::longest_round_trip`](crate::node::Node::longest_round_trip).
     pub(in crate::node) fn longest_round_trip(&self) -> Time {
         self.links.iter().filter_map(|link| link.window.as_ref()?.fastest).max().unwrap_or_default()
     }
@@ -372,8 +382,9 @@ impl Relay {
 
     /// Repeats the acknowledgement on every link without a frame in flight, at most once per timer tick.
     ///
-    /// A window may be waiting for a holder behind a router that has stopped. The transport suspects only a peer
-    /// with a frame outstanding, and would otherwise start counting when the router has given that holder up.
+    /// A window may be waiting for a stopped holder that this node reaches only through a router. The transport
+    /// suspects only a peer with a frame outstanding, and would otherwise start counting when the router has given that
+    /// holder up.
     pub(in crate::node) fn probe_peers(&mut self) {
         if self.streams.min_window.is_none() || std::mem::replace(&mut self.probed, true) {
             return;

@@ -1,4 +1,8 @@
 //! The receiver's record of each origin's broadcasts, by which it drops duplicate and late ones.
+//!
+//! The *origin* is the node that started a broadcast. A broadcast is *late* if it arrives after a later one of the same
+//! origin and group. An origin's *window* has the sequence numbers seen from its *low watermark* on, which is the
+//! oldest broadcast for which the origin still awaits acknowledgements.
 
 use std::collections::BTreeMap;
 
@@ -23,11 +27,13 @@ const MAX_WINDOWS: usize = 65_536;
 struct Origin {
     window: Window,
     latest: Latest,
-    /// The highest number that was dropped for being late. The window has it, although no member does.
+    /// The highest number that was dropped for being late. The window lists it as seen, although no member has received
+    /// it.
     last_dropped: u64,
 }
 
-/// Broadcasts of one origin that this node has passed on to its members, as of some moment. It may omit others.
+/// Broadcasts of one origin that this node has passed on to its members, as of some moment. It may omit some that were
+/// passed on, but contains none that was not.
 #[derive(Clone, Debug)]
 pub(crate) struct DeliveredSet {
     window: Window,
@@ -72,7 +78,8 @@ impl Deduplicator {
         self.origins.values().map(|origin| origin.window.len())
     }
 
-    /// Returns a copy of the record for `origin`, if there is one.
+    /// Returns a snapshot of the broadcasts of `origin` that this node has passed on, so that the driver does not
+    /// report them as missed. `None` if there is no record for `origin`.
     pub(super) fn delivered_from(&self, origin: &Peer, rules: Rules) -> Option<DeliveredSet> {
         let state = self.origins.get(origin)?;
         let last_dropped = if rules.breaks(Mutation::DroppedDiscounted) { 0 } else { state.last_dropped };

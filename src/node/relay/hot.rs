@@ -3,6 +3,9 @@
 //! This saves a hop, and moves the fan-out from the router to the origins. A group that the whole cluster sends to
 //! then costs its router one frame per batch, like any holder.
 //!
+//! The *origin* is the node that starts a broadcast, and a *holder* is a node with members of the group. The group's
+//! *router* keeps the table of holders, and normally forwards to them.
+//!
 //! # Safety
 //!
 //! The origin's holder list is a cache that the router validates for every batch. The route request carries a
@@ -52,7 +55,7 @@ struct HotGroup {
     since: u64,
     /// The number of the last broadcast for which `holders` was used.
     last: u64,
-    /// The batch most recently held for exactly these holders.
+    /// The latest batch that was held back for more broadcasts and goes to exactly these holders.
     batch: Option<u64>,
 }
 
@@ -94,7 +97,8 @@ impl HotGroups {
         self.groups.values().map(|hot| 1 + hot.holders.len()).sum()
     }
 
-    /// Returns the batch that was most recently held for exactly the cached holders of `group`.
+    /// Returns the batch that the next broadcast to `group` may be appended to: the latest one that was held back for
+    /// more broadcasts and goes to exactly the cached holders.
     pub(super) fn held_batch(&self, group: &Group) -> Option<u64> {
         self.groups.get(group)?.batch
     }
@@ -145,8 +149,8 @@ impl Relay {
         }
         let lagging = self.is_lagging(group);
         let Some(hot) = self.hot.groups.get_mut(group) else { return };
-        // If the link to a holder is suspect, the router's link to it may be better. But a lagging group has frames
-        // queued on the suspect link, which the router would overtake.
+        // If the link to a holder is suspect, the router's link to it may be better. But if the group is `lagging`, it
+        // has frames queued on a suspect link, which the router would overtake.
         let is_usable = |peer: &Peer| self.links.get(peer).is_some_and(|link| lagging || !link.suspect);
         if !hot.holders.iter().all(is_usable) {
             hot.batch = None;

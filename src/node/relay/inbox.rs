@@ -1,5 +1,7 @@
 //! The frames that one link has received: their numbers, their undelivered broadcasts, and the acknowledgements that
 //! are due for them.
+//!
+//! A frame's number on the link is called its `hop`. `Places` is a set of indices of the broadcasts in one frame.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -94,7 +96,8 @@ impl Inbox {
         cumulative || self.selective
     }
 
-    /// Returns the number of the last frame if all earlier ones have been acknowledged.
+    /// Returns the number of the last frame if it is the only unacknowledged one. A router then lets that
+    /// acknowledgement wait for its response to the frame.
     pub(super) fn sole_unacknowledged(&self) -> Option<u64> {
         if self.acknowledged + 1 == self.received { Some(self.received) } else { None }
     }

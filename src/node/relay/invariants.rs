@@ -23,6 +23,7 @@ impl Relay {
         self.check_router()
     }
 
+    /// Checks this node's own batches: each waits for a peer that can still answer, and the cached sums match them.
     fn check_origin(&self) -> Result<(), String> {
         let mut all = Load::default();
         let mut deferred = Load::default();
@@ -74,6 +75,8 @@ impl Relay {
         }
     }
 
+    /// Checks the batches that this node forwards: each waits only for responsive peers, and the cached sums match
+    /// them.
     fn check_router(&self) -> Result<(), String> {
         let mut forwarded: BTreeMap<&Peer, Load> = BTreeMap::new();
         for link in self.links.iter() {

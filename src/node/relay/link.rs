@@ -1,4 +1,8 @@
 //! The data-lane state of one connection: its frames in both directions, and those that wait for send capacity.
+//!
+//! A link has this node's *own* frames, for the broadcasts that it starts as origin, and the frames that it *forwards*
+//! for other origins as a group's router. A *held* batch waits for more broadcasts to join it, until the driver
+//! *releases* it. A peer's *budget* limits the broadcasts and bytes that may wait for its acknowledgement.
 
 use std::collections::VecDeque;
 
@@ -40,7 +44,8 @@ pub(super) struct Link {
     pub(super) session: u64,
     /// The number of the first own broadcast that began while this link was up.
     pub(super) since: u64,
-    /// No own batch below this number waits for the peer's response. Advanced only by a resend.
+    /// No own batch below this number waits for the peer's response as router. A resend starts its search for earlier
+    /// unanswered batches here, and only a resend advances it.
     pub(super) answered_below: u64,
     pub(super) suspect: bool,
     /// While the link is suspect, the time since which broadcasts may have been waiting for it.
@@ -119,7 +124,8 @@ impl Link {
         !self.unsent.is_empty() || !self.forwards.is_empty() || !self.at_most_once_batches.is_empty()
     }
 
-    /// True if a frame that this node forwards as router is queued and has annotations.
+    /// True if a frame that this node forwards as router is queued and has annotations: per-broadcast headers or
+    /// exclusions, which not every release can read.
     pub(super) fn has_annotated_forward(&self) -> bool {
         self.forwards.iter().any(|frame| frame.cast.annotation_table().is_some())
     }
@@ -158,7 +164,8 @@ impl Link {
 
 // Suspicion and timers.
 impl Link {
-    /// Marks the link as suspect. Without `waited_since` it never stalls.
+    /// Marks the link as suspect. `waited_since` starts the timer after which the link is *stalled*: the origin then
+    /// skips the peer while its budget is full. With `None` the link never stalls.
     pub(super) fn mark_suspect(&mut self, waited_since: Option<Time>) {
         self.waited_since = waited_since;
         self.suspect = true;
@@ -171,7 +178,8 @@ impl Link {
     }
 
     /// Marks the link as stalled if it has been suspect for too long, and returns `true` if that is new. A peer that
-    /// cannot be told of a gap never stalls, because it would not learn of the broadcasts that skip it.
+    /// does not understand reports of missed broadcasts never stalls, because it would not learn of the broadcasts that
+    /// skip it.
     pub(super) fn check_stall(&mut self, now: Time) -> bool {
         if self.stalled {
             return false;
@@ -209,7 +217,8 @@ impl Link {
         wire.try_send(&self.peer, DataMessage::Deliver { cast: &*metadata, targeted }, body)
     }
 
-    /// Sends another origin's frame, or queues it if `copies` is given. Returns `false` if it did neither.
+    /// Sends another origin's frame, or queues it if it cannot be sent yet and `copies` is given. `copies` collects the
+    /// queued bodies, to copy them out of the transport's read buffer later. Returns `false` if it did neither.
     pub(super) fn forward(
         &mut self,
         metadata: &mut Cast,
@@ -246,6 +255,7 @@ impl Link {
         true
     }
 
+    /// Discards the queued frames of all other origins. The caller reports the peer to those origins as not reached.
     pub(super) fn discard_forwards(&mut self) {
         self.forwards.clear();
     }

@@ -1,5 +1,9 @@
 //! Holder lookups, which keep a slow node with many groups from using up the limit for all destinations.
 //!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. A peer's *budget* limits the broadcasts and bytes that may wait for its acknowledgement. A
+//! *light* group, one with little in flight, may exceed it by a reserve.
+//!
 //! An origin normally learns of a slow holder from the group's first broadcast in flight. Each further group
 //! therefore adds one broadcast beyond that holder's budget. Once a peer is *overrun* in this way, the origin asks
 //! the router for a group's holders before it admits a broadcast, and caches the answer until the overrun ends.
@@ -84,7 +88,8 @@ impl Relay {
         self.links.iter().any(|link| self.budget.is_exceeded(link.charged, true))
     }
 
-    /// Refuses a broadcast whose holders have to be looked up first, and queues the query.
+    /// Refuses a broadcast while a peer is overrun and the router has not listed the group's holders, and queues the
+    /// query for them.
     pub(super) fn require_lookup(&mut self, group: &Group, plan: &Plan) -> Option<Blocker> {
         let (router, _) = plan.router().filter(|(_, request)| request.sent_to.is_none())?;
         let is_answered = matches!(self.lookups.answers.get(group), Some(Some(_)));

@@ -1,7 +1,7 @@
 //! Reliable broadcast on the data lane: forwarding, acknowledgement, fallback to flooding, and deduplication.
 //!
-//! The relay sends at least once and deduplicates at the receiver, so each connected holder delivers a
-//! broadcast exactly once. A node plays three roles:
+//! The relay sends at least once and deduplicates at the receiver, so each connected holder (a node with members of the
+//! group) delivers a broadcast exactly once. A node plays three roles:
 //!
 //! * The **origin** sends a broadcast to the group's router and retains it. The broadcast stays *open* until
 //!   the router has responded or been given up, and every peer that the origin sent it to has acknowledged it
@@ -19,8 +19,8 @@
 //! # Isolation and order
 //!
 //! A slow group or node must not delay another. The broadcasts of a batch are therefore acknowledged and settled
-//! separately (`receiver`, `completion`), and admission has a budget per destination (`budget`). A burst does not
-//! fill a link that other groups share (`congestion`), nor the queues behind the routers (`publisher_window`). A group's
+//! separately (`receiver`, `completion`), and admission has a budget per destination (`budget`). A burst does not fill
+//! a link that other groups share (`congestion`), nor the queues behind the routers (`publisher_window`). A group's
 //! broadcasts stay in order when their path changes (`streams`), also if a fault changes it (`order`).
 //!
 //! # Flooding
@@ -41,18 +41,19 @@
 //! as duplicates and forgets them. The origin refuses new broadcasts when it gets too far ahead of its
 //! watermark, which bounds the window.
 //!
-//! This is why a broadcast stays open for a suspect peer. If the watermark passed a broadcast that was still
-//! queued for that peer, a frame on another path could bring it the higher watermark first, and it would drop
-//! the broadcast unseen. The *receipt* does not wait for suspect peers, so it can be issued before the
-//! broadcast closes.
+//! This is why a broadcast stays open for a suspect peer. If the watermark passed a broadcast that was still queued for
+//! that peer, a frame on another path could bring it the higher watermark first, and it would drop the broadcast
+//! unseen. The *receipt*, which tells the caller that the broadcast has *settled*, does not wait for suspect peers, so
+//! it can be issued before the broadcast closes.
 //!
 //! An at-most-once broadcast takes a single path. It is not retained, resent or deduplicated, and has no
 //! receipt.
 //!
 //! # Invariants
 //!
-//! * An open broadcast waits for at least one peer unless it is deferred. That peer is connected, or it has
-//!   disconnected and the `backlog` module is removing it from the open broadcasts in steps.
+//! * An open broadcast waits for at least one peer unless it is deferred, that is, still unsent because its group's
+//!   earlier broadcasts are in flight on another path. That peer is connected, or it has disconnected and the `backlog`
+//!   module is removing it from the open broadcasts in steps.
 //! * A relayed broadcast waits for at least one peer, and only for connected peers that are not suspect.
 //! * The low watermark never exceeds the number of an open broadcast.
 
@@ -146,10 +147,10 @@ pub struct Relay {
     hot: HotGroups,
     links: Links,
     dedupe: Deduplicator,
-    /// True if the peers have been probed since the last timer tick.
+    /// True if `probe_peers` has tested the idle links since the last timer tick.
     probed: bool,
     outputs: Outputs,
-    /// True if an [`Effect::Room`] is due.
+    /// True if an [`Effect::Room`] is due, which makes the driver retry the broadcasts that were refused as busy.
     capacity_freed: bool,
     drops: Drops,
 }
@@ -198,7 +199,7 @@ impl Relay {
         self.drops
     }
 
-    /// Returns the number of this node's broadcasts that have settled with this reach.
+    /// Returns the number of this node's broadcasts that have settled as targeted or as flooded, as `reach` selects.
     pub(super) fn settled_as(&self, reach: Reach) -> u64 {
         self.outputs.settled_as(reach)
     }
@@ -207,15 +208,18 @@ impl Relay {
         self.next_seq
     }
 
+    /// True while the batch that begins with this node's broadcast `seq` waits for a peer.
     pub(super) fn is_open(&self, seq: u64) -> bool {
         self.open.get(seq).is_some()
     }
 
+    /// True if some peer has yet to acknowledge one of this node's broadcasts to `group`.
     pub(super) fn is_sending_to(&self, group: &Group) -> bool {
         self.streams.contains(group)
     }
 
-    /// See [`Node::peers_without_lists`](crate::node::Node::peers_without_lists).
+    /// Returns the peers that cannot read a broadcast to several groups, and `true` if a responsive peer has yet to say
+    /// whether it can. Backs [`Node::peers_without_lists`](crate::node::Node::peers_without_lists).
     pub(super) fn peers_without_lists(&self) -> (Vec<NodeId>, bool) {
         let older = self.links.iter().filter(|link| link.features.is_some() && !link.reads_lists());
         let unknown = self.links.iter().any(|link| link.features.is_none() && !link.suspect);
@@ -340,8 +344,8 @@ impl Relay {
         self.capacity_freed = true;
     }
 
-    /// Sends the frames queued or held for `peer`, in order, until the transport reports that it is full. Own and
-    /// relayed frames take turns.
+    /// Sends the frames for `peer` that wait for send capacity or are held for batching, in order, until the transport
+    /// reports that it is full. Own and relayed frames take turns.
     pub fn handle_room(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
         let was_full = link.is_full();
@@ -379,8 +383,8 @@ impl Relay {
         sent == Sent::Accepted || (sent == Sent::NoLink && !self.link(peer).is_some_and(|link| link.suspect))
     }
 
-    /// Runs the timers: expires idle hot groups and the windows of disconnected origins, retries queued frames,
-    /// and frees the memory of past bursts.
+    /// Runs the timers: expires the cached holder lists of idle groups and the deduplication windows of disconnected
+    /// origins, retries queued frames, and frees the memory of past bursts.
     pub fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
         self.batching.handle_tick();
         self.hot.handle_tick(self.next_seq, &self.links, &self.streams);
@@ -392,7 +396,8 @@ impl Relay {
         for peer in &self.links.peers_where(Link::has_unsent) {
             self.handle_room(peer, wire);
         }
-        // A router lets an acknowledgement wait for its response, but only until the next tick.
+        // A router delays the acknowledgement of a route request so that its response can carry it, but only until the
+        // next tick.
         let delays_ack = |link: &Link| link.inbox.owes_cumulative() && link.relayed.len() > 0;
         for peer in &self.links.peers_where(delays_ack) {
             self.wake(peer);

@@ -3,8 +3,19 @@
 //! The broadcasts of a batch complete separately. One is *settled*, and gets its receipt, when only suspect peers
 //! have yet to acknowledge it, and *finished* when no connected peer has. The batch closes when all are finished.
 //!
-//! Invariant: a batch is sealed before its first frame is sent, so all frames from the origin contain the same
-//! broadcasts.
+//! Invariant: a batch is *sealed*, that is, closed to further broadcasts, before its first frame is sent, so all frames
+//! from the origin contain the same broadcasts.
+//!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. Further terms:
+//!
+//! * A *place* is the index of a broadcast in its batch.
+//! * A *segment* is a part of a batch with one group and consecutive sequence numbers; `turns` has one item for each
+//!   segment after the first.
+//! * An *interim result* is a router's report before its final response: the broadcasts of a batch that are still
+//!   pending, and the holders that are slow.
+//! * A batch that is *charged* to a peer counts against that peer's *budget*, the limit on the broadcasts that may wait
+//!   for it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,14 +44,15 @@ use super::{Confirmed, NewCast, Places, Reach, Sent, Settled, Skipped, Wire};
 /// An open batch of this node's broadcasts. A single broadcast is a batch of one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct OpenBatch {
-    /// The frame header. `hop` and `floor` are set for each send and are 0 otherwise.
+    /// The frame header. `hop` (the frame's number on its link) and `floor` (this node's lowest open sequence number)
+    /// are set for each send and are 0 otherwise.
     pub(super) cast: Cast,
     body: Body,
     /// The content while the batch is unsealed. `body` and the headers are empty until it is sealed.
     unsealed: Option<Unsealed>,
     /// Total bytes of the group names in `cast.turns`.
     turn_name_bytes: usize,
-    /// One item per broadcast.
+    /// The ticket that identifies each broadcast's receipt, or `None` if the caller wants no receipt.
     tickets: SmallVec<[Option<Ticket>; 1]>,
     pub(super) receivers: Receivers,
     reach: Reach,
@@ -182,7 +194,8 @@ impl OpenBatch {
         self.unsealed = Some(Unsealed { payloads, annotations });
     }
 
-    /// True if the batch is unsealed and will be an annotated one.
+    /// True if the batch is unsealed and one of its broadcasts has headers or an excluded member. Such a batch needs an
+    /// encoding that not every release can read.
     pub(super) fn has_annotations(&self) -> bool {
         self.unsealed.as_ref().is_some_and(|unsealed| !unsealed.annotations.is_empty())
     }
@@ -245,7 +258,9 @@ impl OpenBatch {
             && plan.frames.iter().all(included)
     }
 
-    /// Makes a deferred batch ask its router to list the holders instead of forwarding to them.
+    /// Makes a deferred batch ask its router to list the holders instead of forwarding to them. Called before the batch
+    /// is sent if earlier broadcasts of its group are still queued for a suspect peer, which the router's frames would
+    /// overtake.
     pub(super) fn stop_forwarding(&mut self) {
         if let Some(path) = &mut self.path
             && let Some(router) = self.receivers.iter_mut().find(|receiver| receiver.response_pending)
@@ -254,7 +269,8 @@ impl OpenBatch {
         }
     }
 
-    /// Seals the batch and tries to send it as the next frame on `link`.
+    /// Seals the batch and tries to send it as the next frame on `link`. `floor` is the low watermark for the frame:
+    /// all of this node's broadcasts below it are closed.
     pub(super) fn send(
         &mut self,
         link: &mut Link,
@@ -363,8 +379,9 @@ impl OpenBatch {
         for (holder, places) in interim.slow {
             let Some(link) = links.get_mut(&holder) else { continue };
             link.charged += self.load();
-            // If the previous result named this holder, its groups have recorded it already, because its pending
-            // broadcasts only become fewer. But a holder lookup may have been answered since, and may lack it.
+            // If the previous result named this holder, `streams` already lists the holder as slow for these groups,
+            // because a holder's pending broadcasts only become fewer. But `lookups` may have cached a router's answer
+            // since then, and that answer may lack the holder.
             if !slow_before.contains(&link.peer) || !lookups.is_empty() {
                 self.add_slow_holder(&link.peer, places, streams, lookups);
             }
@@ -397,7 +414,8 @@ impl OpenBatch {
         pending
     }
 
-    /// Makes the groups at `places` subject to the budget of `holder`.
+    /// Makes further broadcasts to the groups at `places` subject to the budget of `holder`, which the router has
+    /// reported as slow or unreachable.
     pub(super) fn add_slow_holder(
         &self,
         holder: &Peer,
@@ -443,7 +461,9 @@ impl OpenBatch {
         self.nodes = nodes as usize;
     }
 
-    /// Like [`OpenBatch::set_holder_count`], with the count for each later segment if the groups differ.
+    /// Records the numbers of holders that the router has reported, for the receipts. `nodes` is the count for the
+    /// first segment, as in [`OpenBatch::set_holder_count`]. `turns` has the count for each later segment, or is empty
+    /// if all groups of the batch have the same holders.
     #[inline]
     pub(super) fn set_holder_counts(&mut self, nodes: u32, turns: Vec<u32>) {
         self.set_holder_count(nodes);
@@ -467,6 +487,7 @@ impl OpenBatch {
         true
     }
 
+    /// Returns the broadcasts that still wait for the router or a receiver, with and without the suspect receivers.
     pub(super) fn outstanding(&self, links: &Links) -> Outstanding {
         let at_router = match self.receivers.router() {
             Some(_) => self.interim_pending().unwrap_or(Places::ALL),
@@ -486,8 +507,8 @@ impl OpenBatch {
         Outstanding { by_responsive_peer: awaited, by_any_peer: pending }
     }
 
-    /// Issues the receipts that are due, and removes the newly settled and finished broadcasts from their groups.
-    /// Returns the number of deliveries that were given up for the newly finished ones.
+    /// Issues the receipts that are due, and subtracts the newly settled and finished broadcasts from their groups'
+    /// counts in `streams`. Returns the number of deliveries that were given up for the newly finished ones.
     #[inline(always)]
     pub(super) fn settle(&mut self, links: &Links, streams: &mut Streams, outputs: &mut Outputs) -> usize {
         let outstanding = self.outstanding(links);
@@ -500,7 +521,8 @@ impl OpenBatch {
         self.unsettled = self.unsettled - settled;
         self.unfinished = self.unfinished - finished;
         self.issue_receipts(settled, outputs);
-        // A broadcast to several groups is always flooded. It is not counted, because a flood suggests a fault.
+        // A broadcast to several groups is always flooded. It is left out of the metrics, where a flood suggests a
+        // fault.
         if !self.cast.has_list() {
             outputs.count_settled(self.reach, settled.len());
         }
@@ -575,7 +597,8 @@ impl OpenBatch {
         }
     }
 
-    /// Removes newly settled and finished broadcasts from their groups, with one lookup per segment.
+    /// Subtracts newly settled and finished broadcasts from their groups' counts in `streams`, with one lookup per
+    /// segment.
     fn leave_streams(&self, settled: Places, finished: Places, streams: &mut Streams) {
         if self.cast.lengths.is_empty() {
             let load =

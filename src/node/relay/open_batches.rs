@@ -1,4 +1,8 @@
 //! The table of this node's open batches, with the sums that admission compares with its budgets.
+//!
+//! A batch is *open* while this node retains it and waits for acknowledgements. It is *deferred* while it is unsent
+//! because its group's earlier broadcasts are in flight on another path, and *sealed* once no broadcast can be
+//! appended. A `Load` is a number of broadcasts and their bytes.
 
 use std::ops::Range;
 
@@ -120,7 +124,8 @@ impl OpenBatches {
         self.batches.discard(seq);
     }
 
-    /// Discards the receipt of broadcast `seq`, which may be anywhere in its batch.
+    /// Discards the receipt (the completion notice for the caller) of broadcast `seq`, which may be anywhere in its
+    /// batch.
     pub(super) fn discard_receipt(&mut self, seq: u64) {
         // Batches are keyed by their first number and their numbers can interleave, so search backwards from
         // `seq`. The match is usually among the first few.

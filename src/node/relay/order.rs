@@ -1,5 +1,9 @@
 //! Keeps one origin's broadcasts to a group in order when a router cannot reach a holder, or fails itself.
 //!
+//! The *origin* is the node that starts a broadcast, and a *holder* is a node with members of the group. A broadcast is
+//! *open* while its origin retains it and waits for acknowledgements. The origin's *low watermark* is the sequence
+//! number of its oldest open broadcast.
+//!
 //! A holder gets a group's broadcasts over two FIFO paths: from the router and from the origin. The invariant is that
 //! **neither path carries a broadcast before the earlier ones that the holder should get and may still lack.**
 //! Whichever copy arrives first is then in order. The `streams` module keeps the invariant when the origin changes the
@@ -10,7 +14,8 @@
 //! * An origin that resends a batch first resends the earlier batches of its groups that still wait for the router.
 //!   Responses need not come in order ([`Relay::resend`]).
 //! * A receiver drops a broadcast that arrives after a later one of its group ([`Latest`]). By the invariant, the
-//!   members are not owed it: it began before they joined, or the origin has recorded a gap for it.
+//!   members are not owed such a *late* broadcast: it began before they joined, or the origin has recorded it as
+//!   missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -115,7 +120,8 @@ impl Latest {
         self.enforced |= origin_keeps_order;
     }
 
-    /// Returns the broadcasts of a frame that are late. Records the others if the frame's sender is `in_order`.
+    /// Returns the broadcasts of a frame that are late. Records the rest as their groups' latest if `in_order` is true,
+    /// that is, if the sender lets no frame overtake earlier broadcasts.
     pub(super) fn check(&mut self, metadata: &Cast, in_order: bool) -> Places {
         let mut late = Places::NONE;
         let is_mark = |except: &MemberId| except.number == u64::MAX && except.peer == metadata.id.origin;
@@ -164,7 +170,7 @@ impl Relay {
     pub(super) fn resend(&mut self, seq: u64, router: &Peer, peers: &[Peer], wire: &mut impl Wire) {
         let Some(open) = self.open.get(seq) else { return };
         // The router forwards to these peers again only after the low watermark has passed the batch, so the groups'
-        // next broadcasts must wait until the earlier ones have settled.
+        // next broadcasts must wait until every responsive holder has acknowledged the earlier ones.
         self.streams.interrupt_groups_of(&open.cast);
         if peers.is_empty() {
             return;

@@ -1,5 +1,16 @@
 //! The origin's role: admits a broadcast, chooses its path and sends it.
 //!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. Terms:
+//!
+//! * To *flood* is to send to every connected peer.
+//! * A broadcast is *open* while its origin retains it and waits for acknowledgements. The origin's *low watermark* is
+//!   the sequence number of its oldest open broadcast.
+//! * A *receipt* tells the caller that every recipient that is neither suspect nor down has acknowledged a broadcast.
+//! * A *held* batch waits for more broadcasts to join it. A *deferred* batch waits for the receipts of its group's
+//!   earlier broadcasts, which took another path.
+//! * A peer's *budget* limits the broadcasts and bytes that may wait for its acknowledgement.
+//!
 //! ```text
 //!   new ──▶ (deferred) ──▶ waiting for the router
 //!               │            │ response: send to the peers that it left out
@@ -47,7 +58,7 @@ impl FrameKind {
     }
 
     /// Turns a request to forward on `path` into one that verifies an empty list, which the router answers with the
-    /// holders.
+    /// holders. The origin then sends to them itself, behind the frames that it has queued for a suspect holder.
     pub(super) fn stop_forwarding(&mut self, path: &mut Path) {
         if let Self::Route(request) = self
             && let Path::Forwarded(session) = *path
@@ -63,8 +74,8 @@ impl FrameKind {
 pub(super) struct RouteRequest {
     /// The view in which the receiver is the group's router.
     pub(super) hash: ViewHash,
-    /// For a hot group, the checksum of the holders that the origin sends to. `None` asks the router to
-    /// forward.
+    /// The checksum of the holders that the origin sends to directly, which the router only checks against its table.
+    /// `None` asks the router to forward.
     pub(super) sent_to: Option<PeersMark>,
 }
 
@@ -72,7 +83,8 @@ pub(super) struct RouteRequest {
 pub(super) struct Plan {
     /// The frames to send, all to connected peers. A route request comes first.
     pub(super) frames: SmallVec<[(Peer, FrameKind); 2]>,
-    /// `None` for a broadcast to one node.
+    /// The path on which the broadcast is ordered with the rest of its group. `None` for an unordered broadcast to one
+    /// node.
     pub(super) path: Option<Path>,
     pub(super) reach: Reach,
     /// If targeted, the number of holders, or 0 until the router reports it. If flooded, 1 for the origin.
@@ -91,7 +103,7 @@ impl Plan {
 }
 
 /// The result of the ring and table lookups for a broadcast, which need not wait for the relay's lock. It is valid
-/// while its state is still the published one.
+/// while `published` is still the node's current routing snapshot.
 pub(in crate::node) struct Destination<'a> {
     published: &'a Published,
     router: &'a Peer,
@@ -118,8 +130,8 @@ impl Relay {
     /// Starts a broadcast: sends it, queues it, or adds it to a batch. The relay does not deliver to this node's
     /// members; see [`Begun::Sent`].
     ///
-    /// Borrows the request, so that its caller need not clone it for the local members. Most join a batch, which
-    /// copies a short payload.
+    /// Borrows the request, so that its caller need not clone it for the local members. Most broadcasts join a batch,
+    /// which copies a short payload.
     pub(in crate::node) fn try_broadcast(
         &mut self,
         broadcast: &NewCast,
@@ -250,7 +262,8 @@ impl Relay {
         Some(id)
     }
 
-    /// Chooses the first hop. Uses a router only if this node is `Ready` and the router's link is not suspect.
+    /// Chooses the first hop. Uses a router only if this node is `Ready` (all peers agree on its view) and the router's
+    /// link is not suspect.
     pub(super) fn plan(
         &self,
         broadcast: &NewCast,
@@ -323,6 +336,7 @@ impl Relay {
         Plan { frames, path: Some(Path::Direct), reach: Reach::Targeted, nodes, unreachable }
     }
 
+    /// Plans a direct frame to every connected peer.
     pub(super) fn plan_flood(&self) -> Plan {
         let kind = FrameKind::Deliver { targeted: false };
         let frames = self.links.iter().map(|link| (link.peer.clone(), kind)).collect();
@@ -350,7 +364,7 @@ impl Relay {
         open
     }
 
-    /// Accepts a new broadcast as open.
+    /// Accepts the first broadcast of a new batch: consumes its sequence number, and retains the batch as open.
     #[inline(always)]
     pub(super) fn insert_open(&mut self, open: OpenBatch) {
         self.next_seq += 1;
@@ -383,8 +397,8 @@ impl Relay {
             return Err(Blocker::Queue(router.clone()));
         }
         if open.cast.has_list() {
-            // These peers are connected but cannot read a broadcast to several groups. Only absent peers have their
-            // missed broadcasts recorded automatically.
+            // These peers are connected but cannot read a broadcast to several groups. The driver records missed
+            // broadcasts by itself only for disconnected peers, so it must be told of these.
             for peer in &plan.unreachable {
                 wire.broadcast_abandoned(peer, &open.cast);
             }
@@ -404,7 +418,8 @@ impl Relay {
     /// that is not connected is recorded as unreachable.
     pub(super) fn send_or_queue(&mut self, seq: u64, peer: &Peer, wire: &mut impl Wire) {
         let Some(open) = self.open.get_mut(seq) else { return };
-        // Seal even if the frame is only queued: later broadcasts are not meant for this additional receiver.
+        // Close the batch to further broadcasts even if the frame is only queued: later broadcasts are not meant for
+        // this additional receiver.
         open.seal();
         let kind = FrameKind::Deliver { targeted: false };
         // A peer that cannot read the batch must have connected after the batch began, so it need not get it.
@@ -429,7 +444,7 @@ impl Relay {
     }
 
     /// Sends open batch `seq` to one of its receivers, or queues it behind the link's unsent frames, or skips a
-    /// stalled receiver whose budget is full.
+    /// receiver that has been suspect for too long and whose budget is full.
     ///
     /// Does not check for completion. The caller may have more receivers to add, and the batch must not close
     /// before it has.

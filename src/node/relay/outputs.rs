@@ -1,4 +1,8 @@
 //! The acknowledgement requests, release requests and receipts that the driver has yet to poll.
+//!
+//! A *release request* asks the driver to call `Relay::release`, which sends the broadcasts that are held for batching.
+//! A *receipt* tells the caller that every recipient that is neither suspect nor down has acknowledged a broadcast. The
+//! broadcast has then *settled*.
 
 use std::collections::VecDeque;
 
@@ -20,12 +24,14 @@ pub(super) struct Outputs {
 }
 
 impl Outputs {
+    /// Asks the driver to poll and send the acknowledgements for `peer`. Repeated requests coalesce.
     pub(super) fn request_ack(&mut self, peer: &Peer) {
         if let Err(index) = self.acks_due.binary_search_by(|due| peer.cmp(due)) {
             self.acks_due.insert(index, peer.clone());
         }
     }
 
+    /// Withdraws the acknowledgement request for a peer whose link has closed.
     pub(super) fn cancel_ack(&mut self, peer: &Peer) {
         self.acks_due.retain(|due| due != peer);
     }

@@ -1,7 +1,7 @@
-//! The recipients of one open batch, as a small sorted set.
+//! The recipients of one batch that this node has started and retains until it is acknowledged, as a small sorted set.
 //!
-//! A targeted broadcast typically has one or two recipients, which are stored inline; a flood has all peers. A
-//! peer is never removed, which is how the origin avoids sending it the same batch twice.
+//! A broadcast that is routed by a table typically has one or two recipients, which are stored inline; a flood has all
+//! peers. A peer is never removed, which is how the origin avoids sending it the same batch twice.
 
 use smallvec::SmallVec;
 
@@ -19,11 +19,12 @@ pub(super) struct Receiver {
     pub(super) kind: FrameKind,
     /// The broadcasts that the peer has not acknowledged.
     pub(super) pending: Places,
-    /// True if the link closed before the peer acknowledged the whole frame.
+    /// True if the origin gave up on the peer before it acknowledged the whole frame: its link closed, or it was
+    /// skipped after being suspect for too long.
     pub(super) lost: bool,
     /// True if the peer is the router and its response is pending.
     pub(super) response_pending: bool,
-    /// True while the batch counts against the peer's budget.
+    /// True while the batch counts against the peer's budget, the limit on the broadcasts that may wait for it.
     pub(super) charged: bool,
 }
 

@@ -1,5 +1,9 @@
 //! The end-to-end congestion window of one publisher, over all of its groups.
 //!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. A *receipt* tells the caller that every recipient that is neither suspect nor down has
+//! acknowledged a broadcast. The *weight* of broadcasts is their bytes plus a fixed overhead for each.
+//!
 //! A publisher that spreads its broadcasts over many groups fills no group's window, and the links' windows end at the
 //! routers. Its queue would grow at the holders, which costs latency, memory and cache misses. The window belongs to
 //! the publisher because an origin does not know a quiet group's holders: in a window that callers share, the
@@ -11,10 +15,12 @@
 //!
 //! As in TCP Vegas, the time that a span takes beyond the fastest one counts as queueing. After a wait, the window
 //! doubles if there was hardly any. Otherwise it is scaled by the ratio of the allowed delay to the measured one, as in
-//! FAST TCP. It is never smaller than the publisher's share of [`SHARED_BYTES`], because small batches cost more CPU than
-//! a short queue saves. Its [`Tolerance`] allows more delay if the path has become longer.
+//! FAST TCP. The window is never smaller than the publisher's share of [`SHARED_BYTES`], because small batches cost
+//! more CPU than a short queue saves. Its [`Tolerance`] allows more delay if the path has become longer.
 //!
-//! A wait without progress admits at the recent delivery rate, like the windows of the `congestion` module.
+//! A *pause* is a time without receipts although a span is overdue, as when a holder stops for a moment. During a pause
+//! the window grants an *allowance*: it admits at the recent delivery rate, like the windows of the `congestion`
+//! module.
 //!
 //! Invariant: a publisher waits only for its own receipts, so it never waits longer than a flush would.
 
@@ -41,7 +47,8 @@ const REMEASURE_AFTER: Time = Time::from_secs(1);
 pub(crate) struct Conditions {
     /// The number of publishers that have recently used up a [`Credit`].
     pub(crate) busy_publishers: usize,
-    /// See [`Node::longest_round_trip`](crate::node::Node::longest_round_trip).
+    /// The longest round trip of any link, without queueing, from
+    /// [`Node::longest_round_trip`](crate::node::Node::longest_round_trip).
     pub(crate) longest_round_trip: Time,
 }
 
@@ -91,13 +98,13 @@ impl Credit {
 /// Consecutive broadcasts of the publisher.
 #[derive(Clone, Copy, Debug, Default)]
 struct Span {
-    /// The number of the last broadcast before it.
+    /// The sequence number of the last broadcast before the span.
     after_seq: u64,
     opened_at: Time,
     sent: Load,
     receipts: usize,
-    /// The window of which it has filled half. It stays full if the window grows, because more broadcasts would make
-    /// it seem to take a second round trip.
+    /// The size of the window when the span became full; `None` until then. The span stays full if the window grows,
+    /// because more broadcasts would make it seem to take a second round trip.
     filled: Option<usize>,
 }
 
@@ -138,7 +145,8 @@ pub(crate) struct PublisherWindow {
     fastest: Option<Time>,
     tolerance: Tolerance,
     /// The time in which a span is due: the shortest in which one has returned since the publisher was idle. Unlike
-    /// `fastest`, it is known when the first wait is a pause.
+    /// `fastest`, it is also measured without a wait, so the first wait can already tell a pause from a normal round
+    /// trip.
     due_after: Option<Time>,
     /// The total weight of the spans that have returned.
     delivered: u64,
@@ -163,8 +171,8 @@ impl PublisherWindow {
         }
     }
 
-    /// Renews a credit that is used up. If it still is, call this again when [`PublisherWindow::handle_receipt`]
-    /// returns `true`, and at each timer tick.
+    /// Renews a credit that is used up. If it is still used up afterwards, the publisher must wait: call this again
+    /// when [`PublisherWindow::handle_receipt`] returns `true`, and at each timer tick.
     pub(crate) fn renew(&mut self, credit: &mut Credit, conditions: Conditions, now: Time) {
         self.open.sent += std::mem::take(&mut credit.spent);
         let window = self.window.max(conditions.smallest_window());
@@ -205,6 +213,8 @@ impl PublisherWindow {
         true
     }
 
+    /// Makes the open span the previous one, and opens a new span after broadcast `after_seq`. Updates the delivery
+    /// rate and `due_after`.
     fn open_span(&mut self, after_seq: u64, now: Time) {
         self.delivered += self.previous.sent.weight() as u64;
         self.rate.measure(self.delivered + self.open.delivered(), now);
@@ -226,19 +236,21 @@ impl PublisherWindow {
             self.tolerance = Tolerance::default();
             self.rate.record_queueing(Time::ZERO);
         }
-        // The silence of a round trip is no pause.
+        // No receipts are expected before the previous span is due, so that time earns no allowance.
         let due = self.previous.opened_at + self.due_after.unwrap_or_default();
         let wait = self.wait.get_or_insert(Wait {
-            // From before the last credit, so that a steady stream has an allowance at once and need not stop.
+            // Count from the previous renewal rather than from now, so that a steady stream has an allowance at once
+            // and need not stop.
             silent_since: due.max(self.renewed_at),
             weight_then: self.open.sent.weight(),
-            // A path has two hops.
+            // A path has two hops: to the router, and from there to a holder.
             path_delay: conditions.longest_round_trip.saturating_mul(2),
             smallest_window: conditions.smallest_window(),
         });
         wait.weight_then.saturating_add(self.rate.allowance(now.saturating_sub(wait.silent_since)))
     }
 
+    /// Ends the wait now that the previous span has returned, and resizes the window by the time that the span took.
     fn end_wait(&mut self, now: Time) {
         let Some(wait) = self.wait.take() else { return };
         let delay = now.saturating_sub(self.previous.opened_at);
@@ -254,7 +266,8 @@ impl PublisherWindow {
         let window = self.previous.filled.unwrap_or(self.window);
         let trip = RoundTrip {
             delay,
-            // With a third, the span and a half that are always in flight fill the path.
+            // When a wait ends, one and a half spans are in flight, which is 3/4 of the window. For that to fill the
+            // path, the window must be 4/3 of what the path holds, and a span then takes 4/3 of `unqueued`.
             limit: unqueued + unqueued / 3 + MAX_QUEUEING,
             is_window_minimal: window <= wait.smallest_window,
             has_competitors: wait.smallest_window < SHARED_BYTES,

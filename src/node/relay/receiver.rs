@@ -1,10 +1,13 @@
 //! The receiver's role: checks frame numbers, detects duplicates, and acknowledges delivered broadcasts.
 //!
-//! The broadcasts of a link may be delivered in any order. The cumulative acknowledgement stops at the first frame
-//! with an undelivered broadcast. A peer with the capability also gets selective acknowledgements for the frames
-//! from there on, so its receipts do not depend on another group's backlog.
+//! The broadcasts of a link may be delivered in any order. The cumulative acknowledgement stops at the first frame with
+//! an undelivered broadcast. A peer with the `selective-acks` capability also gets selective acknowledgements for the
+//! frames from there on, so its broadcasts to one group do not wait for another group's backlog.
 //!
 //! Invariant: a broadcast is acknowledged only after the driver has reported it as complete.
+//!
+//! A *route request* is a frame that asks this node, as the group's router, to forward it to the *holders*: the nodes
+//! with members of the group. A broadcast is *late* if it arrives after a later one of the same origin and group.
 
 use bytes::Bytes;
 
@@ -49,7 +52,7 @@ impl Arrival {
         let Some(request) = &self.request else { return };
         let frame = &self.frame;
         self.decision = Decision::look_up(&frame.cast, request.hash, me, world).ok();
-        // The origin of a hot group sends to the holders itself, so the router needs no frames for them.
+        // With `sent_to`, the origin sends to the holders itself, so the router needs no frames for them.
         if request.sent_to.is_none()
             && let Some(decision) = &mut self.decision
         {
@@ -109,7 +112,9 @@ impl Relay {
         }
     }
 
-    /// Like [`Relay::skip`], for a frame that may have been a route request, which its origin will flood.
+    /// Like [`Relay::skip`], for a frame that may have been a route request, which its origin will then send to all
+    /// peers. This node stops forwarding for that origin for the rest of the session, because its frames could overtake
+    /// the origin's.
     pub(in crate::node) fn handle_undecodable(&mut self, from: &Peer) {
         if let Some(link) = self.link_mut(from) {
             link.relayed.detours_mut().add_all();
@@ -117,7 +122,8 @@ impl Relay {
         self.skip(from);
     }
 
-    /// See [`Node::complete`](crate::node::Node::complete).
+    /// Records that the local members have the broadcasts at indices `places` of a frame, and schedules the
+    /// acknowledgement if one is due. Backs [`Node::complete`](crate::node::Node::complete).
     pub(in crate::node) fn complete(&mut self, frame: &FrameId, places: Places) {
         let Some(link) = self.link_mut(&frame.peer).filter(|link| link.session == frame.session) else {
             return;
@@ -140,13 +146,15 @@ impl Relay {
         }
     }
 
-    /// See [`Node::delivered_from`](crate::node::Node::delivered_from).
+    /// Returns the recent broadcasts of `origin` that this node has passed on to its members, so that the driver does
+    /// not report them as missed. Backs [`Node::delivered_from`](crate::node::Node::delivered_from).
     pub(in crate::node) fn delivered_from(&self, origin: &Peer) -> Option<DeliveredSet> {
         self.dedupe.delivered_from(origin, self.rules)
     }
 
     /// Records the broadcasts of a frame in their origin's state, and returns those that are duplicates or late.
-    /// `keeps_order` is true if the frame's sender, `from`, has that capability.
+    /// `keeps_order` is true if the frame's sender, `from`, is known to keep each group's broadcasts in order through
+    /// faults.
     fn find_duplicates(&mut self, from: &Peer, keeps_order: bool, metadata: &Cast, now: Time) -> Places {
         // The origin has already delivered to its own members.
         if metadata.id.origin == self.me {

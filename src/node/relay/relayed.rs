@@ -1,4 +1,14 @@
 //! A router's state for one origin: the batches that it has forwarded, and the results that it has yet to send.
+//!
+//! The *origin* is the node that started the broadcasts, and the *targets* are the peers that the router forwards them
+//! to. Terms:
+//!
+//! * An *interim result* is a router's report before its final response: the broadcasts of a batch that are still
+//!   pending, and the holders that are slow.
+//! * A *segment* is a part of a batch with one group and consecutive sequence numbers; `turns` has one item for each
+//!   segment after the first.
+//! * A *detour* records that the origin sends a group's broadcasts to a peer itself. The router forwards none of that
+//!   group to the peer meanwhile, because they could overtake the origin's.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -30,10 +40,10 @@ pub(super) struct RelayedBatch {
     failed: Vec<Peer>,
     /// The broadcasts that those targets lack.
     failed_places: Places,
-    /// `None` for a flood.
+    /// The numbers of nodes with members of the batch's groups. `None` for a flood, which goes to all peers.
     holders: Option<HolderCounts>,
     load: Load,
-    /// The first index and the group of each segment. Several may complete at different times.
+    /// The first index and the group of each segment. Segments may complete at different times.
     segments: SmallVec<[(usize, Group); 1]>,
     last_seq: u64,
     /// The number of the origin's frame, if its acknowledgement may wait for the response.
@@ -48,7 +58,8 @@ struct Target {
     sent: Places,
     /// The subset of `sent` that it has not acknowledged.
     pending: Places,
-    /// True if the target had a backlog when the batch arrived.
+    /// True if so many forwarded broadcasts were unacknowledged at the target when the batch arrived that interim
+    /// results name it as slow.
     slow: bool,
 }
 
@@ -360,6 +371,7 @@ impl RelayedBatches {
         self.interim_due.insert(seq);
     }
 
+    /// Schedules an interim result for every batch. Called once the origin is known to understand them.
     pub(super) fn schedule_all_interim(&mut self) {
         self.interim_due = self.batches.iter().map(|(seq, _)| seq).collect();
     }

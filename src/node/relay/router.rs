@@ -1,16 +1,21 @@
 //! The router's role: forwards a broadcast to the holders of its group and reports the result to the origin.
 //!
+//! The *origin* is the node that started the broadcast, and a *holder* is a node with members of the group. The
+//! *targets* are the peers that the router forwards to. To *leave a target to the origin* is to report it as not
+//! reached, so that the origin sends to it directly. A *detour* is the router's record of that.
+//!
 //! A target that is suspect, disconnected or unable to read the batch is left to the origin, and so are the later
 //! batches that could overtake the origin's copy; see the `order` module. A frame that waits for send capacity or for
-//! the target's capabilities is queued instead, which also keeps the order of an older origin. The origin's budgets
-//! bound that queue, and the router enforces the same limit itself.
+//! the target's capabilities is queued instead, which also keeps the order for an origin of an older release. The
+//! origin's limits on unacknowledged broadcasts (its *budgets*) bound that queue, and the router enforces the same
+//! limit itself.
 //!
 //! The response to a lone request also acknowledges it, which saves a frame. The origin's next frame, or the next timer
 //! tick, ends that wait.
 //!
-//! An origin with the capability also gets *interim results*: when some groups of a batch are complete before the
-//! others, and when a holder is slow. For a hot group the router only verifies the origin's holder list; see the
-//! `hot` module.
+//! An origin with the `selective-acks` capability also gets *interim results*: when some groups of a batch are complete
+//! before the others, and when a holder is slow. For a *hot* group, whose origin sends directly to a cached list of the
+//! holders, the router only verifies that list; see the `hot` module.
 //!
 //! # Invariants
 //!
@@ -89,7 +94,8 @@ impl Relay {
 
     /// Answers a hot group's route request: confirms the origin's checksum, or returns the actual holders.
     ///
-    /// Without a usable table, the origin has to flood. Frames from this node could overtake its direct ones.
+    /// Without a usable table, the origin has to flood. This node does not flood for it, because forwarded frames could
+    /// overtake the origin's direct ones.
     fn verify(&self, mark: PeersMark, decision: Option<&mut Decision>) -> RoutedOutcome {
         let Some(Decision { targets, holders: Some(HolderCounts { nodes, .. }), .. }) = decision else {
             return RoutedOutcome::Flooded { covered: vec![self.me.clone()] };
@@ -110,12 +116,13 @@ impl Relay {
         if metadata.at_most_once || self.rules.breaks(Mutation::ForwardOvertakesResend) {
             return None;
         }
-        // This mutation removes the router's queue. Detours would keep the order without it, and so hide the bug.
+        // This mutation (a deliberate bug that the checkers must find) removes the router's queue. Detours would keep
+        // the order without it, and so hide the bug.
         if self.rules.breaks(Mutation::FullQueueSkipsHolder) {
             return None;
         }
-        // An origin of an older release does not pause a group, so its detours would never end. Only the queue keeps
-        // its order.
+        // An origin of an older release does not defer a group's next broadcasts after a resend, so its detours would
+        // never end. Only the router's queue keeps its broadcasts in order.
         self.link(&metadata.id.origin)
             .filter(|link| link.features.is_none_or(|features| features.keeps_order))
     }
@@ -236,7 +243,8 @@ impl Relay {
         }
     }
 
-    /// Discards the batches of an origin whose link has closed. If it is alive, it floods them.
+    /// Discards the batches of an origin whose link has closed. If the origin is alive, it sends them to all its peers
+    /// itself.
     pub(super) fn forget_origin(&mut self, closed: &Link) {
         for (_, relayed) in closed.relayed.iter() {
             for target in relayed.awaited_peers() {

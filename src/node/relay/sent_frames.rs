@@ -1,7 +1,7 @@
 //! The numbers of the frames that one link has sent, and the frames that the peer has not acknowledged.
 //!
-//! Frames are numbered from 1. The transport delivers them in order, so the numbers serve acknowledgement and
-//! error detection only, not retransmission.
+//! Frames are numbered from 1, and a frame's number is called its `hop`. The transport delivers them in order, so the
+//! numbers serve acknowledgement and error detection only, not retransmission.
 //!
 //! Invariant: `confirmed <= sent`.
 
@@ -17,7 +17,7 @@ const SPAN_BYTES: usize = 64 << 10;
 /// The batch to update when a frame is acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum FrameOwner {
-    /// The open batch of this node with that number.
+    /// This node's own batch, by the sequence number of its first broadcast.
     Own(u64),
     /// The batch of that origin and number, which this node forwarded as router.
     Relayed(Peer, u64),
@@ -61,7 +61,7 @@ impl SentFrames {
 
     /// True if fewer than `window` bytes of at-most-once frames are unacknowledged.
     pub(super) fn takes_at_most_once(&self, window: usize) -> bool {
-        // The lower limit keeps a tiny budget from being used up by the overhead of a few frames.
+        // The lower limit keeps a tiny `window` from being used up by the overhead of a few frames.
         self.at_most_once_bytes < window.max(16 * SPAN_BYTES)
     }
 
@@ -127,7 +127,8 @@ impl SentFrames {
         self.in_flight.pop_first()
     }
 
-    /// Returns the owner of frame `hop`, and forgets the frame if it is `complete`.
+    /// Returns the batch that a selective acknowledgement of frame `hop` refers to. Forgets the frame if the
+    /// acknowledgement is `complete`, that is, covers all of its broadcasts.
     pub(super) fn owner(&mut self, hop: u64, complete: bool) -> Option<FrameOwner> {
         if complete { self.in_flight.remove(hop) } else { self.in_flight.get(hop).cloned() }
     }

@@ -1,5 +1,9 @@
 //! The origin's state per group: its broadcasts in flight, their path and their congestion window.
 //!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. A broadcast is *unsettled* until it gets its *receipt*, when only suspect peers have yet to
+//! acknowledge it. It is *unfinished* until every connected recipient has acknowledged it.
+//!
 //! Each [`Path`] is FIFO, but a broadcast on one path can overtake an earlier one on another. A broadcast whose
 //! path differs from that of its group's unsettled broadcasts is therefore *deferred*: it is accepted and
 //! numbered, but its frames are sent only when the earlier ones have their receipts. A change of path costs the
@@ -37,9 +41,10 @@ pub(super) enum Path {
     /// The origin chooses the recipients and sends to them: a flood, or a group that it routes itself.
     #[default]
     Direct,
-    /// The router forwards.
+    /// The router forwards to the holders.
     Forwarded(u64),
-    /// The origin sends to the holders of a hot group, and the router verifies them in this view.
+    /// The origin sends directly to its cached list of the holders, as it does for a group that it broadcasts to often.
+    /// The router only checks that list against its table in this view.
     Verified(u64, ViewHash),
     /// The router lists the holders of a lagging group in this view, and the origin then sends to them.
     Listed(u64, ViewHash),
@@ -51,14 +56,15 @@ pub(super) enum Path {
 struct Stream {
     /// The broadcasts that some recipient has yet to acknowledge, including deferred ones.
     unfinished: Load,
-    /// The weight of those that have no receipt yet.
+    /// The weight (bytes plus a fixed overhead each) of the group's broadcasts that have no receipt yet.
     in_flight: usize,
     /// The number of broadcasts that were sent on `path` and have no receipt yet.
     unsettled: usize,
-    /// The number of broadcasts with a path that have their receipts and wait for a suspect peer.
+    /// The number of broadcasts that have their receipts and wait for a suspect peer. Unordered broadcasts to one node
+    /// do not count.
     lagging: usize,
     path: Path,
-    /// The deferred batches, oldest first.
+    /// The first sequence number of each deferred batch, oldest first.
     deferred: VecDeque<u64>,
     /// Holders behind the router that it has reported as slow or unreachable.
     slow: Vec<Peer>,
@@ -71,15 +77,16 @@ struct Stream {
 /// The broadcasts of one group that an input has completed.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Completed {
-    /// Those that got their receipts.
+    /// The broadcasts that got their receipts.
     pub(super) settled: Load,
-    /// Those that no peer has yet to acknowledge.
+    /// The broadcasts that wait for no peer any more.
     pub(super) finished: Load,
-    /// False for a broadcast to one node.
+    /// False for a broadcast to one node that is not ordered with the rest of its group.
     pub(super) ordered: bool,
 }
 
-/// The state of a group that decides which budgets its next broadcast must fit into.
+/// The state of a group that decides which budgets (per-peer limits on unacknowledged broadcasts) its next broadcast
+/// must fit into.
 #[derive(Default)]
 pub(super) struct Pressure<'a> {
     /// The group's broadcasts that some recipient has yet to acknowledge.
@@ -174,12 +181,13 @@ impl Streams {
         self.get(group).is_some_and(|stream| stream.lagging > 0 || !stream.deferred.is_empty())
     }
 
+    /// Returns the state by which admission decides whether the next broadcast to `group` fits its budgets.
     pub(super) fn pressure(&self, group: &Group) -> Pressure<'_> {
         let Some(stream) = self.get(group) else { return Pressure::default() };
         Pressure { unfinished: stream.unfinished, slow_holders: &stream.slow }
     }
 
-    /// Returns the weight of the group's broadcasts without a receipt.
+    /// Returns the weight (bytes plus a fixed overhead each) of the group's broadcasts without a receipt.
     pub(super) fn in_flight(&self, group: &Group) -> usize {
         self.get(group).map_or(0, |stream| stream.in_flight)
     }
@@ -297,7 +305,8 @@ impl Streams {
     }
 
     /// Makes the next broadcast to each group of a batch wait until the router has nothing of that group left to
-    /// forward.
+    /// forward. Called when the origin sends a forwarded batch itself after a fault, so that the groups' earlier
+    /// broadcasts are on two paths.
     pub(super) fn interrupt_groups_of(&mut self, metadata: &Cast) {
         for (_, group) in metadata.segments() {
             if let Some(stream) = self.get_mut(group)
@@ -308,7 +317,8 @@ impl Streams {
         }
     }
 
-    /// Makes the group's next broadcasts subject to the budget of `holder`, until it has none in flight.
+    /// Makes the group's next broadcasts subject to the budget of `holder`, which the router has reported as slow or
+    /// unreachable. This lasts until the group has no unfinished broadcast.
     pub(super) fn add_slow_holder(&mut self, group: &Group, holder: &Peer) {
         let Some(stream) = self.get_mut(group) else { return };
         if stream.unfinished.count > 0 && !stream.slow.contains(holder) {
@@ -337,7 +347,7 @@ impl Streams {
     }
 
     /// Forgets the windows of idle groups. Returns `true` if a group waits for its window, and lists such groups in
-    /// `reopened` if they are to be `retried`.
+    /// `reopened` if `retried` is true, so that the driver retries their refused broadcasts.
     pub(super) fn handle_tick(&mut self, retried: bool, now: Time) -> bool {
         let mut waiting = false;
         if self.windows > 0 {
@@ -369,8 +379,8 @@ impl Relay {
         lags(group) || (lags(&list_name()) && !self.rules.breaks(Mutation::ListOvertaken))
     }
 
-    /// Accepts a broadcast without sending it. It joins the group's last deferred batch if that has the same
-    /// recipients.
+    /// Accepts a broadcast without sending it, because it could overtake its group's earlier ones on another path. It
+    /// joins the group's last deferred batch if that has the same recipients.
     pub(super) fn defer(&mut self, broadcast: &NewCast, plan: &Plan, wire: &impl Wire) -> BroadcastId {
         let last = self.streams.get(&broadcast.group).and_then(|stream| stream.deferred.back().copied());
         if let Some(id) = last.and_then(|first| self.append_to_deferred(first, broadcast, plan)) {
@@ -413,7 +423,8 @@ impl Relay {
     fn start_deferred(&mut self, group: &Group, wire: &mut impl Wire) {
         let lagging = self.is_lagging(group);
         let Some(stream) = self.streams.get_mut(group) else { return };
-        // This must precede the comparison of the paths below, because it can make them equal.
+        // The router must not forward for a lagging group, so these batches only ask it for the holders. This must
+        // precede the comparison of the paths below, because it can make them equal.
         if lagging {
             for seq in &stream.deferred {
                 if let Some(open) = self.open.get_mut(*seq) {

@@ -2,7 +2,8 @@
 //!
 //! A window takes every delay beyond its fastest round trip for queueing. On a path that has become longer, it would
 //! shrink to its minimum and stay there. A window is *starved* while all its round trips are too slow although it is at
-//! its minimum. After a second of that, it takes a *step*: it accepts a third more than the fastest of those round trips.
+//! its minimum. After a *period* of that, about a second, it takes a *step*: it accepts a delay a third above the
+//! fastest of those round trips.
 //!
 //! A delay below twice the accepted one may also be the queue of a competing window, which a step would starve in turn.
 //! To keep the two from raising the queue quickly, such a *small step* waits for 4 s, or for a minute beside known
@@ -10,7 +11,8 @@
 
 use crate::node::Time;
 
-/// The least duration and number of round trips of a period. A single slow round trip may have met a pause.
+/// The least duration and number of round trips of a period. A single slow round trip may only mean that the peer
+/// stopped for a moment.
 const PERIOD: Time = Time::from_secs(1);
 const PERIOD_ROUND_TRIPS: u32 = 4;
 /// The starved periods before the first small step, without and with known competitors.
@@ -31,13 +33,14 @@ pub(super) struct RoundTrip {
     pub(super) has_competitors: bool,
 }
 
-/// The delay that a window accepts because it has been starved. A window that has been idle starts a new one.
+/// The delay that a window accepts because it has been starved. A window that has been idle starts with a new
+/// `Tolerance`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Tolerance {
     /// Zero until the first step.
     accepted: Time,
     small_steps: u32,
-    /// The consecutive starved periods that have ended, and the current one.
+    /// The number of consecutive starved periods that have ended. `period` is the current one.
     starved_periods: u32,
     period: Option<Period>,
 }

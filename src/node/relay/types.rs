@@ -1,4 +1,7 @@
 //! The types that cross the relay's interface.
+//!
+//! A broadcast goes from its *origin* to the group's *router*, which forwards it to the *holders*: the nodes with
+//! members of the group. To *flood* is to send to every connected peer.
 
 use std::sync::Arc;
 
@@ -57,16 +60,18 @@ pub trait Wire {
         self.try_send(to, message, body.bytes())
     }
 
-    /// Returns `false` while [`Wire::broadcast_accepted`] need not be called.
+    /// Returns `false` while the implementation has no use for [`Wire::broadcast_accepted`]. The relay then skips that
+    /// call.
     fn records_broadcasts(&self) -> bool {
         true
     }
 
-    /// Called once for each accepted acknowledged broadcast to [`Audience::Group`], also if it needs no frame.
+    /// Called once for each accepted acknowledged broadcast to [`Audience::Group`], also if it needs no frame. A driver
+    /// uses it to record the broadcasts that disconnected peers miss.
     fn broadcast_accepted(&mut self, _group: &Group) {}
 
-    /// Called when the relay gives up on `peer` for one of this node's own acknowledged broadcasts or batches,
-    /// which the peer may lack.
+    /// Called when the relay gives up on `peer` for one of this node's own acknowledged broadcasts or batches, which
+    /// the peer may lack. A driver uses it to report the loss to that peer later.
     fn broadcast_abandoned(&mut self, _peer: &Peer, _cast: &Cast) {}
 
     /// Returns the peers that have vanished and may still have members. Receipts name them as skipped.
@@ -80,20 +85,21 @@ pub trait Wire {
     }
 }
 
-/// The parts of the protocol that a peer has beyond those of release 0.1.0.
+/// The parts of the protocol that a peer supports beyond those of release 0.1.0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Features {
-    /// It understands selective acknowledgements, interim results and holder lookups.
+    /// The peer understands selective acknowledgements, a router's interim results, and queries for a group's holders.
     pub(crate) selective_acks: bool,
-    /// It understands [annotated batches](crate::node::annotations).
+    /// The peer understands [annotated batches](crate::node::annotations), in which each broadcast can have its own
+    /// headers and excluded member.
     pub(crate) annotated_batches: bool,
-    /// It tells its members of the broadcasts that this node reports as missed.
+    /// The peer tells its members of the broadcasts that this node reports as missed.
     pub(crate) gap_reports: bool,
-    /// Its frames never overtake an earlier broadcast that their receiver should get; see the `order` module.
+    /// The peer's frames never overtake an earlier broadcast that their receiver should get; see the `order` module.
     pub(crate) keeps_order: bool,
-    /// It understands a [broadcast to several groups](crate::node::group_list).
+    /// The peer understands a [broadcast to several groups](crate::node::group_list).
     pub(crate) group_lists: bool,
-    /// It understands a heartbeat that repeats the previous digest in one bucket.
+    /// The peer understands a heartbeat that carries a one-bucket summary in place of an unchanged anti-entropy digest.
     pub(crate) repeated_digests: bool,
 }
 
@@ -141,7 +147,8 @@ pub struct NewCast {
 /// The immediate result of [`Relay::broadcast`](super::Relay::broadcast).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begun {
-    /// A destination's budget or the queue to the router is full. The request is returned unsent.
+    /// A destination's budget of unacknowledged broadcasts, or the queue to the router, is full. The request is
+    /// returned unsent.
     Busy(Box<NewCast>),
     /// The peer in [`Audience::Node`] is not connected. The request is returned unsent.
     NoLink(Box<NewCast>),
@@ -242,10 +249,10 @@ pub struct Received {
     pub cast: Cast,
     /// The payload, or the concatenated payloads of a batch.
     pub body: Bytes,
-    /// As [`LocalDelivery::targeted`].
+    /// True if the sender chose this node from its routing table, as in [`LocalDelivery::targeted`].
     pub targeted: bool,
-    /// The broadcasts that arrived before, or after a later one to their group. Do not deliver them, and complete
-    /// each only after the broadcasts that its group has received so far.
+    /// The indices of the broadcasts that this node has received before, or that arrived after a later one to their
+    /// group. Do not deliver them, and complete each only after the broadcasts that its group has received so far.
     pub duplicates: Places,
 }
 
@@ -258,6 +265,6 @@ pub(crate) struct Drops {
     pub(crate) given_up: u64,
     /// Broadcasts that were queued for a holder when the link to their origin closed.
     pub(crate) orphaned: u64,
-    /// See [`Relay::violations`](super::Relay::violations).
+    /// Protocol violations by peers; [`Relay::violations`](super::Relay::violations) lists the kinds.
     pub(crate) violations: u64,
 }

@@ -5,6 +5,9 @@
 //! late it is.
 //!
 //! Invariants: the watermark never decreases, and each sequence number is reported as new at most once.
+//!
+//! A broadcast is *open* while its origin retains it and waits for acknowledgements. The origin's *low watermark* is
+//! the sequence number of its oldest open broadcast.
 
 use std::collections::VecDeque;
 
