@@ -1,30 +1,41 @@
 //! Decides whether this node is on the majority side of a network split, and which former members are still awaited.
 //!
-//! The scope applies it to its nodes, each cache shard to the nodes that have the cache open, and each service to the
-//! nodes that serve it. The method is *dynamic voting* (Jajodia and Mutchler, 1990) with the two-step change of Yeger
-//! Lotem, Keidar and Dolev (1997). [`Voters`] says who votes. [`Absences`] says for how long a node's data is awaited,
-//! which can outlast its vote.
+//! The scope (the named cluster that a `Muster` joins) applies this vote to all of its nodes. Each cache shard applies
+//! it to the nodes that have the cache open, and each service to the nodes that serve it. The method is *dynamic
+//! voting* (Jajodia and Mutchler, 1990) with the two-step change of Yeger Lotem, Keidar and Dolev (1997). [`Voters`]
+//! says who votes. [`Absences`] says for how long a node's data is awaited, which can outlast its vote.
+//!
+//! # Vocabulary
+//! - The *view* is the set of nodes that this node currently counts as present. The *members* are those of them that
+//!   take part. The *voters* are the nodes among which a majority is counted.
+//! - A former member is *absent* while it is awaited, and *overdue* after its grace period. It is *gone* once it has
+//!   *ended* (shut down or restarted) or is *given up* (no longer awaited, although it may still run).
+//! - A node tells its peers its *departures* (the absent and gone peers) and its *ballot* (its voters, and its vote on
+//!   the next ones).
 //!
 //! # Rules
 //! 1. **The next voters are always the members of a majority.** Each member first *promises* them, and from then on
-//!    needs a majority of both sets. They are *installed* once all have promised. So a node that still counts the former
-//!    voters finds no majority of them without a node that knows the new ones.
+//!    needs a majority of both sets. They are *installed* once all have promised. So a node that still counts the
+//!    former voters finds no majority of them without a node that knows the new ones.
 //! 2. **While no voter is missing, the voters grow** with each view that the members agree on. This needs no message.
-//!    Beside a broken link, a node that reaches both ends installs its members once each lists them in its ballot.
+//!    While a link between two members is broken, they cannot agree on a view. A node that reaches both ends then
+//!    installs its own members as the voters, once every other member's ballot lists that set.
 //! 3. **A missing voter is dropped** when its grace period ends, or as soon as a node joins or drains. The member with
-//!    the lowest name proposes that, and all vote for it in a [`Ballot`]. If that member has been cut off unnoticed, the
-//!    others have promised nothing, and can be the majority with a voter that returns.
+//!    the lowest name proposes that, and all vote for it in a [`Ballot`]. If that member has been cut off unnoticed,
+//!    the others have promised nothing, and can be the majority with a voter that returns.
 //! 4. **Each drop begins a later *term***, and a node adopts the voters of the latest term that it hears of.
-//! 5. **A node that has ended has no vote.** A restart proves that only on the majority side, or once all missing voters
-//!    have restarted: the restarted node has forgotten its promises, and may have formed a majority with another.
+//! 5. **A node that has ended has no vote.** A restart proves that only on the majority side, or once all missing
+//!    voters have restarted: the restarted node has forgotten its promises, and may have formed a majority with
+//!    another.
 //! 6. **A minority that has been replaced continues**, if that is allowed; see [`Replacement`].
 //!
-//! Rule 6, `accept_loss` and the restart of all missing voters assume that no majority runs elsewhere. Apart from them, two
-//! sides that have each received their own members' messages are never both the majority.
+//! Rule 6, `accept_loss` and the restart of all missing voters assume that no majority runs elsewhere. Apart from them,
+//! two sides that have each received their own members' messages are never both the majority.
 //!
 //! # Older releases
-//! They send only [`Departures`], and know no terms. Beside them, a voter is dropped only after its grace period, a
-//! nomination counts as a vote, and their voters replace this node's if they name an absent peer that is new here.
+//! Releases up to 0.1.2 send only [`Departures`], and know no terms. While such a node is a member, a voter is dropped
+//! only after its grace period. Release 0.1.2 *nominates* a voter for a drop by listing it as both absent and given up,
+//! which counts as its vote. An older node's voters replace this node's if it names an absent peer that is new here.
 //!
 //! # Effects on the voters
 //!
@@ -70,7 +81,7 @@ use replacement::Replacement;
 use statements::Statements;
 pub(crate) use voters::{Shortfall, Voters};
 
-/// The number of the latest ended nodes that each message names.
+/// The number of most recently ended nodes that every `Departures` message names.
 const ALWAYS_NAMED_ENDED: usize = 64;
 /// The longest interval between two timeouts while a peer is overdue and the nodes disagree about the view.
 const DISPUTE_DELAY: Duration = Duration::from_secs(1);
@@ -102,7 +113,7 @@ pub(crate) struct Observation {
     pub(crate) members: BTreeMap<Peer, Voting>,
     /// The members that are about to leave.
     pub(crate) draining: BTreeSet<Peer>,
-    /// True if every member has confirmed that it has these members.
+    /// True if every member has confirmed that its own members are the same.
     pub(crate) is_agreed: bool,
     /// True if this node has joined although the others disagree, because a link between them is broken.
     pub(crate) joined_in_dispute: bool,
@@ -129,7 +140,8 @@ impl Audience {
     }
 }
 
-/// See the [module documentation](self). Methods are getters, inputs (`handle_*`), commands and outputs.
+/// One node's state of the vote that the [module documentation](self) describes. Methods are getters, inputs
+/// (`handle_*`), commands and outputs.
 #[derive(Clone, Debug)]
 pub(crate) struct StableView {
     me: Peer,
@@ -146,7 +158,7 @@ pub(crate) struct StableView {
     was_agreed: bool,
     /// True from the loss of the majority until the members agree on a view again.
     is_healing: bool,
-    /// True once this node has agreed on a view with another.
+    /// True once this node has agreed on a view that includes another member.
     has_company: bool,
     /// When the members, or those that drain, last changed.
     changed_at: Duration,
@@ -196,7 +208,7 @@ impl StableView {
         self.absences.overdue(self.now)
     }
 
-    /// Returns how often a peer has become absent.
+    /// Returns the number of absences that have begun so far, over all peers. A cache compares it to notice a new one.
     #[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches count absences"))]
     pub(crate) fn absence_count(&self) -> u64 {
         self.absences.count()
@@ -218,7 +230,7 @@ impl StableView {
         self.seen.view.iter().find(|peer| peer.node == *name)
     }
 
-    /// Returns `None` if the view has a majority of the voters.
+    /// Returns the numbers of present and needed voters if this side is a minority, and `None` if it is the majority.
     pub(crate) fn minority(&self) -> Option<Shortfall> {
         // A node that is still joining has heard of voters that it is about to meet.
         if !self.was_agreed && self.absences.is_empty() {
@@ -264,8 +276,10 @@ impl StableView {
         is_draining && may_agree && !self.has_older_member() && self.is_needed_for_majority()
     }
 
-    /// Returns the scope's minority, unless all its absent nodes are known here. The others may have become members on
-    /// their side, so this view cannot count them.
+    /// Returns the scope's shortfall, for a cache whose own count may overlook the other side of a split.
+    ///
+    /// An absent node of the scope that the cache has never had as a member may have opened the cache on the other
+    /// side. Returns `None` if the cache knows every absent node of the scope, because its own count then suffices.
     #[cfg(feature = "cache")]
     pub(crate) fn minority_of_scope(&self, scope: &Side) -> Option<Shortfall> {
         let is_known = |peer: &Peer| self.absences.is_absent(peer) || self.absences.fate(peer).is_some();
@@ -273,7 +287,7 @@ impl StableView {
         if knows_all { None } else { scope.minority }
     }
 
-    /// Returns `true` if this node does not reach a voter, or a peer misses some node.
+    /// Returns `true` if a voter is not among this node's members, or a peer lists some node as absent.
     #[cfg(feature = "cache")]
     pub(crate) fn is_any_unreached(&self) -> bool {
         !self.missing_voters().is_empty() || self.statements.is_any_missed()
@@ -306,7 +320,7 @@ impl StableView {
         self.voters.all().into_iter().filter(|peer| !self.is_member(peer)).cloned().collect()
     }
 
-    /// Returns the missing voters that have a grace period, and that an older release therefore nominates.
+    /// Returns the voters that are absent. These are the ones that an older release nominates for a drop.
     fn absent_voters(&self) -> Vec<Peer> {
         self.absent().map(|(peer, _)| peer).filter(|peer| self.voters.contains(peer)).cloned().collect()
     }
@@ -370,12 +384,12 @@ impl StableView {
         self.advance(had_majority, now);
     }
 
-    /// Handles the end of the link to `peer`, which sends its message again on the next one.
+    /// Forgets the last message of `peer`, whose link has ended. The peer sends its message again on the next link.
     pub(crate) fn handle_link_down(&mut self, peer: &Peer) {
         self.statements.forget(peer);
     }
 
-    /// Handles the goodbye of `peer`.
+    /// Handles the notice of `peer` that it has ended in order. It loses its vote at once, without a grace period.
     pub(crate) fn handle_goodbye(&mut self, peer: &Peer, now: Duration) {
         let had_majority = self.has_majority();
         if let Some((departures, ballot)) = self.statements.take_deferred(peer) {
@@ -394,7 +408,7 @@ impl StableView {
         self.absences.add(peer, now);
     }
 
-    /// Forgets the promises of earlier members, for a mutation test.
+    /// Forgets the promised sets of voters unless a proposal is open. This is a deliberate bug, for a mutation test.
     #[cfg(feature = "cache")]
     pub(crate) fn forget_promises(&mut self) {
         if self.proposal.is_none() {
@@ -412,6 +426,7 @@ impl StableView {
         }
     }
 
+    /// Records a peer's message, and adopts its voters and its absent and gone peers as far as they are up to date.
     fn apply_message(
         &mut self,
         from: &Peer,
@@ -465,6 +480,7 @@ impl StableView {
         }
     }
 
+    /// Stops waiting for those of `peers` that have no vote. A voter stays awaited until it has been dropped.
     fn give_up_non_voters(&mut self, peers: &[Peer]) {
         for peer in peers.iter().filter(|peer| !self.voters.contains(peer)) {
             self.absences.record(peer, Fate::GivenUp);
@@ -524,7 +540,7 @@ impl StableView {
         self.voters.remove(|peer| ended.contains(peer));
     }
 
-    /// Before the first term, counts all nodes that this one has seen. Any peer's term replaces these voters.
+    /// In term 0, makes the members and the absent voters the voters. The voters of any peer with a term replace these.
     fn follow_members(&mut self) {
         let absent = self.absent_voters();
         let has_lost_company = self.has_company && !absent.is_empty();
@@ -603,7 +619,8 @@ impl StableView {
                 self.install_members(proposal.term);
             }
         } else if self.seen.is_agreed {
-            // A node that has only ever been alone gets no term, so that it adopts the voters of the first cluster.
+            // A node that has only ever been alone stays in term 0, so that it adopts the voters of the first cluster
+            // that it meets.
             let has_cluster = self.has_company || proposal.term > 0;
             let accepts = |(peer, voting)| {
                 self.statements.lists(peer, proposal)
@@ -617,6 +634,7 @@ impl StableView {
         }
     }
 
+    /// Makes the current members the only set of voters, in `term`. A member that had been given up no longer is.
     fn install_members(&mut self, term: u64) {
         self.voters.install(self.members(), term);
         if let Some(proposal) = &mut self.proposal {
@@ -692,9 +710,11 @@ impl StableView {
         self.announcements.take_audience(summary)
     }
 
-    /// Returns the departures for the peer `to`. Of the gone peers, they name those that it may be waiting for and those
-    /// that `matters` selects. They always name the nodes that have ended last: a peer that is cut off may still count
-    /// their votes, and may return only after all nodes that saw them end have been replaced.
+    /// Returns the message about former members for the peer `to`.
+    ///
+    /// Of the gone peers, it names those that `to` may be waiting for and those that `matters` selects. It always names
+    /// the nodes that have ended last: a peer that is cut off may still count their votes, and may return only after
+    /// all nodes that saw them end have been replaced.
     pub(crate) fn departures(&self, to: &Peer, matters: impl Fn(&Peer) -> bool) -> Departures {
         let is_named = |peer: &&Peer| {
             let is_awaited = self.announcements.is_recently_gone(peer) || self.statements.misses(to, peer);
@@ -735,6 +755,7 @@ impl StableView {
         }
     }
 
+    /// Returns the vote for this node's ballot, which tells the peers which next voters this node accepts.
     fn own_vote(&self) -> Vote {
         let is_any_absent = !self.absences.is_empty() || self.statements.is_any_missed();
         match self.proposal {

@@ -45,8 +45,8 @@ impl<A: Actor> Context<A> {
         &self.run.mailbox.key
     }
 
-    /// Returns a [fencing token](crate::guide::owners#fencing-tokens). It is higher than that of any predecessor on another
-    /// node, and at least that of one on this node.
+    /// Returns a [fencing token](crate::guide::owners#fencing-tokens). It is higher than that of any predecessor on
+    /// another node, and at least that of one on this node.
     pub fn token(&self) -> u64 {
         self.run.mailbox.token
     }
@@ -71,7 +71,8 @@ impl<A: Actor> Context<A> {
                 return Event::Stop(StopReason::Shutdown);
             }
             if run.attempt == Attempt::Trial {
-                // The task cancels the actor now. A stop request would make it save, without its state.
+                // A trial only tests whether the actor starts without its inherited state, and the key's task cancels
+                // it now. A stop request would make the actor save, although it lacks that state.
                 return std::future::pending().await;
             }
             while let Some(job) = mailbox.queue.pop() {
@@ -125,7 +126,8 @@ fn open<A: Actor>(mailbox: &Mailbox, job: Job) -> Option<Event<A>> {
 /// The way back to the caller of one message.
 ///
 /// The actor can keep it and reply later, also from another task. If it is dropped, the caller gets
-/// [`NoReply`](super::ActorError::NoReply). If it outlives the actor, it holds back the later messages from the same node.
+/// [`NoReply`](super::ActorError::NoReply). If it outlives the actor, it holds back the later messages from the same
+/// node.
 pub struct Reply<A> {
     respond: Option<oneshot::Sender<Response>>,
     deadline: Option<Instant>,

@@ -21,11 +21,12 @@ pub(crate) struct Directory {
     pub(crate) drops: Drops,
 }
 
-/// An actor whose successor must wait for it.
+/// An actor that is stopping under an earlier owner. The next actor of its key must wait for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Predecessor {
+    /// The node on which it runs, and from which its state will come.
     pub(crate) holder: Peer,
-    /// The token under which it runs.
+    /// The fencing token of the ownership under which it runs.
     pub(crate) token: u64,
     /// True if another actor of its key may have run meanwhile.
     pub(crate) is_partial: bool,
@@ -49,6 +50,8 @@ impl Losses {
         self.by_default != self.exceptions.contains(&key.stable_hash())
     }
 
+    /// Sets whether the key's next actor is told of a loss. Beyond `MAX_EXCEPTIONS`, all keys are told, which is the
+    /// safe error.
     pub(crate) fn set(&mut self, key: &Term, is_lost: bool) {
         if is_lost == self.by_default {
             self.exceptions.remove(&key.stable_hash());
@@ -60,7 +63,8 @@ impl Losses {
     }
 }
 
-/// Counts the states that were lost on their way to a successor, for the nodes that ask for a receipt.
+/// Counts the states that were lost on their way to a successor. A draining former owner asks for the count, to report
+/// its losses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Drops {
     /// By the token of the ownership that has continued without them. Only the latest are kept.
@@ -73,6 +77,7 @@ impl Drops {
         self.counts.range(token..).fold(0, |sum, (_, count)| sum.saturating_add(*count))
     }
 
+    /// Counts one state that the ownership with `token` has dropped.
     pub(crate) fn add(&mut self, token: u64) {
         let count = self.counts.entry(token).or_default();
         *count = count.saturating_add(1);

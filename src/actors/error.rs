@@ -20,8 +20,8 @@ pub enum ActorError<E: Debug> {
         /// The error that it returned. `None` after a panic or a timeout, which that node has logged.
         error: Option<E>,
     },
-    /// The actor took the call, and dropped its [`Reply`](super::Reply): it has failed, panicked or been cancelled, or chose
-    /// not to reply.
+    /// The actor took the call, and dropped its [`Reply`](super::Reply): it has failed, panicked or been cancelled, or
+    /// chose not to reply.
     #[error("the actor on node {node} took the call, but did not reply")]
     NoReply {
         /// The key's owner.

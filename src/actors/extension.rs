@@ -26,7 +26,8 @@ pub(crate) struct Actors {
 #[derive(Default)]
 struct Sends {
     by_application: Accepted,
-    /// A drain waits for all of these, even the later ones, because it makes the actors stop and they may send as they do.
+    /// A drain waits for all of these, even the later ones, because it makes the actors stop and they may send as they
+    /// do.
     by_actors: Gauge,
     is_refusing: bool,
     /// The messages that have failed unseen since a drain began or last reported them. `None` before the first drain.
@@ -41,6 +42,8 @@ impl Actors {
         held
     }
 
+    /// Returns the number of actors that have ever begun here. A shutdown compares two readings to see that none began
+    /// in between.
     pub(super) fn begun(&self) -> u64 {
         self.begun.load(Ordering::SeqCst)
     }
@@ -54,6 +57,7 @@ impl Actors {
         Some(if is_from_actor { sends.by_actors.hold() } else { sends.by_application.begin() })
     }
 
+    /// Counts a one-way message that has failed after its sender dropped the `Delivery`, for a drain to report.
     pub(super) fn handle_lost_message(&self) {
         if let Some(lost) = &mut self.sends.lock().lost {
             *lost += 1;
@@ -62,8 +66,9 @@ impl Actors {
 
     /// Returns `true` if no actor runs on this node, and no message of one is on its way.
     pub(super) fn are_at_rest(&self) -> bool {
-        // A message is counted until its receiver is, and an actor until its messages are. The lock keeps an actor from
-        // sending between the two readings, so they cannot both miss a chain of actors that send to each other.
+        // A message stays counted until the actor that receives it is counted, and an actor stays counted until the
+        // messages that it sends are. The lock keeps an actor from sending between the two readings, so they cannot
+        // both miss a chain of actors that send to each other.
         let sends = self.sends.lock();
         sends.by_actors.get() == 0 && self.running.get() == 0
     }
@@ -100,6 +105,7 @@ impl Extension for Actors {
         self.sends.lock().is_refusing = true;
     }
 
+    /// Tells a drain how many one-way messages it must still wait for.
     fn hand_over(&self, left: &mut HandOver) {
         let sends = self.sends.lock();
         left.requests += sends.by_actors.get();

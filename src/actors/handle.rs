@@ -26,8 +26,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A handle to the actor of one key, wherever and whenever that runs. It is cheap to create and to clone.
 ///
-/// A node's messages to a key are taken in the order in which their futures were first polled, also through a move. Each
-/// is taken at most once.
+/// A node's messages to a key are taken in the order in which their futures were first polled, also through a move.
+/// Each is taken at most once.
 pub struct ActorRef<A> {
     driver: Arc<Driver>,
     name: ServiceName,
@@ -82,13 +82,14 @@ impl<A: Actor> ActorRef<A> {
 
     /// Queues a one-way message on this node. `Ok` does not mean that it has arrived; await the [`Delivery`] for that.
     ///
-    /// A queued message has no timeout. It waits for a busy or moving actor, and a [drain](crate::Muster::drain) waits for
-    /// it. It can be lost if the link to the owner goes down, the actor fails to start, or no node serves it for a minute. If the
-    /// `Delivery` has been dropped, that is logged, and a drain [reports](crate::DrainTimeout::lost_messages) it.
+    /// A queued message has no timeout. It waits for a busy or moving actor, and a [drain](crate::Muster::drain) waits
+    /// for it. It can be lost if the link to the owner goes down, the actor fails to start, or no node serves it for a
+    /// minute. If the `Delivery` has been dropped, that is logged, and a drain
+    /// [reports](crate::DrainTimeout::lost_messages) it.
     ///
     /// # Errors
-    /// Returns an [`ActorError`] if the message is invalid, the scope is stopping, or the earlier messages have used up the
-    /// [capacity](crate::guide::actors#limits) until the timeout. Nothing was sent then.
+    /// Returns an [`ActorError`] if the message is invalid, the scope is stopping, or the earlier messages have used up
+    /// the [capacity](crate::guide::actors#limits) until the timeout. Nothing was sent then.
     ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped, nothing was sent.
@@ -136,6 +137,7 @@ impl<A: Actor> ActorRef<A> {
         sender.unwrap_or(Sender::Application)
     }
 
+    /// Encodes and validates a message as a call to the key's owner. It sends nothing.
     fn outgoing(
         &self,
         message: A::Message,

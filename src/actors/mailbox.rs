@@ -1,9 +1,12 @@
 //! The state that a key's owner, task and actors share: the calls, their order, and the request to stop.
 //!
+//! An *ownership* is one period in which a node owns the key's partition, identified by a fencing *token*. When it
+//! ends, the key is *leaving*: its actor (the *predecessor*) stops, and its state goes to the next owner.
+//!
 //! # Order
-//! A node sends its calls to a key one after another, and each names the latest earlier one that has not ended. A mailbox
-//! admits a call only if it has admitted that one, or a later one. So when a move sends some calls back, the later ones
-//! are refused too, wherever they arrive, and their caller repeats them in order.
+//! A node sends its calls to a key one after another, and each names the latest earlier one that has not ended. A
+//! mailbox admits a call only if it has admitted the named call, or a later one. So when a move sends some calls back,
+//! the later ones are refused too, wherever they arrive, and their caller repeats them in order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,6 +109,7 @@ impl Mailbox {
         self.check_order(&self.state.lock(), envelope).err().unwrap_or(Outcome::Replied)
     }
 
+    /// Queues a call, or refuses it if it is out of order or the queue does not take it.
     pub(super) fn admit(
         &self,
         envelope: Envelope,
@@ -140,6 +144,8 @@ impl Mailbox {
         self.state.lock().leaving.is_some()
     }
 
+    /// If the key has an inherited state with which no actor has started yet, returns the token of the first ownership
+    /// that got it. The drain of the node that sent the state waits for that start.
     pub(super) fn unused_since(&self) -> Option<u64> {
         self.state.lock().unused_since
     }
@@ -148,6 +154,8 @@ impl Mailbox {
         self.state.lock().unused_since = token;
     }
 
+    /// Returns the guard that counts the key as leaving, once, if its partition has been released. The key's task then
+    /// hands the state over.
     pub(super) fn take_leaving(&self) -> Option<LeavingActor> {
         self.state.lock().leaving.take()
     }
@@ -198,7 +206,8 @@ pub(super) struct Run {
 
 #[derive(Default)]
 pub(super) struct Progress {
-    /// The state that the actor was started with, until it asks for its first event. A failed start leaves it for the next.
+    /// The state that the actor was started with, until it asks for its first event. A failed start leaves it for the
+    /// next.
     pub(super) unused: Option<Inherited>,
     /// True once it has been given a reason to stop for which its state is kept.
     pub(super) was_asked_to_move: bool,
@@ -216,7 +225,8 @@ impl Run {
         self.progress.lock().unused.is_none()
     }
 
-    /// Records that the actor asks for an event. Returns `false` if it has ended.
+    /// Records that the actor asks for an event, which the first time means that it has started. Returns `false` if it
+    /// has ended.
     pub(super) fn handle_poll(&self) -> bool {
         let mut progress = self.progress.lock();
         let has_ended = progress.has_ended;
@@ -232,6 +242,8 @@ impl Run {
         !has_ended
     }
 
+    /// Records that the actor was told to stop for another reason than idleness, so that the state which it returns is
+    /// kept.
     pub(super) fn handle_asked_to_move(&self) {
         self.progress.lock().was_asked_to_move = true;
     }

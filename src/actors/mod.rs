@@ -32,24 +32,25 @@
 //! So a release with an incompatible `State` fails the `started` check, and can be rolled back. If no serving node can
 //! decode all states of a partition, the last one to try drops those that it cannot. Their actors start with `Lost`.
 //!
-//! A drain waits until the successor of each running actor has started, and reports the states that are dropped. It only
-//! passes on the state of a key that has already failed to start on the draining node.
+//! A drain waits until the successor of each running actor has started, and reports the states that are dropped. It
+//! only passes on the state of a key that has already failed to start on the draining node.
 //!
 //! # Limits
 //!
 //! * Keys are spread over 64 partitions, of which each node has an equal share, give or take one. Beyond 20 nodes, set
 //!   more [`partitions`](crate::owners::ServiceConfig::partitions) from the start.
 //! * An idle actor takes less than 2 KiB beside its own future, and a stopped one nothing. After a loss, a partition
-//!   remembers the hashes of up to 1,024 keys that it has told. Beyond that, keys can get `Lost` more than once.
+//!   remembers the hashes of up to 1,024 keys that it has told of the loss. Beyond that, keys can get `Lost` more than
+//!   once.
 //! * Messages and replies are limited by `max_payload_len`, and share the [budgets of calls](crate::owners#limits). A
 //!   node also queues up to 64 MiB of one-way messages for each kind of actor, and up to 24 MiB for one key. Each
 //!   counts with 2 KiB beside its size.
 //! * If the owner of a partition crashes, or a long split heals, while actors are still stopping, the partition's other
 //!   keys wait for those.
 
-// Actors build on `owners`, whose claims, leases and tokens they use. `tenant` connects the two, `ownership` holds the keys
-// of one owned partition, and `directory` lists them for the next owner. `task` runs the actors of one key, `mailbox`
-// orders their calls, and `context` is the actor's end of the mailbox. `handle` is the callers' end.
+// Actors build on `owners`, whose claims, leases and tokens they use. `tenant` connects the two, `ownership` holds the
+// keys of one owned partition, and `directory` lists them for the next owner. `task` runs the actors of one key,
+// `mailbox` orders their calls, and `context` is the actor's end of the mailbox. `handle` is the callers' end.
 mod context;
 pub(crate) mod directory;
 mod error;
@@ -83,7 +84,8 @@ use tenant::ActorTenant;
 
 /// The types of one kind of actor, on which its callers and its nodes agree.
 ///
-/// They travel as MessagePack with field names. So during a rollout, a struct can gain a field with `#[serde(default)]`.
+/// They travel as MessagePack with field names. So during a rollout, a struct can gain a field with
+/// `#[serde(default)]`.
 pub trait Actor: 'static {
     /// What callers send.
     type Message: Serialize + DeserializeOwned + Send;
@@ -102,8 +104,8 @@ pub enum Start<S> {
     Fresh,
     /// The predecessor returned this, as it was asked to stop for a move.
     Moved(S),
-    /// A predecessor may have ended without handing over: it has failed, or its node has crashed or is cut off. Nodes do not
-    /// know each other's keys, so after a crash the other keys of the same partitions get this once too.
+    /// A predecessor may have ended without handing over: it has failed, or its node has crashed or is cut off. Nodes
+    /// do not know each other's keys, so after a crash the other keys of the same partitions get this once too.
     Lost,
     /// A predecessor returned this, but the changes of another may be lost, such as one across a network split.
     Partial(S),
@@ -123,8 +125,8 @@ impl<S> Start<S> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// It has had no message for the [`idle_timeout`](ServiceConfig::idle_timeout). The state that it returns is dropped.
-    /// This is the only request that it may ignore; it is repeated after the same time.
+    /// It has had no message for the [`idle_timeout`](ServiceConfig::idle_timeout). The state that it returns is
+    /// dropped. This is the only request that it may ignore; it is repeated after the same time.
     Idle,
     /// Its key moves, and the successor gets the state that it returns.
     Moving,
@@ -138,9 +140,9 @@ pub enum StopReason {
 impl Muster {
     /// Serves a kind of [actor](crate::guide::actors) on this node, which then takes its share of the keys.
     ///
-    /// Pass a name or a [`ServiceConfig`], the same on every node. `actor` is called in a new task whenever a key starts
-    /// here. It loads its state, handles [events](Context::next) until it is asked to stop, and returns the state. If it holds
-    /// a clone of this `Muster`, the scope runs until [`Muster::shutdown`].
+    /// Pass a name or a [`ServiceConfig`], the same on every node. `actor` is called in a new task whenever a key
+    /// starts here. It loads its state, handles [events](Context::next) until it is asked to stop, and returns the
+    /// state. If it holds a clone of this `Muster`, the scope runs until [`Muster::shutdown`].
     ///
     /// # Errors
     /// Returns a [`ServiceError`] if an option is invalid, this node has served the name before, or the scope is

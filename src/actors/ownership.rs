@@ -1,4 +1,8 @@
 //! The keys of one partition of actors, while this node owns it: their mailboxes, and the states that they wait for.
+//!
+//! When a partition moves, the old owner passes on a *directory*, which lists the actors that are still stopping. Each
+//! is its key's *predecessor*, and its node (the *holder*) sends its state later, in `Resume` chunks. The key's next
+//! actor waits for that state. A *token* is the fencing token of one ownership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -46,8 +50,8 @@ pub(super) struct Ownership {
     drops: Drops,
     /// True while all serving nodes stop their actors. Only calls from these actors are admitted then.
     is_closing: bool,
-    /// True while states may arrive for unknown keys, because the directory was lost with the previous owner. No key starts
-    /// without a state then, since its own may be on the way.
+    /// True while states may arrive for unknown keys, because the directory was lost with the previous owner. No key
+    /// starts without a state then, since its own may be on the way.
     is_recovering: bool,
 }
 
@@ -121,10 +125,11 @@ impl Ownership {
         held.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Returns the number of moved states that were dropped since the ownership with token `since` began. Returns `None`
-    /// while a moved state has yet to arrive, or an actor has yet to start with one.
+    /// Returns the number of moved states that were dropped since the ownership with token `since` began. Returns
+    /// `None` while a moved state has yet to arrive, or an actor has yet to start with one.
     pub(super) fn dropped_states(&self, since: u64) -> Option<u64> {
-        // A state that arrived before `since` does not count. A key that fails to start would fail every later drain.
+        // A state that arrived before `since` does not count. Otherwise a key that fails to start would fail every
+        // later drain.
         let is_unused = |mailbox: &Arc<Mailbox>| mailbox.unused_since() >= Some(since);
         if self.is_recovering || self.awaits_states() || self.mailboxes.values().any(is_unused) {
             return None;
@@ -156,12 +161,14 @@ impl Ownership {
 
 // Inputs.
 impl Ownership {
+    /// Gives the key a mailbox, in which its calls wait until the state of `predecessor` arrives.
     fn await_predecessor(&mut self, host: &Arc<Host>, key: Term, predecessor: Predecessor) {
         self.add_mailbox(host, &key);
         let _counted = host.driver.extension().map(Actors::begin_actor);
         self.awaited.insert(key, Awaited { predecessor, bytes: Vec::new(), unused_since: None, _counted });
     }
 
+    /// Creates the key's mailbox. During a shutdown of all serving nodes, its actor is asked to stop from the start.
     pub(super) fn add_mailbox(&mut self, host: &Arc<Host>, key: &Term) -> Arc<Mailbox> {
         let mailbox = Mailbox::new(host, key.clone(), self.partition, self.token);
         if self.is_closing {
@@ -239,6 +246,7 @@ impl Ownership {
         self.drops.add(self.token);
     }
 
+    /// Ends the wait for states that a lost directory may have listed, so that keys can start without one again.
     pub(super) fn end_recovery(&mut self) {
         self.is_recovering = false;
     }
@@ -251,7 +259,7 @@ impl Ownership {
         }
     }
 
-    /// Asks the actors to stop, and returns the state of the partition.
+    /// Asks the actors to stop, and returns the directory for the next owner as the partition's state.
     pub(super) fn release(mut self, me: &Peer, reason: StopReason) -> Inherited {
         let mut directory = Directory { leaving: Vec::new(), losses: self.losses, drops: self.drops };
         for (key, mailbox) in self.mailboxes {

@@ -75,7 +75,7 @@ impl Program {
         Self { function, decode_state: |bytes| decode::<A::State>(bytes).map(drop) }
     }
 
-    /// Returns the reason why this release of the application cannot decode a state.
+    /// Checks that this release of the application can decode a state, and returns the reason if it cannot.
     pub(super) fn check_state(&self, state: &Inherited) -> Result<(), String> {
         state.bytes().map_or(Ok(()), |bytes| (self.decode_state)(bytes))
     }
@@ -89,6 +89,7 @@ impl Program {
     }
 }
 
+/// Encodes the state that an actor has returned, or turns its error into a `Failure`.
 fn encode_result<A: Actor>(result: Result<A::State, A::Error>) -> Result<Bytes, Failure> {
     match result {
         Ok(state) => {

@@ -2,8 +2,8 @@
 //!
 //! When every serving node drains, no successor would answer a stopping actor's calls. The nodes therefore keep their
 //! partitions until no actor runs on any of them. One round of questions cannot show that, because an actor may start
-//! another on a node that has already answered. So two rounds must find the nodes at rest, with no actor begun in between
-//! (Mattern's four-counter method).
+//! another on a node that has already answered. So two rounds must find the nodes *at rest* (no actor runs, and no
+//! actor's message is on its way), with no actor begun in between (Mattern's four-counter method).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,8 @@ impl Rest {
     }
 }
 
-/// Returns this node's answer to [`Control::Rest`].
+/// Returns this node's answer to [`Control::Rest`]: `AtRest` with the number of actors that have ever begun here, or
+/// `Refused` while it is not at rest.
 pub(super) fn answer(driver: &Driver) -> Answer {
     // A node that has only dropped one `Serving` guard keeps its other kinds of actors running. Waiting for them would
     // never end.
@@ -55,6 +56,7 @@ pub(super) fn answer(driver: &Driver) -> Answer {
     Answer::AtRest { begun: actors.begun() }
 }
 
+/// Asks all serving nodes until two rounds in a row find them at rest with the same number of actors begun.
 async fn two_equal_rounds(host: &Arc<Host>) {
     let mut previous = None;
     loop {

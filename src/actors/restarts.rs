@@ -1,8 +1,11 @@
 //! Decides what follows when the actor of one key fails to start. This core does no I/O.
 //!
-//! A moved state has worked on another node, so it first goes to the other nodes in turn. If it fails on all, the last one
-//! examines it as a `Service` does. The state is the cause only if a start without it succeeds between two failures with it.
-//! An outage that has ended in between would let the last start succeed too.
+//! A moved state has worked on another node, so it first goes to the other nodes in turn. If it fails on all, the last
+//! one *examines* it with a trial start without the state, as it does for a `Service`. The state is the cause only if a
+//! start without it succeeds between two failures with it. An outage that has ended in between would let the last start
+//! succeed too.
+//!
+//! A node *declines* a partition to make it move to a *stand-in*: another node that has not declined it.
 
 use std::time::Duration;
 
@@ -61,6 +64,8 @@ impl FailedStarts {
         exponential(MIN_DELAY, MAX_DELAY, self.count.max(1))
     }
 
+    /// Counts a failed start. Decides whether this node declines the partition, and what happens to the key's calls and
+    /// state.
     pub(super) fn handle_failure(&mut self, evidence: Evidence, now: Duration) -> Verdict {
         let Evidence { blame, has_state, has_stand_in, has_timed_out } = evidence;
         self.count = self.count.saturating_add(1);
@@ -89,6 +94,8 @@ impl FailedStarts {
         Verdict { declines, next }
     }
 
+    /// Records that the trial without the state has started. If the next start with the state fails, the state is
+    /// dropped.
     pub(super) fn handle_start_without_state(&mut self) {
         self.starts_without_state = true;
     }

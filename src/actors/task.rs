@@ -6,6 +6,8 @@
 //!      │ fails; keeps its state                                   ├── the partition moves ──▶ handing over
 //!      └──────────────────────▶ paused ──▶ starting               └── otherwise ──▶ removed
 //! ```
+//!
+//! A *stand-in* is another node that takes the key's partition because actors fail to start on this one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,6 +132,8 @@ impl Task {
         (result, run.end())
     }
 
+    /// Acts on an actor that ended before its first event: passes the partition to a stand-in, fails the waiting calls,
+    /// or tests and drops the inherited state. Returns the pause before the next start.
     async fn handle_failed_start(&mut self, failure: Failure) -> Pause {
         let Mailbox { host, key, partition, queue, .. } = &*self.mailbox.clone();
         let service = host.config.name.text.as_str();

@@ -1,7 +1,10 @@
 //! The actors of the partitions that a node owns.
 //!
-//! A partition is released at once: its actors are asked to stop, and a [directory](super::directory) lists them. The next
-//! owner holds the calls to these keys back until their states arrive, and serves all other keys meanwhile.
+//! A partition is released at once: its actors are asked to stop, and a [directory](super::directory) lists them. The
+//! next owner holds the calls to these keys back until their states arrive, and serves all other keys meanwhile.
+//!
+//! The stopping actor is its key's *predecessor*, and its node is the state's *holder*. The holder *offers* the state
+//! to the new owner in `Resume` chunks, and the key's next actor, the *successor*, starts with it.
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
@@ -39,7 +42,7 @@ const RECOVERY_CHECK: Duration = Duration::from_millis(10);
 /// The bytes of states that a node has on their way. They share a budget with the messages that renew its lease.
 const OFFER_BYTES: usize = BUDGET_BYTES / 8;
 
-/// See the [module documentation](self).
+/// Runs one kind of actor in the partitions that this node owns; see the [module documentation](self).
 pub(super) struct ActorTenant {
     host: Arc<Host>,
     pub(super) program: Program,
@@ -65,6 +68,8 @@ impl ActorTenant {
         PartitionId::of(key, self.host.config.partitions).get()
     }
 
+    /// Stores a new ownership. If it brings no actors, it cannot show whether actors start here, so a node that has had
+    /// failed starts may ask for another partition back at once.
     fn begin(&self, slot: &Mutex<Option<Ownership>>, owned: Ownership) {
         if !owned.awaits_states() {
             self.host.failures.lock().handle_idle_partition(owned.partition(), self.host.driver.now());
@@ -109,7 +114,8 @@ impl ActorTenant {
         self.succeed(owned, key, Inherited::Lost);
     }
 
-    /// Runs `act` and accepts the state, unless the wait for `resume` has ended meanwhile.
+    /// Runs `act` and returns `Done`, if this node still owns the partition and waits for the state in `resume`.
+    /// Otherwise returns `Refused`, and the holder offers the state again.
     fn conclude(&self, resume: &Resume, act: impl FnOnce(&mut Ownership)) -> Answer {
         let concluded = self.with_owned(self.partition_of(&resume.key), |owned| {
             if !owned.awaits(resume) {
@@ -121,8 +127,8 @@ impl ActorTenant {
         concluded.unwrap_or(Answer::Refused)
     }
 
-    /// Waits for the states that were on their way to an owner that has crashed. Their actors have all stopped, or the
-    /// claim would have failed.
+    /// Waits for the states that were on their way to an owner that has crashed. Their actors have all stopped, or
+    /// their nodes would have refused this node's claim to the partition.
     async fn recover(self: &Arc<Self>, partition: u32) {
         let have_arrived = async {
             while is_any_left(&self.host, partition).await {
@@ -164,7 +170,8 @@ impl ActorTenant {
         }
     }
 
-    /// Stops the actors of the last nodes while they can still call each other, since no successor would answer.
+    /// Stops the partition's actors when all serving nodes drain. It keeps the partition meanwhile, so that stopping
+    /// actors can still call each other. Returns once all have stopped, another node can take over, or the time is up.
     async fn close(&self, partition: u32) {
         self.with_owned(partition, Ownership::begin_closing);
         tokio::select! {

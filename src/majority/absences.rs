@@ -5,6 +5,8 @@
 //!  member ──────────────────▶ absent ──────────────────────────────────────────▶ given up
 //!     └── says goodbye, or a later incarnation is in the view (from any state) ───▶ ended
 //! ```
+//!
+//! A peer is *gone* once it is given up or has ended: nothing waits for it any more.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -50,7 +52,7 @@ impl Absences {
         self.grace
     }
 
-    /// Returns how often a peer has become absent.
+    /// Returns the number of absences that have begun so far, over all peers.
     pub(super) fn count(&self) -> u64 {
         self.count
     }
@@ -129,7 +131,8 @@ impl Absences {
         self.gone.retain(|(peer, fate)| *fate == Fate::Ended || !is_back(peer));
     }
 
-    /// Starts all grace periods again.
+    /// Starts all grace periods again, for a split that is healing: the peers that are still absent may be about to
+    /// return.
     pub(super) fn renew_grace(&mut self, now: Duration) {
         for absence in self.absent.values_mut() {
             absence.due = now.saturating_add(self.grace);

@@ -1,4 +1,7 @@
 //! Decides which peers must be sent this node's departures and ballot again.
+//!
+//! The *departures* list the former members that are absent (still awaited) or gone (no longer awaited). The *ballot*
+//! has the nodes among which this node counts a majority, and its vote on the next ones.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +15,7 @@ pub(super) struct Summary {
     pub(super) term: u64,
     pub(super) vote: Vote,
     pub(super) absent: BTreeSet<Peer>,
-    /// The voters, unless the node accepts any agreed members.
+    /// The voters, or `None` while the vote is `AnyAgreed`, when a change of the voters needs no message.
     pub(super) voters: Option<Voters>,
 }
 
@@ -40,7 +43,8 @@ impl Announcements {
         self.recently_gone.contains(peer)
     }
 
-    /// Notes that `peer` waits for a node whose fate this node knows.
+    /// Notes that `peer` still waits for a node that this node knows to be gone, so that `peer` is sent the message
+    /// again.
     pub(super) fn add_uninformed(&mut self, peer: &Peer) {
         self.uninformed.insert(peer.clone());
     }

@@ -1,4 +1,8 @@
 //! The messages about absent nodes and voters. Never reorder variants or fields.
+//!
+//! The *voters* are the nodes among which a majority is counted. A *drop* removes the missing ones, and begins a later
+//! *term*. A former member is *absent* while it is awaited, *ended* once it is known to have stopped, and *given up*
+//! once the wait is over although it may still run.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,14 +30,16 @@ pub(crate) struct Departures {
 pub(crate) struct Ballot {
     pub(super) voters: Voters,
     pub(super) vote: Vote,
-    /// For how much longer the majority is provisional.
+    /// If the sender's side has made itself the majority without a vote: for how much longer the former majority's
+    /// writes win if it returns. Otherwise zero.
     pub(super) provisional_for: Duration,
 }
 
 /// The voters that a node accepts as the next ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) enum Vote {
-    /// No peer is absent. The node accepts the members that it agrees on, and sends no ballot for them.
+    /// No peer is absent. The node accepts as voters any members on which it agrees with its peers, without sending a
+    /// new ballot.
     AnyAgreed,
     /// The node accepts only the sets that its ballot lists, and no drop.
     OnlyListed,
@@ -60,7 +66,7 @@ impl Proposal {
 pub(crate) enum Voting {
     /// Its capabilities have not arrived.
     Unknown,
-    /// Releases up to 0.1.1 confirm nothing.
+    /// Releases up to 0.1.1 send no vote, so a drop does not wait for them.
     Silent,
     /// Release 0.1.2 nominates the absent voters in its [`Departures`].
     Nominations,

@@ -1,4 +1,7 @@
 //! Translates the departures of release 0.1.2 and earlier, which name their voters without incarnations or a term.
+//!
+//! *Departures* are a node's message about former members: those that are absent (still awaited), ended or given up.
+//! The *voters* are the nodes among which a majority is counted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,9 +17,9 @@ pub(super) struct OlderVoters {
 }
 
 impl OlderVoters {
-    /// Applies the departures of an older release. `is_outdated` is true if it has given this node up.
+    /// Applies the departures of an older release. `is_outdated` is true if the sender has given this node up.
     ///
-    /// Its voters replace this node's if it knows of a departure that this node has missed.
+    /// The sender's voters replace this node's if the sender knows of a departure that this node has missed.
     pub(super) fn handle_departures(
         &mut self,
         departures: &Departures,

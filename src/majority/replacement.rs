@@ -1,4 +1,4 @@
-//! When a minority continues without an operator.
+//! Decides when the minority side of a split *continues*: declares itself the majority, without an operator.
 //!
 //! The survivors of several crashes cannot tell themselves from the minority of a split. But a platform starts
 //! replacements where its control plane and its clients are, so a side that has been replaced is taken for the cluster.
@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::timing::earliest;
 
-/// How long a minority must have had its former size.
+/// How long a minority must have been back at the size of the former cluster before it continues.
 const REPLACED_AFTER: Duration = Duration::from_secs(60);
-/// How long the absent nodes of a minority may be the majority of a split.
+/// How long a minority allows for its absent nodes still running as the majority, on the other side of a split.
 const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
 
 /// The state of one node. Methods are getters, inputs (`handle_*`) and commands.
@@ -41,7 +41,8 @@ impl Replacement {
     /// Handles a view in which this node is in the minority. Returns `true` if the minority continues now.
     ///
     /// `has_former_size` is true if the view has as many nodes as there are voters. `last_vanished` is set if the view
-    /// would be a majority with restarted nodes counted as voters: it is when the last of the other voters left.
+    /// would be a majority with restarted nodes counted as voters. It is the time at which the last absent node that
+    /// has not restarted left.
     pub(super) fn handle_minority(
         &mut self,
         has_former_size: bool,
@@ -65,11 +66,12 @@ impl Replacement {
         continues
     }
 
-    /// Handles the return of an absent voter or of the majority, either of which starts the wait afresh.
+    /// Cancels the countdown to continuing, because an absent voter has returned or this side is the majority again.
     pub(super) fn handle_return(&mut self) {
         self.continues_at = None;
     }
 
+    /// Sets how much longer this side's majority is provisional: as a peer's ballot says, or zero after `accept_loss`.
     pub(super) fn set_provisional_for(&mut self, time: Duration, now: Duration) {
         self.provisional_until = now.saturating_add(time.min(PRESUMED_DEAD_AFTER));
     }

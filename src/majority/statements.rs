@@ -1,4 +1,8 @@
 //! What each connected peer has last said about absent nodes and voters.
+//!
+//! The *voters* are the nodes among which a majority is counted. A *proposal* names the next voters and their term, and
+//! a *drop* is one that removes the missing voters. A peer votes in its *ballot*. Release 0.1.2 has no ballot, and
+//! instead *nominates* each voter that it agrees to drop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +41,7 @@ impl Statements {
         self.statements.get(peer).is_some_and(|statement| statement.absent.contains(other))
     }
 
-    /// Returns `true` if some peer has listed an absent one.
+    /// Returns `true` if some peer's last message lists any node as absent.
     pub(super) fn is_any_missed(&self) -> bool {
         self.statements.values().any(|statement| !statement.absent.is_empty())
     }
@@ -60,13 +64,15 @@ impl Statements {
         }
     }
 
-    /// Returns `true` if the last ballot of `peer` is of the term of `proposal`, and lists its members.
+    /// Returns `true` if the last ballot of `peer` has the term of `proposal`, and has the proposed members as one of
+    /// its sets of voters.
     pub(super) fn lists(&self, peer: &Peer, proposal: Proposal) -> bool {
         let has_term = self.ballot(peer).is_some_and(|ballot| ballot.term == proposal.term);
         has_term && self.statements.get(peer).is_some_and(|statement| statement.promised.contains(&proposal))
     }
 
-    /// Returns `true` if `peer` promises any members in `term` by agreeing on them.
+    /// Returns `true` if the agreement of `peer` on a view counts as its promise to accept those members as the voters
+    /// of `term`, so that no ballot needs to list them.
     pub(super) fn accepts_agreed(&self, peer: &Peer, voting: Voting, term: u64) -> bool {
         let Some(ballot) = self.ballot(peer) else {
             // A node without a term waits for the peer's ballot, which tells whether it is joining a minority.

@@ -1,4 +1,8 @@
 //! The sets of nodes among which a majority is counted.
+//!
+//! The voters change in two steps. Each node first *promises* the next set, and then needs a majority of that set too.
+//! The set is *installed*, and replaces the earlier ones, once all its nodes have promised it. The *term* orders the
+//! sets.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +13,11 @@ use crate::types::Peer;
 
 /// The most sets that a node keeps. Each change of the members that is never confirmed adds one.
 const MAX_SETS: usize = 64;
-/// The least increase of the term by a vote.
+/// The least increase of the term by a vote. It is above the 1 of `forced_term`, so that a voted change outranks a
+/// forced one.
 const TERM_STEP: u64 = 2;
 
-/// The numbers of a side that lacks a majority. Caches send it in their briefings, so its fields must not change.
+/// The numbers of a side that lacks a majority. Caches send it to their peers, so its fields must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Shortfall {
     /// The voters on this side.
@@ -100,7 +105,8 @@ impl Voters {
         next
     }
 
-    /// Returns the term for voters that no vote has confirmed. A majority that has voted meanwhile has a later one.
+    /// Returns the term for voters that are installed without a vote. It is above all terms known here, but below that
+    /// of a majority which has voted meanwhile.
     pub(super) fn forced_term(&self) -> u64 {
         let latest = self.sets.iter().map(|set| set.term).fold(self.term, u64::max);
         latest.saturating_add(1)
@@ -141,7 +147,7 @@ impl Voters {
         }
     }
 
-    /// Adds `peer` to the installed sets.
+    /// Adds `peer` to the installed sets without a vote, because a node of an older release has named it as a voter.
     pub(super) fn admit(&mut self, peer: &Peer) {
         for set in self.sets.iter_mut().filter(|set| set.is_installed) {
             set.peers.insert(peer.clone());
@@ -159,6 +165,8 @@ impl Voters {
         }
     }
 
+    /// Adds a set unless another makes it redundant, and removes those that it makes redundant. At `MAX_SETS`, it
+    /// evicts the oldest promise.
     fn add(&mut self, new: VoterSet) {
         if self.sets.iter().any(|set| set.covers(&new)) {
             return;

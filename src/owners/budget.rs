@@ -1,7 +1,8 @@
 //! A number of bytes that the [lanes](super::lane) of a caller share.
 //!
-//! A lane may hold no more than is still free (the dynamic threshold of Choudhury and Hahne, 1998). The last quarter is only
-//! for lanes that hold nothing, so that stuck lanes cannot use it up one after another.
+//! A lane is the sequence of this node's calls to one partition or actor. It may hold no more than is still free (the
+//! dynamic threshold of Choudhury and Hahne, 1998). The last quarter is only for lanes that hold nothing, so that stuck
+//! lanes cannot use it up one after another.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,7 +30,8 @@ impl Default for Share {
 }
 
 impl Share {
-    /// Waits behind the earlier waiters. It takes its place on the first poll, which Tokio might otherwise postpone.
+    /// Waits until the lane's earlier calls have stopped waiting for capacity. The call joins the queue on the first
+    /// poll, which Tokio's cooperative scheduling might otherwise postpone.
     pub(super) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         unconstrained(self.turn.acquire()).await.ok()
     }
@@ -56,7 +58,8 @@ impl Budget {
         self.free.available_permits() == self.capacity as usize
     }
 
-    /// Waits until `share` may hold `bytes` more, but not above `limit`. A lane that holds nothing may reserve any size.
+    /// Waits until `share` may hold `bytes` more, but not above `limit`. A lane that holds nothing may reserve any
+    /// size.
     ///
     /// It completes on the first poll if it need not wait, so that it does not reorder the calls of one task.
     pub(super) async fn reserve(

@@ -1,4 +1,9 @@
 //! The calling side: sending a call to its key's owner, and again for as long as it has certainly not run.
+//!
+//! Each call has a *place* in a *lane*: the queue of this node's calls to one partition or actor, which are sent in
+//! order. A *probe* asks an owner whether it would admit a call, without the payload. A *relay* forwards calls to an
+//! owner that this node has no link to. The *outbox* is the byte budget for one-way messages that have not been
+//! delivered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +37,8 @@ const MIN_BACK_OFF: Duration = Duration::from_millis(2);
 const MAX_BACK_OFF: Duration = Duration::from_millis(100);
 /// The time that an owner gets to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for which a stopping actor waits for a partition to be claimed back, once all serving nodes drain.
+/// Once all serving nodes drain, the time for which a stopping actor's call waits for the last owner of the target's
+/// partition to claim it again.
 const RECLAIM_TIME: Duration = Duration::from_secs(2);
 /// The memory that a one-way message takes beside its payload, until it is delivered.
 const ONE_WAY_OVERHEAD: usize = 2 << 10;
@@ -52,7 +58,7 @@ async fn send_to(
         // A suspect node may be dead, and the caller could then not tell whether the call has run.
         Some(Connection { is_suspect: true, .. }) | None => return Err(CallError::NoOwner),
     };
-    // A node that has announced its retirement from the service has not run the calls that are still open.
+    // A node that has announced that it no longer runs the service's calls has not run the calls that are still open.
     let has_retired =
         |services: &Services| slot.is_some_and(|slot| services.routes.lock().has_retired(name, slot));
     match requests::request_and_report(driver, &peer.node, name.calls(), body, timeout, on_sent).await {
@@ -64,7 +70,9 @@ async fn send_to(
     }
 }
 
-/// Relays a call, and returns the reply to it. A caller of release 0.1.2 sends no deadline.
+/// Relays another node's call to the owner `to`, and returns the encoded reply.
+///
+/// A caller of release 0.1.2 sends no deadline and does not know `Expired`, so it gets `Busy` instead.
 pub(super) async fn forward(
     host: &Host,
     to: &Peer,
@@ -94,7 +102,8 @@ pub(crate) enum Purpose {
     Tell,
 }
 
-/// The response of an owner, unless [`CallError`] has a variant for it.
+/// An owner's response that the caller must interpret. The responses that `CallError` has a variant for become errors
+/// instead.
 pub(crate) struct Answered {
     pub(crate) node: NodeId,
     pub(crate) response: Response,
@@ -135,11 +144,13 @@ impl Outgoing {
         Ok(Self { driver: driver.clone(), client, key, hash, payload, purpose, is_from_actor: false })
     }
 
+    /// Marks whether an actor makes the call. While all serving nodes drain, actors admit only such calls.
     pub(crate) fn made_by_actor(self, is_from_actor: bool) -> Self {
         Self { is_from_actor, ..self }
     }
 
-    /// Takes the last place in the lane, behind the one-way messages that wait for capacity. Ends within `timeout`.
+    /// Sends the call, and returns the owner's response within `timeout`. The call joins its lane behind the one-way
+    /// messages that still wait for capacity.
     pub(crate) async fn call(self, timeout: Duration) -> Result<Answered, CallError> {
         let driver = self.driver.clone();
         let deadline = Instant::now() + timeout.min(FOREVER);
@@ -157,8 +168,8 @@ impl Outgoing {
         }
     }
 
-    /// Waits for up to `timeout` for capacity in this node's outbox, and takes the last place in the lane. Returns the future
-    /// that sends the message, which has no timeout and must be spawned.
+    /// Waits for up to `timeout` for capacity in this node's outbox, and takes the last place in the lane. Returns the
+    /// future that sends the message, which has no timeout and must be spawned.
     pub(crate) async fn begin_one_way(
         self,
         timeout: Duration,
@@ -211,7 +222,8 @@ impl Outgoing {
         self.driver.extension()
     }
 
-    /// Returns this node's part in the service, unless it has none or is excluded from it.
+    /// Returns this node's state as a server of the service. Returns `None` if it does not serve it, or is excluded,
+    /// for example because its options differ from the cluster's.
     fn host(&self) -> Option<Arc<Host>> {
         let host = self.services()?.host(&self.client.name)?;
         let is_excluded = host.table.lock().facts().excluded;
@@ -244,8 +256,8 @@ impl Outgoing {
         }
     }
 
-    /// Waits until it is this call's turn, its key has an owner, and that owner has capacity. `pauses` counts the call's
-    /// pauses after refusals.
+    /// Waits until it is this call's turn, its key has an owner, and that owner has capacity. `pauses` counts the
+    /// call's pauses after refusals.
     async fn prepare(&self, place: &Place, pauses: &mut u32) -> Result<(Location, Reservation), CallError> {
         loop {
             place.turn().await;
@@ -290,7 +302,8 @@ impl Outgoing {
 
     /// Fails a call to an actor if all serving nodes drain, and an owner has refused the call's lane for `refused_for`.
     ///
-    /// Only the calls of stopping actors can still run then. Any other would block the later calls of its lane.
+    /// Only the calls of stopping actors can still run then. Any other call would wait in vain, and block the later
+    /// calls of its lane.
     fn check_shutdown(&self, refused_for: Duration) -> Result<(), CallError> {
         let may_still_run =
             self.purpose == Purpose::Run || (self.is_from_actor && refused_for < RECLAIM_TIME);
@@ -300,8 +313,8 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Returns `true` if the call should wait although no node serves its name. The server may be restarting; if not, the
-    /// name is probably misspelt.
+    /// Returns `true` if the call should wait although no node serves its name. The server may be restarting; if not,
+    /// the name is probably misspelt.
     fn expects_server(&self, place: &Place) -> bool {
         let may_be_restarting =
             self.services().is_some_and(|services| services.routes.lock().may_be_restarting());
@@ -317,6 +330,7 @@ impl Outgoing {
         CallError::NotServed { service: self.client.name.text.to_string() }
     }
 
+    /// Returns the key's owner as far as this node knows it without asking a peer.
     fn known_owner(&self) -> Option<Location> {
         match self.host() {
             Some(host) => host.locate(self.hash),
@@ -369,6 +383,7 @@ impl Outgoing {
         }
     }
 
+    /// Returns the call's key and its position in the lane, by which an actor's node keeps the calls in order.
     fn envelope(&self, place: &Place) -> Envelope {
         Envelope {
             from: self.driver.node.me().clone(),
@@ -379,7 +394,7 @@ impl Outgoing {
         }
     }
 
-    /// Sends `body` once.
+    /// Sends `body` once to the owner, through its relay if necessary, and turns refusals and failures into errors.
     async fn attempt(
         &self,
         location: &Location,
@@ -422,8 +437,9 @@ impl Outgoing {
 impl Muster {
     /// Runs a call on the owner of `key` in a [partitioned service](crate::guide::owners), and returns its reply.
     ///
-    /// This node need not serve it. The call waits, for up to `timeout` in all, while the partition is handed over, is busy
-    /// or has no owner. It never runs twice, and does not start once its time is up. Concurrent calls have no order.
+    /// This node need not serve it. The call waits, for up to `timeout` in all, while the partition is handed over, is
+    /// busy or has no owner. It never runs twice, and does not start once its time is up. Concurrent calls have no
+    /// order.
     ///
     /// # Errors
     /// Returns a [`CallError`], which tells whether the handler [may have run](CallError::may_have_run).

@@ -39,8 +39,8 @@ impl ServiceConfig {
         }
     }
 
-    /// Sets the number of partitions, which is also the number of calls that a `Service` can run at once. Give actors at
-    /// least three for each node. A node with another number than the running ones owns nothing, and fails its
+    /// Sets the number of partitions, which is also the number of calls that a `Service` can run at once. Give actors
+    /// at least three for each node. A node with another number than the running ones owns nothing, and fails its
     /// [health](crate::Muster::health) check. To change the number, use a new name or stop all nodes.
     ///
     /// Range: 1 to 65,536. Default: 64.
@@ -56,7 +56,8 @@ impl ServiceConfig {
         Self { partitions: cache.config().partitions, placement: Some(cache.name().into()), ..self }
     }
 
-    /// Sets a fixed time limit for `acquire`, for `release`, for a call that delays a release, and for an actor's start and stop.
+    /// Sets a fixed time limit for `acquire`, for `release`, for a call that delays a release, and for an actor's start
+    /// and stop.
     ///
     /// Range: 1 ms to 1 hour. By default the limit is 30 s, and [follows a drain](crate::guide::owners#slow-code).
     pub fn hook_timeout(self, hook_timeout: Duration) -> Self {
@@ -73,9 +74,10 @@ impl ServiceConfig {
 
     /// Sets how long a node must have been out of the view before others take its partitions over.
     ///
-    /// It also sets the length of the [lease](crate::guide::owners#leases) that makes a node release first, with any
-    /// link timeouts. Choose a third more than the longest network outage that must not interrupt an owner. The code on
-    /// a node that is cut off has at least a quarter of it to end.
+    /// It also sets the length of the [lease](crate::guide::owners#leases) that makes a node which is cut off release
+    /// its partitions before the others take them over, whatever the link timeouts. Choose a third more than the
+    /// longest network outage that must not interrupt an owner. The application's code on a node that is cut off has at
+    /// least a quarter of this delay to finish.
     ///
     /// Range: 100 ms to `minority_grace`. Default: 4 s.
     pub fn takeover_delay(self, takeover_delay: Duration) -> Self {
@@ -98,6 +100,7 @@ impl ServiceConfig {
         Self { require_majority, ..self }
     }
 
+    /// Marks the options as those of actors, whose names are separate from those of partitioned services.
     pub(crate) fn for_actors(mut self) -> Self {
         self.name.flavor = Flavor::Actors;
         self
@@ -123,7 +126,8 @@ impl ServiceConfig {
         self.cache_config().validate()
     }
 
-    /// Returns the options of the empty cache whose participants are the serving nodes.
+    /// Returns the options of the cache that each serving node opens. It stores nothing, and only tracks which nodes
+    /// serve.
     pub(super) fn cache_config(&self) -> CacheConfig {
         CacheConfig::new(self.name.control())
             .partitions(self.partitions)

@@ -1,6 +1,7 @@
 //! When the application's code is cancelled. This core does no I/O.
 //!
-//! Cancelling it loses state, so by default it gets all the time that is safe to give.
+//! That code acquires a partition, handles its calls, and *releases* it, which yields the state for the next owner.
+//! Cancelling the code loses state, so by default it gets all the time that is safe to give.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,12 +11,12 @@ const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
 /// The least time that a call has in a drain. An application may poll a drain with short timeouts.
 const MIN_CALL_TIME: Duration = Duration::from_secs(5);
 
-/// A part of an ownership that has a time limit.
+/// A piece of the application's code that has a time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// An acquire, a release, or the start or stop of an actor.
     Hook,
-    /// Code that delays a release, and must leave time for it.
+    /// A running call that delays the release of its partition, and must leave time for that release.
     Call,
 }
 

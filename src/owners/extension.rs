@@ -1,4 +1,8 @@
 //! The part that a scope's services take in its life cycle: their start, their retirement and the drain.
+//!
+//! A *host* is the state of one service on this node, and its *tenant* runs the application's code. A host *retires*
+//! once it has drained and released every partition. It then sends a *farewell* to every connected node, so that
+//! callers know that their unanswered calls have not run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,15 +59,18 @@ impl Services {
         self.state.lock().hosts.get(name).cloned()
     }
 
-    /// Returns `true` if this node has yet to claim a partition of actors back, in order to stop them.
+    /// Returns `true` if all serving nodes drain, and this one has yet to claim again a partition of actors that it had
+    /// released. It needs the partition to stop those actors in order.
     pub(crate) fn must_reclaim(&self) -> bool {
         self.state.lock().hosts.values().any(|host| host.table.lock().must_reclaim())
     }
 
+    /// Returns a number above that of every earlier call of this node. Lanes and mailboxes order calls by it.
     pub(super) fn next_call_number(&self) -> u64 {
         self.last_call_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
+    /// Returns the metrics of each service that this node calls or serves.
     pub(crate) fn samples(&self) -> Vec<Sample> {
         let mut samples: Vec<Sample> = self.routes.lock().samples().collect();
         for (name, host) in &self.state.lock().hosts {
@@ -102,6 +109,8 @@ impl Services {
         }
     }
 
+    /// Starts to serve on this node: opens the cache that tracks the serving nodes, registers the request handlers, and
+    /// spawns the service's tasks.
     pub(crate) fn serve<T: Tenant>(
         driver: &Arc<Driver>,
         config: ServiceConfig,
@@ -217,13 +226,15 @@ impl Extension for Services {
         }
     }
 
+    /// Tells a drain which services it must still wait for, and how many states would be lost if this node stopped now.
     fn hand_over(&self, state: &mut HandOver) {
         for (name, host) in &self.state.lock().hosts {
             state.empty_caches.push(name.control());
             let is_needed = host.roster.lock().is_needed_for_majority();
             let table = host.table.lock();
             let is_retired = host.retired.load(Ordering::Acquire);
-            // The last node discards the states that were returned in time, as it would after a complete drain.
+            // The last serving node has no successor. States that were released in time do not count as lost, because a
+            // complete drain would discard them too.
             let discards = table.is_last() && !table.is_cut_off();
             state.states += match (name.flavor, discards) {
                 (Flavor::Partitions, true) | (Flavor::Actors, false) => host.stats.states.get(),

@@ -1,10 +1,11 @@
 //! The partitions that the application's code fails to start on this node. This core does no I/O.
 //!
-//! The node *declines* them, so that [placement](super::placement) moves them to nodes that work. It asks for one of them
-//! back at a time, since each try interrupts that partition, and for all once a try succeeds.
+//! The node *declines* them, so that [placement](super::placement) moves them to nodes that work. A *try* takes one of
+//! them back, to see whether it starts now. The node tries one at a time, since the move interrupts that partition, and
+//! takes all back once a try succeeds.
 //!
-//! The start of an actor can also fail because of its key, or because of an outage that concerns all nodes. A move would
-//! then stop the partition's running actors in vain, so it needs evidence against this node.
+//! The start of an actor can also fail because of its key, or because of an outage that concerns all nodes. A move
+//! would then stop the partition's running actors in vain, so it needs evidence against this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +17,8 @@ const MIN_BACK_OFF: Duration = Duration::from_secs(5);
 const MAX_BACK_OFF: Duration = Duration::from_secs(60);
 /// For how long the starts of several keys must have failed, with no success, before a node that has worked is blamed.
 const BLAME_NODE_AFTER: Duration = Duration::from_secs(5);
-/// For how long a partition is declined after an actor could not start with its state. All other nodes try it meanwhile.
+/// For how long a partition is declined after an actor could not start with its state. All other nodes try it
+/// meanwhile.
 const STATE_DECLINED_FOR: Duration = Duration::from_secs(60);
 
 /// The likely cause of an actor's failed start.
@@ -40,7 +42,8 @@ enum Streak {
     },
 }
 
-/// See the [module documentation](self). Methods are getters and inputs.
+/// The failed acquires and actor starts of one service on this node; see the [module documentation](self). Methods are
+/// getters and inputs.
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
     /// The time since which each partition's acquire has failed.
@@ -53,7 +56,8 @@ pub(crate) struct Failures {
     back_off: Duration,
     has_started_actor: bool,
     streak: Streak,
-    /// The time until which each partition is declined for the state of an actor. The start of a new key does not end it.
+    /// The partitions that are declined because an actor could not start with its inherited state, each with the time
+    /// at which that ends. The start of another key does not end it.
     declined_states: BTreeMap<u32, Duration>,
 }
 
@@ -72,8 +76,8 @@ impl Failures {
         self.declined.contains(&partition) || self.failing.contains_key(&partition)
     }
 
-    /// Returns the number of this node's own partitions that it fails to start. A state that fails on every node does
-    /// not count against this one.
+    /// Returns the number of partitions that this node is the first choice for and fails to start, for the health
+    /// check. A state that fails on every node does not count against this one.
     pub(super) fn count_failing(&self, share: &Share) -> usize {
         let is_stood_in_for = |partition: u32| {
             self.declined_states.contains_key(&partition) && !share.wanted.contains(&partition)
@@ -94,6 +98,7 @@ impl Failures {
         self.decline(partition, now);
     }
 
+    /// Records a successful acquire. If the partition had failed before, the node works again and stops declining.
     pub(super) fn handle_acquire(&mut self, partition: u32) {
         if self.failing.remove(&partition).is_some() {
             self.accept_all();
@@ -115,8 +120,8 @@ impl Failures {
 
     /// Declines a partition in which an actor cannot start with the state that its predecessor has left.
     ///
-    /// A repeat does not extend the time. A partition that all nodes decline returns to its first node, and would leave
-    /// it again if another node's time ended sooner.
+    /// A repeat does not extend the time. A partition that all nodes decline returns to the node that is its first
+    /// choice, and would leave it again if another node's time ended sooner.
     pub(crate) fn decline_for_state(&mut self, partition: u32, now: Duration) {
         self.declined_states.entry(partition).or_insert(now + STATE_DECLINED_FOR);
     }
@@ -131,8 +136,8 @@ impl Failures {
         self.accept_all();
     }
 
-    /// Handles a partition that has arrived without a running actor. It cannot show whether actors start here again, and
-    /// its move has interrupted nothing, so the next try follows at once.
+    /// Handles a partition that has arrived without a running actor. It cannot show whether actors start here again,
+    /// and its move has interrupted nothing, so the next try follows at once.
     pub(crate) fn handle_idle_partition(&mut self, partition: u32, now: Duration) {
         if self.tried == Some(partition) && !self.declined.is_empty() {
             self.try_at = now;
@@ -140,7 +145,7 @@ impl Failures {
         }
     }
 
-    /// Asks for the next partition back, if that is due.
+    /// Ends the declines that have expired, and begins the next try if it is due.
     pub(super) fn handle_timeout(&mut self, now: Duration) {
         self.declined_states.retain(|_, until| now < *until);
         if now < self.try_at {

@@ -1,4 +1,7 @@
 //! Runs a [`Service`]: its acquire, its calls one at a time, and its release.
+//!
+//! *Acquire* builds a partition's state from what the previous owner left, and *release* returns the state for the next
+//! owner. These two are the *hooks*. A *token* is the fencing token of one acquire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -86,6 +89,7 @@ impl<S: Service> Tenant for Hooks<S> {
         }
     }
 
+    /// Returns zero once the acquire has succeeded. Only actors have states that are dropped one by one.
     fn dropped_states(&self, partition: u32, _since: u64) -> Option<u64> {
         let is_acquired = self.acquired.lock().contains(&partition);
         if is_acquired { Some(0) } else { None }
@@ -96,7 +100,8 @@ impl<S: Service> Tenant for Hooks<S> {
 enum NotAcquired {
     /// It panicked or timed out.
     Failed,
-    /// It delayed a release, which says nothing about this node.
+    /// It was cancelled because the partition had to be released meanwhile. That does not count as a failure of this
+    /// node.
     Interrupted,
 }
 
@@ -119,7 +124,8 @@ struct Ownership<'a, S> {
 }
 
 impl<S: Service> Ownership<'_, S> {
-    /// Returns the state for the next owner.
+    /// Acquires the partition, runs its calls until it must be released, and releases it. Returns the state for the
+    /// next owner.
     async fn run(&self, acquired: Acquired) -> Inherited {
         let mut state = match self.acquire(acquired).await {
             Ok(state) => state,
@@ -137,7 +143,7 @@ impl<S: Service> Ownership<'_, S> {
         }
     }
 
-    /// Returns the acquired state, or else the inherited one for the next attempt.
+    /// Runs the application's acquire. If that fails, returns the state to keep for the next attempt as the error.
     async fn acquire(&self, acquired: Acquired) -> Result<S::Partition, Inherited> {
         let inherited = acquired.state.clone();
         match self.try_acquire(acquired.clone()).await {
@@ -164,7 +170,7 @@ impl<S: Service> Ownership<'_, S> {
         state
     }
 
-    /// Returns `true` if the acquire has failed for some time, and on every node.
+    /// Returns `true` if the acquire has failed here for `SUSPECT_STATE_AFTER`, and no other node is left to try it.
     fn suspects_state(&self) -> bool {
         let since = self.host.failures.lock().failing_since(self.partition);
         let has_lasted = since.is_some_and(|since| since + SUSPECT_STATE_AFTER <= self.host.driver.now());
@@ -177,7 +183,7 @@ impl<S: Service> Ownership<'_, S> {
     async fn examine(&self, acquired: Acquired) -> Result<S::Partition, Inherited> {
         let inherited = acquired.state.clone();
         let token = acquired.token;
-        // The two further acquires use the next two tokens, so the next grant must be above them.
+        // The two further acquires use the next two tokens, so the next owner's token must be above them.
         self.host.table.lock().observe(token.saturating_add(3), self.host.driver.now());
         let without = Acquired { token: token.saturating_add(1), state: Inherited::Lost, ..acquired };
         let Ok(empty) = self.try_acquire(without).await else { return Err(inherited) };
@@ -260,7 +266,8 @@ impl<S: Service> Ownership<'_, S> {
         Some(job)
     }
 
-    /// Completes when the running code has delayed a release for too long.
+    /// Completes when the running code must be cancelled: the partition must be released, and the code's time to finish
+    /// is up. It closes the queue as soon as the release is due.
     async fn delays_release(&self) {
         self.host.release_due(self.partition).await;
         self.queue.close();

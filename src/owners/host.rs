@@ -1,4 +1,12 @@
 //! One service on one node: the state that its tasks share, and its control messages.
+//!
+//! - The *members* are the other nodes that serve the service or drain from it. The *roster* tracks them and the
+//!   majority, from the *status* messages that they exchange. A *relay* forwards messages to a member that this node
+//!   has no link to.
+//! - The *table* decides when this node claims and releases each partition. A *grant* is one ownership, identified by
+//!   its fencing token.
+//! - The *tenant* runs the application's code. A node *declines* the partitions that this code fails to start.
+//! - A *receipt* tells a former owner that the states which it handed over were accepted, or how many were lost.
 
 use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -85,7 +93,7 @@ fn refused() -> Bytes {
     encode(&Answer::Refused, b"")
 }
 
-// The waits and reports of the partitions' tasks and of the tenant.
+// What the partitions' tasks and the tenant wait for, and the events that they record.
 impl Host {
     pub(super) fn new(
         driver: &Arc<Driver>,
@@ -114,6 +122,7 @@ impl Host {
         }
     }
 
+    /// Returns `true` if a mutation test has enabled this deliberate bug.
     pub(crate) fn breaks(&self, mutation: Mutation) -> bool {
         self.config.rules.breaks(mutation)
     }
@@ -177,7 +186,8 @@ impl Host {
         self.until(partition, |table| table.must_release(partition)).await
     }
 
-    /// Completes when the time is up for a step that begins now.
+    /// Completes when the application's code that begins now must be cancelled. A later drain or loss of the majority
+    /// can move that time.
     pub(crate) async fn expired(&self, step: Step) {
         let since = self.driver.now();
         let mut deadlines = self.deadlines.subscribe();
@@ -202,7 +212,7 @@ impl Host {
         }
     }
 
-    /// Makes this side the majority.
+    /// Gives up the absent members at the operator's request, which makes this side of a split the majority.
     pub(super) fn accept_loss(&self) {
         self.roster.lock().give_up_absent(self.driver.now());
         self.roster_changed.notify_one();
@@ -227,6 +237,7 @@ impl Host {
         });
     }
 
+    /// Declines a partition whose acquire has failed, and wakes the task that tells the members so.
     pub(super) fn handle_failed_acquire(&self, partition: u32) {
         self.failures.lock().handle_failed_acquire(partition, self.driver.now());
         self.roster_changed.notify_one();
@@ -266,6 +277,8 @@ impl Host {
         self.ask_with(peer, control, b"").await
     }
 
+    /// Sends a control message with a payload to a member, through its relay if it has one. A failure counts as a
+    /// refusal.
     pub(crate) async fn ask_with(&self, peer: &Peer, control: &Control, payload: &[u8]) -> (Answer, Bytes) {
         let relay = self.roster.lock().relay(peer);
         let message = encode(control, payload);
@@ -336,7 +349,8 @@ impl Host {
                 if accepted { Answer::Done } else { Answer::Refused }
             }
             Control::Fetch { partition, token, offset, clock } => {
-                // If the claimant is cut off before it announces, later tokens must still outrank its copy.
+                // If the claimant is cut off before it announces, later tokens must still be above the one under which
+                // it keeps the fetched state.
                 self.table.lock().observe(clock, now);
                 let chunk = self.table.lock().handle_fetch(partition, token, offset);
                 return chunk.map_or_else(refused, |chunk| encode(&Answer::Done, &chunk));
@@ -372,6 +386,7 @@ impl Host {
         }
     }
 
+    /// Tells a node that does not serve who owns the key with this hash.
     fn answer_locate(&self, hash: u64) -> Answer {
         // The answer could name this node as the relay, but a retired node relays no more calls.
         if self.retired.load(Ordering::Acquire) {
@@ -399,11 +414,13 @@ impl Host {
     /// partition and the application's code has accepted them.
     fn receipt(&self, tenant: &impl Tenant, partition: u32, since: u64) -> Option<Receipt> {
         let dropped = tenant.dropped_states(partition, since)?;
-        // Read last. If another ownership has begun meanwhile, its origin can only show more losses.
+        // Read last. The origin is the token at which the state last lost changes. If another ownership has begun
+        // meanwhile, its origin can only show more losses.
         let origin = self.table.lock().owned_origin(partition)?;
         Some(Receipt { origin, dropped })
     }
 
+    /// Passes a claimant's new grant to the table, and counts the loss if that drops a state which nobody has fetched.
     fn handle_announce(&self, partition: u32, grant: Grant, now: Duration) -> Answer {
         // The loss is counted before the table drops the state, because that may end the drain which must report it.
         // Actors count their own losses.
@@ -426,14 +443,15 @@ impl Host {
         (roster.status(peer), encode(&roster.status_payload(self.driver.now()), b""))
     }
 
-    /// Handles a status, which may answer one that this node sent at `asked`. Returns `false` if its sender is no member.
+    /// Handles a status, which may answer one that this node sent at `asked`. Returns `false` if its sender is no
+    /// member.
     pub(super) fn handle_status(&self, status: Status, payload: &[u8], asked: Option<Duration>) -> bool {
         let payload = postcard::from_bytes(payload).ok();
         let mut roster = self.roster.lock();
         let is_news = roster.is_news(&status);
         let is_member = roster.handle_status(status, payload, asked, self.driver.now());
         drop(roster);
-        // Most statuses only extend a running lease, which changes no fact.
+        // Most statuses only extend a running lease, which changes no input of the table.
         if is_news || self.table.lock().facts().lease_expired {
             self.roster_changed.notify_one();
         }

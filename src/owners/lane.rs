@@ -1,7 +1,7 @@
-//! The calls of this node to one partition or one actor, which are sent in the order in which they began.
+//! A *lane*: the calls of this node to one partition or one actor, which are sent in the order in which they began.
 //!
-//! Only the first unsent call of a lane looks for the owner, so the others cost nothing while they wait. After a refusal
-//! it sends no payload until the owner has confirmed that it admits calls again.
+//! Only the first unsent call of a lane looks for the owner, so the others cost nothing while they wait. After a
+//! refusal it sends no payload until the owner has confirmed that it admits calls again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -87,7 +87,7 @@ impl Lane {
         &self.shared.outbox
     }
 
-    /// Adds a call at the end. `next_number` must return rising numbers.
+    /// Adds a call at the end of the lane, and returns its place. `next_number` must return rising numbers.
     pub(super) fn join(self, next_number: impl FnOnce() -> u64) -> Place {
         let wake = Arc::new(Notify::new());
         let mut order = self.shared.order.lock();
@@ -131,12 +131,13 @@ impl Place {
         self.order().open.range(..self.number).next_back().copied()
     }
 
-    /// Returns the lane's share of the budget at the owner.
+    /// Returns the lane's share of the byte budget for the calls that this node has open at the owner.
     pub(super) fn in_flight(&self) -> &Arc<Share> {
         &self.lane.shared.in_flight
     }
 
-    /// Returns the number of refusals so far, for [`Place::handle_refusal`].
+    /// Returns the number of refusals so far. An attempt notes it first, so that [`Place::handle_refusal`] can ignore a
+    /// refusal that is older than the last one.
     pub(super) fn round(&self) -> u64 {
         self.order().round
     }
@@ -167,7 +168,7 @@ impl Place {
 
 // Inputs.
 impl Place {
-    /// Handles an owner that is expected to admit calls.
+    /// Records that `node` is expected to admit the lane's calls, which ends the refusal.
     pub(super) fn handle_owner(&self, node: &NodeId) {
         let mut order = self.order();
         order.refusal = None;
@@ -175,6 +176,7 @@ impl Place {
         order.target = Some(node.clone());
     }
 
+    /// Records that this call has been sent, which lets the next one of the lane go.
     pub(super) fn handle_sent(&self) {
         let mut order = self.order();
         order.unsent.remove(&self.number);

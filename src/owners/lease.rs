@@ -12,6 +12,9 @@
 //! ```
 //!
 //! The owner counts from before the answer and the member from the answer, so no network delay reverses the order.
+//!
+//! The *members* are the other serving nodes that this one reaches. A *missing* node is a former member that may still
+//! run. The *hooks* are the application's code that acquires and releases a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -92,7 +95,8 @@ impl Granted {
         if self.rules.breaks(Mutation::IgnoreLeases) {
             return delayed;
         }
-        // Without a record, an ended node may have renewed the lease for as long as the peer was a member.
+        // Without a record, assume the latest possible renewal: a node that has since ended may have renewed the peer's
+        // lease until the peer went missing.
         let renewed = self.renewed.get(peer).copied().unwrap_or(vanished);
         delayed.max(renewed.saturating_add(self.terms.promise()))
     }
@@ -111,7 +115,8 @@ impl Granted {
     ) {
         let mut peers: BTreeSet<Peer> = members.cloned().collect();
         peers.extend(missing.iter().cloned());
-        // A node that has ended no longer holds a takeover back, but the leases that it has renewed still run.
+        // A node that has ended no longer holds a takeover back, but the leases that it has renewed still run. Their
+        // times are unknown here, so this node's own records no longer bound the wait.
         if !self.peers.is_subset(&peers) {
             self.renewed.clear();
         }

@@ -1,8 +1,11 @@
 //! An actor that outlasts the ownership of its partition, seen from its own node and from the next owner.
 //!
-//! A partition moves without waiting for its actors, so that a slow one delays no other. The state of the partition lists
-//! them, and each sends its own state to the next owner once it has stopped. The lease of their node covers them as it
-//! covers an owner.
+//! A partition moves without waiting for its actors, so that a slow one delays no other. The state of the partition
+//! lists them, and each sends its own state to the next owner once it has stopped. The lease of their node covers them
+//! as it covers an owner.
+//!
+//! A *grant* is one ownership of a partition, identified by its fencing token. A *receipt* is a later owner's
+//! confirmation that the actors have started with their states.
 
 use std::sync::Arc;
 
@@ -10,7 +13,8 @@ use super::host::Host;
 use super::wire::{Answer, Control, Grant};
 use crate::types::Peer;
 
-/// Counts an actor in the table, from the release of its partition until this is dropped.
+/// A guard that makes this node count an actor as not yet handed over, from the release of its partition until the
+/// drop. A drain waits for these.
 pub(crate) struct LeavingActor {
     host: Arc<Host>,
     partition: u32,
@@ -37,7 +41,8 @@ impl LeavingActor {
         self.host.until(self.partition, |table| table.successor(self.partition, self.token)).await
     }
 
-    /// Records that the actor's state has arrived at `successor`, so that a drain waits for its [receipt](super::receipt).
+    /// Records that the actor's state has arrived at `successor`, so that a drain waits for its
+    /// [receipt](super::receipt).
     pub(crate) fn handle_taken(&self, successor: &Grant) {
         self.host.table.lock().handle_actor_taken(self.partition, successor);
     }
@@ -60,7 +65,8 @@ impl Drop for LeavingActor {
     }
 }
 
-/// Returns `true` if no actor of the partition runs on `holder`, and no state will come from there.
+/// Returns `true` if no actor of the partition runs on `holder`, their former node, and no state will come from there.
+/// The new owner then stops waiting.
 pub(crate) async fn has_nothing_left(host: &Arc<Host>, partition: u32, holder: &Peer) -> bool {
     let (members, hash, is_settled) = {
         let table = host.table.lock();
@@ -70,7 +76,8 @@ pub(crate) async fn has_nothing_left(host: &Arc<Host>, partition: u32, holder: &
         let (answer, _) = host.ask(holder, &Control::Leaving { partition }).await;
         return answer == Answer::Done;
     }
-    // The holder is no member. As in a takeover, its lease has ended if this node and all members would support a claim.
+    // The holder is no member. As in a takeover, its lease has ended if this node and all members would support a
+    // claim.
     let poll = Control::Claim { partition, members: hash, demand: false };
     is_settled && !host.ask_all(&members, poll).await.contains(&Answer::Refused)
 }

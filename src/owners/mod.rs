@@ -102,11 +102,11 @@
 //! Moving a partition takes at least three round trips to every serving node. A service appears in health checks as an
 //! empty cache named `muster.owners/<name>` or `muster.actors/<name>`, which tracks those nodes.
 
-// An empty cache finds the serving nodes. `roster` derives the members, `placement` and `failures` say where a partition
-// should be, `lease` and `deadlines` say when, and `table` decides who owns, all without I/O. `watcher` feeds them, `host`
-// answers peers, `partition` runs the claims, and `receipt` follows the states that were handed over. A `tenant` runs the
-// application's code: `hooks` here, or the actors. On the calling side, `call` sends in the order of a `lane`, within a
-// `budget`, to an owner from `routes`.
+// An empty cache finds the serving nodes. `roster` derives the members, `placement` and `failures` say where a
+// partition should be, `lease` and `deadlines` say when, and `table` decides who owns, all without I/O. `watcher` feeds
+// them, `host` answers peers, `partition` runs the claims, and `receipt` follows the states that were handed over. A
+// `tenant` runs the application's code: `hooks` here, or the actors. On the calling side, `call` sends in the order of
+// a `lane`, within a `budget`, to an owner from `routes`.
 mod budget;
 pub(crate) mod call;
 mod config;
@@ -152,8 +152,8 @@ use host::Host;
 
 /// The application's code for the partitions that a node owns.
 ///
-/// Each partition has its own task, which runs `acquire`, then the calls **one at a time**, and then `release`. Partitions
-/// run concurrently. No method may block its thread, and a handler that calls its own partition times out.
+/// Each partition has its own task, which runs `acquire`, then the calls **one at a time**, and then `release`.
+/// Partitions run concurrently. No method may block its thread, and a handler that calls its own partition times out.
 pub trait Service: Send + Sync + 'static {
     /// The state of one partition while this node owns it.
     type Partition: Send + 'static;

@@ -22,12 +22,14 @@ impl ServiceName {
         Self { flavor, text: text.into() }
     }
 
-    /// Returns the name of the service's cache, and of the handler of its control messages.
+    /// Returns the name of the empty cache that tracks the serving nodes, which is also that of the handler of the
+    /// service's control messages.
     pub(super) fn control(&self) -> String {
         format!("{}/{}", self.prefix(), self.text)
     }
 
-    /// Returns the name of the handler of its calls. That has its own budget, so calls never delay a hand-over.
+    /// Returns the name of the handler of the service's calls. That handler has its own budget, so calls never delay a
+    /// hand-over.
     pub(super) fn calls(&self) -> String {
         format!("{}.calls/{}", self.prefix(), self.text)
     }

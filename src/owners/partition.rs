@@ -1,4 +1,8 @@
 //! The task of one partition, which claims it and then runs the application's code in it.
+//!
+//! A *claim* asks every other serving node (the *members*) for its support, fetches the state that the last owner
+//! released, and announces a *grant*: the new owner and its fencing token. A *demand* is a repeated claim that also
+//! asks the current owner to release. The *table* holds this node's decisions on when to claim and release.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +65,7 @@ impl<'a> Claim<'a> {
         Some(Self { host, partition, members })
     }
 
-    /// Returns the token and the state, or `None` if the claim has failed.
+    /// Runs the claim. Returns the fencing token and the inherited state, or `None` if the claim has failed.
     async fn make(&self) -> Option<Acquired> {
         let host = self.host;
         let support = self.gather_support().await?;
@@ -81,8 +85,8 @@ impl<'a> Claim<'a> {
     async fn gather_support(&self) -> Option<Vec<Support>> {
         let mut answers = self.ask_members(false).await;
         let mut demands: u32 = 0;
-        // An owner is asked to release only while every member supports the claim. The partition might otherwise be left
-        // without an owner.
+        // An owner is asked to release only while every member supports the claim. The partition might otherwise be
+        // left without an owner.
         while answers.contains(&Answer::Owned) && !answers.contains(&Answer::Refused) {
             sleep(exponential(DEMAND_BACK_OFF, MAX_BACK_OFF, demands)).await;
             demands = demands.saturating_add(1);
@@ -105,8 +109,8 @@ impl<'a> Claim<'a> {
         self.host.ask_all(&self.members.routes, claim).await
     }
 
-    /// Returns `true` if every member has accepted the grant. The members behind relays get it first, because a draining
-    /// relay may stop as soon as it has the grant.
+    /// Returns `true` if every member has accepted the grant. The members behind relays get it first, because a
+    /// draining relay may stop as soon as it has the grant.
     async fn announce(&self, grant: Grant) -> bool {
         let announce = Control::Announce { partition: self.partition, grant };
         let routes = self.members.routes.clone().into_iter();
@@ -121,7 +125,8 @@ impl<'a> Claim<'a> {
         true
     }
 
-    /// Returns the state that was released under the grant `source`. Its owner advances its clock to `clock`.
+    /// Fetches the state that was released under the grant `source`, in chunks. The node that has it advances its token
+    /// clock to `clock`, so that its later tokens are not below this claim's.
     async fn fetch(&self, source: &Grant, clock: u64) -> Option<Bytes> {
         let partition = self.partition;
         let token = source.token;

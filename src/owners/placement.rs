@@ -1,6 +1,9 @@
 //! Which node should own each partition. This core does no I/O.
 //!
 //! Nodes that disagree about it only delay a hand-over: the claims alone decide who owns.
+//!
+//! A *taker* is a serving node that may get partitions. Each partition has one taker as its *first choice*. If that
+//! node *declines* the partition, because it fails to start it, another taker *stands in*.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,8 +14,8 @@ use crate::cache::PartitionId;
 use crate::ring::{Ring, RingConfig, key_hash};
 use crate::types::Peer;
 
-/// The partitions that each node [declines](super::failures). A node of release 0.1.2 is not listed, because it does not
-/// know that it should stand in for another.
+/// The partitions that each node [declines](super::failures). A node of release 0.1.2 is not listed, because it does
+/// not know that it should stand in for another.
 pub(super) type Declined = BTreeMap<Peer, BTreeSet<u32>>;
 
 /// One node's partitions.
@@ -49,7 +52,7 @@ impl Placement {
         }
     }
 
-    /// Handles the nodes that get partitions.
+    /// Recomputes the first choice for each partition, if the takers have changed.
     pub(super) fn handle_takers(&mut self, takers: BTreeSet<Peer>) {
         if takers != self.takers {
             self.takers = takers;
@@ -116,6 +119,7 @@ impl Placement {
         first
     }
 
+    /// Returns the rendezvous hash of a partition and a taker. The heavier taker is preferred.
     fn weight(&self, partition: u32, taker: &Peer) -> u64 {
         key_hash(format!("{}\0{partition}\0{}", self.name, taker.node).as_bytes())
     }

@@ -1,6 +1,7 @@
 //! The calls that wait for one partition or one actor.
 //!
-//! The [budget](crate::requests#limits) of each calling node bounds it: a call leaves the queue before its request ends.
+//! The [budget](crate::requests#limits) of each calling node bounds the queue, because a call leaves the queue before
+//! its request ends.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,8 +22,8 @@ use crate::requests::handlers::MIN_CHARGE;
 use crate::sync::Mutex;
 use crate::timing::FOREVER;
 
-/// The size above which calls without a deadline are refused. Their callers run release 0.1.2, and would otherwise spend
-/// their whole budget on one queue.
+/// The size above which calls without a deadline are refused. Their callers run release 0.1.2, and would otherwise
+/// spend their whole budget on one queue.
 pub(super) const OLD_CAPACITY: usize = 1 << 20;
 /// The time after which the application's code counts as stuck, if it has not asked for the next call.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
@@ -46,6 +47,7 @@ struct Waiting {
 }
 
 impl Waiting {
+    /// Returns the bytes with which the call counts against `OLD_CAPACITY`.
     fn charge(&self) -> usize {
         self.job.call.payload.len().max(MIN_CHARGE)
     }
@@ -76,8 +78,8 @@ impl State {
         Some(waiting)
     }
 
-    /// Returns `true` if the reply would probably be too late. In an overload, every call reaches the front just before its
-    /// deadline, so skipping only the expired ones would let none succeed.
+    /// Returns `true` if the reply would probably be too late. In an overload, every call reaches the front just before
+    /// its deadline, so skipping only the expired ones would let none succeed.
     fn is_too_late(&self, waiting: &Waiting, now: Instant) -> bool {
         let Some(deadline) = waiting.job.call.deadline else { return false };
         let left = deadline.saturating_duration_since(now);
@@ -91,7 +93,8 @@ impl State {
     }
 }
 
-/// See the [module documentation](self).
+/// The calls that wait for one partition or actor, oldest first; see the [module documentation](self). Its *reader* is
+/// the task that runs them.
 pub(crate) struct Queue {
     state: Mutex<State>,
     stats: Arc<Stats>,
@@ -185,7 +188,8 @@ impl Queue {
         self.state.lock().is_closed
     }
 
-    /// Warns whenever the reader is stuck, and counts it while that lasts.
+    /// Logs a warning whenever the application's code has taken no call for `STUCK_AFTER`, and counts it as stuck in
+    /// the metrics while that lasts.
     pub(crate) async fn watch(&self, service: &ServiceName) -> Infallible {
         loop {
             // Boxed, because every idle actor would pay for its size.
@@ -194,6 +198,7 @@ impl Queue {
         }
     }
 
+    /// Checks for stuck code at each `WATCH_INTERVAL`, until the queue is idle.
     async fn watch_while_busy(&self, service: &ServiceName) {
         let mut stuck: Option<Held> = None;
         loop {

@@ -1,8 +1,8 @@
 //! Follows the states that this node has handed over, until the application's code on a later owner has accepted them.
 //!
-//! A state that has only arrived can still be dropped, if no node can acquire it or start its actor. So a drain waits for
-//! the owner's [receipt](super::wire::Receipt), and reports the states that it shows to be lost. The question goes to
-//! whichever node owns the partition at the time, because a state that fails on one node moves on to the next.
+//! A state that has only arrived can still be dropped, if no node can acquire it or start its actor. So a drain waits
+//! for the owner's [receipt](super::wire::Receipt), and reports the states that it shows to be lost. The question goes
+//! to whichever node owns the partition at the time, because a state that fails on one node moves on to the next.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::timing::exponential;
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 
-/// Runs for one partition until the scope stops.
+/// Asks the partition's owner for a receipt whenever this node awaits one, with back-off. Runs until the scope stops.
 pub(super) async fn collect(host: Arc<Host>, partition: u32) {
     let mut refusals: u32 = 0;
     loop {
@@ -32,7 +32,8 @@ pub(super) async fn collect(host: Arc<Host>, partition: u32) {
     }
 }
 
-/// Returns `true` if the wait for the receipt has ended.
+/// Asks the owner once, and reports the losses that its receipt shows. Returns `true` if the wait has ended, as it does
+/// at once for an owner of release 0.1.2, which gives no receipts.
 async fn ask_owner(host: &Host, partition: u32) -> bool {
     let Some((owner, handed)) = host.table.lock().awaited_receipt(partition) else { return false };
     let gives_receipts = !host.roster.lock().runs_0_1_2(&owner);

@@ -4,10 +4,15 @@
 //! therefore stay members, and talk through a *relay*. Members learn of each other's links from a [`Status`]. The
 //! majority is counted among the members, because the scope's nodes never agree on a view while a link is missing.
 //!
+//! A former member is *absent* while it is awaited, and *given up* once its loss is accepted. Both kinds are *missing*,
+//! because they may still run. A node's *tenancy* is the condition of the application's code there, such as the
+//! partitions that it *declines* because it fails to start them.
+//!
 //! # Invariants
-//! * Members that all have the same members have no link to any other serving node.
+//! * If all members agree on who the members are, none of them has a link to a serving node outside that set.
 //! * A member counts for this node's [lease](super::lease) only while it answers, whatever its route.
-//! * If the loss of a relay splits the members, they all rank the connected components alike, and only the first continues.
+//! * If the loss of a relay splits the members, they all rank the connected components alike, and only the first
+//!   continues.
 
 mod route;
 mod version;
@@ -82,7 +87,8 @@ impl Member {
     }
 }
 
-/// See the [module documentation](self). Methods are getters and inputs.
+/// The members of one service as this node sees them; see the [module documentation](self). Methods are getters and
+/// inputs.
 #[derive(Debug)]
 pub(super) struct Roster {
     me: Peer,
@@ -143,6 +149,8 @@ impl Roster {
         self.version.number()
     }
 
+    /// Returns the status message for the member `to`: this node's links, the hash of its members, and the former
+    /// members.
     pub(super) fn status(&self, to: &Peer) -> Status {
         Status {
             from: self.me.clone(),
@@ -153,6 +161,7 @@ impl Roster {
         }
     }
 
+    /// Returns the part of the status that release 0.1.2 does not read: this node's vote and its tenancy.
     pub(super) fn status_payload(&self, now: Duration) -> StatusPayload {
         StatusPayload { ballot: self.stable.ballot(now), tenancy: self.tenancy.clone() }
     }
@@ -185,6 +194,8 @@ impl Roster {
         tenancies.filter(move |tenancy| !tenancy.declined.contains(&partition))
     }
 
+    /// Returns `true` if the member has reported that it may have actors, whose hand-over may need this node as a
+    /// relay.
     pub(super) fn has_actors(&self, peer: &Peer) -> bool {
         let tenancy = self.members.get(peer).and_then(|member| member.tenancy.as_ref());
         tenancy.is_some_and(|tenancy| tenancy.has_actors)
@@ -195,6 +206,8 @@ impl Roster {
         self.members.get(peer).is_some_and(|member| member.status.is_some() && member.tenancy.is_none())
     }
 
+    /// Returns the former members to name in a status for `to`, with at most the latest `MAX_ENDED` of those that have
+    /// ended.
     fn departures(&self, to: &Peer) -> Departures {
         let mut departures = self.stable.departures(to, |_| true);
         let surplus = departures.ended.len().saturating_sub(MAX_ENDED);
@@ -251,7 +264,7 @@ impl Roster {
         self.is_majority_with(has_renewed)
     }
 
-    /// Returns the time until which the leases from a majority run. Returns `None` beside a member of release 0.1.2,
+    /// Returns the time until which the leases from a majority run. Returns `None` if a member runs release 0.1.2,
     /// which is not known to wait for that time before it takes over.
     pub(super) fn lease_end(&self) -> Option<Duration> {
         if self.members.values().any(|member| member.voting == Voting::Nominations) {
@@ -315,8 +328,8 @@ impl Roster {
 
 // Inputs.
 impl Roster {
-    /// Handles this node's links to serving nodes, also if only the time has changed. `has_ended` selects the nodes that
-    /// have said goodbye.
+    /// Handles this node's links to serving nodes, also if only the time has changed. `has_ended` selects the nodes
+    /// that have said goodbye.
     pub(super) fn handle_links(
         &mut self,
         links: Vec<Link>,
@@ -375,7 +388,8 @@ impl Roster {
     }
 
     /// Handles the nodes that a member reports to have shut down, as far as this node has met them. The majority vote
-    /// records the others with the member's ballot, and passes them on to a node that still counts their votes.
+    /// records those that this node has never met when it gets the member's message, and passes them on to any node
+    /// that still counts their votes.
     fn handle_reported_ends(&mut self, ended: &[Peer], now: Duration) {
         let missing = self.missing();
         for peer in ended {
@@ -385,7 +399,7 @@ impl Roster {
         }
     }
 
-    /// Removes the given-up nodes that neither this node nor the sender of `departures` misses. This node would
+    /// Removes from `departures` the given-up nodes that neither this node nor the sender still misses. This node would
     /// otherwise count them as missing, and delay its claims for nodes that it has never met.
     fn forget_unknown_losses(&self, departures: &mut Departures) {
         let missing = self.missing();
@@ -393,7 +407,7 @@ impl Roster {
         given_up.retain(|peer| *peer == self.me || missing.contains(peer) || absent.contains(peer));
     }
 
-    /// Handles the condition of the application's code on this node.
+    /// Records this node's tenancy. A change gives the status a new version, so that the members learn of it.
     pub(super) fn handle_tenancy(&mut self, mut tenancy: Tenancy) {
         if self.rules.breaks(Mutation::NothingDeclined) {
             tenancy.declined.clear();

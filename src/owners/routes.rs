@@ -1,4 +1,8 @@
-//! The state that a scope's calls to each service share, and the search for an owner from a node that does not serve it.
+//! The state that a scope's calls to each service share, and the search for an owner from a node that does not serve
+//! it.
+//!
+//! A node that has released its last partition for good has *retired* from the service, and tells its peers so in a
+//! *farewell*. A call that it has not answered by then has not run, and can be sent again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -89,6 +93,8 @@ impl Routes {
         self.farewells.iter().any(|farewell| farewell.payload == payload && farewell.slot == slot)
     }
 
+    /// Returns `true` if a peer has gone down within `RESTART_TIME`. A call to a name that no node serves then waits,
+    /// in case that peer was its server.
     pub(super) fn may_be_restarting(&self) -> bool {
         self.last_departure.is_some_and(|at| at.elapsed() < RESTART_TIME)
     }
@@ -97,6 +103,8 @@ impl Routes {
         self.last_departure = Some(Instant::now());
     }
 
+    /// Records a farewell under the number of the connection on which it came, so that it does not apply to a later
+    /// connection.
     pub(super) fn handle_farewell(&mut self, driver: &Driver, request: &Request) {
         let slot = driver.node.with_published(|published| {
             published.connected.iter().find(|link| link.peer.node == request.from).map(|link| link.slot)
@@ -153,6 +161,7 @@ impl Client {
         self.was_served.store(true, Ordering::Relaxed);
     }
 
+    /// Returns the service's number of partitions, once a peer has named an owner.
     pub(super) fn partitions(&self) -> Option<u32> {
         self.hints.lock().as_ref().map(|hints| hints.partitions)
     }
@@ -196,6 +205,8 @@ impl Client {
         if may_be_served { Search::NoOwner } else { Search::NotServed }
     }
 
+    /// Caches the owner that `informant` has named. The earlier hints are dropped if the number of partitions has
+    /// changed.
     fn remember(&self, informant: NodeId, partitions: u32, hash: u64, location: Location) {
         let mut hints = self.hints.lock();
         let known = hints.take().filter(|hints| hints.partitions == partitions);

@@ -1,33 +1,40 @@
-//! The mutations of the hand-over.
+//! Deliberate bugs in the hand-over of partitions between nodes. Mutation tests enable one at a time, to prove that the
+//! checkers detect it.
+//!
+//! The *members* are the nodes that serve a service. A node *claims* a partition by asking all members for their
+//! support. It owns partitions only under a *lease*, which a majority renews. A *relay* forwards messages between two
+//! members that have no link to each other.
 
 use crate::mutation::rules;
 
-/// A rule of the hand-over to disable.
+/// A rule of the hand-over of partitions to disable. Each variant describes the faulty behaviour that results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
 #[non_exhaustive]
 pub enum Mutation {
-    /// A node outside the majority keeps its partitions.
+    /// A node on the minority side of a network split keeps its partitions, instead of releasing them before the
+    /// majority takes them over.
     KeepInMinority,
-    /// A vanished node's partitions are taken over at once.
+    /// A vanished node's partitions are taken over at once, without the wait in which that node releases them.
     NoTakeoverDelay,
-    /// A node supports a claim although it has other members than the claimant.
+    /// A node supports another's claim to a partition although the two disagree on which nodes serve.
     IgnoreMembers,
-    /// A state that is handed over keeps its token.
+    /// The next owner of a state gets the previous owner's fencing token, instead of a higher one.
     KeepToken,
-    /// The reports on a new connection are ignored.
+    /// A node ignores the owners and states that a newly connected node reports, so two owners of a partition do not
+    /// notice each other.
     IgnoreReports,
-    /// A partition without a released state counts as new.
+    /// A partition whose state was lost is acquired as `First` instead of `Lost`.
     SilentLoss,
     /// A call is repeated although it may have run.
     RetryInDoubt,
     /// A drained node does not tell its callers that their open calls have not run.
     NoFarewell,
-    /// Only the nodes that this one has a link to are members.
+    /// Only the serving nodes that this one has a link to are members, and not those that it reaches through another.
     NoRelay,
-    /// A node keeps its partitions although its only relay drains.
+    /// A node keeps its partitions although the only node that connects it to the other members drains.
     StrandPartitions,
-    /// Both ends of a broken link take over after the loss of their relay.
+    /// Both ends of a broken link take over all partitions after the loss of the node that relayed between them.
     BothEndsTakeOver,
     /// A member counts for the majority as long as the link to it is up, without renewing the lease.
     TrustLinks,
@@ -35,13 +42,13 @@ pub enum Mutation {
     IgnoreLeases,
     /// A failed acquire drops the state that it was given.
     FailedAcquireDrops,
-    /// A node keeps the partitions that it fails to start.
+    /// A node keeps the partitions that it fails to start, instead of passing them to another node.
     NothingDeclined,
     /// An actor's successor starts without waiting for its end.
     SuccessorStartsEarly,
     /// An actor admits a call although it has not admitted the caller's previous one.
     OrderIgnored,
-    /// An actor whose partition has lost its owner is not told of that.
+    /// An actor whose partition has lost its state starts as `Fresh` instead of `Lost`.
     ActorNotTold,
 }
 

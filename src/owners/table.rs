@@ -11,10 +11,20 @@
 //! A claimant asks every member for a report, fetches the best released state, announces its grant to every member, and
 //! only then acquires.
 //!
+//! # Terms
+//! - The *members* are the other serving nodes that this one reaches. A *taker* is a node that may get partitions.
+//! - A *grant* is one ownership of a partition, ordered by its fencing *token*. Its *origin* is the token with which
+//!   the state began, or last lost changes. A *rival* is another node with a later grant.
+//! - A *report* has the latest grant that a node knows of, and the state that it keeps. A released state is *parked*
+//!   until a later owner has it. That owner's *receipt* confirms that the application has accepted it.
+//! - An actor is *leaving* from the release of its partition until a later owner has its state.
+//! - A node is *cut off* while it lacks the majority or its lease, or is excluded from the service. It is *settled*
+//!   while it may make and support claims.
+//!
 //! # Invariants
 //! * A member that is claiming or owning does not answer "free". Two nodes that ask each other never both succeed.
-//! * A node that is not asked owns nothing. The claimant and all its members are a majority, have the same members,
-//!   and have outwaited the [lease](super::lease) of every other node. That node has then released.
+//! * A node that the claimant does not ask owns nothing. The claimant and all its members are a majority, have the same
+//!   members, and have outwaited the [lease](super::lease) of every other node. That node has then released.
 //! * A node that knows of no owner claims nothing while its scope misses nodes, because these may be the majority.
 //! * A released state is dropped only for a later grant, whose owner has it or has ruled it out.
 //! * A state that has lost changes gets a new origin, so that a [receipt](super::receipt) shows the loss.
@@ -48,7 +58,7 @@ use choice::{Choice, Reports};
 use clock::HybridClock;
 use slot::{Handed, Slot};
 
-/// The cluster as the service's roster sees it.
+/// The table's input: the service's members and this node's standing among them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Facts {
     pub(super) members: MemberRoutes,
@@ -68,7 +78,7 @@ pub(super) struct Facts {
     pub(super) lease_expired: bool,
     /// True if nodes that this one has lost together with their relay take over instead of it.
     pub(super) outranked: bool,
-    /// The members that must hand their partitions over, and may need this node as a relay for that.
+    /// The members that must hand their partitions over, and may need this node to relay their messages for that.
     pub(super) leaving: BTreeSet<Peer>,
     /// True if a node in `leaving` has actors.
     pub(super) relays_actors: bool,
@@ -81,6 +91,7 @@ pub(super) struct Facts {
 }
 
 impl Facts {
+    /// Returns `true` if this node is in the majority, has a lease, and is not excluded.
     fn may_own(&self) -> bool {
         !self.minority && !self.lease_expired && !self.excluded
     }
@@ -113,14 +124,16 @@ pub(super) struct Support {
     pub(super) report: Report,
 }
 
-/// See the [module documentation](self). Methods are getters, inputs (`handle_*`) and the steps of a claim.
+/// One node's state of all partitions of a service; see the [module documentation](self). Methods are getters, inputs
+/// (`handle_*`) and the steps of a claim.
 #[derive(Debug)]
 pub(crate) struct Table {
     me: Peer,
     config: ServiceConfig,
     facts: Facts,
     cut_off_since: Option<Duration>,
-    /// The end of the lease when this node last had one, if the other nodes outwait it.
+    /// The end of this node's lease, as of the last time that it was not cut off. `None` if the other nodes are not
+    /// known to wait for that end.
     lease_end: Option<Duration>,
     granted: Granted,
     /// True while this node may make and support claims.
@@ -175,6 +188,7 @@ impl Table {
         self.has_met
     }
 
+    /// Returns the reading of the hybrid logical clock from which tokens are taken.
     pub(super) fn clock(&self, now: Duration) -> u64 {
         self.clock.read(now)
     }
@@ -220,7 +234,8 @@ impl Table {
         self.has_any_leaving() || parked.any(|bytes| self.facts.has_taker || !bytes.is_empty())
     }
 
-    /// Returns the owner to ask for a receipt, once all states of the partition have left this node.
+    /// Returns the owner to ask for a receipt, and the handed-over states that it must cover. Returns `None` if none is
+    /// awaited, or while states of the partition have yet to leave this node.
     pub(super) fn awaited_receipt(&self, partition: u32) -> Option<(Peer, Handed)> {
         let slot = self.slots.get(&partition)?;
         if slot.has_leaving() {
@@ -277,15 +292,16 @@ impl Table {
         self.settled
     }
 
-    /// Returns `true` if stopping might cut an owner off before it has handed over.
+    /// Returns `true` if this node must keep running, because a member may need it to relay messages until that member
+    /// has handed its partitions or actors over.
     pub(super) fn is_needed_as_relay(&self) -> bool {
         let mut grants = self.slots.values().filter_map(Slot::latest);
         let relays_owner = grants.any(|grant| self.facts.leaving.contains(&grant.owner));
         self.facts.has_taker && (relays_owner || self.facts.relays_actors)
     }
 
-    /// While this node is cut off, returns the time from then until every ownership must have ended, because other nodes
-    /// may take over soon after.
+    /// While this node is cut off, returns the span from the moment at which it was cut off until every ownership must
+    /// have ended, because other nodes may take over soon after.
     pub(super) fn time_to_release(&self) -> Option<Range<Duration>> {
         let since = self.cut_off_since?;
         // An excluded node cannot rely on its lease, because a process that has replaced it does not wait for that.
@@ -355,7 +371,8 @@ impl Table {
         }
     }
 
-    /// Returns `true` while this node is the latest owner of a partition of actors, which it has released for another.
+    /// Returns `true` while this node is the latest owner of a partition of actors, which it has released and no other
+    /// node has taken yet.
     ///
     /// If all nodes drain before one takes it, this node claims it back. Its actors are then told of the shutdown, and
     /// the other stopping actors can call them.
@@ -407,6 +424,8 @@ impl Table {
         true
     }
 
+    /// Decides whether this node knows enough to claim: it has heard of an owner, its scope misses no node that could
+    /// hide one, or it has waited `minority_grace` for the missing nodes and needs no majority.
     fn update_has_met(&mut self, facts: &Facts, now: Duration) {
         let knows_view = facts.complete && facts.has_joined;
         track_since(&mut self.knows_view_since, knows_view, now);
@@ -472,8 +491,8 @@ impl Table {
         if must_wait { Answer::Refused } else { Answer::Done }
     }
 
-    /// Handles the reports that a node sends on a new connection. Returns `false` if `from` is no member yet, so that it
-    /// repeats them: a claim that is under way here might otherwise overlook them.
+    /// Handles the reports that a node sends on a new connection. Returns `false` if `from` is no member yet, so that
+    /// it repeats them: a claim that is under way here might otherwise overlook them.
     pub(super) fn handle_reports(
         &mut self,
         from: &NodeId,
@@ -507,35 +526,37 @@ impl Table {
         }
     }
 
-    /// Ends the wait for the receipt for `handed`.
+    /// Records that an owner has given a receipt for the states `handed`, so that a drain no longer waits for them.
     pub(super) fn handle_receipt(&mut self, partition: u32, handed: Handed) {
         if let Some(slot) = self.slots.get_mut(&partition) {
             slot.handle_receipt(handed);
         }
     }
 
-    /// Handles an actor that runs on although the ownership with `token` is ending.
+    /// Counts an actor that still runs although the ownership with `token` is ending, until its state has been handed
+    /// over.
     pub(super) fn handle_actor_leaving(&mut self, partition: u32, token: u64) {
         if let Some(slot) = self.slots.get_mut(&partition) {
             slot.handle_actor_leaving(token);
         }
     }
 
-    /// Handles a leaving actor whose code has ended.
+    /// Records that a leaving actor's code has ended. Its state has yet to be handed over.
     pub(super) fn handle_actor_stopped(&mut self, partition: u32, token: u64) {
         if let Some(slot) = self.slots.get_mut(&partition) {
             slot.handle_actor_stopped(token);
         }
     }
 
-    /// Handles a stopped actor whose state has arrived at the owner with the grant `taker`.
+    /// Records that a stopped actor's state has arrived at the owner with the grant `taker`, from which a receipt is
+    /// now awaited.
     pub(super) fn handle_actor_taken(&mut self, partition: u32, taker: &Grant) {
         if let Some(slot) = self.slots.get_mut(&partition) {
             slot.handle_actor_taken(taker);
         }
     }
 
-    /// Handles a stopped actor whose state a later owner has taken or turned down.
+    /// Stops counting a leaving actor, because a later owner has taken its state or turned it down.
     pub(super) fn handle_actor_gone(&mut self, partition: u32, token: u64) {
         if let Some(slot) = self.slots.get_mut(&partition) {
             slot.handle_actor_gone(token);

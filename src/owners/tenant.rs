@@ -1,4 +1,7 @@
 //! The interface between the ownership of partitions and the code that runs in them.
+//!
+//! The *tenant* is that code's side: a `Service`, or a kind of actor. An *ownership* lasts from the acquire of a
+//! partition to its release, and is identified by a fencing token.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +21,8 @@ use crate::requests::wire::{decode, encode};
 /// A tenant's decision on a call that has arrived.
 pub(crate) enum Admission {
     Queued(Queued),
-    /// The response, at once. A probe that would be admitted gets [`Outcome::Replied`].
+    /// The response, at once. A probe, which only asks whether a call would be admitted, gets [`Outcome::Replied`] if
+    /// it would.
     Answered(Outcome),
 }
 
@@ -33,12 +37,14 @@ pub(crate) trait Tenant: Send + Sync + 'static {
     /// Runs one ownership until the partition must be released. Returns the state for the next owner.
     fn own(self: &Arc<Self>, acquired: Acquired) -> impl Future<Output = Inherited> + Send;
 
-    /// Handles a call. Those of one node come in the order of their arrival.
+    /// Queues a call, or answers it at once. The calls of one node come in the order of their arrival.
     fn admit(self: &Arc<Self>, head: CallHead, payload: Bytes, deadline: Option<Instant>) -> Admission;
 
-    /// Returns the number of actors' states that the partition has dropped since the ownership with token `since` began.
+    /// Returns the number of actors' states that the partition has dropped since the ownership with token `since`
+    /// began.
     ///
-    /// Returns `None` unless this node owns the partition, and the application's code has accepted all its other states.
+    /// A former owner asks for this before its drain ends. Returns `None` unless this node owns the partition, and the
+    /// application's code has accepted all its other states.
     fn dropped_states(&self, partition: u32, since: u64) -> Option<u64>;
 
     /// Handles a chunk of the state of an actor that has stopped under an earlier owner.
@@ -46,7 +52,8 @@ pub(crate) trait Tenant: Send + Sync + 'static {
         Answer::Refused
     }
 
-    /// Answers [`Control::Rest`](super::wire::Control::Rest), also after the tenant has been dropped.
+    /// Answers [`Control::Rest`](super::wire::Control::Rest), which asks whether this node's actors have all stopped.
+    /// It takes no `self`, because peers still ask after the tenant has been dropped.
     fn answer_rest(_driver: &Driver) -> Answer {
         Answer::Refused
     }

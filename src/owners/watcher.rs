@@ -1,4 +1,9 @@
 //! The task that feeds a service's roster and table from the caches, and keeps each member informed.
+//!
+//! The *members* are the other serving nodes, and the *roster* tracks them and the majority. The *table* decides from
+//! the resulting *facts* when to claim and release partitions. Each member is sent this node's *status* (its links and
+//! its vote), whose answer renews this node's lease, and on each new route its *reports*: the latest owner and the
+//! state that this node knows of each partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,6 +48,7 @@ impl Watcher {
         }
     }
 
+    /// Updates the table whenever a cache or the roster changes, and at least at every `TICK`.
     pub(super) async fn run(mut self) {
         let host = self.host.clone();
         loop {
@@ -95,7 +101,7 @@ impl Watcher {
         }
     }
 
-    /// Starts to inform each member that has a new route.
+    /// Spawns the tasks that send the status and the reports, for each member that is new or has a new route.
     fn inform(&mut self, members: MemberRoutes) {
         for (peer, route) in &members {
             if self.members.get(peer) != Some(route) {
@@ -108,7 +114,8 @@ impl Watcher {
         while self.informers.try_join_next().is_some() {}
     }
 
-    /// Returns the condition of the application's code on this node. It also ends the declines that have expired.
+    /// Returns what the members must know of the application's code here: the partitions that it fails to start, and
+    /// whether it has actors. It also lets the node ask for failed partitions back when that is due.
     fn read_tenancy(&self, now: Duration) -> Tenancy {
         let host = &self.host;
         let holds_any = |table: &Table| table.owned() > 0 || table.has_any_leaving();

@@ -1,4 +1,9 @@
 //! The messages of a service: the heads of requests and of their replies. Never reorder variants or fields.
+//!
+//! The *members* are the nodes that serve the service. A node *claims* a partition from all of them, fetches the state
+//! that the last owner *released*, and announces its grant. A *token* is the fencing token of one ownership, and
+//! `clock` is a reading of the hybrid logical clock that tokens come from. A *relay* forwards messages between nodes
+//! that have no link.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,7 +81,7 @@ pub(crate) struct Link {
     pub(crate) draining: bool,
 }
 
-/// One member's knowledge of the others.
+/// One member's knowledge of the others. Members exchange it regularly, and the answer renews the sender's lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) from: Peer,
@@ -118,7 +123,8 @@ pub(crate) struct Resume {
     pub(crate) unused_since: Option<u64>,
 }
 
-/// An owner's confirmation that the application's code has accepted the partition's states, except those that it has lost.
+/// An owner's confirmation that the application's code has accepted the partition's states, except those that it has
+/// lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
     /// The origin of the owner's grant.
@@ -130,13 +136,14 @@ pub(crate) struct Receipt {
 /// A request to a service's control handler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Control {
-    /// Asks for a report. `members` is the hash of the claimant's members. With `demand`, an owner releases.
+    /// Asks the receiver to support the sender's claim, and for its report. `members` is the hash of the claimant's
+    /// members. With `demand`, an owner releases.
     Claim { partition: u32, members: u64, demand: bool },
     /// Asks for a chunk of a released state. A chunk shorter than [`CHUNK_LEN`] is the last.
     Fetch { partition: u32, token: u64, offset: u64, clock: u64 },
     /// The sender has the state, and is about to acquire.
     Announce { partition: u32, grant: Grant },
-    /// The sender's knowledge, for a member that has just connected.
+    /// The sender's report on each partition, for a member that has just connected. It reveals a second owner.
     Reports { from: NodeId, clock: u64, reports: Vec<(u32, Report)> },
     /// Asks for the owner of the key with this stable hash.
     Locate { hash: u64 },

@@ -89,7 +89,10 @@ pub(super) async fn until_settled(driver: &Driver) -> Result<(), PresenceError> 
     if driver.is_stopped() { Err(PresenceError::Stopped) } else { Ok(()) }
 }
 
-/// Waits for the end of a watcher's round, and ends it if it makes no progress.
+/// Waits until every node that may have entries has confirmed that it has sent them to a new watcher.
+///
+/// After half of `rpc_timeout`, it asks all peers instead of waiting for the node that lists the group's owners (its
+/// directory). It gives up on the remaining nodes once no entries arrive for as long again, or after `join_timeout`.
 async fn until_started(driver: &Driver, group: &Group, watcher: u64) -> Result<(), PresenceError> {
     let half_timeout = driver.config.rpc_timeout / 2;
     let deadline = driver.now() + driver.config.join_timeout;
@@ -256,7 +259,8 @@ impl Presence {
         let number = command(&driver, |node| node.watch(group, delay))?;
         let watcher = Watcher { driver: self.driver.clone(), group: group.clone(), number };
         until_started(&driver, group, number).await?;
-        // After the round, so that the other nodes have seen the leaves that this node's snapshot reflects.
+        // Fetches the entries whose leave other nodes still delay. This follows the wait above, so that those nodes
+        // have seen the leaves that this node's snapshot reflects.
         if let Some(query) = command(&driver, |node| node.recall(group, delay))? {
             until_answered(&driver, number, query).await?;
         }
@@ -316,7 +320,8 @@ impl Stream for Watcher {
     }
 }
 
-/// Names the absent nodes in a snapshot. The presence protocol knows only the nodes that it or a peer is connected to.
+/// Adds the nodes that have vanished, and may still be running, to a snapshot's `missing`. The presence protocol knows
+/// only the nodes that it or a peer is connected to.
 fn with_absent_nodes(driver: &Driver, mut event: PresenceEvent) -> PresenceEvent {
     if let PresenceEvent::Snapshot(snapshot) = &mut event {
         add_absent_nodes(driver, &mut snapshot.missing);

@@ -59,8 +59,8 @@ struct State {
     senders: BTreeMap<LinkId, Arc<Sender>>,
     /// The waiting callers, by the number of their entry, watcher or query.
     wakers: BTreeMap<u64, Waker>,
-    /// A superseded node refuses commands. It remains a directory for the peers that are still connected to
-    /// it.
+    /// True once a newer process with this node's name has replaced it. It then refuses commands, but still tells its
+    /// connected peers which nodes have entries in a group.
     superseded: bool,
 }
 
@@ -190,6 +190,7 @@ pub(super) async fn wait(
     }
 }
 
+/// Starts a link's sender task. It lasts as long as the session, or as the scope for this node's link to itself.
 fn spawn_sender(driver: &Arc<Driver>, sender: Arc<Sender>) {
     const NAME: &str = "presence sender";
     match sender.session.clone() {
@@ -209,6 +210,7 @@ impl Sender {
     }
 }
 
+/// Sends the link's batches one at a time, and repeats each until it is acknowledged.
 async fn run_sender(driver: Arc<Driver>, sender: Arc<Sender>) {
     let mut turn = BoundedYield::new();
     while let Some(batch) = sender.with_node(&driver, |node| node.poll_batch(sender.id)) {
@@ -241,6 +243,7 @@ async fn send(driver: &Driver, session: &Session, batch: &Batch) -> bool {
     matches!(answer, Some(Ok(_)))
 }
 
+/// Gives the node a tick at every `TICK` while it needs them, and otherwise sleeps until it is notified.
 async fn run_timer(driver: Arc<Driver>) {
     let Some(this) = driver.extension::<Presences>() else { return };
     while let Ok(needed) = command(&driver, |node| node.needs_tick()) {
@@ -349,6 +352,7 @@ impl Extension for Presences {
         }
     }
 
+    /// Lists the groups in which this node has presence entries, from the first name above `after`.
     fn visit_groups(&self, after: &[u8], visit: &mut VisitGroups<'_>) {
         if let Some(state) = &*self.state.lock() {
             visit(&mut state.node.groups_after(after));

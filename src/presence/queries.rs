@@ -19,7 +19,8 @@ use crate::muster::Muster;
 
 /// Waits for the end of `query`, and ends it after `rpc_timeout`. The node wakes the caller as `number`.
 pub(super) async fn until_answered(driver: &Driver, number: u64, query: u64) -> Result<(), PresenceError> {
-    // A silent directory must not hide the nodes that do answer.
+    // The query first asks the group's directory which nodes have entries. If that node is silent for half of the time,
+    // the query asks all nodes, so that it does not miss those that do answer.
     for on_timeout in [Node::ask_all, Node::finish_query] {
         if wait(driver, number, driver.config.rpc_timeout / 2, |node| !node.is_asking(query)).await? {
             break;
@@ -36,6 +37,7 @@ struct OpenQuery<'a> {
 }
 
 impl OpenQuery<'_> {
+    /// Waits for the combined replies. Fails if a peer's release is too old to answer queries.
     async fn outcome(self) -> Result<Outcome, PresenceError> {
         until_answered(self.driver, self.query, self.query).await?;
         // Outdated peers are looked for only now, when the capabilities of all that were asked are known.
@@ -84,6 +86,8 @@ impl Presence {
         })
     }
 
+    /// Puts a question to every node that may have entries of the group, and combines the replies. Vanished nodes count
+    /// as missing.
     async fn ask(&self, question: Question) -> Result<Outcome, PresenceError> {
         let driver = self.settled_driver().await?;
         let query = command(&driver, |node| node.query(&self.group, question))?;

@@ -35,7 +35,8 @@ impl fmt::Debug for EntryId {
     }
 }
 
-/// The key and metadata of an entry, as stored and sent. One pointer wide, because maps are half empty.
+/// The key and metadata of an entry, as stored and sent. One pointer wide, because the nodes of the B-trees that store
+/// it are about half empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record(Arc<Fields>);
 

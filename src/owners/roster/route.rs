@@ -63,7 +63,7 @@ impl<'a> RouteFinder<'a> {
         }
     }
 
-    /// Adds a link of the node that this one reaches over `to_relay`.
+    /// Adds a two-hop route: over this node's link `to_relay`, and then over the relay's own `link`.
     pub(super) fn add_relayed(&mut self, to_relay: &Link, link: &'a Link) {
         if self.is_new(&link.peer) && !self.ended.contains(&to_relay.peer) {
             let via = Via { relay: to_relay.peer.clone(), slot: link.slot };

@@ -1,4 +1,7 @@
 //! The version number of this node's [`Status`](crate::owners::wire::Status).
+//!
+//! A status is the message in which a serving node tells the others of its links, its members and its *departures* (the
+//! former members).
 
 use crate::majority::Departures;
 use crate::owners::wire::Link;
@@ -22,7 +25,7 @@ impl StatusVersion {
         self.members_hash
     }
 
-    /// Records a change of the status's payload.
+    /// Raises the version, so that the members read the next status.
     pub(super) fn advance(&mut self) {
         self.number += 1;
     }

@@ -1,4 +1,9 @@
 //! Chooses the state with which a claimant continues a partition, from the reports of all members.
+//!
+//! A *grant* is one ownership, ordered by its fencing token. A member's *report* has the latest grant that it knows of,
+//! and the state that it keeps. A grant's *branch* is the token with which its line of owners began: at the first
+//! start, or when the minority of a split took over. Its *origin* is the token with which the state began, or last lost
+//! changes.
 
 use std::cmp::Reverse;
 

@@ -1,5 +1,11 @@
 //! One partition in the [table](super): this node's phase, the latest known grant, and the states that are on their way
 //! to the next owner.
+//!
+//! - A *grant* is one ownership, ordered by its fencing token. A *claimant* is a node that is trying to get the next
+//!   one.
+//! - A state is *parked* while this node keeps its bytes without owning the partition.
+//! - An actor is *leaving* from the release of its partition until a later owner has its state.
+//! - A *receipt* is a later owner's confirmation that it has accepted the states that it took from this node.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +67,8 @@ struct Leaving {
     stopping: usize,
 }
 
-/// See the [module documentation](self). Methods are getters, the ownership's inputs, and inputs about leaving actors.
+/// This node's state of one partition; see the [module documentation](self). Methods are getters, the ownership's
+/// inputs, and inputs about leaving actors.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     phase: Phase,
@@ -100,6 +107,7 @@ impl Slot {
         self.is_closed
     }
 
+    /// Returns what this node tells a claimant or a new member: the latest known grant, and the state that it has.
     pub(super) fn report(&self) -> Report {
         let kept = match self.owned_grant() {
             Some(grant) => Some((grant.clone(), Kind::HandedOver)),
@@ -128,6 +136,7 @@ impl Slot {
         Some(&parked.grant)
     }
 
+    /// Returns the states for which this node awaits a receipt.
     pub(super) fn handed(&self) -> Option<Handed> {
         self.handed
     }
@@ -243,22 +252,26 @@ impl Slot {
 
 // The inputs about actors that outlast the ownership with `token`.
 impl Slot {
+    /// Counts an actor as leaving and as still running.
     pub(super) fn handle_actor_leaving(&mut self, token: u64) {
         let leaving = self.leaving.entry(token).or_default();
         leaving.count += 1;
         leaving.stopping += 1;
     }
 
+    /// Counts a leaving actor as no longer running.
     pub(super) fn handle_actor_stopped(&mut self, token: u64) {
         if let Some(leaving) = self.leaving.get_mut(&token) {
             leaving.stopping = leaving.stopping.saturating_sub(1);
         }
     }
 
+    /// Counts an actor's state as taken by the ownership `taker`, so that a receipt is awaited for it.
     pub(super) fn handle_actor_taken(&mut self, taker: &Grant) {
         self.add_handed(taker.token, taker.origin);
     }
 
+    /// Stops counting a leaving actor, whose state a later owner has taken or turned down.
     pub(super) fn handle_actor_gone(&mut self, token: u64) {
         let Some(leaving) = self.leaving.get_mut(&token) else { return };
         if leaving.count > 1 {

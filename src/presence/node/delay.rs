@@ -1,17 +1,19 @@
 //! A view of a replica that delays the leave of each key's last entry. The local watchers of a group that have the
 //! same delay share one.
 //!
-//! The view equals the replica plus the *departed* entries, one per key at most. It stores only those, so a snapshot
-//! contains them whenever it is taken. A new view recalls them from other nodes' views, and a view outlives its last
-//! watcher by the delay, so they also survive when the watchers move to another node.
+//! The *replica* is this node's copy of a group's entries, each of which comes from its *owner*, the node that tracks
+//! it. The view equals the replica plus the *departed* entries, whose leave it has yet to report, one per key at most.
+//! It stores only those, so a snapshot contains them whenever it is taken. A new view *recalls* (fetches) them from
+//! other nodes' views, and a view outlives its last watcher by the delay, so they also survive when the watchers move
+//! to another node.
 //!
 //! A node that has just failed sends nothing to a new replica, and its entries have not departed elsewhere yet. So a
 //! new view also recalls the entries of the owners that it has not heard from. They are *unconfirmed* until the owner
 //! sends them, and depart if it goes down or answers without them.
 //!
 //! Metadata has no version, and a recalled entry may be newer or older than the changes that are in flight from its
-//! owner. So the view *pins* the recalled metadata until the owner confirms a round that began after the recall. The
-//! replica is then at least as new, and an update never goes back.
+//! owner. So the view *pins* the recalled metadata until the owner confirms that it has sent every change up to a
+//! request that followed the recall. The replica is then at least as new, and an update never goes back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -104,7 +106,8 @@ impl DelayedView {
         }
     }
 
-    /// Adds an entry that the replica lacks. Must be called before the watchers take their first snapshot.
+    /// Adds a recalled entry that its owner has not sent to the replica. Must be called before the watchers take their
+    /// first snapshot.
     pub(super) fn add_unconfirmed(&mut self, entry: Entry) {
         self.release(entry.key());
         self.unconfirmed.insert(entry.record.key.clone(), entry);
@@ -133,7 +136,8 @@ impl DelayedView {
         }
     }
 
-    /// Lets the unconfirmed entries of `owner` leave. `keys` are those of the replica.
+    /// Lets the unconfirmed entries of `owner` leave, because it has gone down or has answered without them. `keys` are
+    /// those of the replica.
     pub(super) fn drop_unconfirmed(
         &mut self,
         links: &Links,
@@ -173,6 +177,7 @@ impl DelayedView {
         }
     }
 
+    /// Removes and returns the key's departed entry, without reporting a leave.
     fn release(&mut self, key: &str) -> Option<Entry> {
         let (key, (entry, due)) = self.departed.remove_entry(key)?;
         self.deadlines.remove(&(due, key));
@@ -184,7 +189,7 @@ impl DelayedView {
         self.log.push(diff, links.settings.log_bytes);
     }
 
-    /// Returns about `budget` bytes of the departed entries whose keys sort after `after`.
+    /// Answers another node's recall with about `budget` bytes of the departed entries whose keys sort after `after`.
     pub(super) fn page(&self, now: Duration, delay: Duration, after: &str, budget: usize) -> Reply {
         let departed = self.departed.range::<str, _>((Excluded(after), Unbounded));
         let found =

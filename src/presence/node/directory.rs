@@ -1,6 +1,10 @@
 //! The directory role: tells the nodes that watch a group which nodes own entries of it.
 //!
 //! A directory stores no entries, and accepts any group: the senders decide where to register.
+//!
+//! Each node chooses a group's directory from the nodes that it is connected to, and its *placement* is a hash of that
+//! set. A node *promises* a placement once it has sent all the registrations that follow from it. A *lookup* asks for
+//! the nodes that have not promised the asker's placement, because they may have entries without being registered here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +22,7 @@ struct Listing {
 }
 
 impl Listing {
+    /// Registers or unregisters an owner. If that is a change, queues the new list of owners for each watching node.
     fn set_owner(&mut self, links: &mut Links, group: &Group, owner: LinkId, registered: bool) {
         let changed = if registered { self.owners.insert(owner) } else { self.owners.remove(&owner) };
         if changed && !links.breaks(Mutation::NewOwnerNotReported) {
@@ -38,6 +43,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
+    /// Returns the number of stored records, for the simulator's check for leaks.
     pub(super) fn len(&self) -> usize {
         self.groups
             .values()
@@ -55,6 +61,7 @@ impl Directory {
         self.edit(group, |listing| listing.set_owner(links, group, from, registered));
     }
 
+    /// Adds a watching node or replaces its lookup, and queues the list of owners for it.
     pub(super) fn handle_watch(
         &mut self,
         links: &mut Links,
@@ -78,6 +85,7 @@ impl Directory {
         });
     }
 
+    /// Returns the group's owners for the watching node `to`, with the answer to its lookup if one is open.
     pub(super) fn poll_owners(&mut self, links: &Links, to: LinkId, group: &Group) -> Option<Message> {
         let listing = self.groups.get_mut(group)?;
         let lookup = listing.watchers.get_mut(to)?.take();
@@ -86,7 +94,8 @@ impl Directory {
         Some(Message::Owners { owners: listing.owners.iter().copied().collect(), answer })
     }
 
-    /// Returns the nodes that a query must ask, or `None` for all.
+    /// Returns the nodes that a query must ask, or `None` for all: the owners, the nodes without a promise of
+    /// `placement`, and with `watchers` also the watching nodes.
     pub(super) fn nodes(
         &self,
         links: &Links,

@@ -4,6 +4,17 @@
 //! the link can take it, so changes coalesce and a slow peer costs one queue item per group and topic.
 //!
 //! This node has a link to itself, so that no role treats local entries or watchers specially.
+//!
+//! # Terms
+//! - A group's *directory* is the node at which the *owners* of its entries register, so that watchers find them. Each
+//!   node chooses it among its links, so nodes with the same links (the same *placement*) choose alike.
+//! - A *promise* tells a peer that it has all registrations that the sender's placement assigns to it.
+//! - A link is *direct* once the peer's promise has differed from this node's placement for two ticks. Watchers then
+//!   subscribe to that peer without asking a directory.
+//! - A *round* (for a new watcher) and a *query* (for one answer) ask every node that may have entries of a group.
+//! - A *listener* is a node with a stream of group events, and its *rank* is its fitness to report them. One listener
+//!   is each group's *reporter*. An owner sends it its *tenure*: the period in which the owner has entries in the
+//!   group.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -154,6 +165,7 @@ impl Links {
         self.last_number
     }
 
+    /// Returns `true` if a mutation test has enabled this deliberate bug.
     pub(super) fn breaks(&self, mutation: Mutation) -> bool {
         self.settings.rules.breaks(mutation)
     }
@@ -193,7 +205,8 @@ impl Links {
         best_listener(group, [(self.me, self.rank(self.me)), (other, Rank::Full)].into_iter()) == Some(other)
     }
 
-    /// Returns the directory of `group` after the link `changed` was added or removed.
+    /// Returns the directory of `group`, which was `before`, after the link `changed` was added or removed. It scores
+    /// all links only if the directory itself was removed.
     pub(super) fn directory_after(&self, group: &Group, before: LinkId, changed: LinkId) -> LinkId {
         if self.all.contains_key(&changed) {
             best(group, [before, changed].into_iter())
@@ -252,6 +265,7 @@ impl Links {
         }
     }
 
+    /// Starts to send batches and to tick, when this node or a peer first uses presence.
     pub(super) fn activate(&mut self) {
         if !self.active {
             self.active = true;
@@ -259,11 +273,14 @@ impl Links {
         }
     }
 
+    /// Asks for a batch on every link, to carry the promise of the current placement, and for ticks to compare the
+    /// peers' promises.
     fn announce(&mut self) {
         self.effects.extend(self.all.keys().map(|id| Effect::Transmit(*id)));
         self.effects.push(Effect::Tick);
     }
 
+    /// Records the promise in a peer's batch, which replaces its previous one.
     pub(super) fn handle_promise(&mut self, from: LinkId, promise: Option<Placement>) {
         let Some(link) = self.all.get_mut(&from) else { return };
         if link.promise == promise {
@@ -294,7 +311,8 @@ impl Links {
         self.active && !self.all.values().all(is_stable)
     }
 
-    /// Returns the links that have become direct or have ceased to be.
+    /// Counts the ticks for which each peer's promise has differed. Returns the links that have become direct or have
+    /// ceased to be.
     pub(super) fn tick(&mut self) -> Vec<LinkId> {
         let mut changed = Vec::new();
         for (id, link) in &mut self.all {
@@ -312,6 +330,8 @@ impl Links {
 
 // Nodes that cannot answer.
 impl Links {
+    /// Records whether a peer has the capability `RoomQueries`, which lets batches go to it. The peer now belongs in
+    /// this node's list of peers, so that list counts as unsent on every link.
     pub(super) fn handle_capability(&mut self, id: LinkId, room_queries: bool) {
         let Some(link) = self.all.get_mut(&id) else { return };
         link.room_queries = Some(room_queries);
@@ -333,7 +353,8 @@ impl Links {
         self.all.values().flat_map(|link| &link.lists.unreached).map(|peer| peer.node.clone())
     }
 
-    /// Returns the nodes that have been unreached for longer than the nodes need to agree on a join or a failure.
+    /// Returns the nodes that a direct peer is connected to and this node is not. That difference has lasted longer
+    /// than the nodes need to agree on a join or a failure.
     pub(super) fn cut_off(&self) -> impl Iterator<Item = LinkId> {
         self.all.values().filter(|link| link.is_direct()).flat_map(|link| &link.lists.unreached).map(link_id)
     }
@@ -343,6 +364,7 @@ impl Links {
         self.all.values().all(|link| link.lists.unreached.is_empty() && link.room_queries != Some(false))
     }
 
+    /// Stores a peer's list of its own peers, from which this node learns of the nodes that it cannot reach.
     pub(super) fn handle_peers(&mut self, from: LinkId, placement: Placement, peers: &[Peer]) {
         if let Some(link) = self.all.get_mut(&from) {
             link.lists.theirs = Some((placement, peers.to_vec()));
@@ -350,6 +372,7 @@ impl Links {
         }
     }
 
+    /// Recomputes which nodes in the list of the peer `id` this node has no link to.
     fn compare_peers(&mut self, id: LinkId) {
         let Some((_, theirs)) = self.all.get(&id).and_then(|link| link.lists.theirs.as_ref()) else { return };
         let unreached = theirs.iter().filter(|peer| !self.all.contains_key(&link_id(peer)));
@@ -365,7 +388,8 @@ impl Links {
         }
     }
 
-    /// Notes that the peer has begun a round or a query, whose result must name the nodes that it cannot reach.
+    /// Notes that the peer has begun a round or a query. It then needs this node's list of peers, so that its result
+    /// can name the nodes that it cannot reach.
     pub(super) fn offer_peers(&mut self, to: LinkId) {
         if let Some(link) = self.all.get_mut(&to) {
             link.lists.wanted = true;
@@ -455,10 +479,12 @@ fn scores(group: &Group) -> impl Fn(&LinkId) -> u64 {
     move |id| xxh3_64_with_seed(&id.to_le_bytes(), hash)
 }
 
+/// Returns the candidate with the highest rendezvous hash for `group`.
 fn best(group: &Group, candidates: impl Iterator<Item = LinkId>) -> LinkId {
     candidates.max_by_key(scores(group)).unwrap_or_default()
 }
 
+/// Returns the candidate of the highest rank, and among several the one with the highest rendezvous hash for `group`.
 fn best_listener(group: &Group, candidates: impl Iterator<Item = (LinkId, Rank)>) -> Option<LinkId> {
     let score = scores(group);
     candidates.max_by_key(|(id, rank)| (*rank, score(id))).map(|(id, _)| id)

@@ -30,6 +30,8 @@ impl Log {
         position < self.start
     }
 
+    /// Appends a join, update or leave for the current readers, and drops the oldest diffs beyond `max_bytes`. Ignores
+    /// a snapshot.
     pub(super) fn push(&mut self, event: PresenceEvent, max_bytes: usize) {
         use PresenceEvent::{Join, Leave, Update};
         let (Join { entry, .. } | Update { entry } | Leave { entry, .. }) = &event else { return };

@@ -1,5 +1,14 @@
 //! The presence messages. A [`Batch`] is the body of a call to `Service::Presence`, in postcard; the empty
 //! response acknowledges it. Variants are encoded by position: a new one goes last and needs a capability.
+//!
+//! # Terms
+//! - An *owner* is a node with entries in a group. It registers at the group's *directory*, where watching nodes find
+//!   it.
+//! - A *placement* is a hash of the connected nodes, among which a node chooses the directories.
+//! - A *round* brings a new watcher up to date: each node that may have entries confirms that it has sent them.
+//! - A *replica* is a watching node's copy of a group. A *view* adds the *departed* entries, whose leave it delays.
+//! - A *tenure* is the period in which an owner has entries in a group. The group's *reporter* turns tenures into the
+//!   `Occupied` and `Vacated` events of its *stream*. A *witness* keeps a copy in case the owner fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +53,7 @@ pub(crate) enum Message {
         answer: Option<Answer>,
     },
     /// Watcher to owner: requests the entries and their changes, and a confirmation of `round`. A new `id`
-    /// restarts the feed from the first entry.
+    /// makes the owner start again from its first entry.
     Subscribe {
         id: u64,
         round: u64,
@@ -69,7 +78,8 @@ pub(crate) enum Message {
     Tenure(Notice),
     /// Reporter to owner: the end of the tenure with this number needs no further report.
     Settled(u64),
-    /// The sender reported groups as vacated before it knew the receiver's present rank. Has no group.
+    /// The sender reported groups as vacated before it knew the receiver's present rank, so the receiver must repeat
+    /// `Occupied` for its groups. Has no group.
     Repeat,
     /// The same as `Changes`, and the entries in `left` are removed without a leave delay.
     Leaves {
@@ -118,7 +128,8 @@ pub(crate) enum Reply {
 }
 
 impl Reply {
-    /// Returns the page that ends with the entry that reaches `budget`.
+    /// Returns a reply with about `budget` bytes of `found`. If entries remain, `next` builds the question for them
+    /// from the last one sent.
     pub(super) fn page(
         mut found: impl Iterator<Item = Found>,
         budget: usize,
@@ -132,7 +143,7 @@ impl Reply {
         Self::Entries { entries, next }
     }
 
-    /// Takes the entries of one page.
+    /// Takes entries from `found` until their encoded size reaches `budget`.
     pub(super) fn fill(found: &mut impl Iterator<Item = Found>, budget: usize) -> Vec<Found> {
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -177,8 +188,9 @@ pub(crate) enum Notice {
         ended: bool,
     },
     Witness(u64),
-    /// Other nodes keep the tenure now.
+    /// Other nodes keep the tenure now. The receiver takes it over as an ended tenure of its own, in case they lack it.
     Moved,
+    /// The owner no longer has the tenure.
     Gone,
 }
 

@@ -13,6 +13,15 @@
 //! All state about a peer belongs to one session and ends with it, so there are no tombstones or leases. A
 //! subscription does not depend on the directory that led to it, so a change of directory moves no entries.
 //!
+//! # Terms
+//! - A *placement* is a hash of the nodes that one node is connected to. Equal placements choose the same directories.
+//! - A *replica* is a watching node's copy of a group. A *view* of it delays leaves, for the watchers with a leave
+//!   delay.
+//! - A *round* brings a new watcher up to date: a *lookup* at the directory, and then a confirmation from each node
+//!   that may have entries. A *query* asks the same nodes one question, without subscribing.
+//! - A *tenure* is the period in which a node has entries in a group. The group's *reporter* turns tenures into
+//!   `Occupied` and `Vacated` events. A *witness* keeps a copy, in case the owner fails.
+//!
 //! # Why a lookup misses no owner
 //!
 //! Nodes whose connections differ may choose different directories. So each batch can carry a *promise*: "you
@@ -33,8 +42,8 @@
 //!
 //! # Why a result names the nodes out of reach
 //!
-//! A peer that is connected to such a node has another placement, so every round and query asks it. It sends its list
-//! of peers ahead of its reply.
+//! A peer that is connected to a node which this one cannot reach has another placement, so every round and query asks
+//! it. It sends its list of peers ahead of its reply.
 
 mod delay;
 mod directory;
@@ -153,7 +162,7 @@ impl Node {
         self.owner.len() + self.directory.len() + self.replicas.len() + self.links.timers.len() + rooms
     }
 
-    /// Adds an entry. Returns the stored name of the group and the entry's number.
+    /// Adds an entry. Returns the stored name of the group, which guards share, and the entry's number.
     pub(crate) fn track(&mut self, group: Group, record: Record) -> (Group, u64) {
         self.links.activate();
         let number = self.links.next_number();
@@ -214,6 +223,7 @@ impl Node {
         self.drop_if_unused(group);
     }
 
+    /// Drops the group's replica and ends its subscriptions, once it has no watcher and no delayed view.
     fn drop_if_unused(&mut self, group: &Group) {
         if self.replica(group, |replica, links| replica.close_if_unused(links)) == Some(true) {
             self.replicas.remove(group);
@@ -225,7 +235,8 @@ impl Node {
         self.replicas.get(group).is_some_and(|replica| replica.is_starting(watcher))
     }
 
-    /// Returns a number that grows while owners send their first entries of `group`.
+    /// Returns a number that grows while owners send their first entries of `group`. A waiting watcher uses it to tell
+    /// a long transfer from a stalled one.
     pub(crate) fn load_progress(&self, group: &Group) -> u64 {
         self.replicas.get(group).map_or(0, |replica| replica.load_progress)
     }
@@ -311,6 +322,7 @@ impl Node {
         self.pass_on();
     }
 
+    /// Moves the registrations and watches whose directory has changed because the link `id` was added or removed.
     fn link_changed(&mut self, id: LinkId) {
         self.owner.handle_link_change(&mut self.links, id);
         for replica in self.replicas.values_mut() {
@@ -330,6 +342,8 @@ impl Node {
         self.pass_on();
     }
 
+    /// Subscribes directly to the peers whose placement has differed for two ticks, ends that for those that agree
+    /// again, and repeats the counts that must precede a `Vacated` event.
     pub(crate) fn handle_tick(&mut self) {
         for id in self.links.tick() {
             for replica in self.replicas.values_mut() {
@@ -455,6 +469,8 @@ impl Node {
         self.links.seal(to, messages)
     }
 
+    /// Builds the message for a queued topic from the current state, in about `budget` bytes. Returns `None` if there
+    /// is nothing to say.
     fn poll_message(&mut self, to: LinkId, topic: Topic, group: &Group, budget: usize) -> Option<Message> {
         let links = &mut self.links;
         let replica = self.replicas.get(group);

@@ -2,6 +2,11 @@
 //!
 //! Entry numbers only grow, so a feed is a cursor into the entries, plus the numbers behind the cursor that
 //! have changed. A snapshot and a burst of joins are the same walk, and neither is copied into a queue.
+//!
+//! A group's *directory* is the node at which its owners register, so that watching nodes find them. It depends on the
+//! *placement*, the set of connected nodes. A *promise* tells a peer that it has all registrations under a placement,
+//! and is *stale* once the placement has changed. A *feed* sends one watching node the entries and their changes, and
+//! *confirms* that node's *round*, its request to be brought up to date, once nothing is left to send.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -46,10 +51,12 @@ pub(super) struct Owner {
 
 // Local entries.
 impl Owner {
+    /// Returns the number of groups and feeds, for the simulator's check for leaks.
     pub(super) fn len(&self) -> usize {
         self.groups.len() + self.groups.values().map(|owned| owned.feeds.values().len()).sum::<usize>()
     }
 
+    /// Returns `true` once every lookup of `group` finds this node, which `track` waits for.
     pub(super) fn is_visible(&self, group: &Group) -> bool {
         self.groups.get(group).is_some_and(|owned| owned.visible)
     }
@@ -84,7 +91,7 @@ impl Owner {
         Reply::page(found, budget, |last| Question::Key { key: key.into(), after: last.id.number })
     }
 
-    /// Wakes the `track` calls of `group`.
+    /// Wakes the `track` calls of `group`, so that they check whether their entries have become visible.
     pub(super) fn wake(&self, links: &mut Links, group: &Group) {
         let numbers = self.groups.get(group).into_iter().flat_map(|owned| owned.entries.keys());
         links.effects.extend(numbers.map(|number| Effect::Wake(*number)));
@@ -172,6 +179,7 @@ impl Owner {
         self.reveal(links);
     }
 
+    /// Notes the registrations in a batch that `from` has acknowledged, and makes their groups visible if it can.
     pub(super) fn handle_ack(&mut self, links: &mut Links, from: LinkId, messages: &[(Group, Message)]) {
         for (group, _) in messages.iter().filter(|(_, message)| *message == Message::Register) {
             if self.groups.get(group).is_some_and(|owned| !owned.visible && owned.directory == Some(from)) {
@@ -181,7 +189,8 @@ impl Owner {
         self.reveal(links);
     }
 
-    /// Makes the registered groups visible, unless a former directory could still deny that they exist.
+    /// Makes the registered groups visible, unless a peer still holds a stale promise. As a former directory, it could
+    /// tell a watcher that this node has no entries.
     fn reveal(&mut self, links: &mut Links) {
         if self.registered.is_empty() {
             return;
@@ -197,6 +206,7 @@ impl Owner {
         }
     }
 
+    /// Starts a feed to `from`, or restarts it if the subscription's `id` is new, and notes the round to confirm.
     pub(super) fn handle_subscribe(
         &mut self,
         links: &mut Links,
@@ -222,6 +232,7 @@ impl Owner {
         }
     }
 
+    /// Returns `Register` if this node has entries in `group` and `to` is its directory, and otherwise `Unregister`.
     pub(super) fn poll_registration(&self, to: LinkId, group: &Group) -> Message {
         let registered = self.groups.get(group).is_some_and(|owned| owned.directory == Some(to));
         if registered { Message::Register } else { Message::Unregister }
@@ -283,6 +294,8 @@ impl OwnedGroup {
         self.entries.is_empty() && self.feeds.is_empty()
     }
 
+    /// Queues every feed after the entry `number` was added, updated or removed. A feed that has passed the entry sends
+    /// it again.
     fn changed(&mut self, links: &mut Links, group: &Group, number: u64, removal: Removal) {
         for (to, feed) in self.feeds.iter_mut() {
             if number < feed.cursor {

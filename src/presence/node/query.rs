@@ -1,7 +1,8 @@
 //! One-off questions to the nodes that may have entries of a group. A query transfers only its answer.
 //!
-//! A query finds those nodes as a watcher's round does: it asks the directory, and adds the peers that had not
-//! promised this node's placement at the start.
+//! A query begins with a *lookup*: it asks the group's *directory*, the node at which those with entries register.
+//! Nodes with different connections (another *placement*) may register elsewhere. So the query also asks the peers
+//! that, at its start, had not *promised* to have sent all their registrations under this node's placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::types::{Group, NodeId};
 pub(super) enum Purpose {
     /// A call of the application.
     Call,
-    /// A new view with this leave delay.
+    /// A new view with this leave delay, which fetches the entries whose leave other nodes still delay.
     Recall(Duration),
     /// The check that precedes the report of an empty group.
     Vacancy,
@@ -67,7 +68,7 @@ impl Query {
 #[derive(Debug, Default)]
 pub(super) struct Queries {
     pub(super) open: BTreeMap<u64, Query>,
-    /// The ended queries that the node has not passed on.
+    /// The ended queries whose outcomes have yet to be handed to their consumers.
     pub(super) ended: Vec<(u64, Query)>,
 }
 
@@ -138,6 +139,8 @@ impl Queries {
         self.advance_all(links);
     }
 
+    /// Applies a reply: the directory's ends the lookup, and any other adds to the outcome or leads to the question for
+    /// its next page.
     pub(super) fn handle_reply(&mut self, links: &mut Links, from: LinkId, id: u64, reply: &Reply) {
         let Some(query) = self.open.get_mut(&id) else { return };
         match (query.pending.get_mut(from), reply) {
@@ -163,6 +166,7 @@ impl Queries {
         self.advance(links, id);
     }
 
+    /// Returns the question of the query `id` that `to` has yet to answer.
     pub(super) fn poll_question(&self, to: LinkId, id: u64) -> Option<Message> {
         Some(Message::Ask(id, self.open.get(&id)?.pending.get(to)?.clone()))
     }

@@ -5,6 +5,14 @@
 //!
 //! Each new watcher starts a *round*, numbered by its id: a lookup at the directory, then a confirmation from
 //! every node that may have entries. A later round also completes the earlier ones, so rounds share messages.
+//!
+//! # Terms
+//! - An *owner* is a node with entries in the group. A *source* is this node's subscription to one.
+//! - The *directory* is the node at which the owners register. It depends on the *placement*, the set of connected
+//!   nodes. A peer that has not *promised* this node's placement may have registered elsewhere, so a round asks it too.
+//!   If that lasts, its link becomes *direct*, and the replica stays subscribed to it.
+//! - A *view* serves the watchers that have one leave delay. A new view *recalls* (fetches) from other nodes the
+//!   entries whose leave they still delay, and those of owners that have not answered here.
 
 mod recall;
 
@@ -45,6 +53,7 @@ impl Source {
         Some(Entry::new(&self.peer, number, record.clone()))
     }
 
+    /// Returns `true` while a round waits for this owner's confirmation.
     fn is_awaited(&self) -> bool {
         self.synced < self.wanted
     }
@@ -110,6 +119,7 @@ impl Replica {
         }
     }
 
+    /// Adds a local watcher, and starts its round.
     pub(super) fn add_watcher(&mut self, links: &mut Links, watcher: u64, delay: Duration) {
         if self.readers.is_empty() {
             // Subscribe to the links that are direct already. A tick reports only those that become direct later.
@@ -133,6 +143,7 @@ impl Replica {
         self.advance(links);
     }
 
+    /// Removes a local watcher. Its view stays for the leave delay, in case another watcher follows.
     pub(super) fn remove_watcher(&mut self, links: &mut Links, watcher: u64) {
         let Some(reader) = self.readers.remove(&watcher) else { return };
         let mut log = &mut self.log;
@@ -254,6 +265,7 @@ impl Replica {
         self.arm(links);
     }
 
+    /// Sets this replica's timer to the earliest deadline of its views.
     fn arm(&mut self, links: &mut Links) {
         let next = self.views.values().filter_map(|view| view.next_deadline()).min();
         if next == self.timer {
@@ -272,6 +284,8 @@ impl Replica {
 
 // Peers.
 impl Replica {
+    /// Returns the request for the group's owners, with a lookup if a round needs one. Returns `None` unless `to` is
+    /// the directory.
     pub(super) fn poll_watch(&self, links: &Links, to: LinkId) -> Option<Message> {
         if to != self.directory {
             return None;
@@ -282,10 +296,12 @@ impl Replica {
         Some(Message::Watch(lookup))
     }
 
+    /// Returns the subscription to `to`, with the round that it must confirm. Returns `None` if `to` is no source.
     pub(super) fn poll_subscription(&self, to: LinkId) -> Option<Message> {
         self.sources.get(to).map(|source| Message::Subscribe { id: source.id, round: source.wanted })
     }
 
+    /// Adjusts the subscriptions to the directory's list of owners, and applies its answer to a lookup if there is one.
     pub(super) fn handle_owners(
         &mut self,
         links: &mut Links,
@@ -334,6 +350,8 @@ impl Replica {
         self.looked_up = answer.round;
     }
 
+    /// Applies an owner's changes. The entries in `left` leave without a delay, and `synced` is the round that the
+    /// owner confirms.
     pub(super) fn handle_changes(
         &mut self,
         links: &mut Links,
@@ -358,8 +376,8 @@ impl Replica {
         {
             source.synced = source.synced.max(round);
         }
-        // The immediate leaves go before the first delayed removal. If a key loses an entry in each way, the delayed one
-        // is then its last, and the key keeps its leave delay.
+        // The immediate leaves go before the first delayed removal. If a key loses an entry in each way, the delayed
+        // one is then its last, and the key keeps its leave delay.
         let first_removal = changes.iter().take_while(|(_, record)| record.is_some()).count();
         let (before, after) = changes.split_at(first_removal);
         for (number, record) in before {
@@ -378,7 +396,7 @@ impl Replica {
         self.advance(links);
     }
 
-    /// Removes the entries of a peer that went down. With `report`, the rounds that involved it name it.
+    /// Removes the entries of a peer that went down. The open rounds that involved the peer name `report` as missing.
     pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId, report: Option<&NodeId>) {
         if self.sources.get(gone).is_some() || (gone == self.directory && self.round > self.looked_up) {
             for watcher in &self.starting {

@@ -1,5 +1,10 @@
 //! The reporter role: turns the [tenures](super::tenure) of a group into the events of this node's `GroupWatcher`.
 //!
+//! A *tenure* is the period in which one node, its *owner*, has entries in a group. The owner sends it to the group's
+//! *reporter*, one of the *listeners*: the nodes that have a *stream* (a `GroupWatcher`). The reporter *settles* an
+//! ended tenure by telling the owner that it needs no further report. A *witness* only keeps a copy. To *adopt* a
+//! tenure is to take it over as an ended tenure of one's own, so that the group is still checked for being empty.
+//!
 //! ```text
 //!              all tenures ended         count is 0        read            next read
 //!   Occupied ───────────────────▶ Counting ──────▶ Empty ──────▶ Reported ───────────▶ tenures settled
@@ -9,7 +14,7 @@
 //! ```
 //!
 //! With a leave delay, the stage `Delayed` precedes the count. Each change of the ended tenures restarts the delay.
-//! Their owners keep them meanwhile, so the next reporter waits and counts in its turn if this one fails.
+//! Their owners keep them meanwhile, so if this reporter fails, the next one waits for the delay and counts.
 //!
 //! Tenures move between reporters one by one, so their absence proves nothing. A group is therefore reported as
 //! vacated only after a count that every node has answered. Events are derived from the state when they are read.
@@ -19,9 +24,9 @@
 //! A listener that cannot count has a lower [`Rank`](super::message::Rank), so even with a link down all owners end
 //! up with the same reporter. Until then, a former reporter may yield a late event.
 //!
-//! * After a late `Occupied`, it adopts the tenure, so the new reporter counts again.
-//! * It yields `Vacated` only while it is the reporter in its own view. That ends when its own rank falls or when it
-//!   learns that another's has risen. The new reporter hears of either afterwards, and repeats `Occupied`.
+//! * After a late `Occupied`, the former reporter adopts the tenure, so the new reporter counts again.
+//! * A node yields `Vacated` only while it is the reporter in its own view. That ends when its own rank falls or when
+//!   it learns that another's has risen. The new reporter hears of either afterwards, and repeats `Occupied`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -104,6 +109,7 @@ fn may_vacate(links: &Links, group: &Group) -> bool {
 
 // Inputs.
 impl Reporter {
+    /// Returns a measure of the stored state that is zero only if there is none, for the simulator's check for leaks.
     pub(super) fn len(&self) -> usize {
         let queued = self.unread.len() + self.due.len() + self.delayed.len();
         self.groups.len() + self.witnessed.len() + queued + self.vacancy_bytes
@@ -131,7 +137,7 @@ impl Reporter {
         groups
     }
 
-    /// Applies an owner's notice. Returns true if this node must adopt the tenure.
+    /// Applies an owner's message about its tenure in `group`. Returns true if this node must adopt the tenure.
     pub(super) fn handle_notice(
         &mut self,
         links: &mut Links,
@@ -160,6 +166,8 @@ impl Reporter {
         true
     }
 
+    /// Applies the outcome of the count `id`. The group is empty only if every node has answered with zero; otherwise a
+    /// later tick counts again.
     pub(super) fn handle_count(&mut self, links: &mut Links, group: &Group, id: u64, outcome: &Outcome) {
         let Some(Stage::Counting { query, epoch }) = self.groups.get(group).map(|status| status.stage) else {
             return;
@@ -175,6 +183,7 @@ impl Reporter {
         }
     }
 
+    /// Counts the `Due` groups again, unless some node is known to be out of reach.
     pub(super) fn handle_tick(&mut self, links: &mut Links, queries: &mut Queries) {
         if links.reaches_all() {
             for group in std::mem::take(&mut self.due) {
@@ -226,6 +235,8 @@ impl Reporter {
         }
     }
 
+    /// Starts a count of the group's entries on all nodes. If this node may not report it as vacated now, a later tick
+    /// tries again.
     fn count(&mut self, links: &mut Links, queries: &mut Queries, group: &Group) {
         let mut stage = Stage::Due;
         if may_vacate(links, group) {
@@ -235,7 +246,8 @@ impl Reporter {
         self.set_stage(links, group, stage);
     }
 
-    /// Releases the owners of the ended tenures, and forgets the group unless a tenure is running.
+    /// Tells the owners of the ended tenures that these need no further report, and forgets the group unless a tenure
+    /// is running.
     fn settle(&mut self, links: &mut Links, group: &Group) {
         self.set_stage(links, group, Stage::Occupied);
         let Some(status) = self.groups.get_mut(group) else { return };
@@ -256,6 +268,8 @@ impl Reporter {
         }
     }
 
+    /// Moves a group to `stage`, updates the timers and the memory count, and wakes the stream if the group now has an
+    /// event.
     fn set_stage(&mut self, links: &mut Links, group: &Group, stage: Stage) {
         let Some(status) = self.groups.get_mut(group) else { return };
         let bytes = |stage| if stage == Stage::Occupied { 0 } else { VACANCY_BYTES + group.as_bytes().len() };
@@ -296,6 +310,7 @@ impl Reporter {
         }
     }
 
+    /// Returns the stream's next event. The call also shows that the application has handled the previous one.
     pub(super) fn poll_event(&mut self, links: &mut Links, queries: &mut Queries) -> Option<GroupEvent> {
         self.confirm(links);
         if self.missed > 0 {

@@ -1,4 +1,13 @@
 //! The part of [`Node`] that needs the capability `RoomQueries`: it connects queries, tenures and the reporter.
+//!
+//! - A *query* puts one question to the nodes that may have entries of a group. The group's *directory* names them.
+//! - A *view* delays leaves for its watchers. A new one *recalls* the *departed* entries, whose leave is still delayed,
+//!   from other nodes.
+//! - A *tenure* is the period in which a node has entries in a group. The group's *reporter* turns tenures into
+//!   `Occupied` and `Vacated` events, and a *witness* keeps a copy. A node *adopts* another's tenure by making it an
+//!   ended one of its own.
+//! - A node's *rank* is its fitness to be a reporter: it needs a *stream* (a `GroupWatcher`), and should reach all
+//!   nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +21,7 @@ use crate::types::{Group, NodeId};
 
 // Queries.
 impl Node {
-    /// Returns the peers that take part in presence and lack the capability, sorted.
+    /// Returns the peers that take part in presence and lack the capability `RoomQueries`, sorted.
     pub(crate) fn outdated(&self) -> Vec<NodeId> {
         let outdated = self.links.all.values().filter(|link| link.room_queries == Some(false));
         let mut nodes: Vec<NodeId> = outdated.map(|link| link.peer.node.clone()).collect();
@@ -111,7 +120,7 @@ impl Node {
 
 // Group events.
 impl Node {
-    /// Returns the groups in which this node has entries.
+    /// Returns the groups in which this node has entries, from the first name above `after`.
     pub(crate) fn groups_after(&self, after: &[u8]) -> impl Iterator<Item = &Group> {
         self.owner.groups_after(after, self.links.breaks(Mutation::WatchedGroupListed))
     }
@@ -132,6 +141,8 @@ impl Node {
         Some((stream, query))
     }
 
+    /// Closes the stream of group events, which passes this node's groups to other reporters. The last event counts as
+    /// handled.
     pub(crate) fn unlisten(&mut self) {
         self.reporter.confirm(&mut self.links);
         self.reporter.stream = None;
@@ -166,6 +177,8 @@ impl Node {
         }
     }
 
+    /// Records the rank of a peer or of this node, and moves the tenures whose reporter changes with it. `Occupied` is
+    /// repeated where the former reporter may have reported a group as vacated.
     pub(super) fn handle_rank(&mut self, from: LinkId, rank: Rank) {
         let listeners = &mut self.links.listeners;
         let before =
@@ -188,13 +201,14 @@ impl Node {
         }
     }
 
+    /// Passes a node's message about its tenure to the reporter, and adopts the tenure if it moves away from this node.
     pub(super) fn handle_notice(&mut self, from: LinkId, group: &Group, notice: Notice) {
         if self.reporter.handle_notice(&mut self.links, &mut self.queries, from, group, notice) {
             self.tenures.begin(&mut self.links, group, true);
         }
     }
 
-    /// Adopts the tenures of a peer that went down.
+    /// Adopts the tenures of a peer that went down, so that its groups are reported as vacated if they are now empty.
     pub(super) fn adopt_from(&mut self, gone: LinkId) {
         for group in self.reporter.take_tenures(gone) {
             if !self.links.breaks(Mutation::TenureNotAdopted) {

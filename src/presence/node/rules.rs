@@ -1,4 +1,12 @@
-//! The mutations of the presence protocol.
+//! Deliberate bugs in the presence protocol, for mutation tests. Each variant describes the faulty behaviour.
+//!
+//! - An *owner* is a node with entries in a group. It registers at the group's *directory*, where watchers find it.
+//! - A *placement* is the set of connected nodes, among which a node chooses directories. A *promise* tells a peer that
+//!   it has all of the sender's registrations under a placement.
+//! - A *round* brings a new watcher up to date: each owner confirms that it has sent all its changes.
+//! - A *view* delays leaves. A new one *recalls* from other nodes the *departed* entries, whose leave is still delayed.
+//! - A *tenure* is the period in which an owner has entries in a group. The group's *reporter*, one of the nodes that
+//!   *listen* for group events, turns tenures into events. A *witness* keeps a copy in case the owner fails.
 
 use crate::mutation::{mutations, rules};
 
@@ -23,11 +31,11 @@ mutations! {
         StalePromiseIgnored,
         /// A placement is promised while its registrations are still queued.
         PromiseBeforeRegistrations,
-        /// A directory vouches for nodes that have made no promise.
+        /// A directory's answer omits the nodes that have made no promise, although they may have entries.
         DirectoryIgnoresPromises,
         /// A watcher trusts the directory about an owner that has withdrawn its promise to the watcher.
         WatcherIgnoresPromises,
-        /// A directory vouches for a placement other than its own.
+        /// A directory answers as if it knew all nodes, although the asker has another placement.
         PlacementNotCompared,
         /// An owner confirms a round before it has sent all changes.
         SyncedEarly,

@@ -2,7 +2,8 @@
 //!
 //! A tenure is the period in which a node has entries in a group. It is tracked only while some node *listens*,
 //! which means that it has a `GroupWatcher`. The owner sends it to the group's *reporter*, chosen by rendezvous
-//! hashing among the listeners of the highest rank, and keeps it until the reporter has settled its end.
+//! hashing among the listeners of the highest rank, and keeps it until the reporter has *settled* it: has said that its
+//! end needs no further report. The reporter and the witness (see below) are the tenure's *keepers*.
 //!
 //! # Why one crash loses no event
 //!
@@ -31,10 +32,12 @@ struct Tenure {
 }
 
 impl Tenure {
+    /// Returns the nodes that have a copy or should get one: the keepers, and the former witness.
     fn holders(&self) -> impl Iterator<Item = LinkId> {
         [self.keepers.reporter, self.keepers.witness].into_iter().chain(self.former)
     }
 
+    /// Queues a message about the tenure for each holder. `poll_notice` derives its contents when it is sent.
     fn send(&self, links: &mut Links, group: &Group) {
         for to in self.holders() {
             links.mark(to, Topic::Tenure, group);
@@ -75,6 +78,7 @@ impl Tenures {
         self.groups.insert(group.clone(), tenure);
     }
 
+    /// Ends the running tenure, because this node's last entry in `group` is gone, and tells the reporter.
     pub(super) fn end(&mut self, links: &mut Links, group: &Group) {
         if let Some(tenure) = self.groups.get_mut(group).filter(|tenure| !tenure.ended) {
             tenure.ended = true;
@@ -113,6 +117,8 @@ impl Tenures {
         self.dropped.retain(|(to, _)| *to != gone);
     }
 
+    /// Handles a batch that `from` has acknowledged. If it carried a tenure to its witness, the waiting `track` calls
+    /// may return, and the former witness is told that the tenure has moved.
     pub(super) fn handle_ack(&mut self, links: &mut Links, from: LinkId, messages: &[(Group, Message)]) {
         for (group, message) in messages {
             let Message::Tenure(Notice::Report { number, .. } | Notice::Witness(number)) = message else {
@@ -135,6 +141,7 @@ impl Tenures {
         }
     }
 
+    /// Forgets the ended tenure `number`, which its reporter has settled.
     pub(super) fn handle_settled(&mut self, links: &mut Links, from: LinkId, group: &Group, number: u64) {
         let Some(tenure) = self.groups.get(group) else { return };
         // Only the current reporter counts. A former one may have relied on a tenure that has moved away and ended
@@ -147,6 +154,8 @@ impl Tenures {
         }
     }
 
+    /// Returns the message that tells `to` its present role in this node's tenure in `group`, or `None` if `to` must
+    /// not be told yet.
     pub(super) fn poll_notice(&mut self, links: &Links, to: LinkId, group: &Group) -> Option<Notice> {
         let was_dropped = self.dropped.remove(&(to, group.clone()));
         let Some(&Tenure { number, ended, keepers, witnessed, former }) = self.groups.get(group) else {

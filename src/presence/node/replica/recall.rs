@@ -1,4 +1,9 @@
 //! The recall that fills a new [view](super::super::delay) from other nodes' replicas, on both of its sides.
+//!
+//! A *replica* is a node's copy of a group's entries, each of which comes from its *owner*. A view delays the leave of
+//! a key's last entry, which is then *departed*. The *recall* fetches the departed entries of other nodes' views, and
+//! the entries of the owners that this node has not heard from. The view shows the recalled metadata (*pins* it) until
+//! the owner confirms that it has sent all its changes.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -38,7 +43,8 @@ impl Replica {
         Some(Reply::Entries { entries, next: Some(Question::Recall { delay, except, after }) })
     }
 
-    /// Adds the entries that other nodes have recalled to a new view, whose watchers have not taken a snapshot yet.
+    /// Adds the entries that the recall `query` has fetched to a new view, whose watchers have not taken a snapshot
+    /// yet. It then asks their connected owners to confirm them.
     pub(in super::super) fn handle_recall(
         &mut self,
         links: &mut Links,
@@ -69,7 +75,7 @@ impl Replica {
             }
         }
         if !links.breaks(Mutation::RecalledMetaNotPinned) {
-            // A feed that starts from now on is at least as new as the recalled entries.
+            // A subscription that starts from now on is at least as new as the recalled entries.
             to_confirm.extend(view.pin(|owner| self.sources.get(owner).is_some()));
         }
         for owner in to_confirm {
