@@ -1,7 +1,8 @@
 //! The versioned store of one partition, as held by the primary and by each backup.
 //!
-//! The store is sans-IO and deterministic: the caller passes in the time, and equal inputs produce equal
-//! stores.
+//! The store is sans-IO and deterministic: the caller passes in the time, and equal inputs produce equal stores. The
+//! *owners* of a partition are the nodes that hold its replicas. A *slot* is the state of one key. The *lineage* lists
+//! the epochs that a store has opened, each with its *base*: the last write before that epoch.
 //!
 //! # Convergence
 //! Every write has a [`Version`], and conflicts are resolved by last-writer-wins on versions. Deletes are
@@ -22,11 +23,11 @@
 //! ```
 //!
 //! # Deletes
-//! A tombstone is kept until all owners have it and `tombstone_ttl` has elapsed ([`Store::purge`]), or its
-//! space is needed. While no merge is due, only 2 MiB of them are kept for that long.
-//! [`Store::purged_through`] records how far tombstones have been purged. A replica that was last in sync
-//! before that version may still hold deleted records. The store therefore remembers the keys of the tombstones
-//! that it purges while a node is missing, and a merge does not adopt those.
+//! A tombstone is kept until all owners have it and `tombstone_ttl` has elapsed ([`Store::purge`]), or its space is
+//! needed. While no merge is due, only 2 MiB of tombstones per cache are kept for that long. [`Store::purged_through`]
+//! records how far tombstones have been purged. A replica that was last in sync before that version may still hold
+//! deleted records. The store therefore remembers the keys of the tombstones that it purges while a node is missing,
+//! and a merge does not adopt the other side's records of those keys.
 //!
 //! Deleting everything leaves no per-key tombstones. It sets a low watermark, [`Store::floor`], and entries
 //! at or below that version are ignored.
@@ -285,12 +286,15 @@ pub struct Store {
     floor: Option<Version>,
     purge_queue: PurgeQueue,
     purged: PurgedDeletes,
-    /// `None` unless this node is on a side of a split that may lose the merge.
+    /// Selects the tombstones to keep beyond their lifetime, because the other side of a network split may still have
+    /// the deleted records. `None` unless this node has been in the minority of a split that is not merged yet.
     spared: Option<Box<Spared>>,
     deadlines: Deadlines,
-    /// `None` while nothing is evicted.
+    /// The state of the eviction policy. `None` if this node has no memory limit and has not evicted for another owner
+    /// or received a report of key uses.
     policy: Option<Box<Policy>>,
-    /// `None` unless a reader has asked for changes in this epoch.
+    /// The recently changed keys. `None` until `changed_keys` is called, and again after a new epoch, an eviction or a
+    /// delete of everything.
     journal: Option<Box<Journal>>,
     /// The number of records that applied writes have removed.
     removals: u64,
@@ -427,7 +431,8 @@ impl Store {
         }
     }
 
-    /// Looks up an encoded key on behalf of a caller, which protects it from eviction.
+    /// Looks up an encoded key for a read, and counts that as a use, which protects the key from eviction. Returns
+    /// `None` for a set's tombstone.
     fn use_slot(&self, key: &[u8]) -> Option<&Slot> {
         let id = self.slots.find(key)?;
         let slot = self.slots.at(id).filter(|slot| !matches!(slot, Slot::Deleted { .. }))?;
@@ -442,7 +447,9 @@ impl Store {
         }
     }
 
-    /// Returns the marks of the record that a set holds under the key of `record`.
+    /// Returns the marks of the record that a set holds under the key of `record`. Marks are flags that a merge needs:
+    /// whether `get_or_load` has stored the record, and which of its fields are counters that only increments have
+    /// changed.
     pub(crate) fn marks_of(&self, record: &Record) -> Marks {
         match self.slot_of(record) {
             Some(Slot::Live { marks, .. }) => *marks,
@@ -458,7 +465,7 @@ impl Store {
 
     /// Returns the records of a key, with a version by which the results of two replicas can be compared.
     pub fn read(&self, key: &Term) -> Read {
-        // A key without a slot either never existed, or was deleted at or before one of the two watermarks.
+        // A key without a slot either never existed, or was deleted at or before `purged_through` or `floor`.
         let decided = self.slots.get(key).and_then(Slot::version).or_else(|| self.purged_through().cloned());
         Read { records: self.records_of(key), version: decided.max(self.floor.clone()) }
     }
@@ -541,8 +548,8 @@ impl Store {
         Ok(Removal { write, removed })
     }
 
-    /// Returns the keys with `prefix` that may have changed since the store applied `since`, or `None` if it cannot tell.
-    /// The store records their changes from now on.
+    /// Returns the keys with `prefix` that may have changed since the store applied `since`, or `None` if it cannot
+    /// tell. The store records their changes from now on.
     #[cfg_attr(not(feature = "history"), allow(dead_code, reason = "only histories ask for changes"))]
     pub(crate) fn changed_keys(
         &mut self,
@@ -630,7 +637,7 @@ impl Store {
     ) -> usize {
         let mut purged = 0;
         let mut stale = 0;
-        // Each entry is visited at most once, although the spared ones return to the queue.
+        // Each entry is visited at most once, although the tombstones that are kept for a merge return to the queue.
         for _ in 0..self.purge_queue.len() {
             if purged + stale >= max {
                 break;
@@ -651,12 +658,14 @@ impl Store {
         purged
     }
 
+    /// Returns `true` if the tombstone must outlive its lifetime, for the merge after a network split.
     fn is_spared(&self, queued: &QueuedTombstone) -> bool {
         self.spared.as_ref().is_some_and(|spared| queued.is_spared_by(spared, &self.slots))
     }
 
-    /// Returns the bytes that tombstones may keep, if they take more. They get at most `max / divisor` of a partition
-    /// of `max` bytes, and nothing that the records need after growing by `growth`.
+    /// Returns the tombstones' budget in bytes if they exceed it, so that the caller purges down to it. The budget is
+    /// at most `max / divisor` of a partition of `max` bytes, and excludes the space that the records need after
+    /// growing by `growth`.
     pub(crate) fn exceeded_tombstone_budget(&self, max: u64, divisor: u64, growth: u64) -> Option<u64> {
         let needed_by_records = self.ledger.record_bytes().saturating_add(growth);
         let budget = max.saturating_sub(needed_by_records).min(max / divisor);
@@ -673,7 +682,8 @@ impl Store {
         self.compact();
     }
 
-    /// Purges the tombstones of this store's own evictions that every owner has, and spares all others.
+    /// Purges the tombstones of this store's own evictions that every owner has. The tombstones of ordinary deletes
+    /// stay, because a merge may need them.
     pub(crate) fn purge_evictions(&mut self, all_have: &Version) {
         while let Some(queued) = self.purge_queue.pop_eviction(&self.slots, all_have) {
             self.purge_one(queued);
@@ -681,7 +691,8 @@ impl Store {
         self.compact();
     }
 
-    /// Returns `true` if [`Store::purge_evictions`] has spared tombstones.
+    /// Returns `true` if [`Store::purge_evictions`] has left tombstones of ordinary deletes in place, so that the
+    /// memory limit cannot count on their space.
     pub(crate) fn spares_tombstones(&self) -> bool {
         self.purge_queue.has_skipped()
     }
@@ -699,7 +710,9 @@ impl Store {
         self.purged.raise_to(tombstone.arrived.version());
     }
 
-    /// Remembers the keys of purged tombstones during the `absence` of nodes, or forgets them for `None`.
+    /// Starts or continues to remember the keys of purged tombstones, so that a merge with a missing node does not
+    /// restore their records. `absence` counts how often a node has gone missing; a store that had too many keys to
+    /// remember starts again when it changes. `None` forgets the keys.
     pub(crate) fn remember_purges(&mut self, absence: Option<u64>) {
         match absence {
             Some(absence) => self.purged.remember_keys(absence),
@@ -711,12 +724,14 @@ impl Store {
         self.purged.remembers_keys()
     }
 
-    /// Returns `true` if every delete after `common` still has its tombstone or is remembered.
+    /// Returns `true` if every delete after `common`, the last write shared with another replica, still has its
+    /// tombstone or has its key remembered.
     pub(crate) fn knows_deletes_after(&self, common: Option<&Version>) -> bool {
         self.purged.knows_deletes_after(common)
     }
 
-    /// Starts, continues or ends keeping the tombstones of the records that the other side of a split may still have.
+    /// Sets whether to keep, beyond their lifetime, the tombstones of the records that the other side of a split may
+    /// still have. A minority keeps them until the merge, which would otherwise restore those records.
     pub(crate) fn spare_deletes(&mut self, spares: bool) {
         if !spares {
             self.spared = None;
@@ -725,6 +740,7 @@ impl Store {
         }
     }
 
+    /// Returns `true` while the store keeps tombstones for the merge after a split, as set by `spare_deletes`.
     pub(crate) fn spares_deletes(&self) -> bool {
         self.spared.is_some()
     }
@@ -780,12 +796,14 @@ impl Store {
     /// Marks the next write as an eviction, whose tombstones need not wait for their lifetime.
     pub(crate) fn expect_eviction(&mut self) {
         self.purge_queue.expect_eviction(self.position.next_seq());
-        // Without the journal, its readers read all their keys again. That counts as a use, and protects these keys from
-        // later evictions.
+        // Without the journal, the callers of `changed_keys` read all their keys again. That counts as a use, and
+        // protects these keys from later evictions.
         self.journal = None;
     }
 
-    /// Returns the keys whose use has changed since they were last returned: about `max_bytes` of them, and at least one.
+    /// Returns the keys whose use count or eviction queue has changed since they were last returned: about `max_bytes`
+    /// of them, and at least one. The caller reports them to other owners, so that a key that is read on any replica is
+    /// protected from eviction.
     pub(crate) fn take_uses(&mut self, max_bytes: usize) -> Vec<KeyUse> {
         match &mut self.policy {
             Some(policy) => policy.take_uses(&self.slots, max_bytes),
@@ -793,14 +811,16 @@ impl Store {
         }
     }
 
-    /// Makes [`Store::take_uses`] return every key in use again.
+    /// Makes [`Store::take_uses`] return every key in use again, for an owner that has not received the earlier
+    /// reports.
     pub(crate) fn repeat_uses(&self) {
         if let Some(policy) = &self.policy {
             policy.repeat_reports();
         }
     }
 
-    /// Adopts the uses that another replica has reported, for the keys that this one has.
+    /// Updates the eviction policy with the use counts that another replica has reported. Ignores the keys that this
+    /// store lacks.
     pub(crate) fn adopt_uses(&mut self, uses: &[KeyUse], is_primary: bool) {
         let policy = self.policy.get_or_insert_with(|| Box::new(Policy::tracking(&self.slots)));
         for (key, mark) in uses {

@@ -1,4 +1,10 @@
-//! The task that runs the [`Rounds`] of a history while it has followers, and the handler that answers them.
+//! The task that runs the [`Rounds`] of a history while this node has subscribers, and the handler that answers the
+//! rounds of other nodes.
+//!
+//! A *history* stores each group's messages in a *log*, in a partition of a replicated cache. A *feed* is this node's
+//! buffer of one group's messages. Broadcasts fill it, and can be lost. A *round* therefore asks each partition's
+//! primary which feeds differ from their logs, and makes those read. A feed's *identity* is the log position and the
+//! last edit that it has reached. A *checkpoint* is the version of a partition at its last comparison.
 //!
 //! An answer comes from the primary's store, without confirmation by the replicas. It only decides which feeds read.
 
@@ -55,6 +61,7 @@ pub(super) fn answer(cache: &Cache, query: &[u8]) -> Vec<u8> {
     }
 }
 
+/// Returns, for each partition of `since` that this node serves, the logs that have changed since the given version.
 fn changes(cache: &Cache, since: &BTreeMap<PartitionId, Option<Version>>) -> BTreeMap<PartitionId, Changes> {
     let mut changes = BTreeMap::new();
     for (partition, since) in since {
@@ -71,6 +78,7 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).unwrap_or_default()
 }
 
+/// Runs each round when it is due, and sooner after a change of the cluster's members or a possible loss of broadcasts.
 async fn run(shared: Arc<Shared>) {
     let driver = &shared.driver;
     let mut scope = driver.state.subscribe();
@@ -95,7 +103,8 @@ async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Checks all feeds. Returns the new checkpoints, and whether the round is complete.
+/// Checks all feeds. Returns the new checkpoints, and whether the round is complete: it has checked the feeds of every
+/// partition.
 async fn round(
     shared: &Arc<Shared>,
     mut checkpoints: BTreeMap<NodeId, Checkpoints>,
@@ -129,7 +138,7 @@ async fn round(
     (checkpoints, is_complete)
 }
 
-/// Returns the feeds by partition, and drops their old messages on the way.
+/// Returns this node's feeds by partition, and drops their expired messages on the way.
 async fn feeds(shared: &Shared) -> Feeds {
     let followers: Vec<_> = shared.followers.lock().values().cloned().collect();
     let mut feeds = Feeds::new();
@@ -185,7 +194,7 @@ async fn compare(shared: &Shared, node: &NodeId, partition: PartitionId, feeds: 
         let mut asked = Vec::new();
         let mut logs = Vec::new();
         for feed in chunk {
-            // A feed without an identity is about to read anyway.
+            // A feed without an identity has not read its log yet, and is about to anyway.
             if let Some(identity) = feed.identity() {
                 asked.push(feed);
                 logs.push((Bytes::copy_from_slice(feed.group.as_bytes()), identity));
@@ -199,6 +208,7 @@ async fn compare(shared: &Shared, node: &NodeId, partition: PartitionId, feeds: 
     Some(())
 }
 
+/// Sends `query` to `node`. Returns `None` if the request fails or the reply is malformed.
 async fn ask<T: DeserializeOwned>(shared: &Shared, node: &NodeId, query: &Query) -> Option<T> {
     let handler = shared.cache.name().to_owned();
     let timeout = shared.config.timeout;

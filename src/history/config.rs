@@ -11,7 +11,8 @@ use crate::cache::{CacheConfig, LossPolicy, WriteMode};
 use crate::config::{ConfigError, input, within};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
-/// How long a history waits for absent nodes. A shorter cut causes no reset on a node that only subscribes.
+/// How long a history waits for absent nodes. A node that only subscribes and is cut off for less time resumes without
+/// a `Reset`.
 const LOSS_GRACE: Duration = Duration::from_secs(30);
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
@@ -49,9 +50,8 @@ pub struct HistoryConfig {
     /// The number of nodes that store each message. Range: 1 to 16. Default: 2, which survives one crash.
     #[serde(deserialize_with = "input::number")]
     pub replicas: usize,
-    /// The size of the cluster. If it is set, a side of a network split with at most half of the nodes
-    /// refuses to publish. Prefer `require_majority`, which follows the cluster's size. Range: `replicas` to 1024. Default:
-    /// none.
+    /// The size of the cluster. If it is set, a side of a network split with at most half of the nodes refuses to
+    /// publish. Prefer `require_majority`, which follows the cluster's size. Range: `replicas` to 1024. Default: none.
     #[serde(deserialize_with = "input::optional_number")]
     pub expected_nodes: Option<usize>,
     /// How long an idempotency key is remembered. Range: 1 ms to 1 year. Default: 2 minutes.
@@ -61,8 +61,8 @@ pub struct HistoryConfig {
     /// group. Range: 1 ms to 5 minutes. Default: 10 s.
     #[serde(with = "input::duration")]
     pub timeout: Duration,
-    /// Whether a node outside the [majority](crate::guide::failures#the-majority) refuses to publish and to read.
-    /// No position then changes at a heal. Default: `false`.
+    /// Whether a node outside the [majority](crate::guide::failures#the-majority) refuses to publish and to read. No
+    /// position then changes when a network split heals. Default: `false`.
     #[serde(deserialize_with = "input::switch")]
     pub require_majority: bool,
     #[serde(skip)]
@@ -142,14 +142,16 @@ impl HistoryConfig {
         self.cache_config().validate()
     }
 
+    /// Returns the options of the replicated cache that stores the history.
     pub(super) fn cache_config(&self) -> CacheConfig {
         let write_mode =
             if self.rules.breaks(Mutation::AsyncAppend) { WriteMode::Async } else { WriteMode::Sync };
         let loss_policy = match (self.require_majority, self.expected_nodes) {
             (true, _) if self.rules.breaks(Mutation::EmptyStart) => LossPolicy::Majority,
-            // Waits for the owners that may be running, because an empty start would move their messages.
+            // Waits for the replicas that may still be running. If their partition restarted empty, the later merge
+            // would give their messages new positions.
             (true, _) => LossPolicy::Auto,
-            // A reset reports the loss, so a partition need not wait for an operator.
+            // Subscribers learn of the loss by a `Reset`, so a partition need not wait for an operator.
             (false, Some(_)) => LossPolicy::Majority,
             // Crashed nodes may be replaced under other names, which leaves no majority of the former ones.
             (false, None) => LossPolicy::AnySide,

@@ -1,5 +1,9 @@
 //! One reader's place in a group, and the decision between the next message and a reset. Sans-IO.
 //!
+//! A *mark* is a position in the group's log: an *epoch*, which identifies a sequence of appends by one primary, and an
+//! offset. A *page* is the result of one read of the log, and its *extent* lists the log's epochs and retained offsets.
+//! A *reset* tells the reader that messages are gone, or that its mark is no longer part of the log.
+//!
 //! Invariant: the cursor moves only to the message that directly follows its mark, or with a reset. The
 //! exception is the start of `Start::Last`, which skips the messages that were already gone.
 
@@ -28,6 +32,7 @@ pub(super) enum Verdict<'a> {
     Elsewhere,
 }
 
+/// Returns what `page` says about the message after `mark`.
 pub(super) fn judge(page: &LogPage, mark: Mark) -> Verdict<'_> {
     let extent = &page.extent;
     let next = mark.next();
@@ -62,6 +67,7 @@ impl Cursor {
         Self { position, trail: Vec::new(), optional_through: 0, rules }
     }
 
+    /// Creates the cursor for `start`. `page` supplies the end of the log, from which `Now` and `Last` count.
     pub(super) fn new(start: Start, tag: Tag, page: &LogPage, rules: Rules) -> Self {
         let count = match start {
             Start::After(position) => return Self::after(position, rules),

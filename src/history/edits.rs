@@ -1,4 +1,5 @@
-//! Removing a message and clearing a group, each followed by a notice to the group's subscribers.
+//! Edits: removing a message and clearing a group. Each is followed by a *notice*, a broadcast that makes the nodes
+//! with subscribers of the group drop their buffered messages.
 //!
 //! Invariant: a task, not the caller, makes the call and the broadcast. A cancelled call therefore never leaves
 //! an edit without its notice.
@@ -19,7 +20,7 @@ use crate::types::Group;
 /// How long the caller waits for the other nodes to receive the notice.
 const NOTICE_WAIT: Duration = Duration::from_secs(1);
 
-/// Returns `true` if the edit has found its messages.
+/// Executes `edit` on the group's log and broadcasts its notice. Returns `true` if the edit has found its messages.
 pub(super) async fn apply(shared: &Arc<Shared>, group: Group, edit: Edit) -> Result<bool, HistoryError> {
     if shared.driver.is_stopped() {
         return Err(CacheError::Stopped.into());
@@ -42,7 +43,8 @@ pub(super) async fn apply(shared: &Arc<Shared>, group: Group, edit: Edit) -> Res
             Err(error) if error.applied() != Applied::No => Some(Notice::Check),
             Err(_) => None,
         };
-        // The local feed is told directly, because the broadcast may reach it only after the caller has continued.
+        // This node's buffer of the group is told directly, because the broadcast may reach it only after the caller
+        // has continued.
         if let Some(notice) = &notice {
             follower::notify(&shared, &group, notice.clone());
         }
@@ -50,7 +52,7 @@ pub(super) async fn apply(shared: &Arc<Shared>, group: Group, edit: Edit) -> Res
         if let Some(notice) = notice
             && !shared.driver.is_stopped()
         {
-            // If this fails, the subscribers find the edit by their next check.
+            // If this fails, the subscribers find the edit when their node next compares its buffer with the log.
             let sent = shared.driver.broadcast(broadcast(&shared.notice_group(&group), &notice.encode()));
             drop(timeout(shared.config.timeout, sent).await);
         }

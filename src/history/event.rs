@@ -86,7 +86,7 @@ impl Reset {
         self.position
     }
 
-    /// Combines this reset with one that directly precedes it.
+    /// Combines this reset with one that directly precedes it. The result is `Lost` if either is.
     pub(super) fn following(self, earlier: Option<Self>) -> Self {
         let lost = earlier.is_some_and(|earlier| earlier.cause == ResetCause::Lost);
         Self { cause: if lost { ResetCause::Lost } else { self.cause }, ..self }

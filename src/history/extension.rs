@@ -1,5 +1,8 @@
-//! The part that a scope's histories take in its life cycle: their sweepers and handlers, and the publishes that a drain
-//! waits for.
+//! Ties the histories to the life cycle of their *scope*, the running `Muster` of this node.
+//!
+//! Each history has a *sweeper*, the task that merges its groups after a network split, and a *handler*, which answers
+//! other nodes' queries about its logs. A *drain*, the orderly departure of the node, waits for the publishes that
+//! began before it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -30,11 +33,13 @@ pub(crate) struct Histories {
 }
 
 impl Histories {
+    /// Returns the token for a publish that begins now.
     pub(super) fn accept(&self) -> Accepted {
         self.accepted.lock().clone()
     }
 
-    /// Answers the queries about the history in `cache`, unless that has begun already.
+    /// Answers the queries about the history in `cache`, unless a handler is registered already. Nodes send them to
+    /// learn whether their subscribers have missed messages.
     pub(super) fn serve(&self, driver: &Arc<Driver>, cache: &Cache) {
         let name = cache.name().into();
         let cache = cache.clone();
@@ -63,6 +68,7 @@ impl Histories {
 }
 
 impl Extension for Histories {
+    /// Sets the tokens of the running publishes aside, so that `hand_over` counts those and no later ones.
     fn drain(&self, _driver: &Driver, _timeout: Duration) {
         let accepted = std::mem::take(&mut *self.accepted.lock());
         let mut before_drain = self.before_drain.lock();
@@ -70,6 +76,7 @@ impl Extension for Histories {
         before_drain.push(Arc::downgrade(&accepted));
     }
 
+    /// Reports the number of unfinished publishes that the drain waits for.
     fn hand_over(&self, state: &mut HandOver) {
         state.publishes += self.before_drain.lock().iter().map(Weak::strong_count).sum::<usize>();
     }

@@ -1,5 +1,15 @@
 //! The state that all subscribers of one group on one node share. Sans-IO.
 //!
+//! Terms:
+//! * The group's *log* holds its messages in the replicated cache. A *mark* is a position in it: an epoch and an
+//!   offset. A *page* is the result of one read of the log.
+//! * A *notice* is the broadcast that follows a change of the log. That of an append carries the new messages, a
+//!   *batch*. A *hole* is a range of messages whose notice has not arrived.
+//! * The *window* buffers the newest consecutive messages.
+//! * An *edit* removes a message or clears the log, and changes the log's *stamp*.
+//! * A *round* periodically compares all feeds of this node with their logs.
+//! * The *driver* is the task that executes the feed's reads and timers.
+//!
 //! Notices extend a [`Window`]. A subscriber whose mark is outside it waits for a page. One read is in flight
 //! at a time, and its page goes to every subscriber that it serves.
 //!
@@ -10,9 +20,9 @@
 //!   find an append that was still in flight, and the result of a merge.
 //!
 //! # Invariants
-//! * The feed raises no reset. If the log does not continue the window, the window restarts, and each
-//!   subscriber learns its own fate from a page.
-//! * A page counts against a mark only if its read began after the mark was known here.
+//! * The feed raises no `Reset`. If the log does not continue the window, the window restarts, and each subscriber
+//!   learns from a page whether its own mark is still valid.
+//! * A page proves a mark lost or trimmed only if its read began after the mark was known here.
 //! * The feed holds every buffered message, and drops them all when a page shows a new edit. From the notice of
 //!   an edit until that page, it serves no subscriber that has yet to pass the edited offset.
 
@@ -103,7 +113,8 @@ impl Feed {
         self.window.as_ref().map(Window::end)
     }
 
-    /// Returns the identity that the log's head has if the feed has missed nothing.
+    /// Returns the end of the window combined with the last edit's stamp. A round compares it with the same value of
+    /// the log, which is equal if the feed has missed nothing. `None` before the first page.
     pub(super) fn identity(&self) -> Option<Mark> {
         self.end().map(|end| end.with_stamp(self.stamp))
     }
@@ -112,6 +123,7 @@ impl Feed {
         self.closed
     }
 
+    /// Returns `true` if the feed has read its log at least once and is not closed.
     pub(super) fn is_following(&self) -> bool {
         self.window.is_some() && !self.closed
     }
@@ -145,6 +157,7 @@ impl Feed {
         Next::WaitForRead
     }
 
+    /// Drops the subscriber's page, request and waker, because it has used up the page or has ended.
     pub(super) fn forget(&mut self, id: u64) {
         self.subscribers.forget(id);
     }
@@ -180,6 +193,8 @@ impl Feed {
         is_unverified
     }
 
+    /// Adds a batch to the window, or holds it back until the earlier messages arrive. Schedules checks for any other
+    /// notice, and for a batch that cannot be held.
     pub(super) fn handle_notice(&mut self, notice: Notice, now: Duration) {
         self.is_verified = false;
         let batch = match notice {
@@ -223,6 +238,7 @@ impl Feed {
         self.subscribers.wake_all();
     }
 
+    /// Returns `true` if the last page has shown that the log continues beyond the window.
     fn is_behind_head(&self) -> bool {
         self.head.map(|head| head.offset) > self.end().map(|end| end.offset)
     }
@@ -277,7 +293,8 @@ impl Feed {
         if is_wanted { paused_until } else { self.next_check().max(paused_until) }
     }
 
-    /// Returns the offset from which to read, if a read is due. `needs_extent` asks for a read of any page.
+    /// Returns the offset from which to read, if a read is due. `needs_extent` asks for a read of any page, because a
+    /// new subscriber needs the log's current range of offsets.
     pub(super) fn begin_read(&mut self, needs_extent: bool, now: Duration) -> Option<u64> {
         if now < self.poll_timeout(needs_extent) {
             return None;
@@ -285,7 +302,7 @@ impl Feed {
         self.end_at_read = self.end();
         self.edited_in_read = 0;
         let wanted = self.subscribers.begin_read();
-        // Checks and requests take turns.
+        // Checks alternate with the subscribers' requests for pages, so that neither starves.
         self.last_read_was_check =
             wanted.is_none() || (self.next_check() <= now && !self.last_read_was_check);
         if !self.last_read_was_check {
@@ -303,6 +320,8 @@ impl Feed {
         self.disturb(now);
     }
 
+    /// Handles the result of the read in flight: updates the window, and hands the page to the subscribers that it
+    /// answers.
     pub(super) fn handle_page(&mut self, page: &Arc<LogPage>, now: Duration) {
         let before = self.end();
         self.is_verified = false;
@@ -344,6 +363,7 @@ impl Feed {
         }
     }
 
+    /// Adds the page's messages that follow the window. Restarts the window if the log no longer continues it.
     fn extend_window(&mut self, page: &LogPage, now: Duration) {
         let unmoved = self.end() == self.end_at_read;
         let window = self.window.get_or_insert_with(|| Window::new(page.extent.end()));

@@ -1,8 +1,12 @@
 //! The task that drives the [`Feed`] of one group while it has subscribers on this node. It runs the reads and the
 //! timers. A notice goes to the feed on the thread that delivers it.
 //!
-//! The task joins the group before its first read, so each later append reaches it as a notice or a gap. A
-//! publisher that shuts down in order between append and broadcast raises no gap, but it changes the view. The
+//! The *feed* buffers the group's newest messages for those subscribers. A *notice* is the broadcast that follows a
+//! change of the group's stored *log*, and a *gap* is the router's report that broadcasts were or may have been lost. A
+//! *page* is the result of one read of the log. A *round* periodically compares all feeds with their logs.
+//!
+//! The task joins the group before its first read, so each later append reaches it as a notice or a gap. A publisher
+//! that shuts down in order between append and broadcast raises no gap, but it changes the cluster's membership. The
 //! [`Checker`] handles that, and the possible gaps, for all groups together.
 
 use std::future::poll_fn;
@@ -100,6 +104,7 @@ impl Follower {
         self.0.clone()
     }
 
+    /// Returns an ID for a new subscriber.
     pub(super) fn new_id(&self) -> u64 {
         self.0.shared.next_number()
     }
@@ -111,7 +116,8 @@ impl Follower {
         state.feed.is_following()
     }
 
-    /// Returns a page for its extent and edits, from a read that begins after this call.
+    /// Returns a page from a read that begins after this call. A new subscriber computes its start from the page's
+    /// range of offsets and its removed messages.
     pub(super) async fn extent(&self) -> Result<Arc<LogPage>, HistoryError> {
         let (sender, receiver) = oneshot::channel();
         self.0.update(|state| {
@@ -124,6 +130,7 @@ impl Follower {
         receiver.await.unwrap_or_else(|_| Err(self.0.state.lock().error.clone()))
     }
 
+    /// Returns the next step of the subscriber `id`, which has read up to `mark`. Wakes the task if that needs a read.
     pub(super) fn poll(&self, id: u64, mark: Mark, waker: &Waker) -> Next {
         let next = self.0.state.lock().feed.poll(id, mark, waker);
         if matches!(next, Next::WaitForRead) {
@@ -132,6 +139,7 @@ impl Follower {
         next
     }
 
+    /// Drops the subscriber's page, request and waker, because it has used up the page or has ended.
     pub(super) fn forget(&self, id: u64) {
         self.0.state.lock().feed.forget(id);
     }
@@ -148,6 +156,8 @@ impl Drop for Follower {
 }
 
 impl Followed {
+    /// Returns the log position and the last edit that the feed has reached, for a round to compare with the log.
+    /// `None` before the first page.
     pub(super) fn identity(&self) -> Option<Mark> {
         self.state.lock().feed.identity()
     }
@@ -165,6 +175,8 @@ impl Followed {
         self.work.notify_one();
     }
 
+    /// Passes a notice to the feed and wakes its subscribers. Leaves that to the task if there are many, or if the
+    /// notice has made a read due sooner.
     fn handle_notice(&self, notice: Notice) {
         let now = self.shared.driver.now();
         let mut state = self.state.lock();
@@ -183,6 +195,7 @@ impl Followed {
         }
     }
 
+    /// Makes the task end.
     fn end(&self) {
         self.abandoned.store(true, Ordering::Release);
         self.work.notify_one();
@@ -210,6 +223,7 @@ impl Subscriber for Listener {
         Delivered::Accepted
     }
 
+    /// A certain loss makes this feed read its log. A possible one starts a round for all groups.
     fn on_gap(&self, gap: &Gap) {
         if gap.is_known() {
             self.0.handle_notice(Notice::Check)
@@ -223,7 +237,8 @@ impl Subscriber for Listener {
     }
 }
 
-/// A scope drops its members when it stops or is superseded.
+/// Ends the task. The router drops its group members when it stops, or when a newer process takes over this node's
+/// name.
 impl Drop for Listener {
     fn drop(&mut self) {
         self.0.end();
@@ -244,6 +259,8 @@ impl Task {
         }
     }
 
+    /// Joins the group of the notices, and runs the feed's reads and timers until the last subscriber or the router has
+    /// gone.
     async fn follow(&mut self) -> Result<(), HistoryError> {
         let inner = self.inner.clone();
         let driver = &inner.shared.driver;
@@ -272,6 +289,7 @@ impl Task {
         if is_superseded { Err(HistoryError::Superseded) } else { Ok(()) }
     }
 
+    /// Starts a read if the feed has one due and none is in flight.
     fn begin_read(&mut self) {
         if self.read.is_some() {
             return;
@@ -284,6 +302,7 @@ impl Task {
         self.read = Some(Box::pin(async move { inner.shared.read(&inner.group, from).await }));
     }
 
+    /// Passes the result of a read to the feed and to the new subscribers. Fails only if the cache has stopped.
     fn end_read(&mut self, result: Result<LogPage, CacheError>) -> Result<(), HistoryError> {
         self.read = None;
         let now = self.inner.shared.driver.now();

@@ -21,8 +21,8 @@ type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Bytes>, Walk)>, Cach
 
 /// A [`Stream`] of the groups of a history.
 ///
-/// Created by [`History::groups`](super::History::groups). The groups come in no useful order, and are not a snapshot: a
-/// group that exists throughout is returned once, also while nodes come and go, and one that begins or is cleared
+/// Created by [`History::groups`](super::History::groups). The groups come in no useful order, and are not a snapshot:
+/// a group that exists throughout is returned once, also while nodes come and go, and one that begins or is cleared
 /// meanwhile may or may not be. A group whose replicas are all lost or cut off is not listed.
 ///
 /// # Errors
@@ -51,7 +51,8 @@ impl Walk {
             let partition = PartitionId::new(self.partition);
             let deadline = driver.now() + config.timeout;
             let page = cache.list_logs(partition, &mut self.listing, deadline).await?;
-            // A minority starts the partitions that it lacks empty, so the list would look complete without their groups.
+            // A minority starts the partitions that it lacks empty, so the list would look complete without their
+            // groups.
             if let Some(Reason::Minority { present, needed, .. }) = driver.majority.minority() {
                 return Err(CacheError::NoQuorum { got: present, need: needed });
             }

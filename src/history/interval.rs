@@ -1,4 +1,5 @@
-//! The interval of a repeated check, which is short after a disturbance and grows while nothing happens.
+//! The interval of a repeated check, which is short after a disturbance, such as a change of the cluster or a lost
+//! broadcast, and grows while nothing happens.
 
 use std::time::Duration;
 

@@ -68,9 +68,9 @@
 //! ```
 //!
 //! The majority wins. If there are several sides and none is the majority, the one with the most nodes wins. A side
-//! that has published nothing to a group follows the other side's log if that continues its own, and then no subscriber gets a
-//! reset. If the winning side has started an empty log, the merge also appends the messages from before the split, so
-//! they follow the messages that the winning side has published since.
+//! that has published nothing to a group follows the other side's log if that continues its own, and then no subscriber
+//! gets a reset. If the winning side has started an empty log, the merge also appends the messages from before the
+//! split, so they follow the messages that the winning side has published since.
 //!
 //! | subscriber | receives after the heal |
 //! |---|---|
@@ -429,8 +429,8 @@ impl History {
     /// Returns a stream of the groups that have been published to, on any node.
     ///
     /// A group stays listed after its messages have expired, for as long as its positions resume: until it is
-    /// [cleared](History::clear) or evicted as a whole, or has had no message for `max_age` plus 7 days. Subscribing to a
-    /// group or reading it does not list it. The stream reads about 256 KiB at a time, and no messages.
+    /// [cleared](History::clear) or evicted as a whole, or has had no message for `max_age` plus 7 days. Subscribing to
+    /// a group or reading it does not list it. The stream reads about 256 KiB at a time, and no messages.
     ///
     /// # Examples
     /// ```

@@ -1,4 +1,7 @@
-//! The broadcast that follows an append. Its variants are encoded by position, so new ones go last.
+//! The *notice*: the broadcast that follows a change of a group's stored log, for the nodes with subscribers. Its
+//! variants are encoded by position, so new ones go last.
+//!
+//! A *mark* is a position in the log: an *epoch*, which identifies a sequence of appends by one primary, and an offset.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,8 +16,8 @@ const LENGTH_BYTES: usize = 4;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Notice {
-    /// The log may have grown: a merge has moved messages, or an append has an unknown outcome or is too large
-    /// for a broadcast.
+    /// The receiver must read the log, which may have grown: the merge after a network split has moved messages, or an
+    /// append has an unknown outcome or is too large for a broadcast.
     Check,
     Batch(Batch),
     /// A message up to this offset has been removed. Release 0.1.1 reads it as `Check`.
@@ -60,6 +63,7 @@ impl Batch {
     }
 }
 
+/// Builds the broadcast of the encoded notice `body` to the members of `group`.
 pub(super) fn broadcast(group: &Group, body: &Bytes) -> NewCast {
     NewCast {
         group: group.clone(),

@@ -1,4 +1,4 @@
-//! Reading backwards. It uses only forward reads, which every release answers.
+//! Reading a group's stored messages backwards. It uses only forward reads, which nodes of every release answer.
 
 use std::ops::Range;
 
@@ -55,7 +55,7 @@ pub(super) async fn read_before(
     }
 }
 
-/// The end of a range of offsets, from its last missing message on.
+/// The messages in a range of offsets that follow the last missing one.
 struct RangeRead {
     extent: Extent,
     /// The offset after the last missing message, or the start of the range if none is missing.

@@ -1,7 +1,10 @@
 //! Publishing, with group commit: the calls that wait for one group share an append and a broadcast.
 //!
-//! Invariant: an append never depends on its caller being polled. The thread that brings its result broadcasts the notice,
-//! or else a task does. A cancelled call therefore never leaves an append without its notice.
+//! An *append* stores a batch of messages in the group's log, in the replicated cache. Its *notice* is the broadcast
+//! that then takes them to the subscribers. A *mark* is a position in the log.
+//!
+//! Invariant: an append never depends on its caller being polled. The thread that brings its result broadcasts the
+//! notice, or else a task does. A cancelled call therefore never leaves an append without its notice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +24,7 @@ use crate::types::Group;
 
 const NOT_STARTED: CacheError = CacheError::Timeout { applied: Applied::No };
 
+/// Queues one message for `group`, starts the group's appender if there is none, and waits for the message's position.
 pub(super) async fn publish(
     shared: &Arc<Shared>,
     group: Group,
@@ -109,14 +113,16 @@ impl Appender {
         });
     }
 
-    /// Continues after an append, whose notice may be `unsent`.
+    /// Appends batches until the group's queue is empty. `unsent` is the notice of the previous append, if there was no
+    /// capacity to broadcast it.
     async fn run(mut self, mut unsent: Option<Bytes>) {
         loop {
             if let Some(body) = unsent {
                 let Shared { driver, config, .. } = &*self.shared;
                 let notice = broadcast(&self.shared.notice_group(&self.group), &body);
-                // If this fails too, the subscribers find the messages by the next notice or check.
-                // The future is boxed so that this rare path does not enlarge every appender task.
+                // If this fails too, the subscribers find the messages by the next notice, or when their node next
+                // compares its buffer with the log. The future is boxed so that this rare path does not enlarge every
+                // appender task.
                 drop(Box::pin(timeout(config.timeout, driver.broadcast(notice))).await);
             }
             // Lets the callers that were just answered join the next batch.
@@ -155,7 +161,7 @@ impl Appender {
         None
     }
 
-    /// Lets a drain see that calls have finished.
+    /// Wakes a drain (the node's orderly departure), which waits for the running publishes, after some have finished.
     fn report_progress(&self) {
         if self.shared.driver.node.with_published(|published| published.draining) {
             self.shared.driver.pulse.notify_waiters();
@@ -175,6 +181,8 @@ impl Appender {
         !self.has_queue
     }
 
+    /// Runs an append with retries, and answers its calls. `first` is the result of an attempt already made. Returns
+    /// the notice if there is no capacity to broadcast it.
     async fn complete(&self, commit: Commit, first: Option<LogResult<Appended>>) -> Option<Bytes> {
         let result = self.shared.complete(&self.group, commit.command, commit.deadline, first).await;
         self.finish(commit.calls, result)

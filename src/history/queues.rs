@@ -1,5 +1,8 @@
 //! The publishes that wait for an append: a queue for each group, and a waiting list beyond their common limit.
 //!
+//! A *call* is one publish. An *appender* takes batches of calls from one group's queue, and stores each batch with one
+//! append to the group's log.
+//!
 //! # Invariants
 //! * A group has a queue exactly while an appender empties it, so the node has one append per group in flight.
 //! * The appender that frees capacity admits the waiting calls, in their order. No call waits for another caller to be
@@ -73,6 +76,7 @@ impl Queues {
         Self { by_group, bytes: 0, waiting: BTreeMap::new(), last_number: 0 }
     }
 
+    /// Adds a call to its group's queue, or to the waiting list if the queues are full or earlier calls are waiting.
     pub(super) fn push(&mut self, group: Group, call: Call) -> Pushed {
         if self.waiting.is_empty() && self.bytes + call.bytes() <= QUEUE_BYTES {
             return if self.admit(group, call) { Pushed::First } else { Pushed::Queued };

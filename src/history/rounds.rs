@@ -1,12 +1,18 @@
 //! Decides when a node checks the groups that it follows, and which of them it compares. Sans-IO.
 //!
+//! A *history* stores each group's messages in a *log*, in a partition of a replicated cache. A node takes part once
+//! its application has *opened* the history with `Muster::history`. A log's *head* is the record that says where the
+//! log ends. A *feed* is a node's buffer of one group's messages, for its local subscribers. It is filled by *notices*
+//! (the broadcasts that follow appends) and by *pages* (reads of the log). A notice can be lost, which the router may
+//! report as a *gap*, so the feeds have to be compared with their logs.
+//!
 //! A *round* asks every node for the versions of the partitions that it serves. For those that have moved on from their
 //! [`Checkpoint`], it asks which logs have changed. It compares only the feeds of those logs with their heads, and the
 //! feeds that are *unverified*: new, found to differ, or changed by a notice or a page. So a cluster at rest costs one
 //! small request per node, and a busy one costs the names of its busy groups.
 //!
-//! Invariant: a feed that is not unverified was equal to its head at its partition's checkpoint or later, on each node for
-//! which there is one.
+//! Invariant: a feed that is not unverified was equal to its head at its partition's checkpoint or later, on each node
+//! for which there is one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,16 +33,17 @@ const MIN_PAUSE: Duration = Duration::from_millis(50);
 /// A partition, and a hash of its last write on a node that serves it.
 pub(super) type Served = (PartitionId, u64);
 
-/// A request between the nodes that have a history open. Its variants are encoded by position, so new ones go last.
+/// A request with which a node that has subscribers asks another node about the logs that it stores, to find the feeds
+/// that have missed messages. Its variants are encoded by position, so new ones go last.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Query {
     /// The reply is a `Vec<Served>`.
     Versions,
-    /// Each log comes with the identity of the head that its feed has reached. The reply is an `Option<Vec<usize>>`: the
-    /// indices of those that differ, if the node serves the partition.
+    /// Each log's name comes with the end position and the last edit that its feed has reached, combined in a `Mark`.
+    /// The reply is an `Option<Vec<usize>>`: the indices of those that differ, if the node serves the partition.
     Compare(PartitionId, Vec<(Bytes, Mark)>),
-    /// Each partition comes with the version of its checkpoint, if it has one. The reply is a `BTreeMap<PartitionId, Changes>`
-    /// of those that the node serves. Needs the capability `HistoryChanges`.
+    /// Each partition comes with the version of its checkpoint, if it has one. The reply is a
+    /// `BTreeMap<PartitionId, Changes>` of those that the node serves. Needs the capability `HistoryChanges`.
     Changes(BTreeMap<PartitionId, Option<Version>>),
 }
 
@@ -57,7 +64,7 @@ pub(super) fn log_hash(log: &[u8]) -> u32 {
 /// The state of a partition on a node, from before a comparison that the node has answered.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Checkpoint {
-    /// See [`Served`].
+    /// The hash of the partition's last write, as in [`Served`].
     hash: u64,
     /// Unknown if the node cannot tell its changes.
     version: Option<Version>,
@@ -71,7 +78,7 @@ pub(super) type Checkpoints = BTreeMap<PartitionId, Checkpoint>;
 pub(super) struct Comparison {
     /// The checkpoint that holds once the node has answered.
     next: Checkpoint,
-    /// See [`Changes::logs`].
+    /// The hashes of the logs that may have changed, or `None` for all, as in [`Changes::logs`].
     changed: Option<BTreeSet<u32>>,
 }
 
@@ -88,6 +95,7 @@ impl Comparison {
         if moved.is_empty() { None } else { Some(Query::Changes(moved)) }
     }
 
+    /// Decides which logs to compare, given the `hash` of the partition's last write and its `last` checkpoint.
     /// `changes` is the node's reply to [`Comparison::query`], if it has given one for this partition.
     pub(super) fn new(hash: u64, last: Option<Checkpoint>, changes: Option<Changes>) -> Self {
         match (last, changes) {
@@ -135,7 +143,7 @@ impl Rounds {
     }
 
     /// Schedules rounds at growing intervals, because notices of any group may be missing. The repeats find an append
-    /// that was still in flight, and the result of a merge.
+    /// that was still in flight, and the result of the merge after a network split.
     pub(super) fn disturb(&mut self, now: Duration) {
         self.due = self.due.min(now);
         self.interval.reset();

@@ -1,4 +1,5 @@
-//! The mutations of the history protocol.
+//! Switches for mutation testing. Each disables one rule of the history protocol, to prove that the tests detect its
+//! absence.
 
 use crate::mutation::rules;
 

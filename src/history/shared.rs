@@ -1,4 +1,8 @@
 //! The state that all handles of one history on one node share, and its calls to the cache.
+//!
+//! The cache stores each group's messages in a *log*. A *notice* is the broadcast that follows a change of a log. A
+//! *follower* is the task that serves one group's subscribers on this node, and the *checker* is the task that finds
+//! the followers which have missed a notice.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,6 +41,7 @@ pub(super) struct Shared {
     /// Tells the checker that notices of any group may be missing.
     pub(super) disturbed: Notify,
     checker: Mutex<Weak<Checker>>,
+    /// A random ID by which a log recognizes this node's retried appends.
     writer: u64,
     numbers: AtomicU64,
 }
@@ -76,7 +81,8 @@ impl Shared {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Validates a group and a start in it, and returns the tag of its positions.
+    /// Validates a group and a start in it, and returns the tag of its positions: the hash that ties a position to this
+    /// group.
     pub(super) fn check(&self, group: &Group, start: Start) -> Result<Tag, HistoryError> {
         group.check(self.driver.config.max_group_len)?;
         let tag = Tag::of(&self.driver.scope, &self.config.name, group.as_bytes());
@@ -97,6 +103,7 @@ impl Shared {
         name.as_slice().into()
     }
 
+    /// Reads one page of the group's log, from the offset `from`, with retries.
     pub(super) async fn read(&self, group: &Group, from: u64) -> Result<LogPage, CacheError> {
         self.call(group, Action::Read(from)).await
     }
@@ -118,7 +125,8 @@ impl Shared {
                 Ok(Some(false) | None) => tokio::task::yield_now().await,
             }
         };
-        // Without the notice, subscribers would wait for their next check.
+        // Without the notice, subscribers would get the moved messages only after the checker's next periodic
+        // comparison.
         let notice = || broadcast(&self.notice_group(group), &Notice::Check.encode());
         if may_have_moved && !self.driver.is_stopped() && !self.driver.try_broadcast(notice()) {
             let limit = deadline.saturating_sub(self.driver.now());
@@ -127,7 +135,8 @@ impl Shared {
         result
     }
 
-    /// Runs a command, and repeats it after a merge or a transient error until the timeout.
+    /// Runs a command, and repeats it after a transient error until the timeout. If the log must first be merged after
+    /// a network split, runs that merge.
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         group: &Group,

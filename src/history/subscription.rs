@@ -1,4 +1,4 @@
-//! [`HistorySubscription`], a cursor over the feed that a group's local subscribers share.
+//! [`HistorySubscription`], a cursor over the *feed*: the buffer of messages that a group's local subscribers share.
 
 use std::fmt;
 use std::future::poll_fn;

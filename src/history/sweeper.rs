@@ -19,6 +19,7 @@ use crate::cache::{PartitionId, Version};
 /// The shortest interval between two searches.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Searches and merges until the node stops. The interval starts again at its minimum whenever a search finds work.
 pub(super) async fn run(shared: Arc<Shared>) {
     // The last write of each partition when it had nothing to merge.
     let mut clean = BTreeMap::<PartitionId, Version>::new();

@@ -1,4 +1,6 @@
-//! The newest messages of a group on one node, which its subscribers read without a call. Sans-IO.
+//! The newest messages of a group on one node, which its subscribers read without a call to the cache. Sans-IO.
+//!
+//! A *mark* is a position in the group's stored log: an epoch and an offset.
 //!
 //! Invariant: the messages are consecutive in one log, and directly follow `start`.
 
@@ -21,13 +23,13 @@ pub(super) fn cost(payload: &Bytes) -> usize {
 #[derive(Clone, Debug)]
 pub(super) struct Content {
     pub(super) payload: Bytes,
-    /// The first mark of a message that a merge has appended again.
+    /// The first mark of a message that the merge after a network split has appended again.
     pub(super) former: Option<Mark>,
     pub(super) is_removed: bool,
 }
 
 impl Content {
-    /// Creates the content of a message from its publisher's notice.
+    /// Creates the content of a message from its publisher's broadcast.
     pub(super) fn published(payload: Bytes) -> Self {
         Self { payload, former: None, is_removed: false }
     }

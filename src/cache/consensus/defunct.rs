@@ -1,4 +1,8 @@
-//! Agreeing that a group is *defunct*, so that its members may found a successor (see `recovery`).
+//! Agreeing that a cache's Raft group is *defunct*, so that its members may found a successor (see `recovery`).
+//!
+//! A peer has *ended* if it is certainly dead and not just unreachable: it has restarted or closed the cache. A group
+//! is *established* once it has all its initial voters, and *viable* while it is established and not defunct. The
+//! *founders* of a group are the members that must all join before it starts.
 //!
 //! A group is defunct once half of its voters have ended, because no majority is left. Each member judges by the
 //! voters that it has applied, and those may be outdated. The members therefore exchange a [`Defunct`] notice,
@@ -34,9 +38,10 @@ use crate::cache::error::CacheError;
 use crate::cache::replica::Mutation;
 use crate::types::{NodeId, Peer};
 
-/// The ticks without a leader after which a viable member follows its peers' notice. It allows for two elections.
+/// The ticks without a leader after which a viable member accepts its peers' notice that the group is defunct. That is
+/// enough time for two elections.
 const LEADERLESS_TICKS: usize = 50;
-/// The interval at which a defunct member repeats its notice. A peer forgets one while it hears from a leader.
+/// The interval at which a defunct member repeats its notice. A peer forgets a notice while it hears from a leader.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The notice that a group is defunct for every member that has applied no more than `index`.
@@ -56,7 +61,8 @@ pub(super) struct Evidence {
     /// The members that run a release which cannot decode a [`Defunct`] notice. While there is one, a group that
     /// still has a voter is not replaced. `None` until every member has announced its capabilities.
     outdated: Option<Vec<NodeId>>,
-    /// The highest notice. It outlasts its group, for the members that were cut off during the replacement.
+    /// The notice with the highest index. It outlasts its group, for the members that were cut off during the
+    /// replacement.
     notice: Option<Defunct>,
     /// The peers that have been sent the notice on their current link.
     notified: BTreeSet<Peer>,
@@ -75,11 +81,13 @@ impl Evidence {
         self.notice_for(&group.id).is_some_and(|notice| group.applied() <= notice.index)
     }
 
+    /// Makes the notice due for `peer` again, because it may have been lost with the previous link.
     pub(super) fn handle_link_change(&mut self, peer: &Peer) {
         self.notified.remove(peer);
     }
 
-    /// Handles a viable group. If it has replaced the group of the notice, no member is awaited any more.
+    /// Notes that `group` is viable. If it has replaced the group of the notice, founding no longer has to wait for the
+    /// old group's members.
     pub(super) fn handle_viable(&mut self, group: &GroupId) {
         if let Some(notice) = self.notice.as_mut().filter(|notice| notice.group != *group) {
             notice.members.clear();
@@ -275,7 +283,7 @@ impl Consensus {
     pub(super) fn judge_group(&mut self, now: Duration) {
         let Some(group) = self.established().filter(|group| !self.evidence.covers(group)) else { return };
         let is_lost = self.has_lost_majority(group) && !self.rules.breaks(Mutation::LostMajorityIgnored);
-        // The peers may be right although this node knows of later voters: if no other member has that part of
+        // The peers' notice may be right although this node knows of later voters: if no other member has that part of
         // the log, those voters never elect a leader.
         let is_stuck = self.evidence.leaderless_ticks >= LEADERLESS_TICKS
             && !self.rules.breaks(Mutation::LeaderAwaitedForever);

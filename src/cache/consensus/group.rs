@@ -2,6 +2,9 @@
 //! leader, it also manages the group's [`membership`].
 //!
 //! Elections use pre-vote and check-quorum, with timeouts derived from the seed.
+//!
+//! The group decides the *config* of each partition of a cache: its epoch, its primary and the nodes that hold its
+//! replicas. The group is *established* once it has all its initial voters, and decides configs only from then on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,14 +64,15 @@ impl std::fmt::Debug for Group {
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub(super) messages: Vec<(Peer, RaftMessage)>,
-    /// The partitions whose config changed.
+    /// The partitions for which an applied entry has decided a new config: epoch, primary and owners.
     pub(super) decided: BTreeSet<PartitionId>,
     /// True if a snapshot was installed, so that any config may have changed.
     pub(super) restored: bool,
 }
 
 impl Group {
-    /// Starts a group with this node as its only voter, from the inherited configs.
+    /// Starts a group with this node as its only voter, from the configs that it inherits from a group that it
+    /// replaces, if any.
     pub(super) fn found(
         me: &Member,
         id: GroupId,
@@ -180,6 +184,7 @@ impl Group {
         self.raw.raft.term
     }
 
+    /// Returns the number of log entries, remembered senders and configs, for checking that memory stays bounded.
     pub(super) fn footprint(&self) -> usize {
         self.raw.store().len() + self.senders.len() + self.state().configs.len()
     }
@@ -236,7 +241,8 @@ impl Group {
         let _ = self.raw.propose(entry.context.to_vec(), entry.data.to_vec());
     }
 
-    /// For the mutation `DecideAlone`: applies a change locally without consensus.
+    /// For the mutation test `DecideAlone`, which breaks the protocol on purpose: applies a change locally without
+    /// consensus.
     pub(super) fn decide_alone(&mut self, change: Change) -> Option<PartitionId> {
         let partition = change.partition;
         let is_applied = self.raw.mut_store().state.apply_change(change);

@@ -1,5 +1,5 @@
-//! Read leases. A lease is one node's promise to another not to take over any of its partitions for a fixed
-//! time. A primary serves reads only while it holds a lease from every other owner.
+//! Read leases. A lease is one node's promise to another not to take over any of its partitions for a fixed time. A
+//! primary serves reads only while it holds a lease from every other owner (a node with a replica of the partition).
 //!
 //! * **A lease expires at the holder first.** The holder counts from when it sent the request. The grantor
 //!   counts from when it replies, which is later, and adds about an eighth for clock drift. No absolute times
@@ -92,7 +92,8 @@ impl Leases {
         self.next_renewal
     }
 
-    /// Makes the next requests due now, because a link came up or a config was proposed or decided.
+    /// Makes the next requests due now, because a link came up or a change of a partition's owners was proposed or
+    /// decided.
     pub(crate) fn renew_now(&mut self, now: Duration) {
         self.next_renewal = Some(now);
     }

@@ -3,6 +3,9 @@
 //! The library's protobuf encoding is never used on the network. Messages arrive as the types defined here,
 //! are checked for size, range and consistency with the local log, and only then become library messages. Any
 //! message that would make the library panic is dropped.
+//!
+//! The group decides the *config* of each partition: its epoch, primary and owners. A group is *founded* once all of a
+//! set of members have promised to join it, and is *established* once it has all its initial voters.
 
 use bytes::Bytes;
 use raft::StateRole;
@@ -268,12 +271,15 @@ impl RaftMessage {
         Some(message)
     }
 
+    /// Returns true if the number of entries and all terms and indices are within the limits.
     fn is_bounded(&self) -> bool {
         let own = [self.term, self.log_term, self.index, self.commit, self.commit_term, self.reject_hint];
         let entries = self.entries.iter().flat_map(|entry| [entry.term, entry.index]);
         self.entries.len() <= MAX_ENTRIES && own.into_iter().chain(entries).all(|number| number <= MAX_NUMBER)
     }
 
+    /// Returns true if the message is valid for its kind and consistent with the local log, so that it cannot make the
+    /// library panic.
     fn is_sound(&self, raft: &raft::Raft<Log>) -> bool {
         let log = &raft.raft_log;
         let last = log.last_index();

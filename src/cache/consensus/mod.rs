@@ -50,9 +50,9 @@
 //! and any that would make the library panic are dropped.
 //!
 //! # No persistent state
-//! A node that restarts has lost its log and its vote, and returns as a new member with a new Raft ID: a hash
-//! of its node ID, its incarnation and the opening of the cache. The old ID is never used again, so Raft's
-//! requirement that no member forgets a vote still holds.
+//! A node that restarts has lost its log and its vote, and returns as a new member with a new Raft ID: a hash of its
+//! node ID, its incarnation and the *opening* of the cache, a number that changes when the cache is closed and opened
+//! again. The old ID is never used again, so Raft's requirement that no member forgets a vote still holds.
 //!
 //! There are `2 * replicas - 1` voters, so that the group tolerates as many crashes as the data. The other
 //! members are learners. A voter that has left is replaced as soon as a learner is ready, in two single-node
@@ -63,9 +63,14 @@
 //! keep serving meanwhile.
 //!
 //! # Founding a group
-//! Without a disk, a node cannot know by itself whether a group exists. A group is therefore founded only
-//! when the settled view has **at least `expected_nodes`** members, none of them knows of a viable
-//! group, and every one of them has joined the new one:
+//! A group is *established* once it has all its initial voters, *defunct* once half of its voters have *ended*
+//! (restarted or closed the cache), and *viable* while it is established and not defunct. A node's *view* is the set of
+//! nodes that it considers alive, and is *settled* once it is stable and each of them has announced whether it has the
+//! cache open.
+//!
+//! Without a disk, a node cannot know by itself whether a group exists. A group is therefore founded only when the
+//! settled view has **at least `expected_nodes`** members, none of them knows of a viable group, and every one of them
+//! has joined the new one:
 //!
 //! ```text
 //!  lowest member of the view           every other member
@@ -277,8 +282,9 @@ impl Consensus {
         self.active().into_iter().flat_map(Group::voters).cloned().collect()
     }
 
-    /// Returns true if this node's drain must wait: the node is a voter, the group is still passing through two
-    /// voters, or no leader has confirmed the drain. An unaware leader may be promoting this node right now.
+    /// Returns true if this node's drain (its orderly departure) must wait: the node is a voter, the group is still
+    /// passing through two voters, or no leader has confirmed the drain. An unaware leader may be promoting this node
+    /// right now.
     ///
     /// `confirmed` has the peers that know of the drain, each with its applied index when it confirmed that.
     pub(crate) fn needs_me(&self, confirmed: &BTreeMap<Peer, u64>) -> bool {
@@ -348,8 +354,10 @@ impl Consensus {
         self.group.as_ref().filter(|group| !self.is_frozen(group))
     }
 
+    /// Returns true if this node must take no part in `group`, because it does not know the group to be established and
+    /// has promised to join another one.
     fn is_frozen(&self, group: &Group) -> bool {
-        // A notice proves that its group was established.
+        // A notice that the group is defunct proves that it was established.
         !group.state().established
             && self.evidence.notice_for(&group.id).is_none()
             && self.promised.as_ref().is_some_and(|promise| promise.group != group.id)
@@ -498,6 +506,8 @@ impl Consensus {
         self.begin_if_all_joined();
     }
 
+    /// Answers a request to join a new group. Stays silent if `founders` lacks a node that may know of an earlier
+    /// group, or if this node may not replace its own group yet.
     fn handle_found(&mut self, from: &Peer, group: GroupId, founders: Vec<Member>) {
         let valid = group.founder.peer == *from
             && founders.contains(&self.me)
@@ -529,8 +539,8 @@ impl Consensus {
     }
 
     /// Returns true if every founder of the earlier attempts that this node has joined is among `founders` or has
-    /// ended. Any of them may know that an earlier group was established. The founders of a defunct group are
-    /// exempt, because this node knows that of their group already.
+    /// ended. Any of them may know that an earlier group was established. The founders of a defunct group are exempt,
+    /// because this node already knows that their group was established.
     fn includes_earlier_founders(&self, founders: &[Member]) -> bool {
         let includes_all =
             |earlier: &[Member]| earlier.iter().all(|member| self.is_accounted_for(&member.peer, founders));
@@ -555,6 +565,8 @@ impl Consensus {
         }
     }
 
+    /// Starts the group that this node is founding, once every founder has joined and unless a higher promise or a
+    /// viable group has superseded the attempt.
     fn begin_if_all_joined(&mut self) {
         let Some(founding) = &self.founding else { return };
         let all_joined = founding.founders.iter().all(|peer| founding.joined.contains(peer));
@@ -571,8 +583,8 @@ impl Consensus {
     /// Switches to a group that a peer knows to be established. Any promise to another group is void, because
     /// that group cannot have started.
     ///
-    /// If a notice names the group, the peer may only be late to learn that it is defunct. Attempts to replace it
-    /// then go on, and a node that has left it for a successor does not return, as it has forgotten its log.
+    /// If this node has a notice that the group is defunct, the peer may only be late to learn that. Attempts to
+    /// replace it then go on, and a node that has left it for a successor does not return, as it has forgotten its log.
     fn handle_established(&mut self, group: GroupId) {
         let is_doubted = self.evidence.notice_for(&group).is_some();
         if self.is_viable() || (is_doubted && self.group.as_ref().is_some_and(|own| own.id > group)) {
@@ -589,6 +601,8 @@ impl Consensus {
         }
     }
 
+    /// Passes a Raft message to the group `id`. First joins that group if this node has promised to, or if the sender
+    /// knows it to be established while this node has no viable group.
     fn handle_raft(&mut self, from: Member, id: GroupId, established: bool, message: RaftMessage) {
         let own = self.group.as_ref().is_some_and(|group| group.id == id);
         if !own && self.is_viable() {

@@ -1,7 +1,13 @@
-//! Replacing a group that is [`defunct`](super::defunct).
+//! Replacing a Raft group that is [`defunct`](super::defunct): half of its voters are certainly dead, so it can decide
+//! nothing more.
 //!
-//! Its remaining members found a successor by the usual protocol. They keep the old group's state until the
-//! successor has started, because a member that was cut off may know only voters that have since been replaced.
+//! A group decides each partition's *config*: its epoch, its primary and its *owners*, the nodes that hold its
+//! replicas. A group is *established* once it has all its initial voters, and *viable* while it is established and not
+//! defunct. Its *founders* are the members that must all join before it starts.
+//!
+//! The remaining members of a defunct group found a successor by the usual protocol. They keep the old group's state
+//! until the successor has started, because a member that was cut off may know only voters that have since been
+//! replaced.
 //!
 //! # Invariants
 //! * The successor *inherits* the newest config of each partition that any founder knows. An owner learns a config
@@ -50,6 +56,7 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
+    /// Records that `group` is established. If another one was before, `group` has replaced it.
     pub(super) fn note_established(&mut self, group: &GroupId) {
         if self.established.as_ref() == Some(group) {
             return;
@@ -80,8 +87,8 @@ impl Recovery {
 }
 
 impl Consensus {
-    /// Returns true between leaving one group and learning the state of its successor. The applied index
-    /// then says nothing about this node's earlier takeovers.
+    /// Returns true between leaving one group and learning the state of its successor. The node grants no read lease
+    /// then, because its applied index says nothing about its earlier takeovers.
     pub(crate) fn is_between_groups(&self) -> bool {
         if self.is_established() {
             return false;
@@ -108,7 +115,8 @@ impl Consensus {
         }
     }
 
-    /// Returns true, once, when a group that has replaced an earlier one is established here.
+    /// Returns true, once, when a group that has replaced an earlier one is established here. The caller must then
+    /// check each replica's config against the new group.
     pub(crate) fn take_replaced(&mut self) -> bool {
         if !self.recovery.replaced || !self.is_viable() {
             return false;

@@ -1,7 +1,12 @@
-//! Read-modify-write commands, which the primary of a set evaluates in one step.
+//! Read-modify-write commands, which a partition's primary evaluates in one step. They need a *set*: a table with one
+//! record per key.
 //!
-//! They are planned against a store that reflects every earlier write of the partition. A failed comparison
-//! still logs an entry, so the record that it reports is as durable as an acknowledged write.
+//! They are *planned*, that is, translated into log entries, against a store that reflects every earlier write of the
+//! partition. A failed comparison still logs an entry, so the record that it reports is as durable as an acknowledged
+//! write.
+//!
+//! A record's *stored form* differs from its *user form* only in a cache that is partitioned by another field than the
+//! key: its key field then includes the partition value (see `scope`).
 
 use std::time::Duration;
 
@@ -87,6 +92,8 @@ impl CompareAndSet {
         self.key.wire_len() + self.expected.iter().chain(&self.new).map(Record::encoded_len).sum::<usize>()
     }
 
+    /// Plans the put or the delete if the key's record equals `expected`, and otherwise a no-op that reports the
+    /// record.
     pub(super) fn plan(&self, store: &Store, config: &CacheConfig, now: Duration) -> Plan {
         let previous = self.key.find(store, config).pop();
         let current = previous.clone().map(|record| scope::user_form(record, config));
@@ -122,6 +129,7 @@ impl Increment {
         })
     }
 
+    /// Plans the put of the incremented record. Fails if the field is no integer or the result leaves `range`.
     pub(super) fn plan(
         &self,
         store: &Store,

@@ -42,10 +42,11 @@ pub(crate) enum Command {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum ReadCommand {
     Basic(ReadOp),
-    /// Returns the `Records` of a key and a partition value.
+    /// Returns the `Records` of a key and a partition value: the value of the field by which the cache is partitioned.
     Get(Box<Key>),
     /// Returns the number of matching records, or of all, as the only binding.
     Count(Option<RecordPattern>),
+    /// Reads the next page of a pattern match, by cursor.
     Page(Box<Page>),
     /// The [`LeaseAction::Acquire`] of release 0.1.1, which also renews. It responds with `Written` if `holder` has
     /// the lease, and otherwise with the key's `Records`.
@@ -58,6 +59,7 @@ pub(crate) enum ReadCommand {
         key: Box<Key>,
         holder: u64,
     },
+    /// Acquires, renews or releases the lease under which one caller of `get_or_load` loads a key.
     Lease(Box<LeaseRequest>),
     /// [`ReadOp::Get`] with a valid key, and sent as that operation. Having no encoding of its own, this
     /// variant must stay last.
@@ -73,8 +75,11 @@ pub(crate) enum WriteCommand {
     Delete(Vec<Key>),
     CompareAndSet(Box<CompareAndSet>),
     Increment(Box<Increment>),
+    /// Changes the time to live of a key's records.
     Touch(Box<Touch>),
+    /// Reads, appends to, edits or merges the message log of one group of a history.
     Log(Box<LogCommand>),
+    /// Stores the record that `get_or_load` has loaded.
     Fill(Box<Fill>),
 }
 
@@ -85,8 +90,8 @@ pub(crate) struct Plan {
     pub(crate) writes: SmallVec<[Write; 1]>,
     /// The result, or `None` for that of [`WriteCommand::outcome`].
     pub(crate) outcome: Option<Outcome>,
-    /// The messages that a merge of logs has moved or lost. The primary counts them in its metrics, because the
-    /// response to the caller can be lost.
+    /// The numbers of history messages that the merge after a network split has appended again or lost. The primary
+    /// counts them in its metrics, because the response to the caller can be lost.
     pub(crate) tally: Tally,
 }
 
@@ -168,7 +173,8 @@ impl Command {
         match self {
             Command::Read(_)
             | Command::Write(WriteCommand::Delete(_) | WriteCommand::Touch(_) | WriteCommand::Log(_)) => true,
-            // A repeated fill changes nothing: the same primary finds the record, and another one rejects the fence.
+            // A repeated fill changes nothing: the same primary finds the record, and another primary rejects the
+            // fence, the token that was issued with the lease to load the key.
             Command::Write(WriteCommand::Fill(fill)) => fill.fence.is_some(),
             Command::Write(WriteCommand::Basic(write)) => write.is_idempotent(config),
             // A repeated comparison would fail against its own result, and report that nothing changed.
@@ -297,7 +303,7 @@ impl WriteCommand {
         match self {
             WriteCommand::Basic(WriteOp::Put(records)) => records,
             WriteCommand::Basic(_) | WriteCommand::Delete(_) | WriteCommand::Touch(_) => &[],
-            // A log is limited by its retention and by eviction, not by the partition's capacity.
+            // A history's message log is limited by its retention and by eviction, not by the partition's capacity.
             WriteCommand::Log(_) => &[],
             WriteCommand::CompareAndSet(swap) => swap.new.as_slice(),
             WriteCommand::Fill(fill) => fill.swap.new.as_slice(),

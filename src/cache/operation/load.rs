@@ -1,5 +1,9 @@
 //! The commands of `get_or_load`: the lease under which a caller loads a key, and the write of its result.
 //!
+//! The primary grants a key's *lease* to one caller at a time, so that the others wait for that load instead of
+//! repeating it. With the lease comes a *fence*: a number that becomes invalid when the key is written. The primary
+//! stores the loaded record only under a valid fence, so a slow load cannot undo a later write or delete.
+//!
 //! Release 0.1.1 has neither fences nor reports of failed loads. A primary of that release gets its own commands
 //! instead; see [`Command::without_fences`].
 
@@ -58,6 +62,7 @@ pub(crate) struct LeaseStatus {
 }
 
 impl LeaseStatus {
+    /// Encodes the status as one row of `Bindings`, so that the response needs no new wire type.
     pub(crate) fn to_outcome(self) -> Outcome {
         let nanos = |ago: Option<Duration>| ago.and_then(|ago| i64::try_from(ago.as_nanos()).ok());
         let fence = self.fence.map(u64::cast_signed);
@@ -93,12 +98,14 @@ impl LeaseStatus {
 /// current `Records`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Fill {
-    /// Expects no record. The primary removes the new one if the fence is not valid.
+    /// A comparison that expects no record. The primary clears `swap.new` before planning if the fence is not valid.
     pub(crate) swap: CompareAndSet,
     pub(crate) fence: Option<u64>,
 }
 
 impl Fill {
+    /// Plans the put, with the record marked as loaded. If the primary has rejected the fence, only reports the key's
+    /// current records.
     pub(super) fn plan(&self, store: &Store, config: &CacheConfig, now: Duration) -> Plan {
         if self.swap.new.is_some() {
             let mut plan = self.swap.plan(store, config, now);

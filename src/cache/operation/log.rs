@@ -1,5 +1,15 @@
 //! The commands that keep bounded, append-only logs in a cache. Message history is built on them.
 //!
+//! Terms:
+//! * An *epoch* of a log is a random ID for the messages that one primary appends in succession, its *segment*. It
+//!   differs from the *partition's epoch*, which is a primary's term of office.
+//! * A *mark* is the position of a message: its epoch and its offset.
+//! * The *head* is the record that lists a log's segments and retained offsets, its *extent*. The *archive* holds the
+//!   segments that do not fit in the head.
+//! * A *writer* is a node that appends. An *edit* removes one message or clears the log.
+//! * After a network split, a log can have several heads. The *winner* is the one that the log continues from, and a
+//!   *merge* appends the messages of the *losers* to it.
+//!
 //! All records of a log are in the partition of its name:
 //!
 //! | key | value | lifetime |
@@ -14,7 +24,7 @@
 //! | chunk of the [`archive`], by its last epoch | earlier segments of the [`Extent`] | `max_age` |
 //! | head, by the partition's epoch | the [`Extent`] | `max_age` plus [`HEAD_TTL`], or until it is replaced |
 //!
-//! A [pinned] copy of a message, a head or a writer's record is one that no later write replaces.
+//! A [pinned] copy of a message, a head or a writer's record has a key of its own, so that no later write replaces it.
 //!
 //! # Invariants
 //! * **A mark names one message.** An append opens a new epoch unless the head was written in the partition's
@@ -118,13 +128,14 @@ pub(crate) struct LogCommand {
     #[serde(skip)]
     pub(crate) in_minority: Option<PartitionId>,
     /// True if the primary answers reads despite `in_minority`: its side is half of the nodes, or the loss policy has
-    /// stopped waiting for the others.
+    /// stopped waiting for the absent nodes.
     #[serde(skip)]
     pub(crate) stands_alone: bool,
-    /// True if every participant runs a release that keeps both sides' messages after a split.
+    /// True if every node with the cache open runs a release after 0.1.1, and so keeps both sides' messages after a
+    /// split.
     #[serde(skip)]
     pub(crate) keeps_both: bool,
-    /// True if every participant also knows [`Action::Edit`] and its tombstones.
+    /// True if every such node also knows [`Action::Edit`] and its tombstones.
     #[serde(skip)]
     pub(crate) knows_edits: bool,
 }
@@ -306,7 +317,7 @@ fn decode<T: DeserializeOwned>(term: &Term) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Returns the key of a copy of the record at `key`. It starts with `key`, and is different for each mark.
+/// Returns the key for a pinned copy of the record at `key`. It starts with `key`, and is different for each mark.
 fn pinned(key: &Term, mark: Mark) -> Term {
     let Term::Bytes(key) = key else { return key.clone() };
     Term::Bytes(postcard::to_extend(&mark, key.to_vec()).unwrap_or_default().into())
@@ -337,7 +348,7 @@ pub(crate) fn changed_logs(store: &mut Store, since: Option<&Version>) -> Option
     Some(logs.into_iter().map(Bytes::copy_from_slice).collect())
 }
 
-/// Returns `true` if a log has several heads.
+/// Returns `true` if a log has several heads, as after a network split.
 #[cfg(feature = "history")]
 pub(crate) fn is_forked(store: &Store, log: &Bytes) -> bool {
     let command = LogCommand::new(log.clone(), 0, Action::Read(0));
@@ -458,11 +469,12 @@ impl<'a> Planner<'a> {
         self.merges() && (!heads.losers.is_empty() || (heads.keys.len() > 1 && is_edited()))
     }
 
+    /// Returns `true` if `head` carries edits, and every node knows how to merge them.
     fn is_edited(&self, head: &Head) -> bool {
         self.command.knows_edits && head.edits().is_some()
     }
 
-    /// Returns the time since a record was first written.
+    /// Returns the time since a record was first written, given the `deadline` that was then `lifetime` away.
     fn age(&self, deadline: Duration, lifetime: Duration) -> Duration {
         self.now.saturating_add(lifetime).saturating_sub(deadline)
     }
@@ -552,7 +564,8 @@ impl<'a> Planner<'a> {
         Heads { winner, losers, keys }
     }
 
-    /// Prepares the winner for changes by this primary.
+    /// Prepares the winner for changes by this primary: a segment from another epoch of the partition may not be
+    /// extended, and the head gets the format that every node understands.
     fn prepare(&self, head: &mut Head) {
         head.owns_segment &= head.written_in == self.command.serving;
         if self.command.keeps_both {

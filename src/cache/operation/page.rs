@@ -1,7 +1,7 @@
 //! One step of a pattern match that is read by cursor.
 //!
-//! A page covers a bounded range of the partition, however few records in it match, which bounds both the
-//! response and the time for which the shard is locked. The replica keeps no state between pages, so any
+//! A page covers a bounded range of the partition, however few records in it match, which bounds both the response and
+//! the time for which the node holds the lock on the partition's data. The replica keeps no state between pages, so any
 //! replica can continue a cursor.
 
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,7 @@
 //! The identity of a key in a cache that is partitioned by another field.
 //!
+//! A record's *partition value*, or *scope*, is the value of that field. A *set* is a table with one record per key.
+//!
 //! There a record is identified by its key and its partition value, but a store has one slot per key, and
 //! several partition values share a partition. Reads and deletes therefore select by both.
 //!
@@ -171,7 +173,7 @@ pub(crate) fn user_form(record: Record, config: &CacheConfig) -> Record {
     }
 }
 
-/// Converts the key and the record of a conflict into their user forms.
+/// Converts the key and the record of a write that has lost in the merge after a network split into their user forms.
 pub(crate) fn restore_loser(loser: &mut Loser, config: &CacheConfig) {
     if has_stored_form(config)
         && let Some((key, _)) = loser.key.as_ref().and_then(split)

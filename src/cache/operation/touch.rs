@@ -33,6 +33,8 @@ impl Touch {
         self.key.check(config, partition)
     }
 
+    /// Plans a put of each of the key's records with the new deadline. The records keep their marks: the flags that
+    /// tell a merge about loaded records and counters.
     pub(super) fn plan(&self, store: &Store, config: &CacheConfig, now: Duration) -> Plan {
         let records = self.key.find(store, config);
         let deadline = self.ttl.map(|ttl| now.saturating_add(ttl));

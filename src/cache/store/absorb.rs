@@ -1,4 +1,8 @@
-//! The changes to the slots: writes and entries, which are last-writer-wins by version, and expiry.
+//! Applies writes, entries and expiry to the slots, each of which holds the state of one key. Conflicts are resolved by
+//! last-writer-wins on versions.
+//!
+//! A *set* is a table with one record per key, and a *bag* one with several. To *absorb* an entry (a versioned put or
+//! delete) is to apply it unless a higher version overrides it.
 //!
 //! A write is validated completely before it changes anything. Records are never decoded here.
 
@@ -189,6 +193,8 @@ impl Store {
         removed
     }
 
+    /// Returns `true` if the latest delete of everything covers `version`, so that a write with that version is
+    /// ignored.
     fn is_below_floor(&self, version: &Version) -> bool {
         self.floor.as_ref() >= Some(version)
     }
@@ -213,7 +219,8 @@ impl Store {
                 (self.slots.insert(slot, version), Deadline::NEVER, 0)
             }
         };
-        // A later deadline needs no entry, because the existing one is renewed when it is due.
+        // A later deadline needs no new entry in `deadlines`, because the key's existing entry is renewed when it is
+        // due.
         if deadline < previous_deadline {
             self.deadlines.push_in_set(id, deadline);
             self.deadlines.limit_stale(&self.slots, &self.ledger);
@@ -303,7 +310,8 @@ impl Store {
         self.purge_queue.limit_stale(&self.slots, self.ledger.tombstones());
     }
 
-    /// Must precede a write to `key`, or to one `record` of it, so that a minority knows which tombstones to keep.
+    /// Must precede a write to `key`, or to one `record` of it. On the minority side of a network split, it notes that
+    /// the write replaces state which the other side may have, so that a tombstone of the key is kept until the merge.
     #[inline]
     fn note_overwrite(&mut self, key: &[u8], record: Option<&Record>) {
         if let Some(spared) = &mut self.spared
@@ -313,7 +321,8 @@ impl Store {
         }
     }
 
-    /// Must accompany each change to the record of a set's encoded `key`, so that the journal is complete.
+    /// Adds a set's encoded `key` to the journal of recently changed keys, if there is one. Must accompany each change
+    /// to the key's record, or `changed_keys` would miss it.
     #[inline]
     fn note_change(&mut self, key: &[u8]) {
         if let Some(journal) = &mut self.journal

@@ -1,6 +1,9 @@
 //! The records and tombstones of one key in a bag: the versions of each distinct record, plus optional
 //! tombstones for the whole key and for individual records.
 //!
+//! A *bag* is a table with several records per key. An *instance* is one put of a record, identified by its version.
+//! The table kind `Bag` keeps only the latest instance of equal records, and `DuplicateBag` keeps them all.
+//!
 //! # Invariants
 //! * Every live version is higher than the tombstones that cover it.
 //! * The live versions of a record are strictly ascending. Only a `DuplicateBag` has more than one.
@@ -173,7 +176,8 @@ impl Bag {
     }
 
     fn outcome_of_delete(&self, record: &Record, version: &Version, table: Table) -> Outcome {
-        // A later put of the record overrides the delete. In a `DuplicateBag`, the delete still removes older instances.
+        // A later put of the record overrides the delete. In a `DuplicateBag`, the delete still removes older
+        // instances.
         if table != Table::DuplicateBag
             && let Some(put) = self.records.get(record).and_then(Instances::latest)
             && put > version

@@ -1,11 +1,15 @@
-//! Counters in a merge: one that has restarted from zero is added to the record that it could not see.
+//! Counters in the merge after a network split: a counter that has restarted from zero on this side is added to the
+//! other side's count.
 //!
 //! A majority that has no owner of a partition continues it empty. Its increments then create their records anew, and
 //! would override the counts from before the split.
 //!
+//! A field of a record is *marked* if only increments have led it from zero to its value. A replica's *history* is the
+//! sequence of writes in its log.
+//!
 //! # Invariants
-//! * A [marked](Marks::counters) field is the sum of increments in this replica's history, and that history has no other
-//!   write to its key. An entry that a merge adopts therefore loses the mark.
+//! * A [marked](Marks::counters) field is the sum of increments in this replica's history, and that history has no
+//!   other write to its key. An entry that a merge adopts therefore loses the mark.
 //! * An entry that is older than the whole history contains none of those increments.
 //! * The sum has no mark, so a second replica of the other side adds nothing.
 
@@ -20,7 +24,9 @@ impl Store {
         fields.zip(0..Marks::MAX_COUNTERS).map(|(field, bit)| (field, 1 << bit))
     }
 
-    /// Returns the marks that result from incrementing `record`, which is its key's record or the initial one.
+    /// Returns the marks for the result of incrementing `record`, which is the key's stored record or else the
+    /// increment's initial record. If the key has never been written, the fields that start at zero are marked.
+    /// Otherwise the stored counter marks stay.
     pub(crate) fn marks_after_increment(&self, record: &Record) -> Marks {
         let may_have_been_written = self.slot_of(record).is_some()
             || self.floor.is_some()
@@ -32,8 +38,8 @@ impl Store {
         Marks::new(false, zeros.map(|(_, bit)| bit).sum())
     }
 
-    /// Takes each record that this replica's counters must be added to out of another replica's `entries`, and clears the
-    /// counter marks of the remaining records.
+    /// Takes each record that this replica's counters must be added to out of another replica's `entries`, and clears
+    /// the counter marks of the remaining records.
     ///
     /// Returns each sum, paired with the conflict that would be reported by mistake if its entry were offered again.
     pub(crate) fn add_counters(&self, entries: &mut Vec<Entry>) -> Vec<(Record, Loser)> {

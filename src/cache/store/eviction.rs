@@ -11,8 +11,8 @@
 //! other partitions.
 //!
 //! Only the primary visits the queues. A key's *mark* holds its use count and its queue. The primary and its backups
-//! report changed marks to each other, so that each knows the keys in use on any of them. On a backup, a key of the main
-//! queue stays in the small one, and moves when it reaches the end after a takeover.
+//! report changed marks to each other, so that each knows the keys in use on any of them. On a backup, a key of the
+//! main queue stays in the small one, and moves when it reaches the end after a takeover.
 //!
 //! Invariant: a slot ID is in at most one queue, and exactly then marked as [`QUEUED`]. The ID of a deleted
 //! key stays queued until it reaches the end or is reused.
@@ -76,7 +76,7 @@ pub(super) struct Policy {
     ghost: Vec<u16>,
     /// The victims of the last plan. They are queued again if their delete was not applied.
     planned: Vec<SlotId>,
-    /// Zero only if no mark is [`UNREPORTED`], which saves the search for one.
+    /// A summary of all marks: zero only if none is [`UNREPORTED`], which saves the search for one.
     summary: Mark,
     /// The slot at which the search for unreported marks continues.
     report_hand: SlotId,
@@ -170,7 +170,7 @@ impl Policy {
         }
     }
 
-    /// Follows a compaction that has left this many `slots`.
+    /// Updates the slot IDs in the marks and the queues after a compaction that has left this many `slots`.
     pub(super) fn renumber(&mut self, renumbering: &Renumbering, slots: usize) {
         let old = std::mem::replace(&mut self.marks, vec![Mark::default(); slots]);
         for (mut id, mark) in (0..).zip(old) {
@@ -261,7 +261,8 @@ impl Policy {
 
 // The exchange of marks between replicas.
 impl Policy {
-    /// Returns about `max_bytes` of the unreported marks, and at least one. The next call continues with the rest.
+    /// Returns the keys whose marks the other replicas have not been told, with those marks: about `max_bytes` of them,
+    /// and at least one. The next call continues with the rest.
     pub(super) fn take_uses(&mut self, slots: &Slots, max_bytes: usize) -> Vec<KeyUse> {
         let mut uses = Vec::new();
         if self.summary.get() == 0 {
@@ -289,7 +290,7 @@ impl Policy {
         uses
     }
 
-    /// Makes the mark of every key in use unreported.
+    /// Makes the mark of every key in use unreported, so that a new receiver of the reports learns all of them.
     pub(super) fn repeat_reports(&self) {
         for (id, mark) in (0..).zip(&self.marks) {
             if mark.get() & (USES | MAIN) != 0 {
@@ -300,8 +301,9 @@ impl Policy {
 
     /// Adopts the mark that another replica has reported for a key.
     ///
-    /// A primary only raises its marks, and passes that on. A backup also lowers them, unless it has uses to report.
-    /// Its next read of the key is then a change again, and so reaches the primary.
+    /// A primary only raises its marks, and reports a raised one to the backups. A backup also lowers its mark, unless
+    /// it has uses to report. The backup's next read of the key then changes the mark again, and so is reported to the
+    /// primary.
     pub(super) fn adopt_mark(&self, id: SlotId, theirs: u8, is_primary: bool) {
         let ours = self.mark(id);
         let most_uses = (ours & USES).max(theirs & USES);

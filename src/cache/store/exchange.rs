@@ -6,8 +6,12 @@
 //!   and then overridden.
 //! * The surviving replica's own writes since the divergence win whatever their versions, and so do the deletes whose
 //!   tombstones it has purged ([`Store::plan_adoption`]).
-//! * Beside a node of release 0.1.1 or earlier, versions alone decide, and one replica is discarded if the other has
-//!   purged tombstones that it has not seen ([`Store::merge_plan`]).
+//! * While a node of release 0.1.1 or earlier takes part, versions alone decide, and one replica is discarded if the
+//!   other has purged tombstones that it has not seen ([`Store::merge_plan`]).
+//!
+//! An *entry* is a versioned put or delete, and a *slot* is the state of one key. A *set* is a table with one record
+//! per key, and a *bag* one with several. A *lineage* lists a replica's epochs, each with its *base*: the last write
+//! before that epoch. `common` is the last write that both replicas share.
 
 use std::time::Duration;
 
@@ -328,8 +332,8 @@ impl Store {
         Ok((Write::Merge(taken), losers))
     }
 
-    /// Returns the version of a purged delete that may have removed `record`, unless its key was written since.
-    /// Without [complete knowledge](Store::knows_deletes_after), that is an upper bound.
+    /// Returns the version of a purged delete that may have removed `record`, unless its key was written since. Without
+    /// [complete knowledge](Store::knows_deletes_after), the result is the last applied write, as an upper bound.
     pub(super) fn purged_delete(&self, record: &Record, common: Option<&Version>) -> Option<Version> {
         let key = encoded_field(record.encoded(), self.key_field)?;
         if self.table.is_set() && self.slots.find(key).is_some() {
@@ -438,7 +442,8 @@ impl Store {
         }
     }
 
-    /// Returns the slot's records up to and including the version `delete`, which a delete at that version would remove.
+    /// Returns the slot's records up to and including the version `delete`, which a delete at that version would
+    /// remove.
     fn records_through(&self, slot: &Slot, delete: &Version) -> impl Iterator<Item = Loser> {
         let removed = slot.live().filter(move |(_, version)| version <= delete);
         removed.map(move |(record, version)| {
@@ -447,8 +452,8 @@ impl Store {
         })
     }
 
-    /// Returns the record or tombstone that the put of `record` at the version `put` would replace in a set, unless that
-    /// loses nothing.
+    /// Returns the record or tombstone that the put of `record` at the version `put` would replace in a set, unless
+    /// that loses nothing.
     fn replaced(&self, slot: &Slot, record: &Record, put: &Version) -> Option<Loser> {
         let stamp = slot.stamp()?;
         if slot.has_effect_of(record) {

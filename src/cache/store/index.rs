@@ -1,4 +1,5 @@
-//! The slots of a store: a slab, with a hash index for lookups and an ordered index for scans.
+//! The slots of a store, each of which is the state of one key: a slab, with a hash index for lookups and an ordered
+//! index for scans.
 //!
 //! Both indexes hold only 4-byte slot IDs and read the keys from the slots, so a key is stored once, inside
 //! its record. An ID is stable until [`Slots::compact`]. The hash index is never iterated in a way that affects
@@ -97,6 +98,8 @@ impl Slots {
         slot.decode_key(self.key_field)
     }
 
+    /// Returns bytes that begin with the encoded key of a slot. That suffices for a comparison, and saves finding the
+    /// key's end.
     #[inline]
     fn key_onwards(&self, id: SlotId) -> &[u8] {
         self.at(id).map_or(&[], |slot| slot.key_onwards(self.key_field))
@@ -156,6 +159,7 @@ impl Slots {
         records.into_iter().flatten().map(|(record, version)| (record, version))
     }
 
+    /// Discards the copies that `lend` has cached for a slot, because the slot changes.
     fn drop_unpacked(&mut self, id: SlotId) {
         if let Some(cells) = self.unpacked.get_mut() {
             cells.resize_with(self.slab.len(), Unpacked::new);

@@ -1,7 +1,8 @@
-//! The keys of a set that have changed recently, so that a reader of many keys need not compare them all.
+//! The recently changed keys of a set (a table with one record per key), so that a reader of many keys need not compare
+//! them all. Message history uses it to find the groups that have been written.
 //!
-//! A journal covers the byte-string keys with one prefix. It starts when a reader first asks for changes, and ends
-//! with the epoch, an eviction or a delete of everything. Within an epoch, a sequence number names the same write on every
+//! A journal covers the byte-string keys with one prefix. It starts when a reader first asks for changes, and ends with
+//! the epoch, an eviction or a delete of everything. Within an epoch, a sequence number names the same write on every
 //! node.
 //!
 //! Invariant: each covered key whose record was put, deleted or expired at or after the sequence number `first` has an
@@ -38,7 +39,8 @@ impl Journal {
         self.prefix
     }
 
-    /// Returns the keys that may have changed since the write `since`, or `None` if the journal does not reach back to it.
+    /// Returns the keys that may have changed since the write `since`, or `None` if the journal does not reach back to
+    /// it.
     pub(super) fn changed_since(&self, since: u64) -> Option<impl Iterator<Item = &[u8]>> {
         if since < self.first {
             return None;

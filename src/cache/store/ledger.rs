@@ -1,6 +1,6 @@
 //! The size accounting of a store, and the digest of its contents.
 //!
-//! The counters are updated with every change and must always equal a recount of the slots.
+//! The counters are updated with every change and must always equal a recount of the store's records and tombstones.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,4 +1,5 @@
-//! Loaded records in a merge: none that a side has stored since the divergence survives.
+//! Loaded records in the merge after a network split. A record is *loaded* if `get_or_load` has stored it as a copy of
+//! a row in the application's source of data. None that a side has stored since the sides diverged survives the merge.
 //!
 //! The other side may have invalidated the row, and a delete by pattern leaves no tombstone for an absent key. A loaded
 //! record may also have replaced a tombstone, so it becomes a delete instead of just being left out.
@@ -9,7 +10,7 @@ use crate::cache::term::Term;
 use crate::cache::version::Version;
 
 impl Store {
-    /// Returns the keys of the records that were loaded after the write `common`.
+    /// Returns the keys of the records that were loaded after `common`, the last write that both sides share.
     pub(crate) fn loaded_after(&self, common: Option<&Version>) -> Vec<Term> {
         let is_new = |slot: &&Slot| match slot {
             Slot::Live { marks, stamp, .. } => {

@@ -1,4 +1,7 @@
 //! A store's position in the replication log, and the rule that the log is applied strictly in order.
+//!
+//! The *lineage* lists the epochs that the store has opened, each with its *base*: the last write before that epoch.
+//! The newest one is the *open* epoch.
 
 use std::cmp::Ordering;
 
@@ -71,7 +74,8 @@ impl LogPosition {
         }
     }
 
-    /// Places the write with `version`. Fails if it belongs to another epoch than the open one, or follows a gap.
+    /// Returns whether the write with `version` is the next one or has been applied already. Fails if it belongs to
+    /// another epoch than the open one, or follows a gap.
     #[inline]
     pub(super) fn order_of(&self, version: &Version) -> Result<Order, ApplyError> {
         match self.lineage.epoch() {

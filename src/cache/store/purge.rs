@@ -1,4 +1,9 @@
 //! The purging of tombstones, in the order of their arrival.
+//!
+//! A tombstone may be purged only once every *owner* (a node with a replica of the partition) has it: `all_have` is the
+//! last write that all owners have applied. A *slot* is the state of one key. A *set* is a table with one record per
+//! key, and a *bag* one with several. A *merge* reconciles the two sides of a network split, and needs tombstones to
+//! keep deleted records from returning.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,7 +28,7 @@ pub(super) struct BagTombstone {
 /// The arrival time of an eviction's tombstone, whose age does not matter.
 const EVICTED: u64 = u64::MAX;
 
-/// Tombstones that no owner needs may take a partition's size limit divided by this.
+/// Tombstones that all owners have may take at most a partition's size limit divided by this number.
 pub(crate) const TOMBSTONE_DIVISOR: u64 = 8;
 
 /// The bytes of tombstones that a cache keeps for `tombstone_ttl` although no owner needs them, over all partitions.
@@ -110,7 +115,7 @@ impl QueuedTombstone {
         is_old && self.arrived <= *all_have
     }
 
-    /// Returns `true` if a minority must keep the tombstone for the merge.
+    /// Returns `true` if this replica, on the minority side of a split, must keep the tombstone until the merge.
     pub(super) fn is_spared_by(&self, spared: &Spared, slots: &Slots) -> bool {
         if self.is_eviction() {
             return false;
@@ -221,8 +226,8 @@ impl PurgeQueue {
         }
     }
 
-    /// Removes the first entry if it is stale, or if its tombstone has outlived `ttl` and every owner has it. `all_have` is
-    /// the last write that all owners have applied. Call [`PurgeQueue::shrink`] after the last removal.
+    /// Removes the first entry if it is stale, or if its tombstone has outlived `ttl` and every owner has it.
+    /// `all_have` is the last write that all owners have applied. Call [`PurgeQueue::shrink`] after the last removal.
     pub(super) fn pop_due(
         &mut self,
         slots: &Slots,
@@ -271,7 +276,7 @@ impl PurgeQueue {
         }
     }
 
-    /// Frees unused memory. It must follow the removal of entries other than evictions, which outdates `skipped`.
+    /// Frees unused memory. Also resets `skipped`, so it must follow any removal of entries except by `pop_eviction`.
     pub(super) fn shrink(&mut self) {
         self.skipped = 0;
         if self.queue.capacity() > 4 * self.queue.len() {

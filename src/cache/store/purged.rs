@@ -1,6 +1,7 @@
 //! The deletes whose tombstones a store has purged: a high watermark, and their keys while a node is missing.
 //!
-//! A merge needs the keys to tell a key that is new on the other side from one that this side has deleted.
+//! The merge after a network split needs the keys to tell a key that is new on the other side from one that this side
+//! has deleted.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +66,8 @@ impl PurgedDeletes {
         self.remembered.as_ref()?.keys.as_ref()
     }
 
-    /// Returns `true` if every delete after `common` still has its tombstone or is remembered.
+    /// Returns `true` if every delete after `common`, the last write shared with the other side, still has its
+    /// tombstone or has its key remembered.
     pub(super) fn knows_deletes_after(&self, common: Option<&Version>) -> bool {
         let covers =
             |remembered: &Remembered| remembered.keys.is_some() && remembered.since.as_ref() <= common;
@@ -77,7 +79,8 @@ impl PurgedDeletes {
         self.keys()?.get(&KeyHash::of(key)).map(Stamp::version)
     }
 
-    /// Starts or continues to remember keys. After an overflow, it starts again only when `absence` changes.
+    /// Starts or continues to remember keys. After there were too many keys, it starts again only when `absence`
+    /// changes, that is, when another node goes missing.
     pub(super) fn remember_keys(&mut self, absence: u64) {
         match &mut self.remembered {
             Some(remembered) if remembered.keys.is_some() || remembered.absence == absence => {
@@ -94,7 +97,8 @@ impl PurgedDeletes {
         self.remembered = None;
     }
 
-    /// Remembers the delete of a key, in a store that has this many `records`.
+    /// Remembers the delete of a key, in a store that has this many `records`. At the limit, it forgets all keys
+    /// instead, which bounds the memory.
     pub(super) fn record_key(&mut self, key: KeyHash, version: &Version, records: u64, epochs: &mut Epochs) {
         let Some(remembered) = &mut self.remembered else { return };
         let Some(keys) = &mut remembered.keys else { return };

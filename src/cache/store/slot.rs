@@ -1,5 +1,8 @@
 //! The state of one key.
 //!
+//! A *set* is a table with one record per key, and a *bag* one with several. To *absorb* an entry (a versioned put or
+//! delete) is to apply it unless a higher version overrides it.
+//!
 //! A set's key is a last-writer-wins register that holds a record or a tombstone. A bag's key holds a [`Bag`].
 //! A slot takes 40 bytes, and points to the encoding that its record shares with the log. Every change is
 //! reported to the store's [`Ledger`].
@@ -30,7 +33,8 @@ impl Change {
 /// The state of one key.
 #[derive(Clone, Debug)]
 pub(super) enum Slot {
-    /// A set's record. Only its [entry](Slot::entries) carries the `marks`.
+    /// A set's record. The `marks` are flags for a merge: whether `get_or_load` has stored the record, and which fields
+    /// are counters. Reads omit them, and only the record's [entry](Slot::entries) carries them.
     Live { record: Arc<[u8]>, stamp: Stamp, deadline: Deadline, marks: Marks },
     /// A set's tombstone. `serial` identifies its entry in the purge queue.
     Deleted { key: Arc<[u8]>, stamp: Stamp, serial: u32 },
@@ -146,8 +150,8 @@ impl Slot {
             || self.bag().is_some_and(|bag| bag.versions().any(|held| held <= version))
     }
 
-    /// Returns `true` if a concurrent write of `record` loses nothing to this slot. That never holds for counters:
-    /// even if they are equal, each lacks the other's increments.
+    /// Returns `true` if the slot holds a record equal to `record`, so that a concurrent put of `record` is no
+    /// conflict. That never holds for counters: even if they are equal, each lacks the other's increments.
     pub(super) fn has_effect_of(&self, record: &Record) -> bool {
         matches!(self, Slot::Live { marks, .. } if marks.counters() == 0)
             && self.record().as_ref() == Some(record)

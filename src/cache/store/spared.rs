@@ -1,5 +1,5 @@
-//! The tombstones that a minority keeps beyond `tombstone_ttl`: those that cover a record which the other side of the
-//! split may still have. Without them, the merge would restore that record.
+//! The tombstones that the minority side of a network split keeps beyond `tombstone_ttl`: those that cover a record
+//! which the other side of the split may still have. Without them, the merge would restore that record.
 //!
 //! A record that was both put and deleted on this side needs none. So the kept tombstones are bounded by the size of
 //! the store when the split began, however long it lasts.
@@ -34,12 +34,14 @@ impl Spared {
         self.overwritten.len() as u64 * HASH_BYTES
     }
 
-    /// Returns `true` for a tombstone that must stay. `encoded` is its key, or its record in a bag.
+    /// Returns `true` for a tombstone that must stay. `arrived` is the log position at which the store got it.
+    /// `encoded` is its key, or its record in a bag (a table with several records per key).
     pub(super) fn covers(&self, arrived: &Stamp, encoded: &[u8]) -> bool {
         *arrived <= self.shared || self.overwritten.contains(&xxh3_64(encoded))
     }
 
-    /// Must precede a write to the encoded `key`, or to one `record` of it. `slot` is the key's current state.
+    /// Remembers the encoded `key` if a write to it, or to one `record` of it, replaces state that the other side may
+    /// have. Must precede that write. `slot` is the key's current state.
     pub(super) fn note_overwrite(&mut self, slot: &Slot, key: &[u8], record: Option<&Record>) {
         if !self.is_shared(slot, record) {
             return;
@@ -52,7 +54,8 @@ impl Spared {
         }
     }
 
-    /// Returns `true` if the other side may have some of the state that a write to `slot`, or to its `record`, replaces.
+    /// Returns `true` if the other side may have some of the state that a write to `slot`, or to its `record`,
+    /// replaces.
     fn is_shared(&self, slot: &Slot, record: Option<&Record>) -> bool {
         match (slot, record) {
             (Slot::Bag(bag), Some(record)) => bag.oldest(record).is_some_and(|held| *held <= self.shared),

@@ -40,6 +40,7 @@ impl PartialOrd<Version> for Stamp {
 pub(super) struct Epochs(BTreeSet<Arc<Epoch>>);
 
 impl Epochs {
+    /// Packs `version` into a `Stamp` that shares the interned copy of its epoch.
     pub(super) fn stamp(&mut self, version: &Version) -> Stamp {
         // Nearly all writes belong to the latest epoch, which needs no search.
         let latest = self.0.last().filter(|latest| ***latest == version.epoch);

@@ -1,4 +1,8 @@
 //! The times at which a feed reads its log without a subscriber asking for a page.
+//!
+//! A *feed* buffers one group's newest messages, its *window*, for the subscribers on one node. Broadcasts, the
+//! *notices*, extend the window, and a missing one leaves a *hole*. A *check* reads the group's stored log from the end
+//! of the window, to find what the notices have missed. A *page* is the result of a read.
 
 use std::time::Duration;
 
@@ -53,8 +57,8 @@ impl Schedule {
         self.interval.reset();
     }
 
-    /// Notes that a check begins, and schedules its repeat. Once the interval has reached its maximum, the rounds
-    /// of the whole history take over.
+    /// Notes that a check begins, and schedules its repeat. Once the interval has reached its maximum, there is no
+    /// repeat: the periodic comparison of all feeds with their logs (see `rounds`) takes over.
     pub(super) fn begin_check(&mut self, now: Duration) {
         if self.check_at <= now {
             self.check_at = if self.interval.is_at_max() { NEVER } else { now + self.interval.advance() };
@@ -76,6 +80,7 @@ impl Schedule {
         self.hole_until = None;
     }
 
+    /// Delays the next read, because the last one has failed.
     pub(super) fn pause(&mut self, now: Duration) {
         self.paused_until = now + MIN_INTERVAL;
     }

@@ -1,4 +1,8 @@
 //! The subscribers of a feed that the window cannot serve.
+//!
+//! A *feed* buffers one group's newest messages, its *window*, for the subscribers on one node. A subscriber's *mark*
+//! is its position in the group's stored log. At the end of the window, it waits for a message. Outside the window, it
+//! requests a *page*: the result of one read of the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +32,7 @@ pub(super) struct Subscribers {
     requests: BTreeMap<u64, Request>,
     /// The pages that subscribers are reading.
     pages: BTreeMap<u64, Arc<LogPage>>,
-    /// Those that the driver must wake once it has released the feed's lock.
+    /// The subscribers that the caller must wake once it has released the feed's lock.
     wakers: Wakers,
     /// Requests are served in ascending order from this offset, so that none starves.
     sweep: u64,
@@ -82,7 +86,7 @@ impl Subscribers {
         wanted.min_by_key(|offset| offset.wrapping_sub(self.sweep))
     }
 
-    /// Gives the next turn to the requests behind `page`.
+    /// Makes the next read serve the lowest request after the end of `page`, or the lowest of all if there is none.
     pub(super) fn sweep_past(&mut self, page: &LogPage) {
         self.sweep = page.start.saturating_add(page.payloads.len() as u64);
     }
@@ -104,6 +108,7 @@ impl Subscribers {
         });
     }
 
+    /// Takes the pages away from their readers, because they may hold a message that has been removed since.
     pub(super) fn drop_pages(&mut self) {
         self.pages.clear();
     }

@@ -112,7 +112,8 @@ impl Log {
         self.positions[self.positions.len() - 1]
     }
 
-    /// Reads an epoch and an offset. Real epochs are random, so `mode` can make the epoch an index of one.
+    /// Builds a position of this group from an epoch and an offset in `bytes`. Real epochs are too random to guess, so
+    /// `mode` can make the first number select the epoch of an issued position.
     fn forge(&self, mode: u8, bytes: &[u8]) -> Position {
         let field = |at| bytes.iter().skip(at).take(8).rfold(0, |sum, byte| (sum << 8) | u64::from(*byte));
         let epoch = match mode & 16 {

@@ -1,4 +1,7 @@
 //! The fuzz target for the queries with which nodes check their feeds.
+//!
+//! A *feed* is a node's buffer of one group's messages, which the node compares with the group's stored log. A
+//! *checkpoint* is the version of a partition at its last comparison.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +12,8 @@ use crate::history::rounds::{Changes, Checkpoints, Comparison, Query, Served};
 
 /// Fuzzes the decoders of a history's queries and replies.
 ///
-/// A query must survive a round trip, and an empty store has none of its logs. No reply spares a feed from the comparison
-/// if its partition has no checkpoint.
+/// A query must survive a round trip, and an empty store has none of its logs. No reply spares a feed from the
+/// comparison if its partition has no checkpoint.
 pub fn history_query(input: &[u8]) -> bool {
     if let Ok(served) = postcard::from_bytes::<Vec<Served>>(input) {
         assert_eq!(Comparison::query(&served, &Checkpoints::new()).is_none(), served.is_empty());

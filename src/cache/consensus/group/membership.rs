@@ -1,4 +1,8 @@
-//! The leader's management of the group's voters and learners.
+//! The Raft leader's management of the group's voters and learners.
+//!
+//! `members` are the nodes in the leader's *view*, that is, those that it considers alive, and `wanted` is the target
+//! number of voters. A *draining* node is about to leave in order. A group is *established* once it has all its initial
+//! voters.
 //!
 //! Membership changes one node at a time. A new member starts as a learner and is promoted only when it has
 //! caught up. A lost voter is removed after its replacement has been added, if there can be one. A draining
@@ -8,10 +12,10 @@
 //! * **The new voters are alive.** The view may still list a node that has crashed. Before it changes the
 //!   voters, the leader therefore appends an empty entry, the [`Probe`], and waits until a majority of the new
 //!   voters has logged it.
-//! * **The group only passes through two voters.** The crash of either would stop the group until that node
-//!   has restarted. With one voter and one learner, the learner may crash, and the group is
-//!   replaced without an operator once a crashed voter has restarted. No election falls into the passage from
-//!   three voters to one: a draining leader resigns before it.
+//! * **The group only passes through two voters.** The crash of either would stop the group until that node has
+//!   restarted. Two remaining nodes therefore have one voter. With one voter and one learner, the learner may crash,
+//!   and the group is replaced without an operator once a crashed voter has restarted. No election falls into the
+//!   passage from three voters to one: a draining leader resigns before it.
 
 use std::collections::BTreeSet;
 

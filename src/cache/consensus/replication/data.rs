@@ -4,6 +4,9 @@
 //! The tail continues the store's sequence numbers without a gap, and its epochs never decrease. Only the
 //! tail can be truncated, and reads never see it. As in Raft's log matching property, two logs that share a
 //! version share every earlier write.
+//!
+//! In write mode `Strong`, a write is committed once every *owner* (a node with a replica of the partition) has logged
+//! it. The primary sends its log to each *follower* on a *stream*.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -89,6 +92,7 @@ impl ReplicaData {
         self.tail.len()
     }
 
+    /// Returns the entries of the tail that follow the sequence number `seq`.
     pub(super) fn after(&self, seq: u64) -> impl Iterator<Item = &TailEntry> {
         let skip = usize::try_from(seq.saturating_sub(self.applied())).unwrap_or(usize::MAX);
         self.tail.iter().skip(skip)
@@ -178,6 +182,7 @@ impl ReplicaData {
         Some((version, removed))
     }
 
+    /// Adds one chunk of a snapshot to the store.
     pub(super) fn install(
         &mut self,
         entries: &[Entry],
@@ -189,6 +194,7 @@ impl ReplicaData {
         Ok(())
     }
 
+    /// Arms the purge timer if there are tombstones and it is not armed yet.
     pub(super) fn plan_purge(&mut self, config: &CacheConfig, now: Duration) {
         if self.purge_at.is_none() && self.store.tombstones() > 0 {
             let wait = (config.tombstone_ttl / 4).clamp(MIN_PURGE_INTERVAL, MAX_PURGE_INTERVAL);

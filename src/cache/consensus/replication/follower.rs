@@ -1,4 +1,6 @@
-//! The backup's side of `Strong` replication, on an owner or on a learner that is being filled.
+//! The backup's side of replication in write mode `Strong`. A *follower* is an *owner* (a node that holds a replica of
+//! the partition), or a node that the primary is filling so that it can become one. A *config* is the partition's
+//! epoch, primary and owners, as decided by the cache's Raft group.
 //!
 //! A follower accepts messages from one stream, identified by its primary and its ID. Adopting a config with
 //! another primary ends that stream, which fences the old primary. As with Raft's log matching, the follower
@@ -41,6 +43,8 @@ impl StrongReplica {
         self.effects.push_back(ReplicaEffect::SendStrong { to: to.clone(), lane: Lane::Control, message });
     }
 
+    /// Follows the stream that a primary opens, and replies with this replica's position. Refuses the stream if another
+    /// primary has taken over since.
     pub(super) fn handle_open(&mut self, from: &Peer, stream: u64, config: Decided, ctx: StrongContext<'_>) {
         // An older config is acceptable if its primary is still the primary: the stream continues across that
         // primary's configs.
@@ -75,6 +79,7 @@ impl StrongReplica {
         self.reconcile(ctx);
     }
 
+    /// Discards this replica's data, and begins to receive the primary's snapshot.
     pub(super) fn handle_snapshot(
         &mut self,
         from: &Peer,
@@ -95,6 +100,7 @@ impl StrongReplica {
         self.report_state(ctx);
     }
 
+    /// Installs one chunk of the snapshot, and acknowledges it so that the primary sends the next.
     pub(super) fn handle_piece(
         &mut self,
         from: &Peer,
@@ -115,6 +121,7 @@ impl StrongReplica {
         self.report_state(ctx);
     }
 
+    /// Logs the `entries` that follow the sequence number `after`, applies the writes up to `commit`, and acknowledges.
     pub(super) fn handle_append(
         &mut self,
         from: &Peer,

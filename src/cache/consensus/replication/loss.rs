@@ -1,8 +1,14 @@
 //! Continuing a `Strong` partition after the loss of all its owners, or of the group that decided its config.
 //!
-//! A partition restarts empty only by a decision of the group, and only while no other owner is in the proposer's
-//! view. The proposer is an operator's node, or the ring's first owner if the loss policy allows it or the
-//! owners ended together with the previous group. A last owner without a complete replica proposes in its place.
+//! The cache's Raft *group* decides each partition's *config*: its epoch, its primary and its *owners*, the nodes that
+//! hold its replicas. A config is *inherited* if the group has taken it over from a group that it replaced. The *view*
+//! is the set of nodes that this node considers alive, and a node has *ended* if it has restarted or closed the cache.
+//! The *ring* is the consistent hash ring, which names the preferred owners.
+//!
+//! A partition restarts empty only by a decision of the group, and only while no other owner is in the proposer's view.
+//! The proposer is an operator's node, or the ring's first owner if the loss policy allows it or the owners ended
+//! together with the previous group. A last owner without a complete replica proposes in place of the ring's first
+//! owner.
 
 use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongReplica};
 use crate::cache::error::CacheError;
@@ -79,8 +85,9 @@ impl StrongReplica {
         })
     }
 
-    /// Reports a loss if this node is to lead `next` after a restart, or without an owner of an inherited
-    /// config. That owner may have committed writes under a later config that no founder knew.
+    /// Emits `DataLoss` if this node is the primary of `next`, and `next` restarts the partition empty or drops an
+    /// ended owner of an inherited config. That owner may have committed writes under a later config that no founder
+    /// knew.
     pub(super) fn report_if_lossy(&mut self, next: &Decided, ctx: StrongContext<'_>) {
         if next.epoch.primary != *ctx.base.me {
             return;

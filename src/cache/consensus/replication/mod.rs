@@ -1,6 +1,10 @@
 //! Replication of one partition in write mode `Strong`: primary-backup with acknowledgement by all owners,
 //! under configs that the Raft group decides.
 //!
+//! A *config* is the partition's epoch, its primary and its *owners*, the nodes that hold its replicas. The *ring* is
+//! the consistent hash ring, which names the *wanted* owners. The *view* is the set of nodes that this node considers
+//! alive. The primary replicates to each follower on a *stream* of its own.
+//!
 //! # The three phases of a write
 //! ```text
 //!  primary                                             each owner
@@ -189,6 +193,7 @@ impl StrongReplica {
         self.data.as_ref().map_or(&self.empty, |data| &data.store)
     }
 
+    /// Returns the version of the last applied write.
     pub(crate) fn end(&self) -> Option<&Version> {
         self.store().applied()
     }
@@ -203,9 +208,9 @@ impl StrongReplica {
 
     /// Returns true if this node would have `write` had it survived, so that its absence proves it lost.
     ///
-    /// While the leases hold, no owner has taken over, and this primary has every committed write. Only an
-    /// operator's `accept_loss` overrides leases, and a node that is cut off from the deciding side learns of
-    /// it late. So the write's primary must also be absent from the view, and the group must have a leader.
+    /// While the leases hold, no owner has taken over, and this primary has every committed write. Only an operator's
+    /// `accept_loss` overrides leases, and a node that is cut off from the deciding side learns of it late. So the
+    /// write's primary must also be absent from the view, and the Raft group must have a leader.
     pub(crate) fn can_prove_lost(&self, write: &Version, ctx: StrongContext<'_>) -> bool {
         let alive = ctx.base.members.live.contains(&write.epoch.primary);
         !alive && ctx.consensus.can_decide() && self.may_read(ctx)
@@ -230,6 +235,7 @@ impl StrongReplica {
 
 // Inputs.
 impl StrongReplica {
+    /// Handles a change of the view. `wanted` are the owners that the ring now names, preferred primary first.
     pub(crate) fn handle_members(&mut self, wanted: &[Peer], ctx: StrongContext<'_>) {
         self.wanted = wanted.to_vec();
         self.reconcile(ctx);
@@ -358,6 +364,7 @@ impl StrongReplica {
         self.reconcile_at = if unsettled || waits { Some(ctx.base.now + RETRY_INTERVAL) } else { None };
     }
 
+    /// Asks the Raft group to replace the current config with `config`, unless the same proposal is pending.
     fn propose(&mut self, config: Decided, ctx: StrongContext<'_>) {
         let expect = self.config.as_ref().map(|config| config.epoch.clone());
         let change = Change { partition: self.id, expect, by: ctx.base.me.clone(), config };
@@ -458,8 +465,8 @@ impl StrongReplica {
         }
     }
 
-    /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring. It waits while the
-    /// primary is unreachable, because the group may have made it an owner at that primary's last request.
+    /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring. It waits while
+    /// the primary is unreachable, because the group may have made it an owner at that primary's last request.
     fn drop_unneeded_data(&mut self, ctx: StrongContext<'_>) {
         let me = ctx.base.me;
         let members = ctx.base.members;
@@ -472,6 +479,7 @@ impl StrongReplica {
         }
     }
 
+    /// Emits an event if the replica has changed between absent, syncing and active.
     fn report_state(&mut self, ctx: StrongContext<'_>) {
         let owner = self.config.as_ref().is_some_and(|config| config.has(ctx.base.me));
         let state = match &self.data {

@@ -1,6 +1,11 @@
 //! The primary's side of `Strong` replication: streams with cumulative acknowledgements, the write pipeline,
 //! and changes of the owners.
 //!
+//! In write mode `Strong`, a Raft group decides the partition's *config*: its epoch, its primary and its *owners*, the
+//! nodes that hold its replicas. The consistent hash *ring* names the *wanted* owners. A *learner* is a wanted node
+//! that the primary fills before it proposes it as an owner. The *view* is the set of nodes that this node considers
+//! alive. A *ticket* identifies the caller that waits for a write.
+//!
 //! A write is *queued*, then *logged* and sent, and then *committed*, applied and answered, in arrival order.
 //!
 //! * The commit point is the lowest position logged by any owner or proposed owner. A replica that is still
@@ -216,6 +221,7 @@ impl StrongReplica {
         }
     }
 
+    /// Gives up the primary's role, and fails the writes in progress.
     pub(super) fn stop_leading(&mut self) {
         let Some(lead) = self.lead.take() else { return };
         self.abandoned_streams =
@@ -301,8 +307,8 @@ impl StrongReplica {
         extra || self.lead.as_deref().is_some_and(PrimaryState::has_undecided_proposal)
     }
 
-    /// Opens a stream to each connected owner and proposed owner, and to the wanted nodes once this primary
-    /// is effective. Closes all other streams.
+    /// Opens a stream to each connected owner and proposed owner, and to the wanted nodes once this primary's first
+    /// entry is committed. Closes all other streams.
     fn open_streams(&mut self, ctx: StrongContext<'_>) {
         let (Some(config), Some(lead)) = (&self.config, &mut self.lead) else { return };
         let up = &ctx.base.members.up;
@@ -348,6 +354,7 @@ impl StrongReplica {
         self.lead.as_mut()?.streams.get_mut(peer).filter(|stream| stream.number == number)
     }
 
+    /// Handles a follower's position. Resumes its stream after the last shared write, or else starts a snapshot.
     pub(super) fn handle_opened(
         &mut self,
         from: &Peer,
@@ -382,6 +389,8 @@ impl StrongReplica {
         self.reconcile(ctx);
     }
 
+    /// Handles the acknowledgement of a snapshot chunk. Sends the next one, or counts the follower as complete after
+    /// the last.
     pub(super) fn handle_piece_in(&mut self, from: &Peer, number: u64, ctx: StrongContext<'_>) {
         let Some(stream) = self.stream(from, number) else { return };
         let Phase::SendingSnapshot { chunks, chunk_in_flight } = &mut stream.phase else { return };
@@ -397,6 +406,7 @@ impl StrongReplica {
         }
     }
 
+    /// Handles a follower's acknowledgement of the log up to `end`, which may commit writes.
     pub(super) fn handle_logged(&mut self, from: &Peer, number: u64, end: u64, ctx: StrongContext<'_>) {
         let Some(stream) = self.stream(from, number) else { return };
         if end > stream.sent {
@@ -593,6 +603,7 @@ impl StrongReplica {
         Ok(())
     }
 
+    /// Moves queued writes into the log, in order, until the window is full or the next one must wait.
     fn begin_queued(&mut self, ctx: StrongContext<'_>) {
         loop {
             let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &mut self.data)

@@ -1,5 +1,5 @@
-//! A `Strong` replica's part in expiry and in the memory limit. The shard decides when; see `node::expiry`
-//! and `node::memory`.
+//! The part that a replica in write mode `Strong` takes in expiry and in the memory limit. The cache node decides when
+//! to call these methods; see `node::expiry` and `node::memory`.
 
 use std::time::Duration;
 
@@ -20,16 +20,18 @@ impl StrongReplica {
         data.plan_purge(ctx.base.config, ctx.base.now);
     }
 
+    /// Chooses keys whose records take about `bytes`, for the primary to evict with an ordinary delete.
     pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
         self.data.as_mut().map(|data| data.store.plan_eviction(bytes)).unwrap_or_default()
     }
 
-    /// Returns the data, for a change to its eviction marks.
+    /// Returns the store, so that the caller can report or update the use counts that guide eviction.
     pub(crate) fn store_mut(&mut self) -> Option<&mut Store> {
         self.data.as_mut().map(|data| &mut data.store)
     }
 
-    /// Purges all tombstones, whatever their age. That is safe because every owner has logged each applied delete.
+    /// Purges all tombstones, whatever their age, to free memory. That is safe because every owner has logged each
+    /// applied delete.
     pub(crate) fn reclaim(&mut self, ctx: StrongContext<'_>) {
         let Some(data) = self.data.as_mut().filter(|data| data.whole) else { return };
         if let Some(applied) = data.store.applied().cloned() {

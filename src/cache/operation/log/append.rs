@@ -1,4 +1,15 @@
 //! Appending to a log, and trimming it to its retention limits.
+//!
+//! Terms:
+//! * A *mark* is the position of a message: an *epoch*, which identifies a sequence of appends by one primary, and an
+//!   offset. The messages of one epoch are a *segment*, and reuse a fixed number of keys in rotation.
+//! * The *head* is the record that lists the log's segments and retained offsets, its *extent*. Older segments are in
+//!   the *archive*.
+//! * A *writer* is a node that appends. The *writer's record* has the number and the result of its last append, so that
+//!   a retry appends nothing twice.
+//! * After a network split, a *merge* appends the losing side's messages again. `Moved` records their new marks.
+//! * `keeps_both` is true if every node runs a release that merges in this way. Release 0.1.1 discards the losing
+//!   side's messages instead, so the data that only a merge needs is not written while such a node takes part.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +60,8 @@ impl Cut {
 }
 
 impl Planner<'_> {
-    /// Returns `None` if the log must be merged first.
+    /// Appends the messages, or returns the earlier result if this is a retry. Returns `None` if the log must be merged
+    /// first.
     pub(super) fn append(&mut self, append: &Append) -> Result<Option<Appended>, CacheError> {
         let heads = self.heads();
         if self.awaits_merge(&heads) {
@@ -77,8 +89,10 @@ impl Planner<'_> {
         }
         let is_done = match &last {
             Some((number, result)) if *number == append.number => {
-                // The first attempt may have left its record without having been committed. If the log no longer knows,
-                // a result could confirm a lost message, and a second append could duplicate one.
+                // The first attempt may have written the writer's record without having been committed, so it counts
+                // only if the log has had its messages, or had them before a clear. If the head no longer remembers
+                // that epoch, the outcome is unknown: returning the old result could confirm a lost message, and a
+                // second append could duplicate one.
                 let has_had =
                     head.has_had(result.end).ok_or(CacheError::Timeout { applied: Applied::Unknown })?;
                 has_had || (!has_moved && head.may_have_cleared(result.end))
@@ -141,7 +155,7 @@ impl Planner<'_> {
         Appended { previous: tail.previous, end: tail.end, duplicates }
     }
 
-    /// Writes the writer's record. `last_epoch` is that of its previous append.
+    /// Writes the writer's record. `last_epoch` is the epoch of the writer's previous append.
     fn record_append(&mut self, append: &Append, result: &Appended, last_epoch: Option<u64>) {
         if result.end == result.previous {
             return;
@@ -149,8 +163,9 @@ impl Planner<'_> {
         let slot = Slot::Writer(self.command.writer);
         let record = (append.number, result);
         self.put(&slot, &record, WRITER_TTL);
-        // A writer's first append in an epoch may also have been executed by the former primary. A pinned copy of the
-        // record lets a merge recognize the duplicate even after the messages have been trimmed.
+        // A writer's first append in an epoch may also have been executed by the former primary. A copy of the record
+        // under a key that no later append overwrites lets a merge recognize the duplicate even after the messages have
+        // been trimmed.
         let is_repeatable = last_epoch != Some(result.end.epoch);
         if self.command.keeps_both && is_repeatable {
             let key = pinned(&self.key(&slot), Mark { offset: 0, ..result.end });
@@ -160,12 +175,15 @@ impl Planner<'_> {
         }
     }
 
+    /// Records that the idempotency key was used for the message at `mark`. A second record, per epoch, survives a use
+    /// of the same key on the other side of a split.
     pub(super) fn put_key(&mut self, key: &Bytes, mark: Mark, deadline: Duration) {
         for epoch in [None, Some(mark.epoch)] {
             self.put_until(&Slot::Key(key, epoch), &mark, deadline);
         }
     }
 
+    /// Begins adding messages at the end of the log. `push` writes each one, and `close_tail` adds them to the head.
     pub(super) fn open_tail(&self, head: &Head, retention: Retention) -> Tail {
         let segment = self.segment_to_write(head, retention.max_messages);
         let end = head.extent.end();
@@ -216,7 +234,8 @@ impl Planner<'_> {
         self.trim(head, tail, retention, obsolete);
     }
 
-    /// Returns the mark of the message that was appended with an idempotency key.
+    /// Returns the mark of the message that was appended with the idempotency key `key`, unless the log has never had
+    /// that message, as when a split has lost it.
     fn original(&self, key: &Bytes, head: &mut Head) -> Option<Mark> {
         let latest = self.get::<Mark>(&Slot::Key(key, None))?;
         self.load_archive(head);
@@ -267,7 +286,8 @@ impl Planner<'_> {
         let covering = head.extent.segments.iter().rposition(|segment| segment.first < first);
         let mut dropped = covering.unwrap_or(0);
         if !self.command.keeps_both {
-            // A head of release 0.1.1 has no other place for the trimmed epochs, against which a retry is checked.
+            // A node of release 0.1.1 takes part, so the head has no list of trimmed epochs. Their segments stay in the
+            // extent as far as they fit, because a retry is checked against them.
             dropped = dropped.min(head.extent.segments.len().saturating_sub(MAX_SEGMENTS));
         }
         let trimmed: Vec<Mark> = head.extent.ends().take(dropped).collect();

@@ -1,5 +1,8 @@
 //! The epochs of a log that do not fit in its head.
 //!
+//! An *epoch* identifies a sequence of appends by one primary, and its messages are a *segment*. The *head* is the
+//! record that lists the log's segments and retained offsets, its *extent*. A *mark* is an epoch and an offset.
+//!
 //! Each append rewrites the head, so a stored head lists only the last [`MAX_SEGMENTS`] segments. Before one leaves
 //! that list, the whole list is copied to a *chunk*, whose key is its last epoch. With 4 segments in a head:
 //!
@@ -108,7 +111,8 @@ impl Planner<'_> {
             }
         };
         head.set_archive(Some(Archive { newest, oldest, is_loaded: false }));
-        // A merge that lacks the archive must not bring these messages back.
+        // The head remembers the last archived mark. Otherwise a merge that lacks the archive would take these messages
+        // for new ones, and append them again.
         if !self.rules.breaks(MergeMutation::ForgetTrimmed) {
             head.absorb(last_archived);
         }

@@ -1,10 +1,16 @@
-//! Removing one message from a log, and clearing a log.
+//! Edits: removing one message from a log, and clearing a log.
+//!
+//! A *mark* is the position of a message: an *epoch*, which identifies a sequence of appends by one primary, and an
+//! offset. The *head* is the record that lists the log's epochs and retained offsets. After a network split each side
+//! has a head, and a *merge* appends the losing sides' messages to the winner. That leaves *copies* of a message under
+//! several marks, which share its *origin*: the identity of its first append.
 //!
 //! # Invariants
-//! * **A removed message keeps its offset**, its deadline and its [`Origin`], as a tombstone. Release 0.1.1 takes
-//!   that for a missing message, and so does this one while such a node takes part.
-//! * **A cleared log starts again** in a new epoch, so it leads through no earlier mark.
-//! * **Each edit writes a head with a new stamp.** A reader that sees another stamp drops its buffers.
+//! * **A removed message keeps its offset**, its deadline and its [`Origin`], as a tombstone. Release 0.1.1 takes that
+//!   for a missing message, and so does this release while such a node takes part.
+//! * **A cleared log starts again** in a new epoch, so it contains no earlier mark.
+//! * **Each edit writes a head with a new stamp.** The *stamp* is a number that identifies the edit. A reader that sees
+//!   another stamp drops its buffers.
 //! * **The latest clear wins a merge**, which then skips the other sides' earlier messages.
 //! * **A merge ends by applying the removals of all sides** to every copy of their messages. Until then the log
 //!   has several heads, and is not served.
@@ -130,8 +136,8 @@ impl<'a> Planner<'a> {
         for found in self.messages(&all, retention) {
             let is_cleared =
                 clear_age.is_some_and(|age| found.age >= age) && !head.extent.contains(found.mark);
-            // A cleared message is a target because its publisher may have retried it on another side. A tombstone is
-            // one because the record of its removal may have been evicted.
+            // The copies of a cleared message are removed because its publisher may have retried it on another side.
+            // Those of a tombstone are removed because the record of its removal may have been evicted.
             if is_cleared || found.stored.is_removed() {
                 targets.insert(found.mark, found.stored.origin.0.as_ref(), found.age);
             }
@@ -227,6 +233,7 @@ impl<'a> Planner<'a> {
         head
     }
 
+    /// Writes `head` with a new stamp, so that readers drop their buffers, and deletes the records of `obsolete`.
     fn commit_edit(&mut self, mut head: Head, obsolete: Vec<Term>, retention: Retention) {
         let edits = head.edits_mut();
         edits.stamp = self.new_epoch(u64::MAX);

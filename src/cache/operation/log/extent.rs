@@ -1,7 +1,7 @@
 //! The offsets that a log covers, and the epoch of each.
 //!
-//! As in Raft, an epoch has one writer and continues one earlier mark. Two logs that share a mark therefore
-//! share all messages up to it.
+//! A *mark* is an epoch and an offset. As in Raft, an epoch is written by one primary and continues one earlier mark.
+//! Two logs that share a mark therefore share all messages up to it.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +14,9 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// Mixes the stamp of a log's last edit into the log's end mark. The result changes with every append and every
-    /// edit, so comparing two results tells whether the log has changed. It is not the place of a message.
+    /// Mixes `stamp`, a number that changes with each edit of a log (the removal of a message, or a clear), into the
+    /// log's end mark. The result changes with every append and every edit, so comparing two results tells whether the
+    /// log has changed. It is not the place of a message.
     pub(crate) fn with_stamp(self, stamp: u64) -> Self {
         Self { epoch: self.epoch ^ stamp, ..self }
     }
@@ -31,7 +32,7 @@ impl Mark {
 pub(super) struct Segment {
     pub(super) epoch: u64,
     pub(super) first: u64,
-    /// The number of keys that its messages use in rotation.
+    /// The number of cache keys that its messages use in rotation.
     pub(super) slots: u64,
 }
 

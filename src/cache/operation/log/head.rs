@@ -1,4 +1,13 @@
 //! The head of a log, and the choice among the heads that the sides of a network split have written.
+//!
+//! Terms:
+//! * A *mark* is the position of a message: an *epoch*, which identifies a sequence of appends by one primary, and an
+//!   offset. The messages of one epoch are a *segment*.
+//! * The *head* is the record that lists a log's segments and retained offsets, its *extent*. The *archive* holds the
+//!   older segments that do not fit in it.
+//! * A head *absorbs* a mark to remember that the log has had the messages up to it, although they are outside the
+//!   extent. The *merge* after a split, which appends the losing heads' messages to the winner, then skips them.
+//! * An *edit* removes one message or *clears* the log.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -97,7 +106,8 @@ impl Head {
         self.edits()?.clear
     }
 
-    /// Returns a mark that tells this head from the others of its log, for the key of a pinned copy.
+    /// Returns a mark that tells this head from the others of its log, because it changes with each append and each
+    /// edit. Readers compare it to detect changes, and it makes the key of a preserved copy of the head unique.
     pub(super) fn identity(&self) -> Mark {
         self.extent.end().with_stamp(self.edits().map_or(0, |edits| edits.stamp))
     }
@@ -159,8 +169,9 @@ impl Head {
 
     /// Removes the head that counts from `heads`, and leaves those with messages that it does not cover.
     ///
-    /// The head with the latest clear wins, and otherwise the majority's. Release 0.1.1 knows only the number of
-    /// nodes and the epoch, which otherwise decide among several minorities.
+    /// The head with the latest clear wins, and otherwise the majority's. Among equals, the head written with the most
+    /// nodes wins, and then the one from the partition's later epoch. `keeps_both` is false while a node of release
+    /// 0.1.1 takes part, which does not record the majority.
     pub(super) fn take_winner(
         heads: &mut Vec<Head>,
         keeps_both: bool,

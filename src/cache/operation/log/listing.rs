@@ -1,5 +1,6 @@
 //! Lists the logs of a partition with the cache's [`Page`] command, which every release with a history executes.
 //!
+//! A *head* is the record that describes a log's retained messages. A log has one, or several after a network split.
 //! The heads sort last in a partition, and those of one log are adjacent, so the pages cover no message.
 
 use bytes::Bytes;
@@ -54,8 +55,8 @@ impl Listing {
         logs
     }
 
-    /// Moves a cursor to the first head of its log, because a new epoch can move the head to an earlier key. A page that
-    /// has not left its first log continues where it ended.
+    /// Moves a cursor back to the first head of its log, because a head's key contains the partition's epoch, and a new
+    /// epoch can move the head to an earlier key. A page that has not left its first log continues where it ended.
     fn rewind(&self, next: Term) -> Term {
         let first = self.after.as_ref().and_then(log_at);
         match log_at(&next) {

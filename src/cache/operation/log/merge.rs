@@ -1,5 +1,10 @@
 //! The merge after a network split: the messages of a losing head are appended behind the winner's.
 //!
+//! A *head* is the record that lists one side's epochs and retained offsets. A *mark* is the position of a message: an
+//! *epoch*, which identifies a sequence of appends by one primary, and an offset. A head *covers* a mark if its log has
+//! or has had the messages up to it. A message's *origin* identifies its first append: the appending node (the
+//! *writer*), the append's number and the index in it. An *edit* removes one message or *clears* the log.
+//!
 //! ```text
 //!  winner  1 2 3 ─ w4 w5        ──▶   1 2 3 ─ w4 w5 ─ l4 l5 l6
 //!  loser   1 2 3 ─ l4 l5 l6
@@ -11,8 +16,8 @@
 //! # Invariants
 //! * **A step is an append.** Its head commits the messages together with the marks that they had
 //!   ([`Head::absorb`]), so any primary can repeat or continue it. The loser's head is deleted afterwards.
-//! * **A message keeps its [`Origin`].** A message that the winner already has is skipped: an append in flight
-//!   at the cut can be on both sides, and so can a merge that a second split interrupts.
+//! * **A message keeps its [`Origin`].** A message that the winner already has is skipped: an append in flight when the
+//!   split began can be on both sides, and so can a merge that a second split interrupts.
 //! * **The loser's messages are not deleted**, because a third side may still be continuing that log. They
 //!   expire.
 //! * **Deadlines do not decrease along a log.** A moved message keeps its own, unless the message before it
@@ -129,9 +134,11 @@ impl Planner<'_> {
         self.prepare(&mut head);
         self.move_messages(&mut head, loser, retention, &mut obsolete);
         self.put(&Slot::Merged, &(), retention.max_age);
-        // An edited log keeps a second head until it has been reconciled.
+        // An edited log keeps a second head, which forces a last step that applies the edits of all sides
+        // (`reconcile`).
         losers.retain(|loser| is_edited || !head.covers(loser.extent.end()));
-        // The new head may take the key of a loser, or delete it as that of an earlier epoch.
+        // The remaining losers move to keys of their own, because writing the new head may overwrite a loser's key, or
+        // delete it as that of an earlier epoch.
         for loser in &mut losers {
             loser.demote();
             let key = pinned(&self.key(&Slot::Head(None)), loser.identity());
@@ -284,8 +291,8 @@ impl Planner<'_> {
         if self.rules.breaks(MergeMutation::IgnoreOrigins) {
             return false;
         }
-        // The winner may have trimmed the message. An append that is on both sides was its writer's first in an epoch, or
-        // its last, and the records of both are kept.
+        // The winner may have trimmed the message. An append that is on both sides was its writer's first in an epoch,
+        // or its last, and the records of both are kept.
         let is_recorded = |record: Record| {
             let recorded = record.get(1).and_then(decode::<(u64, Appended)>);
             recorded.is_some_and(|(number, result)| number == origin.number && winner.covers(result.end))
@@ -335,8 +342,8 @@ impl Planner<'_> {
         self.tally.reappended += 1;
     }
 
-    /// Records where the messages of each writer's last append are. The writer may still be repeating it, and
-    /// its own record may be that of the other side.
+    /// Records where the messages of each writer's last append are. The writer may still be repeating it, and the
+    /// stored result of that append may have the marks of the losing side.
     fn record_appends(&mut self, known: &Known) {
         let mut last = BTreeMap::<u64, Moved>::new();
         for (&(writer, number, index), mark) in known.marks.iter().rev() {
@@ -358,7 +365,8 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the writes that keep, under [pinned] keys, the records of logs that lose in the cache's merge.
+/// Returns the writes that preserve the records of logs that lose in the cache's last-writer-wins merge, because the
+/// merge of the logs still needs them. Each gets a [pinned] key, which no later write replaces.
 ///
 /// The sides write different keys, except where one deletes or reuses a key of the epoch before the split, in
 /// which the other has continued.

@@ -1,4 +1,8 @@
 //! Reading a page of a log.
+//!
+//! A *mark* is the position of a message: an epoch and an offset. The *head* is the record that lists the log's epochs
+//! and retained offsets, its *extent*. After a network split each side has a head, until a *merge* has appended the
+//! losing sides' messages to the winner.
 
 use std::collections::BTreeMap;
 
@@ -30,10 +34,12 @@ pub(crate) struct Extras {
 }
 
 impl LogPage {
+    /// Returns the mark at which the message at `mark` was first appended, if a merge has moved it.
     pub(crate) fn former(&self, mark: Mark) -> Option<Mark> {
         self.extras.0.as_ref()?.formers.get(&mark.offset).copied()
     }
 
+    /// Returns the log's record of removals and clears, if it has one.
     pub(crate) fn edits(&self) -> Option<&Edits> {
         self.extras.0.as_ref()?.edits.0.as_ref()
     }
@@ -44,11 +50,12 @@ impl LogPage {
 }
 
 impl Planner<'_> {
-    /// Returns `None` if the log must be merged first.
+    /// Reads a page that starts at the offset `from`, or at the next message that still exists. Returns `None` if the
+    /// log must be merged first.
     pub(super) fn read(&mut self, from: u64) -> Result<Option<LogPage>, CacheError> {
         let heads = self.heads();
-        // The majority may have continued the log, or dropped its last append. Until this side has appended,
-        // waiting spares its readers a reset.
+        // A minority refuses to read until it has appended itself. The majority may have continued the log, or dropped
+        // its last append, and a reader that had seen this side's state could then have to go back.
         let is_ours = heads.winner.as_ref().is_some_and(|head| head.written_in == self.command.serving);
         if !is_ours
             && !self.command.stands_alone

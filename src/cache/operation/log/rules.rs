@@ -1,4 +1,5 @@
-//! The mutations of the merge of two logs.
+//! Switches for mutation testing. Each disables one rule of the merge of a history's logs after a network split, to
+//! prove that the tests detect its absence.
 
 use crate::mutation::rules;
 
@@ -28,7 +29,7 @@ pub enum MergeMutation {
     IgnoreRemovals,
     /// A clear does not reach the messages of other sides.
     IgnoreClears,
-    /// A retry that was appended beside an old node is not recognized by its payload.
+    /// A retry that was appended while a node of release 0.1.1 took part is not recognized by its payload.
     IgnorePayloads,
 }
 
