@@ -307,6 +307,7 @@ impl CacheNode {
     }
 
     /// Returns the voters of a `Strong` shard's consensus group, as far as this node knows them.
+    #[cfg(feature = "testing")]
     pub(crate) fn voters(&self) -> Vec<Peer> {
         self.shared.replicas.consensus_voters()
     }
