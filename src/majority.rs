@@ -287,7 +287,9 @@ impl StableView {
         if knows_all { None } else { scope.minority }
     }
 
-    /// Returns `true` if a voter is not among this node's members, or a peer lists some node as absent.
+    /// Returns `true` if some node may be alive where a part of the cluster cannot reach it: a voter is not among this
+    /// node's members, or a peer lists some node as absent. That node may have configs that a change of voters must
+    /// not lose.
     #[cfg(feature = "cache")]
     pub(crate) fn is_any_unreached(&self) -> bool {
         !self.missing_voters().is_empty() || self.statements.is_any_missed()

@@ -129,7 +129,7 @@ impl Driver {
         // A transport does not report that a full queue has space again.
         self.broadcasts.retry();
         self.joins.trim();
-        self.broadcasts.receipts().tick_windows(self.node.longest_round_trip());
+        self.broadcasts.receipts().tick_windows(self.node.link_measurements());
         self.broadcasts.receipts().trim();
         self.pulse.notify_waiters();
     }

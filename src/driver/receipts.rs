@@ -16,7 +16,7 @@ use slab::Slab;
 use smallvec::SmallVec;
 
 use crate::error::BroadcastError;
-use crate::node::relay::{Conditions, Confirmed, Credit, PublisherWindow, Reach};
+use crate::node::relay::{Conditions, Confirmed, Credit, LinkMeasurements, PublisherWindow, Reach};
 use crate::node::{Ticket, Time};
 use crate::sync::{Mutex, STRIPES, Stripes, stripe};
 use crate::types::NodeId;
@@ -99,7 +99,9 @@ pub(super) struct Receipts {
     tables: Stripes<Mutex<Table>>,
     /// The number of slots with `busy_ticks`.
     busy_publishers: AtomicUsize,
+    /// The fields of [`LinkMeasurements`], as of the last timer tick.
     longest_round_trip_micros: AtomicU64,
+    highest_link_rate: AtomicU64,
 }
 
 impl Receipts {
@@ -158,10 +160,7 @@ impl Receipts {
         if std::mem::replace(&mut slot.busy_ticks, BUSY_TICKS) == 0 {
             self.busy_publishers.fetch_add(1, Ordering::Relaxed);
         }
-        let conditions = Conditions {
-            busy_publishers: self.busy_publishers.load(Ordering::Relaxed),
-            longest_round_trip: Time::from_micros(self.longest_round_trip_micros.load(Ordering::Relaxed)),
-        };
+        let conditions = self.conditions();
         let new = || Box::new(PublisherWindow::new(slot.receipts as usize, now));
         slot.window.get_or_insert_with(new).renew(credit, conditions, now);
         if !credit.is_used_up() {
@@ -171,6 +170,14 @@ impl Receipts {
         drop(table);
         drop(replaced);
         Poll::Pending
+    }
+
+    fn conditions(&self) -> Conditions {
+        let links = LinkMeasurements {
+            longest_round_trip: Time::from_micros(self.longest_round_trip_micros.load(Ordering::Relaxed)),
+            highest_rate: self.highest_link_rate.load(Ordering::Relaxed),
+        };
+        Conditions { busy_publishers: self.busy_publishers.load(Ordering::Relaxed), links }
     }
 
     /// Returns the nodes that the slot's receipts did not wait for since the last call.
@@ -221,9 +228,10 @@ impl Receipts {
 
     /// Called on each timer tick. Wakes the pipelines that wait for their windows, because a window also admits more
     /// while no receipts arrive. Stops counting the idle ones as busy.
-    pub(super) fn tick_windows(&self, longest_round_trip: Time) {
-        let micros = u64::try_from(longest_round_trip.as_micros()).unwrap_or(u64::MAX);
+    pub(super) fn tick_windows(&self, links: LinkMeasurements) {
+        let micros = u64::try_from(links.longest_round_trip.as_micros()).unwrap_or(u64::MAX);
         self.longest_round_trip_micros.store(micros, Ordering::Relaxed);
+        self.highest_link_rate.store(links.highest_rate, Ordering::Relaxed);
         if self.busy_publishers.load(Ordering::Relaxed) == 0 {
             return;
         }

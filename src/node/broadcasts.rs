@@ -10,8 +10,8 @@ use bytes::Bytes;
 use super::message::{Cast, DataMessage, SelectiveProgress};
 use super::outputs::Actions;
 use super::relay::{
-    Arrival, Attempt, DeliveredSet, Destination, Drops, Features, FrameId, NewCast, Places, Reach, Received,
-    Relay, Wire,
+    Arrival, Attempt, DeliveredSet, Destination, Drops, Features, FrameId, LinkMeasurements, NewCast, Places,
+    Reach, Received, Relay, Wire,
 };
 use super::{Node, Time};
 use crate::types::{Group, NodeId, Peer};
@@ -29,10 +29,8 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.end_congestion_control());
     }
 
-    /// Returns the longest round-trip time of any link, excluding queueing delay, as of the last timer tick. Only the
-    /// links that have carried this node's broadcasts count.
-    pub(crate) fn longest_round_trip(&self) -> Time {
-        self.relay.with(|relay| relay.longest_round_trip())
+    pub(crate) fn link_measurements(&self) -> LinkMeasurements {
+        self.relay.with(|relay| relay.link_measurements())
     }
 
     /// Sends a probe on each idle link, because a publisher's congestion window is full. The window may wait for a

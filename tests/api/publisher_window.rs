@@ -271,6 +271,18 @@ async fn a_frozen_holder_does_not_stall_a_steady_stream() {
     assert!(slowest <= TICK, "{slowest:?}");
 }
 
+// Catches: a new publisher that has no allowance, because it has not measured a delivery rate
+#[tokio::test(start_paused = true)]
+async fn a_holder_that_has_just_frozen_does_not_stall_a_new_publisher() {
+    let network = Network::new();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let rooms = Rooms::new(&c, "b").await;
+    slowest_beside(&a, &rooms, &b, async {}).await;
+    network.freeze("c");
+    let slowest = slowest_beside(&a, &rooms, &b, async {}).await;
+    assert!(slowest <= TICK, "{slowest:?}");
+}
+
 // Catches: a window that waits for the receipts which name a skipped node
 #[tokio::test(start_paused = true)]
 async fn a_dead_holder_does_not_stall_a_steady_stream() {

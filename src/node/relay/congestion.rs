@@ -73,6 +73,10 @@ impl DeliveryRate {
         self.rates[0].max(self.rates[1])
     }
 
+    pub(super) fn is_known(&self) -> bool {
+        self.get() > 0
+    }
+
     /// The bytes that a full window admits after `silence` without an acknowledgement. It adds an eighth, so that a
     /// stream which has waited catches up.
     pub(super) fn allowance(&self, silence: Time) -> usize {
@@ -318,6 +322,16 @@ impl LinkWindow {
     }
 }
 
+/// What the windows of a node's links have measured, as of the last timer tick. Only the links that have carried the
+/// node's own broadcasts count.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LinkMeasurements {
+    /// The longest round trip of any link, without queueing delay.
+    pub(crate) longest_round_trip: Time,
+    /// The most bytes per second that any link has recently delivered.
+    pub(crate) highest_rate: u64,
+}
+
 impl Relay {
     /// Switches congestion control on, with windows of at least `min` bytes. Call it before any peer is up.
     pub(in crate::node) fn control_congestion(&mut self, min: usize) {
@@ -333,10 +347,12 @@ impl Relay {
         self.capacity_freed = true;
     }
 
-    /// Returns the longest round trip of any link, without queueing delay. Backs
-    /// [`Node::longest_round_trip`](crate::node::Node::longest_round_trip).
-    pub(in crate::node) fn longest_round_trip(&self) -> Time {
-        self.links.iter().filter_map(|link| link.window.as_ref()?.fastest).max().unwrap_or_default()
+    pub(in crate::node) fn link_measurements(&self) -> LinkMeasurements {
+        let windows = || self.links.iter().filter_map(|link| link.window.as_ref());
+        LinkMeasurements {
+            longest_round_trip: windows().filter_map(|window| window.fastest).max().unwrap_or_default(),
+            highest_rate: windows().map(LinkWindow::rate).max().unwrap_or_default(),
+        }
     }
 
     /// Runs the timers of all windows, and has the broadcasts that they have refused retried.

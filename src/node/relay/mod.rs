@@ -119,7 +119,7 @@ pub use body::Body;
 pub(crate) use budget::Blocker;
 #[cfg(feature = "testing")]
 pub(crate) use budget::DISTANCE_FACTOR;
-pub(crate) use congestion::MIN_WINDOW;
+pub(crate) use congestion::{LinkMeasurements, MIN_WINDOW};
 pub(crate) use dedupe::DeliveredSet;
 pub(super) use origin::Destination;
 pub(crate) use publisher_window::{Conditions, Credit, PublisherWindow};

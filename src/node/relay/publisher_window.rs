@@ -20,13 +20,13 @@
 //!
 //! A *pause* is a time without receipts although a span is overdue, as when a holder stops for a moment. During a pause
 //! the window grants an *allowance*: it admits at the recent delivery rate, like the windows of the `congestion`
-//! module.
+//! module. Until the publisher's own rate is measured, its share of the fastest link's rate stands in.
 //!
 //! Invariant: a publisher waits only for its own receipts, so it never waits longer than a flush would.
 
 use super::NewCast;
 use super::budget::Load;
-use super::congestion::DeliveryRate;
+use super::congestion::{DeliveryRate, LinkMeasurements};
 use super::origin::load_of;
 use super::tolerance::{RoundTrip, Tolerance};
 use crate::node::Time;
@@ -47,15 +47,18 @@ const REMEASURE_AFTER: Time = Time::from_secs(1);
 pub(crate) struct Conditions {
     /// The number of publishers that have recently used up a [`Credit`].
     pub(crate) busy_publishers: usize,
-    /// The longest round trip of any link, without queueing, from
-    /// [`Node::longest_round_trip`](crate::node::Node::longest_round_trip).
-    pub(crate) longest_round_trip: Time,
+    pub(crate) links: LinkMeasurements,
 }
 
 impl Conditions {
     fn smallest_window(&self) -> usize {
         let share = SHARED_BYTES / self.busy_publishers.max(1);
         share.max(MIN_WINDOW_BYTES)
+    }
+
+    /// One publisher's share of the bytes per second that the fastest link has recently delivered.
+    fn share_of_rate(&self) -> u64 {
+        self.links.highest_rate / self.busy_publishers.max(1) as u64
     }
 }
 
@@ -244,10 +247,13 @@ impl PublisherWindow {
             silent_since: due.max(self.renewed_at),
             weight_then: self.open.sent.weight(),
             // A path has two hops: to the router, and from there to a holder.
-            path_delay: conditions.longest_round_trip.saturating_mul(2),
+            path_delay: conditions.links.longest_round_trip.saturating_mul(2),
             smallest_window: conditions.smallest_window(),
         });
-        wait.weight_then.saturating_add(self.rate.allowance(now.saturating_sub(wait.silent_since)))
+        let assumed = DeliveryRate::new(conditions.share_of_rate(), now);
+        let rate = if self.rate.is_known() { &self.rate } else { &assumed };
+        let silence = now.saturating_sub(wait.silent_since);
+        wait.weight_then.saturating_add(rate.allowance(silence))
     }
 
     /// Ends the wait now that the previous span has returned, and resizes the window by the time that the span took.

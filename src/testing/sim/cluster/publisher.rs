@@ -1,7 +1,7 @@
 //! Runs the production publisher window beside a node.
 
 use super::*;
-use crate::node::relay::{Conditions, Credit, PublisherWindow};
+use crate::node::relay::{Conditions, Credit, LinkMeasurements, PublisherWindow};
 
 /// The number of busy publishers that the window is told of. It is so high that the publisher's share of credit starts
 /// at its minimum, about seven broadcasts, and a short run reaches the limit.
@@ -29,9 +29,9 @@ impl Publisher {
     }
 
     /// Renews the credit if it is used up. Returns false if the publisher must wait for receipts.
-    fn may_send(&mut self, longest_round_trip: Time, now: Time) -> bool {
+    fn may_send(&mut self, links: LinkMeasurements, now: Time) -> bool {
         if !self.is_asleep && self.credit.is_used_up() {
-            let conditions = Conditions { busy_publishers: BUSY_PUBLISHERS, longest_round_trip };
+            let conditions = Conditions { busy_publishers: BUSY_PUBLISHERS, links };
             self.window.renew(&mut self.credit, conditions, now);
             self.is_asleep = self.credit.is_used_up();
         }
@@ -69,7 +69,7 @@ impl Cluster {
             return Ok(false);
         }
         let publisher = queues.publisher.get_or_insert_with(|| Publisher::new(now));
-        if publisher.may_send(node.longest_round_trip(), now) {
+        if publisher.may_send(node.link_measurements(), now) {
             self.cast(place, group, CastKind::All)?;
             return Ok(true);
         }
