@@ -146,12 +146,13 @@ mod tests {
 
     use super::*;
     use crate::muster::Muster;
+    use crate::transport::memory::Network;
     use crate::types::BroadcastId;
 
     // Catches: a panic in a flush, if the scope has stopped between the starts of two local deliveries.
     #[tokio::test(start_paused = true)]
     async fn a_flush_reports_an_interrupted_delivery_that_precedes_another() {
-        let muster = Muster::builder("test").start().await.unwrap();
+        let muster = Muster::builder("test").transport(Network::new().node("a")).start().await.unwrap();
         let mut pipeline = Pipeline::new(muster.driver());
         for seq in 1..=2 {
             let (_, interrupted) = oneshot::channel();
