@@ -228,6 +228,8 @@ impl SendWindow {
             is_window_minimal: self.limit == self.min || timed.alone.is_some(),
             has_competitors: false,
         };
+        let has_doubled = self.limit >= 2 * self.min;
+        self.tolerance.review_step(delay, has_doubled);
         let allowed = self.tolerance.handle_round_trip(trip, now) - fastest;
         let limit = match timed.alone {
             // A large payload's own transmission is no queue. A second one helps if the path idles between them.

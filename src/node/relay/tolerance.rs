@@ -8,6 +8,9 @@
 //! A delay below twice the accepted one may also be the queue of a competing window, which a step would starve in turn.
 //! To keep the two from raising the queue quickly, such a *small step* waits for 4 s, or for a minute beside known
 //! competitors, and each further one waits four times as long.
+//!
+//! On a slow path, the smallest window is itself the queue, and a step only lengthens that. A window that finds the
+//! accepted delay exceeded before it has doubled can [undo](Tolerance::review_step) the step.
 
 use crate::node::Time;
 
@@ -39,6 +42,8 @@ pub(super) struct RoundTrip {
 pub(super) struct Tolerance {
     /// Zero until the first step.
     accepted: Time,
+    /// The value of `accepted` before the last step, until [`Tolerance::review_step`] has kept or undone that step.
+    before_step: Option<Time>,
     small_steps: u32,
     /// The number of consecutive starved periods that have ended. `period` is the current one.
     starved_periods: u32,
@@ -70,6 +75,18 @@ impl Tolerance {
         limit.max(self.accepted)
     }
 
+    /// Keeps the last step if the window `has_doubled` from its minimum. Undoes it if a round trip's
+    /// `delay` exceeds the accepted one before that: the additional bytes have then only queued.
+    pub(super) fn review_step(&mut self, delay: Time, has_doubled: bool) {
+        if has_doubled {
+            self.before_step = None;
+        } else if delay > self.accepted
+            && let Some(earlier) = self.before_step.take()
+        {
+            self.accepted = earlier;
+        }
+    }
+
     /// Adds a round trip to the current period. Returns the fastest one if that completes the period.
     fn extend_period(&mut self, delay: Time, now: Time) -> Option<Time> {
         let period = self.period.get_or_insert(Period { since: now, round_trips: 0, fastest: delay });
@@ -92,6 +109,7 @@ impl Tolerance {
             }
             self.small_steps += 1;
         }
+        self.before_step = Some(self.accepted);
         self.accepted = fastest + fastest / 3;
         self.starved_periods = 0;
     }
