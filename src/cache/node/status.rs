@@ -289,6 +289,7 @@ impl CacheNode {
     }
 
     /// Returns the participants that lack a capability or have not answered.
+    #[cfg_attr(not(feature = "history"), allow(dead_code, reason = "only histories ask"))]
     pub(crate) fn support(&self, capability: Capability) -> Support {
         self.shared.peers().support(capability)
     }
