@@ -236,7 +236,7 @@ impl Muster {
     /// This method is cancel safe: it completes on its first poll.
     pub async fn history(&self, config: impl Into<HistoryConfig>) -> Result<History, HistoryError> {
         let config = config.into();
-        config.validate()?;
+        coop::spend_on_error(config.validate()).await?;
         let cache = self.cache(config.cache_config()).await?;
         let new = Arc::new(Shared::new(self.driver().clone(), cache.clone(), config.clone()));
         let shared = cache.attach(&new);

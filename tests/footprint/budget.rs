@@ -155,6 +155,9 @@ async fn loops_of_local_cache_and_history_calls_yield() {
     let mut subscription = history.subscribe("g", Start::Now).await.unwrap();
     let start = Start::After(subscription.position());
     assert_all_yield!(
+        muster.cache(CacheConfig::new("c")),
+        muster.history("h"),
+        muster.history(""),
         map.put(&1, &1),
         map.get(&1),
         map.get_many([&1]),

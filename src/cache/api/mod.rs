@@ -196,6 +196,8 @@ impl Muster {
     /// # }
     /// ```
     pub async fn cache(&self, config: CacheConfig) -> Result<Cache, CacheError> {
+        // Before the cache opens, so that a cancelled call opens nothing.
+        coop::spend().await;
         config.validate()?;
         let driver = self.driver().clone();
         let hosted = driver.extension::<Caches>().ok_or(CacheError::Stopped)?.open(&driver, config)?;
