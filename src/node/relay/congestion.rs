@@ -185,16 +185,25 @@ impl SendWindow {
         let used = 2 * in_flight >= self.limit;
         self.sent += bytes as u64;
         self.used |= used;
-        // Only the second of two large payloads shows whether they queue.
-        let follows =
-            |timed: Timed| self.fastest.is_some() && timed.alone.is_some_and(|first| first <= 2 * bytes);
-        if self.timed.is_none_or(follows) && (used || self.fastest.is_none()) {
-            // A small frame that passes a full window is fast because of its size, not because the path has capacity.
-            let used = used && in_flight.saturating_sub(bytes) < self.limit;
+        // A small frame that passes a full window is fast because of its size, not because the path has capacity.
+        let can_resize = used && in_flight.saturating_sub(bytes) < self.limit;
+        let should_time = match (self.timed, self.fastest) {
+            (None, None) => true,
+            (None, Some(_)) => used,
+            (Some(_), None) => false,
+            (Some(timed), Some(_)) => {
+                // Only the second of two large payloads shows whether they queue.
+                let is_second_payload = timed.alone.is_some_and(|first| first <= 2 * bytes);
+                // Otherwise a stream whose frames keep passing the full window would never resize it.
+                let says_more = can_resize && !timed.used;
+                used && (is_second_payload || says_more)
+            }
+        };
+        if should_time {
             self.timed = Some(Timed {
                 end: self.sent,
                 at: now(),
-                used,
+                used: can_resize,
                 alone: if in_flight < 2 * bytes { Some(bytes) } else { None },
             });
         }

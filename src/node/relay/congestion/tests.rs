@@ -159,3 +159,24 @@ fn competing_windows_do_not_let_their_queue_run_away() {
         assert!(rate >= 990 && delay < Time::from_secs(4), "{round_trip:?}: {rate} a second, {delay:?}");
     }
 }
+
+// Catches: a window that never grows, because it times only the small frames that pass it while it is full
+#[test]
+fn a_frame_that_passes_a_full_window_does_not_keep_it_from_growing() {
+    const BYTES: usize = 356;
+    let mut window = SendWindow::new(MIN_WINDOW, 0, 0, Time::ZERO);
+    let limit = window.limit;
+    let round_trip = Time::from_millis(200);
+    window.handle_sent(BYTES, BYTES, || Time::ZERO);
+    window.handle_sent(limit, BYTES + limit, || Time::ZERO);
+
+    window.handle_progress(limit, || round_trip);
+    window.handle_sent(BYTES, limit + BYTES, || round_trip);
+    window.handle_progress(BYTES, || round_trip);
+    for in_flight in (2 * BYTES..limit).step_by(BYTES) {
+        window.handle_sent(BYTES, in_flight, || round_trip);
+    }
+
+    window.handle_progress(0, || 2 * round_trip);
+    assert_eq!(window.limit, 2 * limit);
+}
