@@ -75,8 +75,8 @@ impl Muster {
         amend(result, losses.messages, |left| &mut left.lost_messages)
     }
 
-    /// Starts the drain, and waits until other nodes have taken over and the accepted work has finished. The error says
-    /// what is left.
+    /// Starts the drain, and waits until other nodes have taken over and the accepted work has finished. The error lists
+    /// the nodes, caches and work that the drain still waits for.
     async fn hand_over(&self, timeout: Duration) -> Result<(), DrainTimeout> {
         let driver = self.driver();
         if driver.is_stopped() {

@@ -420,7 +420,8 @@ impl Host {
         Some(Receipt { origin, dropped })
     }
 
-    /// Passes a claimant's new grant to the table, and counts the loss if that drops a state which nobody has fetched.
+    /// Passes a claimant's new grant to the table. Counts a loss if the table then drops a state that no later owner
+    /// has fetched.
     fn handle_announce(&self, partition: u32, grant: Grant, now: Duration) -> Answer {
         // The loss is counted before the table drops the state, because that may end the drain which must report it.
         // Actors count their own losses.

@@ -140,6 +140,8 @@ struct Timed {
     /// The value of [`SendWindow::sent`] after this send.
     end: u64,
     at: Time,
+    /// True if the round trip may resize the window: the window was at least half full, and the send did not pass it
+    /// while it was full.
     used: bool,
     /// The bytes of the send if they were more than half of those in flight. Its delay is then due to its own size, not
     /// to this window.

@@ -303,8 +303,8 @@ impl AddressBook {
         !self.first_round.is_retrying() || self.nodes.is_empty() || self.all_tried()
     }
 
-    /// Returns the known addresses other than this node's own, and the names that did not resolve. A starting node that
-    /// nobody answers lists them in its warning.
+    /// Returns the known addresses other than this node's own, and the names that did not resolve. A starting node lists
+    /// them in its warning if no peer answers.
     pub(crate) fn other_addresses(&self) -> Vec<String> {
         let others = self.entries.keys().filter(|address| !self.is_own(address));
         others.map(Address::to_string).chain(self.sources.unresolved().map(str::to_owned)).collect()
