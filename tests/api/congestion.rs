@@ -34,9 +34,9 @@ async fn send(way: Way, muster: Muster, group: String, payload: Bytes) {
     }
 }
 
-/// Sends 50 MiB from a to `groups` groups on c, through the slow uplink of the groups' router. Returns the slowest
-/// delivery to a quiet group on the same path, and the duration of the burst.
-async fn beside_a_burst(way: Way, router: &str, groups: usize) -> (Duration, Duration) {
+/// After `wait`, sends 50 MiB from a to `groups` groups on c, through the slow uplink of the groups' router. Returns
+/// the slowest delivery to a quiet group on the same path, and the duration of the burst.
+async fn beside_a_burst(wait: Duration, way: Way, router: &str, groups: usize) -> (Duration, Duration) {
     let network = Network::new();
     let mut all = Vec::new();
     for name in ["a", "b", "c"] {
@@ -55,7 +55,7 @@ async fn beside_a_burst(way: Way, router: &str, groups: usize) -> (Duration, Dur
     }
     let burst = async {
         // The quiet group has the link to itself at first, which must not open its window.
-        sleep(Duration::from_secs(1)).await;
+        sleep(wait).await;
         let (start, payload) = (Instant::now(), Bytes::from(vec![0; 1 << 20]));
         let calls =
             busy.iter().cycle().take(BURST).map(|group| send(way, a.clone(), group.clone(), payload.clone()));
@@ -74,12 +74,24 @@ async fn a_burst_does_not_occupy_its_link() {
     use Way::*;
     let first_hop = [Awaited, Detached, Publishers, AtMostOnce, ToNode].map(|way| (way, "a", 1));
     for (way, router, groups) in first_hop.into_iter().chain([(Awaited, "a", BURST), (Awaited, "b", 1)]) {
-        let (slowest, took) = beside_a_burst(way, router, groups).await;
+        let (slowest, took) = beside_a_burst(Duration::from_secs(1), way, router, groups).await;
         // The link takes 84 ms for one payload, and 4.2 s for all.
         assert!(
             slowest <= Duration::from_millis(170) && took < Duration::from_millis(4500),
             "{way:?} to {groups} groups of {router}: waited {slowest:?} beside a burst of {took:?}"
         );
+    }
+}
+
+// Catches: a link window that takes a payload's transmission for a longer path, and admits a second payload
+#[tokio::test(start_paused = true)]
+async fn a_quiet_group_waits_for_only_one_payload_on_the_first_hop() {
+    // Each timer tick makes an unused window measure its path again. The burst begins when the quiet group has done so.
+    let wait = Duration::from_millis(1125);
+    for groups in [1, BURST] {
+        let (slowest, _) = beside_a_burst(wait, Way::Awaited, "a", groups).await;
+        // The link takes 84 ms for one payload.
+        assert!(slowest <= Duration::from_millis(90), "{groups} groups: {slowest:?}");
     }
 }
 

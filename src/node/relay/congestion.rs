@@ -271,12 +271,20 @@ impl SendWindow {
     }
 }
 
+/// A frame that is not known to have arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct FrameInFlight {
+    hop: u64,
+    bytes: usize,
+    /// The time at which it was sent, if the window was full then.
+    passed_at: Option<Time>,
+}
+
 /// The window of one link, with this node's frames in flight on it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct LinkWindow {
     window: SendWindow,
-    /// The number and the bytes of each frame that is not known to have arrived.
-    frames: VecDeque<(u64, usize)>,
+    frames: VecDeque<FrameInFlight>,
     in_flight: usize,
     /// The bytes sent since the frame that last filled the window.
     beyond: usize,
@@ -307,17 +315,23 @@ impl LinkWindow {
 
     pub(super) fn handle_sent(&mut self, hop: u64, load: Load, now: impl Fn() -> Time) {
         let bytes = load.weight();
-        self.beyond = if self.in_flight >= self.window.limit { self.beyond + bytes } else { 0 };
+        let passed_at = if self.in_flight >= self.window.limit { Some(now()) } else { None };
+        self.beyond = if passed_at.is_some() { self.beyond + bytes } else { 0 };
         self.in_flight += bytes;
-        self.frames.push_back((hop, bytes));
+        self.frames.push_back(FrameInFlight { hop, bytes, passed_at });
         self.window.handle_sent(bytes, self.in_flight, now);
     }
 
     /// Records that frame `hop` has arrived. The link is FIFO, so all earlier ones have too.
     pub(super) fn handle_arrived(&mut self, hop: u64, now: impl Fn() -> Time) {
-        while let Some(&(_, bytes)) = self.frames.front().filter(|(frame, _)| *frame <= hop) {
-            self.in_flight -= bytes;
+        let mut last_passed_at = None;
+        while let Some(frame) = self.frames.front().filter(|frame| frame.hop <= hop) {
+            self.in_flight -= frame.bytes;
+            last_passed_at = frame.passed_at.or(last_passed_at);
             self.frames.pop_front();
+        }
+        if let Some(sent_at) = last_passed_at {
+            self.window.tolerance.handle_passing_frame(now().saturating_sub(sent_at));
         }
         self.window.handle_progress(self.in_flight, now);
     }

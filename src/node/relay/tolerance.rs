@@ -9,6 +9,9 @@
 //! To keep the two from raising the queue quickly, such a *small step* waits for 4 s, or for a minute beside known
 //! competitors, and each further one waits four times as long.
 //!
+//! A large payload's round trip is slow on a short path too. Small frames that pass the full window tell the two apart:
+//! one that is sent shortly before the payload has arrived [returns soon](Tolerance::handle_passing_frame).
+//!
 //! On a slow path, the smallest window is itself the queue, and a step only lengthens that. A window that finds the
 //! accepted delay exceeded before it has doubled can [undo](Tolerance::review_step) the step.
 
@@ -75,6 +78,13 @@ impl Tolerance {
         limit.max(self.accepted)
     }
 
+    /// Records the round trip of a frame that has passed the full window. The path is no longer than that.
+    pub(super) fn handle_passing_frame(&mut self, delay: Time) {
+        if let Some(period) = &mut self.period {
+            period.fastest = period.fastest.min(delay);
+        }
+    }
+
     /// Keeps the last step if the window `has_doubled` from its minimum. Undoes it if a round trip's
     /// `delay` exceeds the accepted one before that: the additional bytes have then only queued.
     pub(super) fn review_step(&mut self, delay: Time, has_doubled: bool) {
@@ -98,8 +108,12 @@ impl Tolerance {
         self.period.take().map(|period| period.fastest)
     }
 
-    /// Takes a step if one is due after a period whose `fastest` round trip has exceeded `limit`.
+    /// Takes a step if one is due, and if even the period's `fastest` round trip has exceeded `limit`.
     fn end_period(&mut self, fastest: Time, limit: Time, has_competitors: bool) {
+        if fastest < limit {
+            self.starved_periods = 0;
+            return;
+        }
         self.starved_periods = self.starved_periods.saturating_add(1);
         if fastest / 2 < limit {
             let first_wait = if has_competitors { CONTESTED_PERIODS } else { SMALL_STEP_PERIODS };
