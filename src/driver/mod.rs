@@ -37,6 +37,7 @@ mod gaps;
 pub(crate) mod gather;
 pub(crate) mod groups;
 mod inbound;
+mod local_deliveries;
 
 mod majority;
 pub(crate) mod member;

@@ -3,17 +3,18 @@
 //! A *receipt* says that a broadcast has been acknowledged. The *credit* is the number of bytes that the pipeline may
 //! send before it consults its window again. The *admission queue* holds the broadcasts that wait for capacity.
 //!
+//! A receipt covers only the other nodes, so the pipeline limits its unfinished deliveries to this node's members
+//! separately. Otherwise it could fill the delivery queue, in which the other nodes' broadcasts would wait.
+//!
 //! Invariant: at most one broadcast of a pipeline waits in the admission queue.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::sync::oneshot;
-
 use super::Driver;
 use super::broadcasts::{Beginning, Queued, Started};
+use super::local_deliveries::LocalDeliveries;
 use crate::error::BroadcastError;
 use crate::node::Ticket;
 use crate::node::message::MOST_IN_RUN;
@@ -29,8 +30,7 @@ pub(crate) struct Pipeline {
     credit: Credit,
     /// The number of started broadcasts that get a receipt.
     started: u64,
-    /// The unfinished deliveries to this node's members.
-    local: VecDeque<oneshot::Receiver<()>>,
+    local: LocalDeliveries,
     /// The broadcasts since the task last yielded.
     streak: usize,
 }
@@ -44,7 +44,7 @@ impl Pipeline {
             queued: None,
             credit: Credit::initial(),
             started: 0,
-            local: VecDeque::new(),
+            local: LocalDeliveries::default(),
             streak: 0,
         }
     }
@@ -52,6 +52,10 @@ impl Pipeline {
     /// Waits until [`Pipeline::push`] may be called.
     pub(crate) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
         ready!(self.poll_started(cx))?;
+        if !self.local.is_empty() {
+            let limit = self.driver.broadcasts.receipts().conditions().max_local_deliveries();
+            ready!(self.local.poll_at_most(limit, cx));
+        }
         if self.credit.is_used_up() {
             let receipts = self.driver.broadcasts.receipts();
             let renewed = receipts.poll_credit(self.ticket, &mut self.credit, self.driver.now(), cx);
@@ -103,10 +107,9 @@ impl Pipeline {
     /// Waits for all receipts and local deliveries.
     pub(crate) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BroadcastError>> {
         ready!(self.poll_started(cx))?;
-        while let Some(delivered) = self.local.front_mut() {
-            let result = ready!(Pin::new(delivered).poll(cx));
-            self.local.pop_front();
-            result.map_err(|_| BroadcastError::Interrupted)?;
+        ready!(self.local.poll_at_most(0, cx));
+        if self.local.was_interrupted() {
+            return Poll::Ready(Err(BroadcastError::Interrupted));
         }
         self.driver.broadcasts.receipts().poll(self.ticket, self.started, cx)
     }
@@ -124,11 +127,7 @@ impl Pipeline {
             self.credit.spend(started.id.seq, bytes);
         }
         for delivered in started.delivered {
-            // `try_recv` would finish the receiver of an interrupted delivery, and a flush would panic when it polls that.
-            while self.local.front().is_some_and(|earlier| !earlier.is_empty()) {
-                self.local.pop_front();
-            }
-            self.local.push_back(delivered);
+            self.local.push(delivered);
         }
         if self.driver.gaps.is_closed() { Err(BroadcastError::Interrupted) } else { Ok(()) }
     }
@@ -144,12 +143,15 @@ impl Drop for Pipeline {
 mod tests {
     use std::future::poll_fn;
 
+    use tokio::sync::oneshot;
+
     use super::*;
     use crate::muster::Muster;
     use crate::transport::memory::Network;
     use crate::types::BroadcastId;
 
-    // Catches: a panic in a flush, if the scope has stopped between the starts of two local deliveries.
+    // Catches: a panic in a flush, if the scope has stopped between the starts of two local deliveries; a later flush
+    // that succeeds
     #[tokio::test(start_paused = true)]
     async fn a_flush_reports_an_interrupted_delivery_that_precedes_another() {
         let muster = Muster::builder("test").transport(Network::new().node("a")).start().await.unwrap();
@@ -159,7 +161,9 @@ mod tests {
             let id = BroadcastId::new(muster.peer().clone(), seq);
             pipeline.record(Started { id, delivered: vec![interrupted] }, None).unwrap();
         }
-        let flushed = poll_fn(|cx| pipeline.poll_flush(cx)).await;
-        assert_eq!(flushed, Err(BroadcastError::Interrupted));
+        for _ in 0..3 {
+            let flushed = poll_fn(|cx| pipeline.poll_flush(cx)).await;
+            assert_eq!(flushed, Err(BroadcastError::Interrupted));
+        }
     }
 }

@@ -172,7 +172,8 @@ impl Receipts {
         Poll::Pending
     }
 
-    fn conditions(&self) -> Conditions {
+    /// Returns what the windows of all pipelines have in common.
+    pub(super) fn conditions(&self) -> Conditions {
         let links = LinkMeasurements {
             longest_round_trip: Time::from_micros(self.longest_round_trip_micros.load(Ordering::Relaxed)),
             highest_rate: self.highest_link_rate.load(Ordering::Relaxed),

@@ -25,7 +25,8 @@ use crate::types::{Group, NodeId};
 /// Like every way of sending, it waits for the [congestion windows](crate::guide::internals#the-send-path) of the group
 /// and of its links, so that it does not overload the cluster. It also has a window of its own over all its groups,
 /// which keeps about as many broadcasts in flight as its path needs. On a long path, that window takes a few round
-/// trips to open, so keep a publisher rather than creating one for each burst.
+/// trips to open, so keep a publisher rather than creating one for each burst. Finally, it waits while too many of its
+/// broadcasts are queued for this node's own members.
 ///
 /// A slow group or node holds up the whole publisher, so use one per independent stream. Like a [`Muster`], a
 /// publisher keeps the scope running. Broadcasts that have started complete even if it is dropped.

@@ -114,6 +114,49 @@ async fn many_quiet_groups_have_a_short_queue_behind_their_router() {
     }
 }
 
+// Catches: publishers that wait only for other nodes, and queue thousands of deliveries to their own node's members
+#[tokio::test(start_paused = true)]
+async fn many_publishers_have_a_short_queue_to_their_own_node() {
+    const PUBLISHERS: usize = 32;
+    const EACH: usize = 512;
+    const MEMBERS: usize = 64;
+    const BURST: usize = 512;
+    const TOTAL: usize = BURST + PUBLISHERS * EACH;
+    let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
+    let rooms = Arc::new(Rooms::new(&a, "a").await);
+    let mut others = Vec::new();
+    for number in 0..GROUPS * MEMBERS {
+        others.push(a.join_fn(rooms.name(number), |_| {}).await.unwrap());
+    }
+    // A caller delivers to a small group itself, unless that has a backlog. This burst gives each group one.
+    for number in 0..BURST {
+        b.try_broadcast(rooms.name(number), "burst").unwrap();
+    }
+    while rooms.received.deliveries() < BURST / 4 {
+        tokio::task::yield_now().await;
+    }
+    let sent = Arc::new(AtomicUsize::new(BURST));
+    let mut tasks = JoinSet::new();
+    for first in 0..PUBLISHERS {
+        let mut publisher = a.publisher();
+        let rooms = rooms.clone();
+        let sent = sent.clone();
+        tasks.spawn(async move {
+            let mut deepest = 0;
+            for number in first..first + EACH {
+                publisher.publish(rooms.name(number), "tick").await.unwrap();
+                let sent = sent.fetch_add(1, Ordering::Relaxed) + 1;
+                deepest = deepest.max(sent.saturating_sub(rooms.received.deliveries()));
+            }
+            publisher.flush().await.unwrap();
+            deepest
+        });
+    }
+    let deepest = tasks.join_all().await.into_iter().max().unwrap();
+    assert_eq!(rooms.received.deliveries(), TOTAL);
+    assert!(deepest <= TOTAL / 4, "{deepest} of {TOTAL} were queued");
+}
+
 // Catches: a window that waits for the receipts of a minority; one that publishers share
 #[tokio::test(start_paused = true)]
 async fn a_slow_holder_delays_only_its_own_groups() {

@@ -51,6 +51,12 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
+    /// The number of a publisher's broadcasts that may wait for delivery to its own node's members: as many as the
+    /// smallest window holds if they are empty.
+    pub(crate) fn max_local_deliveries(&self) -> usize {
+        self.smallest_window() / Load::one(0).weight()
+    }
+
     fn smallest_window(&self) -> usize {
         let share = SHARED_BYTES / self.busy_publishers.max(1);
         share.max(MIN_WINDOW_BYTES)
