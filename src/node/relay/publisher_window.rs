@@ -18,6 +18,9 @@
 //! FAST TCP. The window is never smaller than the publisher's share of [`SHARED_BYTES`], because small batches cost
 //! more CPU than a short queue saves. Its [`Tolerance`] allows more delay if the path has become longer.
 //!
+//! A broadcast is *late* if it has no receipt when the span after next opens. There is a queue on its path then, which
+//! the spans' times do not show. While any is late, all delay that the links' lengths do not explain counts as queueing.
+//!
 //! A *pause* is a time without receipts although a span is overdue, as when a holder stops for a moment. During a pause
 //! the window grants an *allowance*: it admits at the recent delivery rate, like the windows of the `congestion`
 //! module. Until the publisher's own rate is measured, its share of the fastest link's rate stands in.
@@ -145,6 +148,8 @@ struct Wait {
 pub(crate) struct PublisherWindow {
     previous: Span,
     open: Span,
+    /// The number of broadcasts before the previous span that have no receipt.
+    late: usize,
     /// The size of the window, unless the publisher's share is larger.
     window: usize,
     wait: Option<Wait>,
@@ -168,6 +173,7 @@ impl PublisherWindow {
         Self {
             previous: Span::default(),
             open: Span { opened_at: now, receipts, ..Span::default() },
+            late: 0,
             window: MIN_WINDOW_BYTES,
             wait: None,
             last_wait_ended: now,
@@ -209,6 +215,7 @@ impl PublisherWindow {
             return false;
         }
         if seq <= self.previous.after_seq {
+            self.late = self.late.saturating_sub(1);
             return false;
         }
         self.previous.receipts += 1;
@@ -234,6 +241,7 @@ impl PublisherWindow {
             let took = now.saturating_sub(returned.opened_at);
             self.due_after = Some(self.due_after.map_or(took, |shortest| shortest.min(took)));
         }
+        self.late += self.previous.sent.count.saturating_sub(self.previous.receipts);
         self.previous = self.open;
         self.open = Span { after_seq, opened_at: now, ..Span::default() };
     }
@@ -272,8 +280,12 @@ impl PublisherWindow {
             return;
         };
         self.fastest = Some(fastest);
-        // The fastest span may have gone to near groups only, and the next ones to distant ones.
-        let unqueued = fastest.max(wait.path_delay);
+        let unqueued = if self.late > 0 {
+            wait.path_delay
+        } else {
+            // The fastest span may have gone to near groups only, and the next ones to distant ones.
+            fastest.max(wait.path_delay)
+        };
         // The delay is due to the window that sent the span. Scaling a later one would overshoot.
         let window = self.previous.filled.unwrap_or(self.window);
         let trip = RoundTrip {
@@ -295,5 +307,55 @@ impl PublisherWindow {
             usize::try_from(scaled).unwrap_or(usize::MAX).clamp(window / 2, 2 * window)
         };
         self.window = next.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROUND_TRIP: Time = Time::from_millis(20);
+
+    /// Publishes as fast as the window allows for ten round trips, and returns the broadcasts of the last one. Those
+    /// that `is_slow` selects get no receipt.
+    fn last_round(longest_round_trip: Time, is_slow: impl Fn(u64) -> bool) -> usize {
+        let links = LinkMeasurements { longest_round_trip, highest_rate: 0 };
+        let conditions = Conditions { busy_publishers: 1000, links };
+        let mut window = PublisherWindow::new(0, Time::ZERO);
+        let mut credit = Credit::initial();
+        let mut seq = 0;
+        let mut in_flight = Vec::new();
+        for round in 0..10 {
+            let now = ROUND_TRIP * round;
+            for seq in in_flight.drain(..).filter(|seq| !is_slow(*seq)) {
+                window.handle_receipt(seq, || now);
+            }
+            loop {
+                if credit.is_used_up() {
+                    window.renew(&mut credit, conditions, now);
+                }
+                if credit.is_used_up() {
+                    break;
+                }
+                seq += 1;
+                credit.spend(seq, 100);
+                in_flight.push(seq);
+            }
+        }
+        in_flight.len()
+    }
+
+    // Catches: a window that grows while a part of its broadcasts queue; one that a slow holder keeps from filling a
+    // long link
+    #[test]
+    fn late_broadcasts_limit_a_window_to_what_its_links_explain() {
+        let every_third = |seq: u64| seq.is_multiple_of(3);
+        let short_link = Time::from_millis(1);
+        let all_in_time = last_round(short_link, |_| false);
+        let late_on_short_links = last_round(short_link, every_third);
+        let late_on_a_long_link = last_round(ROUND_TRIP, every_third);
+        assert!(all_in_time >= 100, "{all_in_time}");
+        assert!(late_on_short_links <= 12, "{late_on_short_links}");
+        assert_eq!(late_on_a_long_link, all_in_time);
     }
 }
