@@ -233,7 +233,7 @@ impl Muster {
     ///   stopped.
     ///
     /// # Cancel safety
-    /// This method is cancel safe: it completes on its first poll.
+    /// This method is cancel safe: a call that is dropped opens nothing. It never waits, but may yield once.
     pub async fn history(&self, config: impl Into<HistoryConfig>) -> Result<History, HistoryError> {
         let config = config.into();
         coop::spend_on_error(config.validate()).await?;

@@ -177,7 +177,7 @@ impl Muster {
     /// * [`CacheError::Draining`] or [`CacheError::Stopped`] if the scope is draining or has stopped.
     ///
     /// # Cancel safety
-    /// This method is cancel safe: it completes on its first poll.
+    /// This method is cancel safe: a call that is dropped opens nothing. It never waits, but may yield once.
     ///
     /// # Examples
     /// ```
