@@ -168,6 +168,18 @@ impl Stream {
         self.sent_watermark = None;
     }
 
+    /// Stops sending, and has `NewConfig` sent again, which the follower answers with its position. Does nothing if
+    /// the stream waits for a position already.
+    fn request_position(&mut self) {
+        if self.phase == Phase::AwaitingPosition {
+            return;
+        }
+        self.restart();
+        self.whole = false;
+        self.phase = Phase::AwaitingPosition;
+        self.config_sent = false;
+    }
+
     /// Returns true if the follower counts and has not been sent this low watermark.
     pub(super) fn lacks_watermark(&self, all_have: &Option<Version>) -> bool {
         self.counts() && self.phase == Phase::Open && self.sent_watermark != *all_have
@@ -276,7 +288,14 @@ impl Replica {
     ) {
         let Role::Leading(leading) = &mut self.role else { return };
         let PositionArgs { header, whole, follows, stream: number } = position;
-        if leading.config.epoch != *epoch || !header.lineage.is_sound() || from == ctx.me {
+        if leading.config.epoch < *epoch || !header.lineage.is_sound() || from == ctx.me {
+            return;
+        }
+        if *epoch < leading.config.epoch {
+            // The follower has missed something, and does not say so again if its stream continues in the new epoch.
+            if let Some(stream) = leading.streams.get_mut(from) {
+                stream.request_position();
+            }
             return;
         }
         let history = leading.history(&self.store);
@@ -284,14 +303,7 @@ impl Replica {
         leading.merges.remove(from);
         let follows = follows && leading.streams.get(from).is_none_or(|stream| stream.number == number);
         match leading.streams.get_mut(from) {
-            // `NewConfig` is on its way, and the peer will answer it with another position.
-            Some(stream) if !follows && stream.phase == Phase::AwaitingPosition => {}
-            Some(stream) if !follows => {
-                stream.restart();
-                stream.whole = false;
-                stream.phase = Phase::AwaitingPosition;
-                stream.config_sent = false;
-            }
+            Some(stream) if !follows => stream.request_position(),
             Some(stream) => {
                 stream.adopted = true;
                 stream.restart();
@@ -365,10 +377,8 @@ impl Replica {
         stream.acked = end;
         let all_sent = stream.last_sent.as_ref() == self.store.applied();
         if !whole && stream.snapshot.is_none() && stream.in_flight.is_empty() && all_sent {
-            // Everything sent has arrived, yet the replica is incomplete. Ask for its position again.
-            stream.restart();
-            stream.phase = Phase::AwaitingPosition;
-            stream.config_sent = false;
+            // Everything sent has arrived, yet the replica is incomplete.
+            stream.request_position();
         }
         fast_path
     }

@@ -96,3 +96,52 @@ fn a_node_whose_stream_ends_mid_snapshot_is_sent_the_config_again() {
     assert_eq!(net.nodes[&outsider].replica.state(), OwnerState::Absent);
     assert!(matches!(&net.nodes[&outsider].replica.role, Role::Idle), "{}", net.dump());
 }
+
+/// Makes the primary begin an epoch with the same owners, and lets the other owner adopt it.
+fn renew(net: &mut Net, primary: &Peer, other_owner: &Peer) {
+    net.with(primary, |replica, ctx| {
+        let Role::Leading(leading) = &mut replica.role else { panic!("{primary} is not the primary") };
+        leading.renew = true;
+        replica.reconcile(ctx);
+    });
+    round_trip(net, primary, other_owner);
+}
+
+fn round_trip(net: &mut Net, from: &Peer, to: &Peer) {
+    net.deliver_queued(from, to);
+    net.deliver_queued(to, from);
+}
+
+// Catches: ignoring a position because an epoch has begun while it was in flight, although the stream continues
+#[test]
+fn a_position_that_crosses_a_new_config_restarts_the_transfer() {
+    // With the short log, the transfer is a snapshot.
+    for max_log_bytes in [256, 1 << 20] {
+        let mut net = Net::new(1, &NAMES[..3], config(2).max_log_bytes(max_log_bytes));
+        net.settle();
+        for key in 0..100 {
+            net.write(key, true, WriteMode::Async).unwrap();
+        }
+        net.settle();
+        let primary = net.primary().unwrap();
+        let Config { epoch, owners, .. } = net.nodes[&primary].replica.config().unwrap().clone();
+        let learner = net.peers().into_iter().find(|peer| !owners.contains(peer)).unwrap();
+        let all: Vec<Peer> = owners.iter().chain([&learner]).cloned().collect();
+        for node in &all {
+            net.set_wanted(node, &all);
+        }
+        round_trip(&mut net, &primary, &learner);
+        // The learner makes a promise to a rival, and so rejects the transfer and the next config.
+        net.nodes.get_mut(&learner).unwrap().replica.promised = Some(Epoch::new(epoch.counter, peer("z", 1)));
+        renew(&mut net, &primary, &owners[1]);
+        round_trip(&mut net, &primary, &learner);
+        round_trip(&mut net, &primary, &owners[1]);
+        // It accepts the config after that one, and sends its position.
+        net.deliver_queued(&primary, &learner);
+        assert!(net.nodes[&learner].replica.store().is_empty());
+        renew(&mut net, &primary, &owners[1]);
+        net.settle();
+        assert_eq!(net.nodes[&learner].replica.state(), OwnerState::Active, "{max_log_bytes}");
+        net.check();
+    }
+}
