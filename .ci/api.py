@@ -27,6 +27,8 @@ def rustdoc(package: Path, target: Path, lints: str) -> dict:
     command += ["-Zunstable-options", "--output-format=json", "--document-hidden-items", lints]
     output = target / "doc" / "muster_router.json"
     output.unlink(missing_ok=True)
+    # Cargo skips rustdoc if this page is up to date, as it can be after `.ci/run docs`.
+    (target / "doc" / "muster_router" / "index.html").unlink(missing_ok=True)
     # Limited to this crate, so that dependencies are not built as if by a nightly compiler.
     subprocess.run(command, cwd=package, check=True, env={**os.environ, "RUSTC_BOOTSTRAP": "muster_router"})
     return json.loads(output.read_text())
