@@ -670,7 +670,7 @@ impl Table {
         let reports = Reports::new(reports);
         let token = self.clock(now).max(reports.next_token());
         self.observe(token, now);
-        reports.choose(self.me.clone(), token, self.past, self.config.rules)
+        reports.choose(self.me.clone(), token, self.past, &self.config)
     }
 
     /// Keeps the chosen state under the new grant. If the claim fails from here on, the next one finds the state.

@@ -162,6 +162,12 @@ fn a_former_minority_takes_over_as_the_majority() {
     pass(Subject::Actors, Scenario::NewNames, 1013);
 }
 
+// Catches: a takeover that the heal interrupts before its acquire, and whose empty state replaces the only one.
+#[test]
+fn a_takeover_that_never_ran_replaces_no_state() {
+    pass(Subject::Service, Scenario::Splits, 1_798_706_178);
+}
+
 // The same scenarios with a state for each key, actors that stop slowly, and calls that must keep their order.
 mod actors {
     use super::*;

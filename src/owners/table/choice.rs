@@ -6,7 +6,9 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::branch::Takeover;
-use crate::owners::rules::{Mutation, Rules};
+use crate::owners::ServiceConfig;
+use crate::owners::name::Flavor;
+use crate::owners::rules::Mutation;
 use crate::owners::wire::{Grant, Kind, Report};
 use crate::types::{NodeId, Peer};
 
@@ -65,18 +67,24 @@ impl Reports {
     }
 
     /// Returns the grant with `token` for the claimant `owner`, and the state that the claimant inherits.
-    pub(super) fn choose(&self, owner: Peer, token: u64, past: Past, rules: Rules) -> Choice {
+    pub(super) fn choose(&self, owner: Peer, token: u64, past: Past, config: &ServiceConfig) -> Choice {
         let latest = self.latest();
-        let best = self.best_state();
+        let best = best_of(self.states());
         let best_grant = best.map(|(grant, _)| grant);
         let is_intact = best_grant.is_some_and(|grant| self.is_intact(grant));
+        // A line without bytes keeps its rank, but has nothing that conflicts with a rival's state. For actors, the
+        // claim's merge has the same effect.
+        let continued = match config.name.flavor {
+            Flavor::Partitions if !is_intact => best_of(self.states_with_bytes()).or(best),
+            Flavor::Partitions | Flavor::Actors => best,
+        };
 
-        let kind = match best {
+        let kind = match continued {
             Some((_, kind)) if is_intact => *kind,
             Some((_, Kind::HandedOver | Kind::Partial)) => Kind::Partial,
             Some((_, Kind::First | Kind::Lost)) => Kind::Lost,
             None if latest.is_none() => Kind::First,
-            None if rules.breaks(Mutation::SilentLoss) => Kind::First,
+            None if config.rules.breaks(Mutation::SilentLoss) => Kind::First,
             None => Kind::Lost,
         };
         // A new origin shows the earlier owners that changes were lost.
@@ -93,7 +101,7 @@ impl Reports {
             (None, None) => past.first_branch.unwrap_or(token),
         };
         let source = match kind {
-            Kind::HandedOver | Kind::Partial => best_grant.cloned(),
+            Kind::HandedOver | Kind::Partial => continued.map(|(grant, _)| grant.clone()),
             Kind::First | Kind::Lost => None,
         };
         let mut rivals: Vec<Grant> =
@@ -111,9 +119,8 @@ impl Reports {
         self.0.iter().filter_map(|report| report.kept.as_ref())
     }
 
-    /// Returns the latest state of the lowest branch.
-    fn best_state(&self) -> Option<&(Grant, Kind)> {
-        self.states().max_by_key(|(grant, _)| (Reverse(grant.branch), grant))
+    fn states_with_bytes(&self) -> impl Iterator<Item = &(Grant, Kind)> {
+        self.states().filter(|(_, kind)| matches!(kind, Kind::HandedOver | Kind::Partial))
     }
 
     /// Returns `true` if the state kept under `grant` has all changes: no later owner is known, and no node has a state
@@ -126,4 +133,9 @@ impl Reports {
         let has_diverged = |other: &&Grant| other.branch != grant.branch || other.origin != grant.origin;
         self.states().map(|(other, _)| other).filter(has_diverged)
     }
+}
+
+/// Returns the latest state of the lowest branch.
+fn best_of<'a>(states: impl Iterator<Item = &'a (Grant, Kind)>) -> Option<&'a (Grant, Kind)> {
+    states.max_by_key(|(grant, _)| (Reverse(grant.branch), grant))
 }
