@@ -1,7 +1,7 @@
-//! A number of bytes that the [lanes](super::lane) of a caller share.
+//! A number of bytes that the [sequencers](super::sequencer) of a caller share.
 //!
-//! A lane may hold no more than is still free (the dynamic threshold of Choudhury and Hahne, 1998). The last quarter is
-//! only for lanes that hold nothing, so that stuck lanes cannot use it up one after another.
+//! A sequencer may hold no more than is still free (the dynamic threshold of Choudhury and Hahne, 1998). The last
+//! quarter is only for sequencers that hold nothing, so that stuck sequencers cannot use it up one after another.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,14 +11,14 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
-/// The interval at which a waiting lane looks for capacity that other lanes have freed.
+/// The interval at which a waiting sequencer looks for capacity that other sequencers have freed.
 const RECHECK: Duration = Duration::from_millis(100);
 
-/// The part of a budget that one lane holds.
+/// The part of a budget that one sequencer holds.
 pub(super) struct Share {
     bytes: AtomicUsize,
     freed: Notify,
-    /// Has one permit, so that only the lane's first waiting call checks for capacity.
+    /// Has one permit, so that only the sequencer's first waiting call checks for capacity.
     turn: Semaphore,
 }
 
@@ -29,8 +29,8 @@ impl Default for Share {
 }
 
 impl Share {
-    /// Waits until the lane's earlier calls have stopped waiting for capacity. The call joins the queue on the first
-    /// poll, which Tokio's cooperative scheduling might otherwise postpone.
+    /// Waits until the sequencer's earlier calls have stopped waiting for capacity. The call joins the queue on the
+    /// first poll, which Tokio's cooperative scheduling might otherwise postpone.
     pub(super) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         unconstrained(self.turn.acquire()).await.ok()
     }
@@ -57,7 +57,7 @@ impl Budget {
         self.free.available_permits() == self.capacity as usize
     }
 
-    /// Waits until `share` may hold `bytes` more, but not above `limit`. A lane that holds nothing may reserve any
+    /// Waits until `share` may hold `bytes` more, but not above `limit`. A sequencer that holds nothing may reserve any
     /// size.
     ///
     /// It completes on the first poll if it need not wait, so that it does not reorder the calls of one task.

@@ -15,12 +15,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::budget::Reservation;
 use super::host::{Connection, Host, connection};
 use super::kept::Hop;
-use super::lane::{Lane, LaneId, Place};
 use super::lookups::{Location, Mark, Question, back_off};
 use super::name::{Flavor, ServiceName};
 use super::queue::{OLD_CAPACITY, Response};
 use super::routes::{Client, RESTART_TIME, Search};
 use super::rules::Mutation;
+use super::sequencer::{Place, Sequencer, SequencerId};
 use super::wire::{CallHead, CallId, Envelope, MAX_KEY_LEN, Outcome};
 use super::{CallError, Services};
 use crate::cache::{PartitionId, Term};
@@ -76,7 +76,7 @@ async fn until_kept(driver: &Driver, call: Option<CallId>, to: &Peer) -> CallId 
     call
 }
 
-/// Relays a call of the node `from` to `to`, and returns the encoded reply.
+/// Forwards a call of the node `from` to `to`, and returns the encoded reply.
 ///
 /// A caller of release 0.1.2 sends no deadline and does not know `Expired`, so it gets `Busy` instead.
 pub(super) async fn forward(
@@ -89,14 +89,14 @@ pub(super) async fn forward(
 ) -> Bytes {
     let is_expired = |reply: &Bytes| matches!(postcard::from_bytes(reply), Ok(Outcome::Expired));
     let id = postcard::from_bytes::<CallHead>(&call).ok().and_then(|head| head.id());
-    let relay_notice = async {
+    let bridge_notice = async {
         let call = until_kept(&host.driver, id, to).await;
         Hop { call, node: from }.report_kept(&host.driver).await;
         pending().await
     };
     let result = tokio::select! {
         biased;
-        never = relay_notice => never,
+        never = bridge_notice => never,
         result = send_to(&host.driver, &host.config.name, to, call, timeout, || {}) => result,
     };
     let outcome = match result {
@@ -127,7 +127,7 @@ pub(crate) struct Answered {
     pub(crate) response: Response,
 }
 
-/// A validated call that has no place in its lane yet.
+/// A validated call that has no place in its sequencer yet.
 pub(crate) struct Outgoing {
     driver: Arc<Driver>,
     client: Arc<Client>,
@@ -167,35 +167,35 @@ impl Outgoing {
         Self { is_from_actor, ..self }
     }
 
-    /// Sends the call, and returns the owner's response within `timeout`. The call joins its lane behind the one-way
-    /// messages that still wait for capacity.
+    /// Sends the call, and returns the owner's response within `timeout`. The call joins its sequencer behind the
+    /// one-way messages that still wait for capacity.
     pub(crate) async fn call(self, timeout: Duration) -> Result<Answered, CallError> {
         let driver = self.driver.clone();
         let deadline = Instant::now() + timeout.min(FOREVER);
-        let lane = self.lane();
-        if timeout_at(deadline, lane.outbox().turn()).await.is_err() {
+        let sequencer = self.sequencer();
+        if timeout_at(deadline, sequencer.outbox().turn()).await.is_err() {
             return Err(self.outbox_is_full());
         }
-        // The call runs in its own task, because a caller that stops polling would otherwise hold up its lane.
+        // The call runs in its own task, because a caller that stops polling would otherwise hold up its sequencer.
         let (_interest, dropped) = oneshot::channel::<()>();
-        let task = driver.runtime.spawn(self.begin_in(lane, deadline, None, dropped));
+        let task = driver.runtime.spawn(self.begin_in(sequencer, deadline, None, dropped));
         let lost = |_| Err(RequestError::NodeLost { node: driver.node.me().node.clone() }.into());
         task.await.unwrap_or_else(lost)
     }
 
-    /// Waits for up to `timeout` for capacity in this node's outbox, and takes the last place in the lane. Returns the
-    /// future that sends the message, which has no timeout and must be spawned.
+    /// Waits for up to `timeout` for capacity in this node's outbox, and takes the last place in the sequencer. Returns
+    /// the future that sends the message, which has no timeout and must be spawned.
     pub(crate) async fn begin_one_way(
         self,
         timeout: Duration,
     ) -> Result<impl Future<Output = Result<Answered, CallError>>, CallError> {
         self.check_shutdown(Duration::ZERO)?;
-        let lane = self.lane();
+        let sequencer = self.sequencer();
         let bytes = self.payload.len() + ONE_WAY_OVERHEAD;
-        let reserve = self.client.outbox.reserve(lane.outbox(), bytes, usize::MAX);
+        let reserve = self.client.outbox.reserve(sequencer.outbox(), bytes, usize::MAX);
         match tokio::time::timeout(timeout.min(FOREVER), reserve).await {
             Ok(Some(reserved)) => {
-                Ok(self.begin_in(lane, Instant::now() + FOREVER, Some(reserved), pending::<()>()))
+                Ok(self.begin_in(sequencer, Instant::now() + FOREVER, Some(reserved), pending::<()>()))
             }
             Ok(None) | Err(_) => Err(self.outbox_is_full()),
         }
@@ -205,15 +205,15 @@ impl Outgoing {
         RequestError::Busy { node: self.driver.node.me().node.clone() }.into()
     }
 
-    /// Takes the last place in `lane` at once, and returns the future that sends the call and counts its outcome.
+    /// Takes the last place in `sequencer` at once, and returns the future that sends the call and counts its outcome.
     fn begin_in(
         self,
-        lane: Lane,
+        sequencer: Sequencer,
         deadline: Instant,
         reserved: Option<Reservation>,
         dropped: impl Future,
     ) -> impl Future<Output = Result<Answered, CallError>> {
-        let place = lane.join(|| self.services().map_or(0, |services| services.next_call_number()));
+        let place = sequencer.join(|| self.services().map_or(0, |services| services.next_call_number()));
         async move {
             let result = self.send(&place, deadline, dropped).await;
             match &result {
@@ -228,13 +228,13 @@ impl Outgoing {
         }
     }
 
-    /// Returns the lane of the queue that the call will wait in, as far as this node knows the partitions.
-    fn lane(&self) -> Lane {
+    /// Returns the sequencer of the queue that the call will wait in, as far as this node knows the partitions.
+    fn sequencer(&self) -> Sequencer {
         let id = match (self.purpose, self.partition()) {
-            (Purpose::Run, Some(partition)) => LaneId::Partition(partition),
-            (Purpose::Run, None) | (Purpose::Ask | Purpose::Tell, _) => LaneId::Key(self.hash),
+            (Purpose::Run, Some(partition)) => SequencerId::Partition(partition),
+            (Purpose::Run, None) | (Purpose::Ask | Purpose::Tell, _) => SequencerId::Key(self.hash),
         };
-        self.client.lanes.get(id)
+        self.client.sequencers.get(id)
     }
 
     fn partition(&self) -> Option<u32> {
@@ -332,7 +332,7 @@ impl Outgoing {
         }
     }
 
-    /// Waits for capacity in the budget of the first hop, which is the owner or its relay.
+    /// Waits for capacity in the budget of the first hop, which is the owner or its bridge.
     async fn reserve_at(
         &self,
         location: Location,
@@ -347,10 +347,11 @@ impl Outgoing {
         Ok((location, reserved))
     }
 
-    /// Fails a call to an actor if all serving nodes drain, and an owner has refused the call's lane for `refused_for`.
+    /// Fails a call to an actor if all serving nodes drain, and an owner has refused the call's sequencer for
+    /// `refused_for`.
     ///
     /// Only the calls of stopping actors can still run then. Any other call would wait in vain, and block the later
-    /// calls of its lane.
+    /// calls of its sequencer.
     fn check_shutdown(&self, refused_for: Duration) -> Result<(), CallError> {
         let may_still_run =
             self.purpose == Purpose::Run || (self.is_from_actor && refused_for < RECLAIM_TIME);
@@ -448,16 +449,16 @@ impl Outgoing {
             || capabilities().is_some_and(|capabilities| capabilities.has(Capability::Deadlines))
     }
 
-    /// Returns the relay, if this node has no link to the owner.
-    fn relay_to<'a>(&self, location: &'a Location) -> Option<&'a Peer> {
+    /// Returns the bridge, if this node has no link to the owner.
+    fn bridge_to<'a>(&self, location: &'a Location) -> Option<&'a Peer> {
         let me = self.driver.node.me();
-        let relay = location.relay.as_ref().filter(|relay| *relay != me)?;
-        let needs_relay = location.owner != *me && connection(&self.driver, &location.owner).is_none();
-        if needs_relay { Some(relay) } else { None }
+        let bridge = location.bridge.as_ref().filter(|bridge| *bridge != me)?;
+        let needs_bridge = location.owner != *me && connection(&self.driver, &location.owner).is_none();
+        if needs_bridge { Some(bridge) } else { None }
     }
 
     fn first_hop<'a>(&self, location: &'a Location) -> &'a Peer {
-        self.relay_to(location).unwrap_or(&location.owner)
+        self.bridge_to(location).unwrap_or(&location.owner)
     }
 
     fn head(&self, place: &Place) -> CallHead {
@@ -468,7 +469,7 @@ impl Outgoing {
         }
     }
 
-    /// Returns the call's key and its position in the lane, by which an actor's node keeps the calls in order.
+    /// Returns the call's key and its position in the sequencer, by which an actor's node keeps the calls in order.
     fn envelope(&self, place: &Place) -> Envelope {
         Envelope {
             from: self.driver.node.me().clone(),
@@ -479,7 +480,7 @@ impl Outgoing {
         }
     }
 
-    /// Sends `body` once to the owner, through its relay if necessary, and turns refusals and failures into errors.
+    /// Sends `body` once to the owner, through its bridge if necessary, and turns refusals and failures into errors.
     async fn attempt(
         &self,
         location: &Location,
@@ -488,9 +489,9 @@ impl Outgoing {
         on_sent: impl FnOnce(),
     ) -> Result<Answered, CallError> {
         let mut first_hop = &location.owner;
-        if let Some(relay) = self.relay_to(location) {
+        if let Some(bridge) = self.bridge_to(location) {
             body = encode(&CallHead::Forward { to: location.owner.clone(), timeout }, &body);
-            first_hop = relay;
+            first_hop = bridge;
         }
         let reply = send_to(&self.driver, &self.client.name, first_hop, body, timeout, on_sent).await;
         let is_lost = matches!(reply, Err(CallError::Request(RequestError::NodeLost { .. })));

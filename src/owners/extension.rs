@@ -68,7 +68,7 @@ impl Services {
         self.state.lock().hosts.values().any(|host| host.table.lock().must_reclaim())
     }
 
-    /// Returns a number above that of every earlier call of this node. Lanes and mailboxes order calls by it.
+    /// Returns a number above that of every earlier call of this node. Sequencers and mailboxes order calls by it.
     pub(super) fn next_call_number(&self) -> u64 {
         self.last_call_number.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -267,7 +267,7 @@ impl Extension for Services {
                 (Flavor::Actors, true) => host.stats.actors.get(),
             };
             let has_states = table.has_parked() || table.lacks_receipt();
-            if !is_retired || is_needed || has_states || table.is_needed_as_relay() {
+            if !is_retired || is_needed || has_states || table.is_needed_as_bridge() {
                 let name = format!("service {}", name.text);
                 let is_last = is_retired && table.facts().complete && !table.facts().has_taker;
                 if is_last {

@@ -298,14 +298,14 @@ impl Host {
         self.ask_with(peer, control, b"").await
     }
 
-    /// Sends a control message with a payload to a member, through its relay if it has one. A failure counts as a
+    /// Sends a control message with a payload to a member, through its bridge if it has one. A failure counts as a
     /// refusal.
     pub(crate) async fn ask_with(&self, peer: &Peer, control: &Control, payload: &[u8]) -> (Answer, Bytes) {
-        let relay = self.roster.lock().relay(peer);
-        match relay.filter(|relay| relay != self.driver.node.me()) {
-            Some(relay) => {
+        let bridge = self.roster.lock().bridge(peer);
+        match bridge.filter(|bridge| bridge != self.driver.node.me()) {
+            Some(bridge) => {
                 let forward = Control::Forward { to: peer.clone() };
-                self.ask_directly(&relay, &forward, &encode(control, payload)).await
+                self.ask_directly(&bridge, &forward, &encode(control, payload)).await
             }
             None => self.ask_directly(peer, control, payload).await,
         }
@@ -334,8 +334,8 @@ impl Host {
     pub(super) fn locate(&self, hash: u64) -> Option<Location> {
         let partition = PartitionId::of_hash(hash, self.config.partitions).get();
         let owner = self.table.lock().owner(partition)?;
-        let relay = self.roster.lock().relay(&owner);
-        Some(Location { owner, relay })
+        let bridge = self.roster.lock().bridge(&owner);
+        Some(Location { owner, bridge })
     }
 
     /// Sends a control message to all `members` at once. Returns their answers in the order of arrival.
@@ -431,14 +431,14 @@ impl Host {
 
     /// Tells a node that does not serve who owns the key with this hash.
     fn answer_locate(&self, hash: u64) -> Answer {
-        // The answer could name this node as the relay, but a retired node relays no more calls.
+        // The answer could name this node as the bridge, but a retired node forwards no more calls.
         if self.retired.load(Ordering::Acquire) {
             return Answer::Refused;
         }
         let partitions = self.config.partitions;
         match self.locate(hash) {
-            Some(Location { owner, relay }) => Answer::Located { partitions, owner: Some(owner), relay },
-            None => Answer::Located { partitions, owner: None, relay: None },
+            Some(Location { owner, bridge }) => Answer::Located { partitions, owner: Some(owner), bridge },
+            None => Answer::Located { partitions, owner: None, bridge: None },
         }
     }
 

@@ -66,9 +66,9 @@ impl Drop for LeavingActor {
 /// Returns `true` if no actor of the partition runs on `holder`, their former node, and no state will come from there.
 /// The new owner then stops waiting.
 pub(crate) async fn has_nothing_left(host: &Arc<Host>, partition: u32, holder: &Peer) -> bool {
-    let (members, hash, is_settled) = {
+    let (members, hash, is_eligible) = {
         let table = host.table.lock();
-        (table.facts().members.clone(), table.facts().members_hash, table.is_settled())
+        (table.facts().members.clone(), table.facts().members_hash, table.is_eligible())
     };
     if holder == host.driver.node.me() || members.contains_key(holder) {
         let (answer, _) = host.ask(holder, &Control::Leaving { partition }).await;
@@ -77,7 +77,7 @@ pub(crate) async fn has_nothing_left(host: &Arc<Host>, partition: u32, holder: &
     // The holder is no member. As in a takeover, its lease has ended if this node and all members would support a
     // claim.
     let poll = Control::Claim { partition, members: hash, demand: false };
-    is_settled && !host.ask_all(&members, poll).await.contains(&Answer::Refused)
+    is_eligible && !host.ask_all(&members, poll).await.contains(&Answer::Refused)
 }
 
 /// Returns `true` if a member or this node, other than the `listed` ones, may have actors of the partition that it has

@@ -25,7 +25,7 @@ pub(super) fn back_off(failures: u32) -> Duration {
 #[derive(Clone, Debug)]
 pub(super) struct Location {
     pub(super) owner: Peer,
-    pub(super) relay: Option<Peer>,
+    pub(super) bridge: Option<Peer>,
 }
 
 /// The properties of a call on which the result of its lookup depends.

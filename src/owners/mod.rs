@@ -70,7 +70,7 @@
 //!
 //! | step | time | default |
 //! |---|---|---|
-//! | a node asks each other serving node | every eighth of `takeover_delay`, and at least every second | 0.5 s |
+//! | a node asks each other serving node | every eighth of `takeover_delay`, and at least every second; half as often with more than 16 other nodes | 0.5 s |
 //! | the others may take over | `takeover_delay` after the node has left their view, and no sooner than 1.5 times that after their last answer (at most 2 s more than `takeover_delay`) | 6 s after the last answer |
 //! | the node cancels its hooks | a fortieth of `takeover_delay` before that wait for the last answer ends | 5.9 s after it asked |
 //! | its lease ends, and it releases | a quarter of `takeover_delay` before that | 4.9 s after it asked |
@@ -108,7 +108,7 @@
 // partition should be, `lease` and `deadlines` say when, and `table` decides who owns, all without I/O. `watcher` feeds
 // them, `host` answers peers, `partition` runs the claims, and `receipt` follows the states that were handed over. A
 // `tenant` runs the application's code: `hooks` here, or the actors. On the calling side, `call` sends in the order of
-// a `lane`, within a `budget`, to an owner from `routes`.
+// a `sequencer`, within a `budget`, to an owner from `routes`.
 //
 // Terms, beside those in the glossary of `guide/internals.md` and in `majority.rs`:
 //
@@ -116,7 +116,7 @@
 //   release, or a kind of actor. Its *tenancy* is the condition of that code, such as the partitions that it *declines*
 //   because it fails to start them.
 // * A node's *members* are the other nodes that serve the service or drain from it, and that it reaches: by a link, or
-//   through a *relay*, a member with a link to both. A former member is *missing* if it may still run: it is absent or
+//   through a *bridge*, a member with a link to both. A former member is *missing* if it may still run: it is absent or
 //   given up.
 // * A *status* tells a member of the sender's links, members, departures and vote. The answer *renews* the sender's
 //   lease.
@@ -129,7 +129,7 @@
 // * A released state is *parked*, and an actor of a released partition is *leaving*, until a later owner has the state.
 //   That owner's *receipt* says that the application has accepted the states, or how many were lost.
 // * A host *retires* once it has drained and released every partition, and says so in a *farewell*.
-// * A *lane* is the queue of this node's calls to one partition or actor. Each call has a *place* in it.
+// * A *sequencer* is the queue of this node's calls to one partition or actor. Each call has a *place* in it.
 mod budget;
 pub(crate) mod call;
 mod config;
@@ -141,7 +141,6 @@ mod failures;
 mod hooks;
 pub(crate) mod host;
 mod kept;
-mod lane;
 mod lease;
 pub(crate) mod leaving;
 mod lookups;
@@ -154,6 +153,7 @@ mod renewal;
 mod roster;
 mod routes;
 pub(crate) mod rules;
+mod sequencer;
 pub(crate) mod stats;
 mod suspicion;
 pub(crate) mod table;

@@ -127,14 +127,14 @@ impl<'a> Claim<'a> {
         self.host.ask_all(&self.members.routes, claim).await
     }
 
-    /// Returns `true` if every member has accepted the grant. The members behind relays get it first, because a
-    /// draining relay may stop as soon as it has the grant.
+    /// Returns `true` if every member has accepted the grant. The members behind bridges get it first, because a
+    /// draining bridge may stop as soon as it has the grant.
     async fn announce(&self, grant: Grant) -> bool {
         let announce = Control::Announce { partition: self.partition, grant };
         let routes = self.members.routes.clone().into_iter();
-        let (relayed, direct): (MemberRoutes, MemberRoutes) =
-            routes.partition(|(_, route)| route.is_relayed());
-        for members in [relayed, direct] {
+        let (bridged, direct): (MemberRoutes, MemberRoutes) =
+            routes.partition(|(_, route)| route.is_bridged());
+        for members in [bridged, direct] {
             let answers = self.host.ask_all(&members, announce.clone()).await;
             if answers.iter().any(|answer| *answer != Answer::Done) {
                 return false;

@@ -19,7 +19,7 @@ use crate::wire::capabilities::Capability;
 /// Exchanges statuses with a member. Returns `true` if it has renewed this node's lease.
 pub(super) async fn ask(host: &Host, peer: &Peer, route: &Route) -> bool {
     let capabilities = host.driver.session(peer).and_then(|session| session.capabilities());
-    if route.is_relayed() || !capabilities.is_some_and(|all| all.has(Capability::ShortRenewals)) {
+    if route.is_bridged() || !capabilities.is_some_and(|all| all.has(Capability::ShortRenewals)) {
         return ask_whole(host, peer).await.is_accepted();
     }
     let mut reception = ask_short(host, peer).await;
@@ -44,7 +44,7 @@ async fn ask_short(host: &Host, peer: &Peer) -> Reception {
     let Some((renewal, block)) = host.roster.lock().next_renewal(peer, asked) else {
         return Reception::NoMember;
     };
-    // Never through a relay, which the receiver would take for the sender.
+    // Never through a bridge, which the receiver would take for the sender.
     match host.ask_directly(peer, &Control::Renew(renewal), &block).await {
         (Answer::Renewed(theirs), block) if theirs.incarnation == peer.incarnation => {
             handle_short(host, peer, theirs.contents, &block, Some(asked))

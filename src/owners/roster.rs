@@ -1,13 +1,13 @@
 //! The members of a service, the route to each, and the side of a split. This core does no I/O.
 //!
 //! A serving node is a member if this node has a link to it, or to a node that has. Two nodes that lose only their link
-//! therefore stay members, and talk through a relay. Members learn of each other's links from a [`Status`]. The
+//! therefore stay members, and talk through a bridge. Members learn of each other's links from a [`Status`]. The
 //! majority is counted among the members, because the scope's nodes never agree on a view while a link is missing.
 //!
 //! # Invariants
 //! * If all members agree on who the members are, none of them has a link to a serving node outside that set.
 //! * A member counts for this node's [lease](super::lease) only while it answers, whatever its route.
-//! * If the loss of a relay splits the members, they all rank the connected components alike, and only the first
+//! * If the loss of a bridge splits the members, they all rank the connected components alike, and only the first
 //!   continues.
 
 mod route;
@@ -76,8 +76,8 @@ struct Member {
     tenancy: Option<Tenancy>,
     /// When the lease from this member ends.
     lease_end: Duration,
-    /// True if it has answered through a relay since this node last had a link to it.
-    has_answered_via_relay: bool,
+    /// True if it has answered through a bridge since this node last had a link to it.
+    has_answered_via_bridge: bool,
 }
 
 impl Member {
@@ -92,7 +92,7 @@ impl Member {
             voting: Voting::Unknown,
             tenancy: None,
             lease_end,
-            has_answered_via_relay: false,
+            has_answered_via_bridge: false,
         }
     }
 
@@ -115,16 +115,16 @@ impl Member {
     fn extend_lease(&mut self, asked: Option<Duration>, lease: Duration) {
         let Some(asked) = asked else { return };
         self.lease_end = self.lease_end.max(asked.saturating_add(lease));
-        if self.route.is_relayed() {
-            self.has_answered_via_relay = true;
+        if self.route.is_bridged() {
+            self.has_answered_via_bridge = true;
         }
     }
 
     fn handle_route(&mut self, reachable: Reachable) {
         self.route = reachable.route;
         self.draining = reachable.draining;
-        if !self.route.is_relayed() {
-            self.has_answered_via_relay = false;
+        if !self.route.is_bridged() {
+            self.has_answered_via_bridge = false;
         }
     }
 }
@@ -146,7 +146,7 @@ pub(super) struct Roster {
     own: OwnState,
     tenancy: Tenancy,
     members: BTreeMap<Peer, Member>,
-    /// The absent nodes that were running when their relay was lost, and that continue instead of this one.
+    /// The absent nodes that were running when their bridge was lost, and that continue instead of this one.
     outranked_by: BTreeSet<Peer>,
     version: StatusVersion,
     /// The number of times that the members and the vote have been derived.
@@ -179,12 +179,12 @@ impl Roster {
 
     /// Returns the node that has a link to `peer`, which may be this one. Returns `None` unless `peer` is a member or
     /// this node.
-    pub(super) fn relay(&self, peer: &Peer) -> Option<Peer> {
+    pub(super) fn bridge(&self, peer: &Peer) -> Option<Peer> {
         if *peer == self.me {
             return Some(self.me.clone());
         }
         let route = &self.members.get(peer)?.route;
-        Some(route.relay().unwrap_or(&self.me).clone())
+        Some(route.bridge().unwrap_or(&self.me).clone())
     }
 
     /// Returns the hash of the members, including this node.
@@ -253,7 +253,7 @@ impl Roster {
     }
 
     /// Returns `true` if the member has reported that it may have actors, whose hand-over may need this node as a
-    /// relay.
+    /// bridge.
     pub(super) fn has_actors(&self, peer: &Peer) -> bool {
         let tenancy = self.members.get(peer).and_then(|member| member.tenancy.as_ref());
         tenancy.is_some_and(|tenancy| tenancy.has_actors)
@@ -281,7 +281,7 @@ impl Roster {
 
     /// Returns `true` if every member that this node has a link to has named its own links.
     pub(super) fn is_complete(&self) -> bool {
-        let has_reported = |member: &Member| member.route.is_relayed() || member.status.is_some();
+        let has_reported = |member: &Member| member.route.is_bridged() || member.status.is_some();
         self.own.complete && self.members.values().all(has_reported)
     }
 
@@ -317,7 +317,7 @@ impl Roster {
     pub(super) fn has_lease(&self, now: Duration) -> bool {
         let has_renewed = |member: &Member| now < member.lease_end;
         if self.rules.breaks(Mutation::TrustLinks) {
-            return self.is_majority_with(|member| has_renewed(member) || !member.route.is_relayed());
+            return self.is_majority_with(|member| has_renewed(member) || !member.route.is_bridged());
         }
         self.is_majority_with(has_renewed)
     }
@@ -352,7 +352,7 @@ impl Roster {
         self.stable.voters().shortfall(is_counted).is_none()
     }
 
-    /// Returns `true` if nodes that this one has lost together with their relay take over instead of it.
+    /// Returns `true` if nodes that this one has lost together with their bridge take over instead of it.
     pub(super) fn is_outranked(&self) -> bool {
         !self.outranked_by.is_empty()
     }
@@ -369,7 +369,7 @@ impl Roster {
         if !self.own.draining {
             staying.insert(&self.me);
         }
-        // A draining node may be the only relay between two of the others.
+        // A draining node may be the only bridge between two of the others.
         let is_any_draining = staying.len() < self.members.len() + 1;
         if is_any_draining && self.lacks_links() && !self.rules.breaks(Mutation::StrandPartitions) {
             return self.first_component(staying);
@@ -545,19 +545,19 @@ impl Roster {
     fn reachable(&self) -> BTreeMap<Peer, Reachable> {
         let ended = self.stable.with_fate(Fate::Ended).collect();
         let mut finder = RouteFinder::new(&self.me.node, ended);
-        // The first route wins, so direct links come first, and draining relays last.
+        // The first route wins, so direct links come first, and draining bridges last.
         for link in &self.links {
             finder.add_direct(link);
         }
         if self.rules.breaks(Mutation::NoRelay) {
             return finder.finish();
         }
-        let mut to_relays: Vec<&Link> = self.links.iter().collect();
-        to_relays.sort_by_key(|link| link.draining);
-        for to_relay in to_relays {
-            let Some(relay) = self.members.get(&to_relay.peer) else { continue };
-            for link in &relay.further_links {
-                finder.add_relayed(to_relay, link);
+        let mut to_bridges: Vec<&Link> = self.links.iter().collect();
+        to_bridges.sort_by_key(|link| link.draining);
+        for to_bridge in to_bridges {
+            let Some(bridge) = self.members.get(&to_bridge.peer) else { continue };
+            for link in &bridge.further_links {
+                finder.add_bridged(to_bridge, link);
             }
         }
         finder.finish()
@@ -602,7 +602,7 @@ impl Roster {
     fn update_members(&mut self, now: Duration) {
         let reachable = self.reachable();
         if !self.rules.breaks(Mutation::BothEndsTakeOver) {
-            self.rank_after_relay_loss(&reachable);
+            self.rank_after_bridge_loss(&reachable);
         }
         let mut former = std::mem::take(&mut self.members);
         for (peer, reached) in reachable {
@@ -623,15 +623,15 @@ impl Roster {
         self.version.set_members_hash(key_hash(&encoded));
     }
 
-    /// Decides which side continues, if members become unreachable only because the link to their relay is gone. They
+    /// Decides which side continues, if members become unreachable only because the link to their bridge is gone. They
     /// are probably still running, and rank the sides in the same way.
-    fn rank_after_relay_loss(&mut self, reachable: &BTreeMap<Peer, Reachable>) {
+    fn rank_after_bridge_loss(&mut self, reachable: &BTreeMap<Peer, Reachable>) {
         let has_link_to =
-            |peer: &Peer| reachable.get(peer).is_some_and(|reached| !reached.route.is_relayed());
+            |peer: &Peer| reachable.get(peer).is_some_and(|reached| !reached.route.is_bridged());
         let mut hidden = Vec::new();
         for (peer, member) in &self.members {
-            let has_lost_relay = member.route.relay().is_some_and(|relay| !has_link_to(relay));
-            if has_lost_relay && member.has_answered_via_relay && !reachable.contains_key(peer) {
+            let has_lost_bridge = member.route.bridge().is_some_and(|bridge| !has_link_to(bridge));
+            if has_lost_bridge && member.has_answered_via_bridge && !reachable.contains_key(peer) {
                 hidden.push(peer);
             }
         }
@@ -713,7 +713,7 @@ mod tests {
         assert_eq!(b.next_lease_end(late), Some(late + b.lease));
     }
 
-    // Catches: a majority that rests on a broken link, or on a relay's outdated list of links.
+    // Catches: a majority that rests on a broken link, or on a bridge's outdated list of links.
     #[test]
     fn a_member_counts_only_while_it_answers() {
         let config = ServiceConfig::new("s");
@@ -733,10 +733,10 @@ mod tests {
             Duration::ZERO,
         );
         roster.handle_status(status("b", &["a", "c", "d", "e"]), None, None, Duration::ZERO);
-        assert_eq!(roster.relay(&peer("c")), Some(peer("b")));
+        assert_eq!(roster.bridge(&peer("c")), Some(peer("b")));
         assert!(roster.has_lease(lease / 2) && !roster.has_lease(lease));
         roster.handle_status(status("c", &["b", "d", "e"]), None, Some(lease), lease * 3 / 2);
-        assert!(!roster.has_lease(lease * 3 / 2), "the relay has not answered");
+        assert!(!roster.has_lease(lease * 3 / 2), "the bridge has not answered");
         roster.handle_status(status("b", &["a", "c", "d", "e"]), None, Some(lease), lease * 3 / 2);
         assert!(roster.has_lease(lease * 3 / 2) && !roster.has_lease(lease * 2));
     }

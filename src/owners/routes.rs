@@ -13,9 +13,9 @@ use tokio::time::Instant;
 
 use super::budget::Budget;
 use super::host;
-use super::lane::Lanes;
 use super::lookups::{Location, Lookups};
 use super::name::ServiceName;
+use super::sequencer::Sequencers;
 use super::stats::Sample;
 use super::wire::{Answer, Control};
 use crate::cache::PartitionId;
@@ -124,7 +124,7 @@ struct Hints {
 /// The state that this node's calls to one service share.
 pub(super) struct Client {
     pub(super) name: ServiceName,
-    pub(super) lanes: Arc<Lanes>,
+    pub(super) sequencers: Arc<Sequencers>,
     pub(super) lookups: Lookups,
     pub(super) outbox: Budget,
     pub(super) outcomes: Outcomes,
@@ -137,7 +137,7 @@ impl Client {
     fn new(name: ServiceName) -> Self {
         Self {
             name,
-            lanes: Arc::default(),
+            sequencers: Arc::default(),
             lookups: Lookups::default(),
             outbox: Budget::new(OUTBOX_BYTES),
             outcomes: Outcomes::default(),
@@ -188,8 +188,8 @@ impl Client {
         let mut may_be_served = !driver.obstacles().is_empty() || !driver.absent_peers().is_empty();
         for node in links.into_iter().map(|link| link.peer.node) {
             match host::ask(driver, &self.name, &node, &Control::Locate { hash }, LOCATE_TIMEOUT).await {
-                Ok((Answer::Located { partitions, owner: Some(owner), relay }, _)) => {
-                    let location = Location { owner, relay };
+                Ok((Answer::Located { partitions, owner: Some(owner), bridge }, _)) => {
+                    let location = Location { owner, bridge };
                     self.remember(node, partitions, hash, location.clone());
                     return Search::Found(location);
                 }

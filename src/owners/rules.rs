@@ -30,7 +30,7 @@ pub enum Mutation {
     NoRelay,
     /// A node keeps its partitions although the only node that connects it to the other members drains.
     StrandPartitions,
-    /// Both ends of a broken link take over all partitions after the loss of the node that relayed between them.
+    /// Both ends of a broken link take over all partitions after the loss of the bridge between them.
     BothEndsTakeOver,
     /// A member counts for the majority as long as the link to it is up, without renewing the lease.
     TrustLinks,

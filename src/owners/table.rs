@@ -2,7 +2,7 @@
 //! This core does no I/O.
 //!
 //! ```text
-//!         wanted here, and settled              every member is free and has the grant
+//!         wanted here, and eligible             every member is free and has the grant
 //!   Idle ─────────────────────────▶ Claiming ─────────────────────────────────────────▶ Owning
 //!    ▲ ◀─────────── refused ───────────┘                                                  │
 //!    └───── released: on demand, outside the majority, for a rival, or as the last node ──┘
@@ -15,7 +15,7 @@
 //! These add to the terms in `owners/mod.rs`.
 //!
 //! - A *rival* is another node with a later grant.
-//! - A node is *cut off* while it lacks the majority or its lease, or is excluded from the service. It is *settled*
+//! - A node is *cut off* while it lacks the majority or its lease, or is excluded from the service. It is *eligible*
 //!   while it may make and support claims.
 //!
 //! # Invariants
@@ -75,12 +75,12 @@ pub(super) struct Facts {
     pub(super) minority: bool,
     /// True unless a majority has renewed this node's lease in time.
     pub(super) lease_expired: bool,
-    /// True if nodes that this one has lost together with their relay take over instead of it.
+    /// True if nodes that this one has lost together with their bridge take over instead of it.
     pub(super) outranked: bool,
-    /// The members that must hand their partitions over, and may need this node to relay their messages for that.
+    /// The members that must hand their partitions over, and may need this node to forward their messages for that.
     pub(super) leaving: BTreeSet<Peer>,
     /// True if a node in `leaving` has actors.
-    pub(super) relays_actors: bool,
+    pub(super) bridges_actors: bool,
     /// True if this node's options are not the cluster's, or another process has taken its name.
     pub(super) excluded: bool,
     pub(super) draining: bool,
@@ -141,7 +141,7 @@ pub(crate) struct Table {
     lease_end: Option<Duration>,
     granted: Granted,
     /// True while this node may make and support claims.
-    settled: bool,
+    eligible: bool,
     /// True once this node has met an owner, or has ruled out that there is one.
     has_met: bool,
     /// The time since which this node has known its view, so that only missing nodes can hide an owner from it.
@@ -174,7 +174,7 @@ impl Table {
             facts: Facts::default(),
             cut_off_since: None,
             lease_end: None,
-            settled: false,
+            eligible: false,
             has_met: false,
             knows_view_since: None,
             minority_since: None,
@@ -302,9 +302,11 @@ impl Table {
         !self.has_met && self.facts.misses_nodes && self.config.require_majority
     }
 
-    /// Returns the partitions that this node must run to pass its `started` check, or `None` until it knows the members.
+    /// Returns the partitions that this node must run to pass its `started` check, or `None` until it knows the
+    /// members.
     ///
-    /// The check waits neither for a majority nor for a takeover: these bring no state, and may need the rollout to go on.
+    /// The check waits neither for a majority nor for a takeover: these bring no state, and may need the rollout to go
+    /// on.
     pub(super) fn share_to_run(&self) -> Option<Vec<u32>> {
         let facts = &self.facts;
         let lacks_majority = facts.minority && !facts.missing.is_empty();
@@ -327,22 +329,22 @@ impl Table {
     }
 
     /// Returns `true` while this node may make and support claims.
-    pub(super) fn is_settled(&self) -> bool {
-        self.settled
+    pub(super) fn is_eligible(&self) -> bool {
+        self.eligible
     }
 
-    /// Returns `true` if this node is settled and owns its share. Time alone then changes no decision.
+    /// Returns `true` if this node is eligible and owns its share. Time alone then changes no decision.
     pub(super) fn is_at_rest(&self) -> bool {
         let is_owned = |partition: &u32| self.owned_origin(*partition).is_some();
-        self.settled && self.facts.share.wanted.iter().all(is_owned)
+        self.eligible && self.facts.share.wanted.iter().all(is_owned)
     }
 
-    /// Returns `true` if this node must keep running, because a member may need it to relay messages until that member
-    /// has handed its partitions or actors over.
-    pub(super) fn is_needed_as_relay(&self) -> bool {
+    /// Returns `true` if this node must keep running, because a member may need it to forward messages until that
+    /// member has handed its partitions or actors over.
+    pub(super) fn is_needed_as_bridge(&self) -> bool {
         let mut grants = self.slots.values().filter_map(Slot::latest);
-        let relays_owner = grants.any(|grant| self.facts.leaving.contains(&grant.owner));
-        self.facts.has_taker && (relays_owner || self.facts.relays_actors)
+        let bridges_owner = grants.any(|grant| self.facts.leaving.contains(&grant.owner));
+        self.facts.has_taker && (bridges_owner || self.facts.bridges_actors)
     }
 
     /// While this node is cut off, returns the span from the moment at which it was cut off until every ownership must
@@ -410,7 +412,7 @@ impl Table {
     }
 
     fn may_claim(&self, partition: u32) -> bool {
-        self.settled && self.is_wanted(partition)
+        self.eligible && self.is_wanted(partition)
     }
 
     /// Returns `true` if this node should own the partition.
@@ -463,11 +465,11 @@ impl Table {
         self.granted.handle_peers(facts.members.keys(), &facts.missing, now);
         self.update_has_met(&facts, now);
 
-        let settled = self.has_met && facts.complete && facts.may_own() && self.granted.have_ended(now);
-        if settled == self.settled && facts == self.facts {
+        let eligible = self.has_met && facts.complete && facts.may_own() && self.granted.have_ended(now);
+        if eligible == self.eligible && facts == self.facts {
             return false;
         }
-        self.settled = settled;
+        self.eligible = eligible;
         self.facts = facts;
 
         let is_cut_off = self.is_cut_off();
@@ -539,7 +541,7 @@ impl Table {
         demand: bool,
         now: Duration,
     ) -> Answer {
-        if !self.settled {
+        if !self.eligible {
             return Answer::Refused;
         }
         if members_hash != self.facts.members_hash && !self.breaks(Mutation::IgnoreMembers) {

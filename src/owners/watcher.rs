@@ -205,7 +205,7 @@ impl Watcher {
         let members = roster.routes();
         let takers = roster.takers();
         let lacks_links = roster.lacks_links();
-        // Only while a link is missing can a member need this node as a relay for its hand-over.
+        // Only while a link is missing can a member need this node as a bridge for its hand-over.
         let mut leaving = BTreeSet::new();
         if lacks_links {
             leaving.extend(members.keys().filter(|peer| !takers.contains(*peer)).cloned());
@@ -221,7 +221,7 @@ impl Watcher {
             minority: roster.is_minority(),
             lease_expired: !roster.has_lease(now),
             outranked: roster.is_outranked(),
-            relays_actors: leaving.iter().any(|peer| roster.has_actors(peer)),
+            bridges_actors: leaving.iter().any(|peer| roster.has_actors(peer)),
             leaving,
             excluded: inputs.excluded,
             draining: inputs.own.draining,

@@ -211,7 +211,7 @@ pub(crate) enum Answer {
         partitions: u32,
         owner: Option<Peer>,
         /// A node that has a link to the owner.
-        relay: Option<Peer>,
+        bridge: Option<Peer>,
     },
     Status(Box<Status>),
     /// The key has continued without this actor's state.
@@ -297,7 +297,7 @@ pub(crate) enum Outcome {
     Panicked,
     ReplyTooLarge,
     Cancelled,
-    /// The relay got no reply from the owner.
+    /// The bridge got no reply from the owner.
     InDoubt,
     /// The call has not run, because its time was up or nearly so. Only a call with a deadline gets this and the next.
     Expired,
@@ -341,7 +341,7 @@ mod tests {
             Answer::Done,
             Answer::Owned,
             Answer::Free { clock: 5, report: Report::default() },
-            Answer::Located { partitions: 6, owner: None, relay: None },
+            Answer::Located { partitions: 6, owner: None, bridge: None },
         ];
         assert_eq!(answers.map(|it| encode(&it, b"")).concat(), [0, 1, 2, 3, 5, 0, 0, 4, 6, 0, 0]);
         let links = vec![Link { peer: owner.clone(), slot: 3, draining: true }];

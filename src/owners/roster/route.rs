@@ -8,26 +8,26 @@ use crate::types::{NodeId, Peer};
 /// The connections over which a member is reached. A reconnection on the way gives a route that compares unequal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
-    /// The number of this node's connection to the member, or to its relay.
+    /// The number of this node's connection to the member, or to its bridge.
     slot: u32,
     via: Option<Via>,
 }
 
-/// The second hop of a relayed route.
+/// The second hop of a bridged route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Via {
-    relay: Peer,
-    /// The number of the relay's connection to the member.
+    bridge: Peer,
+    /// The number of the bridge's connection to the member.
     slot: u32,
 }
 
 impl Route {
     /// Returns the node that forwards messages, or `None` if this node has a link to the member.
-    pub(crate) fn relay(&self) -> Option<&Peer> {
-        self.via.as_ref().map(|via| &via.relay)
+    pub(crate) fn bridge(&self) -> Option<&Peer> {
+        self.via.as_ref().map(|via| &via.bridge)
     }
 
-    pub(crate) fn is_relayed(&self) -> bool {
+    pub(crate) fn is_bridged(&self) -> bool {
         self.via.is_some()
     }
 }
@@ -63,11 +63,11 @@ impl<'a> RouteFinder<'a> {
         }
     }
 
-    /// Adds a two-hop route: over this node's link `to_relay`, and then over the relay's own `link`.
-    pub(super) fn add_relayed(&mut self, to_relay: &Link, link: &'a Link) {
-        if self.is_new(&link.peer) && !self.ended.contains(&to_relay.peer) {
-            let via = Via { relay: to_relay.peer.clone(), slot: link.slot };
-            let route = Route { slot: to_relay.slot, via: Some(via) };
+    /// Adds a two-hop route: over this node's link `to_bridge`, and then over the bridge's own `link`.
+    pub(super) fn add_bridged(&mut self, to_bridge: &Link, link: &'a Link) {
+        if self.is_new(&link.peer) && !self.ended.contains(&to_bridge.peer) {
+            let via = Via { bridge: to_bridge.peer.clone(), slot: link.slot };
+            let route = Route { slot: to_bridge.slot, via: Some(via) };
             self.found.insert(&link.peer.node, (link, route));
         }
     }

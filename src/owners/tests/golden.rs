@@ -84,7 +84,7 @@ fn answers() {
         Answer::Done,
         Answer::Owned,
         Answer::Free { clock: 5, report: report(Kind::HandedOver) },
-        Answer::Located { partitions: 6, owner: Some(peer("a")), relay: Some(peer("b")) },
+        Answer::Located { partitions: 6, owner: Some(peer("a")), bridge: Some(peer("b")) },
         Answer::Status(status()),
         Answer::Unexpected,
         Answer::AtRest { begun: 5 },

@@ -535,7 +535,7 @@ impl World {
             });
         }
         if crashes {
-            // The crash of a relay splits the others.
+            // The crash of a bridge splits the others.
             self.oracle.lock().winner = Winner::Either;
             self.crash(name).await
         } else {

@@ -1,6 +1,6 @@
-//! Sends the calls of a lane in the order in which they began.
+//! Sends the calls of a sequencer in the order in which they began.
 //!
-//! Only the first unsent call of a lane looks for the owner, so the others cost nothing while they wait. After a
+//! Only the first unsent call of a sequencer looks for the owner, so the others cost nothing while they wait. After a
 //! refusal it sends no payload until the owner has confirmed that it admits calls again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,7 @@ use crate::sync::Mutex;
 use crate::types::NodeId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LaneId {
+pub(super) enum SequencerId {
     Partition(u32),
     /// The stable hash of a key.
     Key(u64),
@@ -33,7 +33,7 @@ struct Order {
     round: u64,
     /// The reason for the refusal, until an owner admits calls again.
     refusal: Option<CallError>,
-    /// When the lane was first refused since an owner last admitted its calls.
+    /// When the sequencer was first refused since an owner last admitted its calls.
     refused_since: Option<Instant>,
     /// The node that got the last call.
     target: Option<NodeId>,
@@ -55,39 +55,39 @@ struct Shared {
 }
 
 #[derive(Default)]
-struct LaneEntry {
+struct SequencerEntry {
     shared: Arc<Shared>,
-    /// The number of [`Lane`] handles. The entry is removed with the last one.
+    /// The number of [`Sequencer`] handles. The entry is removed with the last one.
     users: usize,
 }
 
-/// The lanes of one service that are in use.
+/// The sequencers of one service that are in use.
 #[derive(Default)]
-pub(super) struct Lanes(Mutex<BTreeMap<LaneId, LaneEntry>>);
+pub(super) struct Sequencers(Mutex<BTreeMap<SequencerId, SequencerEntry>>);
 
-impl Lanes {
-    pub(super) fn get(self: &Arc<Self>, id: LaneId) -> Lane {
-        let mut lanes = self.0.lock();
-        let entry = lanes.entry(id).or_default();
+impl Sequencers {
+    pub(super) fn get(self: &Arc<Self>, id: SequencerId) -> Sequencer {
+        let mut sequencers = self.0.lock();
+        let entry = sequencers.entry(id).or_default();
         entry.users += 1;
-        Lane { lanes: self.clone(), id, shared: entry.shared.clone() }
+        Sequencer { sequencers: self.clone(), id, shared: entry.shared.clone() }
     }
 }
 
-/// Keeps a lane in existence.
-pub(super) struct Lane {
-    lanes: Arc<Lanes>,
-    id: LaneId,
+/// Keeps a sequencer in existence.
+pub(super) struct Sequencer {
+    sequencers: Arc<Sequencers>,
+    id: SequencerId,
     shared: Arc<Shared>,
 }
 
-impl Lane {
-    /// Returns the lane's share of the budget for one-way messages that have not been delivered.
+impl Sequencer {
+    /// Returns the sequencer's share of the budget for one-way messages that have not been delivered.
     pub(super) fn outbox(&self) -> &Arc<Share> {
         &self.shared.outbox
     }
 
-    /// Adds a call at the end of the lane, and returns its place. `next_number` must return rising numbers.
+    /// Adds a call at the end of the sequencer, and returns its place. `next_number` must return rising numbers.
     pub(super) fn join(self, next_number: impl FnOnce() -> u64) -> Place {
         let wake = Arc::new(Notify::new());
         let mut order = self.shared.order.lock();
@@ -95,23 +95,23 @@ impl Lane {
         order.open.insert(number);
         order.unsent.insert(number, wake.clone());
         drop(order);
-        Place { lane: self, number, wake }
+        Place { sequencer: self, number, wake }
     }
 }
 
-impl Drop for Lane {
+impl Drop for Sequencer {
     fn drop(&mut self) {
-        let mut lanes = self.lanes.0.lock();
-        match lanes.get_mut(&self.id) {
+        let mut sequencers = self.sequencers.0.lock();
+        match sequencers.get_mut(&self.id) {
             Some(entry) if entry.users > 1 => entry.users -= 1,
-            Some(_) | None => drop(lanes.remove(&self.id)),
+            Some(_) | None => drop(sequencers.remove(&self.id)),
         }
     }
 }
 
-/// The place of one call in its lane, until the call ends. Methods are getters and inputs.
+/// The place of one call in its sequencer, until the call ends. Methods are getters and inputs.
 pub(super) struct Place {
-    lane: Lane,
+    sequencer: Sequencer,
     number: u64,
     wake: Arc<Notify>,
 }
@@ -119,7 +119,7 @@ pub(super) struct Place {
 // Getters.
 impl Place {
     fn order(&self) -> crate::sync::MutexGuard<'_, Order> {
-        self.lane.shared.order.lock()
+        self.sequencer.shared.order.lock()
     }
 
     pub(super) fn number(&self) -> u64 {
@@ -131,9 +131,9 @@ impl Place {
         self.order().open.range(..self.number).next_back().copied()
     }
 
-    /// Returns the lane's share of the byte budget for the calls that this node has open at the owner.
+    /// Returns the sequencer's share of the byte budget for the calls that this node has open at the owner.
     pub(super) fn in_flight(&self) -> &Arc<Share> {
-        &self.lane.shared.in_flight
+        &self.sequencer.shared.in_flight
     }
 
     /// Returns the number of refusals so far. An attempt notes it first, so that [`Place::handle_refusal`] can ignore a
@@ -146,12 +146,12 @@ impl Place {
         self.order().refusal.is_some()
     }
 
-    /// Returns `true` if the owner has refused the lane for lack of capacity.
+    /// Returns `true` if the owner has refused the sequencer for lack of capacity.
     pub(super) fn is_busy(&self) -> bool {
         matches!(self.order().refusal, Some(CallError::Request(RequestError::Busy { .. })))
     }
 
-    /// Returns the time for which the lane has had no owner that admits calls.
+    /// Returns the time for which the sequencer has had no owner that admits calls.
     pub(super) fn refused_for(&self) -> Duration {
         self.order().refused_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
@@ -173,7 +173,7 @@ impl Place {
 
 // Inputs.
 impl Place {
-    /// Records that `node` is expected to admit the lane's calls, which ends the refusal.
+    /// Records that `node` is expected to admit the sequencer's calls, which ends the refusal.
     pub(super) fn handle_owner(&self, node: &NodeId) {
         let mut order = self.order();
         order.refusal = None;
@@ -181,7 +181,7 @@ impl Place {
         order.target = Some(node.clone());
     }
 
-    /// Records that this call has been sent, which lets the next one of the lane go.
+    /// Records that this call has been sent, which lets the next one of the sequencer go.
     pub(super) fn handle_sent(&self) {
         let mut order = self.order();
         order.unsent.remove(&self.number);
