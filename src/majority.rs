@@ -82,7 +82,8 @@ pub(crate) use mandate::Mandate;
 pub(crate) use message::{Ballot, Departures, Voting};
 use message::{Proposal, Vote};
 use older::OlderVoters;
-use replacement::{PRESUMED_DEAD_AFTER, Replacement};
+pub(crate) use replacement::PRESUMED_DEAD_AFTER;
+use replacement::Replacement;
 use statements::Statements;
 pub(crate) use voters::{Shortfall, Voters};
 

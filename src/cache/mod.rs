@@ -190,10 +190,11 @@
 //!
 //! **Deletes.** A record that the majority has deleted never returns. While a node is missing, a replica remembers the
 //! keys of the tombstones that it purges: about 40 bytes each, for as many keys as it has records, and at least 1,024.
-//! Beyond that, it adopts no record of a key that it lacks, and reports those as conflicts. A replica that started
-//! empty on the other side has only new records, which lose only to a tombstone or a remembered key. The minority's
-//! deletes last however long the split does, within [`max_memory`](#memory-and-eviction). A `Discarded` event says that
-//! a merge lacked purged tombstones of one side.
+//! Nodes that join in the split's first hour take that task over. Beyond those limits, a replica adopts no record of a
+//! key that it lacks, and reports those as conflicts. A replica that started empty on the other side has only new
+//! records, which lose only to a tombstone or a remembered key. The minority's deletes last however long the split
+//! does, within [`max_memory`](#memory-and-eviction). A `Discarded` event says that a merge lacked purged tombstones of
+//! one side.
 //!
 //! **Refusing writes.** With `require_majority(true)`, a node outside the majority fails writes with `NoQuorum`, and
 //! takes over no partition. A change of owners counts only once all reachable nodes, and a majority, have confirmed it,
@@ -211,7 +212,7 @@
 //!
 //! These situations also behave as splits:
 //!
-//! * **A node starts alone** because no peer answered in time (TCP: `settle_within`; NATS: `discovery_window`). It
+//! * **A node starts alone** because no peer answered in time (TCP: `singleton_timeout`; NATS: `discovery_window`). It
 //!   creates empty partitions, and is the minority when it meets the cluster. With `require_majority` it waits instead,
 //!   if it knows of a seed or a node that has not answered.
 //! * **Nodes start together and reach only each other.** They cannot tell that from a cold start, so they accept writes

@@ -99,7 +99,8 @@ pub(crate) use pairs::Pair;
 use position::{LogPosition, Order};
 use purge::{Popped, PurgeQueue, QueuedTombstone};
 pub(crate) use purge::{TOMBSTONE_DIVISOR, TombstoneLifetime};
-use purged::{KeyHash, PurgedDeletes};
+use purged::PurgedDeletes;
+pub(crate) use purged::{KeyHash, PurgedKeys};
 use slot::Slot;
 use spared::Spared;
 use stamp::Epochs;
@@ -706,8 +707,11 @@ impl Store {
 
     fn purge_one(&mut self, queued: QueuedTombstone) {
         // Hashed first, because the purge may remove the key's slot.
-        let key =
-            if self.remembers_purges() { Some(KeyHash::of(self.slots.key(queued.slot()))) } else { None };
+        let key = if self.purged.remembers_keys() {
+            Some(KeyHash::of(self.slots.key(queued.slot())))
+        } else {
+            None
+        };
         let Some(tombstone) = queued.purge(&mut self.slots, &mut self.ledger) else { return };
         if let Some(key) = key {
             self.purged.record_key(key, &tombstone.version, self.ledger.records(), &mut self.epochs);
@@ -727,8 +731,14 @@ impl Store {
         }
     }
 
-    pub(crate) fn remembers_purges(&self) -> bool {
-        self.purged.remembers_keys()
+    /// Returns the next chunk of the remembered keys, for a snapshot.
+    pub(crate) fn purged_keys(&self, after: Option<KeyHash>) -> Option<PurgedKeys> {
+        self.purged.chunk(after)
+    }
+
+    /// Remembers the keys that came with the snapshot which has filled this store.
+    pub(crate) fn inherit_purged_keys(&mut self, keys: PurgedKeys) {
+        self.purged.inherit(keys, &mut self.epochs);
     }
 
     /// Returns `true` if every delete after `common`, the last write shared with another replica, still has its

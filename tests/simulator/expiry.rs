@@ -24,3 +24,9 @@ fn no_schedule_returns_an_expired_or_replaced_record() {
 fn two_clusters_meet_at_once_beside_an_older_release() {
     run_with_expiry(&Options::of_seed(777_775).steps(400)).unwrap();
 }
+
+// Catches: a final check that takes two clusters for one at rest, while the older still waits for its majority.
+#[test]
+fn an_older_minority_joins_the_younger_cluster() {
+    run_with_expiry(&Options::of_seed(1_798_705_778).steps(400)).unwrap();
+}

@@ -465,6 +465,13 @@ fn a_purged_delete_wins_after_a_hand_over_between_two_merges() {
     assert_eq!(run(9421, Rules::all()).err().map(|violation| violation.to_string()), None);
 }
 
+// Catches: a new primary that forgets a purged key, because only its peer has noticed the split so far.
+#[test]
+fn a_purge_before_the_primary_notices_the_split_costs_no_new_key() {
+    let outcome = run(100_000_001_798_704_684, Rules::all());
+    assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
+}
+
 // Catches: a restarted node that counts for no side, because its predecessor has left the voters.
 #[test]
 fn three_of_five_continue_if_one_has_restarted_before_the_split_was_noticed() {

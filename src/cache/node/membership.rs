@@ -25,7 +25,8 @@ use crate::cache::config::{CacheConfig, LossPolicy};
 use crate::cache::error::CacheError;
 use crate::cache::replica::{Arrival, CacheSide, Config, Departed, Mutation, Participants, ReplicaMessage};
 use crate::majority::{
-    Audience, Ballot, Departures, Fate, Mandate, Observation, Shortfall, Side, StableView, Voting,
+    Audience, Ballot, Departures, Fate, Mandate, Observation, PRESUMED_DEAD_AFTER, Shortfall, Side,
+    StableView, Voting,
 };
 use crate::timing::earliest;
 use crate::transport::Lane;
@@ -36,6 +37,8 @@ use crate::wire::capabilities::Capability;
 /// the missing node may have been a primary that had yet to merge that peer's writes. The transports detect a crash
 /// within this time.
 const RENEW_HOLDS_FOR: Duration = Duration::from_secs(15);
+/// The most missing nodes of which a new participant is told although it does not wait for them.
+const MAX_NAMED_MISSING: usize = 16;
 
 /// Returns the time until which the primaries may hold their operations for a peer that connects now.
 fn hold_deadline(config: &CacheConfig, now: Duration) -> Duration {
@@ -80,6 +83,8 @@ pub(super) struct Membership {
     participants: Participants,
     /// The time at which `participants` last changed.
     changed_at: Duration,
+    /// The time at which this node last learned of a missing participant.
+    missed_at: Duration,
     /// The cached result of [`Peers::outvoted`], which every operation checks.
     outvoted: Option<CacheError>,
     /// False under a driver that cannot report the peers' capabilities.
@@ -101,6 +106,7 @@ impl Membership {
             refresh_due: None,
             participants: Participants::default(),
             changed_at: Duration::ZERO,
+            missed_at: Duration::ZERO,
             outvoted: None,
             learns_capabilities: true,
         }
@@ -118,6 +124,12 @@ impl Membership {
 
     pub(super) fn stable(&self) -> &StableView {
         &self.stable
+    }
+
+    /// Returns `true` while a linked peer belongs to another cluster.
+    #[cfg(feature = "testing")]
+    pub(super) fn has_rivals(&self) -> bool {
+        !self.foundings.rivals(&self.peers).is_empty()
     }
 
     pub(super) fn scope_side(&self) -> &Side {
@@ -412,6 +424,9 @@ impl Membership {
         }
         let changes =
             Changes { participants: participants != self.participants, outvoted: outvoted != self.outvoted };
+        if !participants.departed.missing.is_subset(&self.participants.departed.missing) {
+            self.missed_at = ctx.now;
+        }
         self.participants = participants;
         self.outvoted = outvoted;
         if changes.participants {
@@ -574,6 +589,12 @@ impl Membership {
         let owners = ctx.replicas.configs().flat_map(Config::all_owners);
         let mut named: BTreeSet<Peer> = ctx.replicas.consensus_voters().into_iter().collect();
         named.extend(owners.filter(|owner| !self.peers.takes_part(owner)).cloned());
+        // A node that joins during a split must remember its purges too, because it may be the one that merges.
+        let may_return = ctx.now < self.missed_at.saturating_add(PRESUMED_DEAD_AFTER);
+        if may_return && !ctx.settings.config.require_majority {
+            let given_up: Vec<&Peer> = self.stable.with_fate(Fate::GivenUp).collect();
+            named.extend(given_up.into_iter().rev().take(MAX_NAMED_MISSING).cloned());
+        }
         for peer in &receivers {
             let departures = self.stable.departures(peer, |gone| named.contains(gone));
             self.send_departures(peer, departures, ctx);

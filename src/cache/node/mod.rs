@@ -82,7 +82,7 @@ use crate::majority::{Audience, Ballot, Departures, Side};
 use crate::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
-use crate::wire::capabilities::Capabilities;
+use crate::wire::capabilities::{Capabilities, Capability};
 
 mod any_replica;
 mod briefings;
@@ -434,6 +434,15 @@ impl CacheNode {
             Message::Founding(report) => {
                 self.shared.membership.handle_founding(from, *report);
                 self.shared.membership.refresh_soon(now);
+            }
+            Message::Purged(body) => {
+                let (partition, session, keys) = *body;
+                if self.shared.peers().session_up(from) == Some(session)
+                    && let Some(index) = self.shared.replicas.index_of(partition)
+                    && let Some(Replica::Plain(replica)) = self.shared.replicas.get_mut(index)
+                {
+                    replica.handle_purged_keys(from, keys);
+                }
             }
             Message::ConfigDigest(digest) => self.shared.membership.handle_digest(from, digest),
             Message::Clock(clock) => {
@@ -844,6 +853,18 @@ impl CacheNode {
                     if let Some(session) = self.shared.peers().session_up(&to) {
                         let partition = self.shared.replicas.partition_at(index);
                         self.shared.send(to, lane, CacheMessage::Replica { partition, session, message });
+                    }
+                }
+                ReplicaEffect::SendPurged { to, keys } => {
+                    if let Some(session) = self.shared.peers().session_up(&to)
+                        && self.shared.peers().has(&to, Capability::ClusterAges) == Some(true)
+                    {
+                        let partition = self.shared.replicas.partition_at(index);
+                        self.shared.send(
+                            to,
+                            Lane::Bulk,
+                            Message::Purged(Box::new((partition, session, keys))),
+                        );
                     }
                 }
                 #[cfg(feature = "consensus")]

@@ -353,6 +353,12 @@ impl CacheNode {
         self.shared.participants().side.shortfall_in_cache.is_some()
     }
 
+    /// Returns `true` while this node's cluster and another one have met, and have yet to join.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_meeting(&self) -> bool {
+        self.shared.membership.has_rivals()
+    }
+
     /// Returns the local replica's data, if this node takes itself for an owner of the partition.
     #[cfg(all(feature = "testing", feature = "history"))]
     pub(crate) fn owned_store(&self, partition: PartitionId) -> Option<&crate::cache::store::Store> {

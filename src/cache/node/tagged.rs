@@ -17,7 +17,9 @@ use super::memory::{Evict, Shrink, Trim};
 use super::message::CacheMessage;
 use super::told_configs::ConfigDigest;
 use super::uses::Uses;
+use crate::cache::partition::PartitionId;
 use crate::cache::replica::ReplicaMessage;
+use crate::cache::store::PurgedKeys;
 use crate::cache::term::Reader;
 use crate::majority::{Ballot, Departures};
 use crate::transport::Lane;
@@ -25,6 +27,7 @@ use crate::types::Peer;
 
 const DEPARTURES: u8 = 68;
 const BALLOT: u8 = 77;
+const PURGED: u8 = 79;
 #[cfg(feature = "consensus")]
 const INHERITANCE: u8 = 69;
 #[cfg(feature = "consensus")]
@@ -43,6 +46,9 @@ pub(crate) enum Message {
     Ballot(Box<(Departures, Ballot)>),
     Briefing(Box<Briefing>),
     Founding(Box<Founding>),
+    /// A partition, the session as in [`CacheMessage::Replica`], and keys for the receiver of a snapshot. Needs the
+    /// capability `ClusterAges`.
+    Purged(Box<(PartitionId, u32, PurgedKeys)>),
     /// The partitions' owners and epochs as the sender knows them, for the node that starts a new consensus group.
     /// Needs the capability `CacheHeals`.
     #[cfg(feature = "consensus")]
@@ -80,6 +86,7 @@ impl Message {
             Message::Defunct(notice) => codec::write_tagged(DEFUNCT, notice, out),
             Message::Briefing(briefing) => codec::write_tagged(Briefing::TAG, briefing, out),
             Message::Founding(report) => codec::write_tagged(Founding::TAG, report, out),
+            Message::Purged(keys) => codec::write_tagged(PURGED, keys, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
             Message::ConfigDigest(digest) => codec::write_tagged(ConfigDigest::TAG, digest, out),
@@ -126,6 +133,7 @@ impl Message {
             }
             #[cfg(feature = "consensus")]
             Some((&DEFUNCT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Defunct(body), rest)),
+            Some((&PURGED, rest)) => codec::read(rest).map(|(body, rest)| (Message::Purged(body), rest)),
             Some((&BALLOT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Ballot(body), rest)),
             Some((&DEPARTURES, rest)) => {
                 codec::read(rest).map(|(body, rest)| (Message::Departures(body), rest))
@@ -156,6 +164,7 @@ impl Message {
             Message::Clock(_)
             | Message::ConfigDigest(_)
             | Message::Evict(_)
+            | Message::Purged(_)
             | Message::Shrink(_)
             | Message::Trim(_) => 0,
             Message::Uses(report) => report.keys.iter().map(|(key, _)| key.encoded_len()).sum(),

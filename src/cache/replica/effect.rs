@@ -9,7 +9,7 @@ use crate::cache::consensus::{Change, CopyMessage};
 use crate::cache::error::CacheError;
 use crate::cache::operation::Reply;
 use crate::cache::partition::PartitionId;
-use crate::cache::store::Loser;
+use crate::cache::store::{Loser, PurgedKeys};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -124,6 +124,8 @@ pub(crate) enum ReplicaEffect {
         lane: Lane,
         message: ReplicaMessage,
     },
+    /// Send `keys` to the receiver of a snapshot, on the lane of its chunks.
+    SendPurged { to: Peer, keys: PurgedKeys },
     /// Like `Send`, between the replicas of a `Strong` cache.
     #[cfg(feature = "consensus")]
     SendStrong { to: Peer, lane: Lane, message: CopyMessage },

@@ -2,7 +2,8 @@
 //!
 //! The primary reads chunks while writes continue, and streams the writes since the start of the snapshot
 //! between the chunks. Every entry carries its version, so chunks and writes can be applied in any
-//! interleaving. One chunk is in flight at a time, within the node's transfer rate.
+//! interleaving. One chunk is in flight at a time, within the node's transfer rate. The keys of purged deletes go
+//! first, each [`PurgedKeys`] before an empty chunk, whose acknowledgement paces them.
 //!
 //! The new replica is complete only when it has the final chunk **and** every write up to the primary's last
 //! write when that chunk was read. Until then it may hold a write without its predecessor, and a takeover
@@ -11,9 +12,10 @@
 
 use super::budget::PacedSnapshot;
 use super::log::Log;
+use super::merge::holds_logs;
 use super::message::ReplicaMessage;
-use super::{Context, Mutation, Replica, Role};
-use crate::cache::store::{Entry, SnapshotHeader, Store};
+use super::{Context, Mutation, Replica, ReplicaEffect, Role};
+use crate::cache::store::{Entry, KeyHash, PurgedKeys, SnapshotHeader, Store};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -26,6 +28,8 @@ pub(super) struct OutgoingSnapshot {
     began: Epoch,
     /// True once `SnapshotBegin` has been sent.
     begun: bool,
+    /// The last purged key that has been sent.
+    last_purged: Option<KeyHash>,
     chunks: PacedSnapshot,
     /// The number of the unacknowledged chunk.
     in_flight: Option<u64>,
@@ -33,7 +37,7 @@ pub(super) struct OutgoingSnapshot {
 
 impl OutgoingSnapshot {
     pub(super) fn new(began: Epoch) -> Self {
-        Self { began, begun: false, chunks: PacedSnapshot::default(), in_flight: None }
+        Self { began, begun: false, last_purged: None, chunks: PacedSnapshot::default(), in_flight: None }
     }
 }
 
@@ -41,6 +45,7 @@ impl OutgoingSnapshot {
 #[derive(Debug)]
 pub(super) struct IncomingSnapshot {
     pub(super) store: Store,
+    purged: PurgedKeys,
     /// The expected chunk number; `None` before the first chunk, which may have any number.
     next: Option<u64>,
     /// Set by the final chunk: the write that makes the replica complete.
@@ -73,7 +78,14 @@ impl Replica {
         if sending.in_flight.is_some() {
             return;
         }
-        let Some(mut entries) = sending.chunks.next_chunk(&self.store, ctx) else {
+        let purged = if holds_logs(ctx) { None } else { self.store.purged_keys(sending.last_purged) };
+        let mut entries = if let Some(keys) = purged {
+            sending.last_purged = keys.last();
+            self.outputs.push(ReplicaEffect::SendPurged { to: peer.clone(), keys });
+            Vec::new()
+        } else if let Some(entries) = sending.chunks.next_chunk(&self.store, ctx) {
+            entries
+        } else {
             if let Some(at) = sending.chunks.poll_timeout() {
                 self.outputs.wake_at(at);
             }
@@ -121,7 +133,18 @@ impl Replica {
         let Ok(store) = Store::from_header(ctx.config, header) else { return };
         let Role::Following(following) = &mut self.role else { return };
         following.position_sent = false;
-        following.incoming = Some(IncomingSnapshot { store, next: None, through: None });
+        following.incoming =
+            Some(IncomingSnapshot { store, purged: PurgedKeys::default(), next: None, through: None });
+    }
+
+    /// Keeps the purged keys that belong to the current snapshot.
+    pub(crate) fn handle_purged_keys(&mut self, from: &Peer, keys: PurgedKeys) {
+        if let Role::Following(following) = &mut self.role
+            && following.epoch.primary == *from
+            && let Some(incoming) = &mut following.incoming
+        {
+            incoming.purged.append(keys);
+        }
     }
 
     /// Installs and acknowledges the next chunk. A chunk that is out of order is ignored.
@@ -166,6 +189,7 @@ impl Replica {
         }
         let Some(incoming) = following.incoming.take() else { return false };
         self.store = incoming.store;
+        self.store.inherit_purged_keys(incoming.purged);
         self.log = Log::from(self.store.applied().cloned());
         self.whole = true;
         self.outputs.mark_changed();

@@ -86,6 +86,8 @@ pub(super) struct Rivals {
     deposed: Option<Peer>,
     /// When this node learned of a majority's stride, if that majority does not count it as a member.
     outranked_at: Option<Duration>,
+    /// True from a node's absence until it has ended, or has returned and been merged.
+    pub(super) expects_merge: bool,
 }
 
 impl Rivals {
@@ -398,12 +400,16 @@ impl Replica {
         let is_unheard = |peer: &Peer| peer != ctx.me && !ctx.members.can_reach(peer);
         let may_return = || returning(ctx).next().is_some() || ctx.members.live.iter().any(is_unheard);
         let may_merge = || may_return() || self.awaits_position() || self.is_merging();
-        let remembers =
-            !ctx.members.departed.missing.is_empty() || (self.store.remembers_purges() && may_merge());
+        let expects_merge =
+            !ctx.members.departed.missing.is_empty() || (self.rivals.expects_merge && may_merge());
+        self.rivals.expects_merge = expects_merge;
+        // A peer can notice a split first, and continue the partition with this node. A joining node can get its
+        // replica before it hears of the split.
+        let remembers = expects_merge || !ctx.members.confirmed || !ctx.members.complete;
         let absence_count = if remembers { Some(ctx.members.departed.absence_count) } else { None };
         self.store.remember_purges(absence_count);
         let was_minority = ctx.members.side.shortfall_in_cache.is_some() || self.store.spares_deletes();
-        let spares = remembers && was_minority && ctx.members.all_support_splits && !has_outlasted(ctx);
+        let spares = expects_merge && was_minority && ctx.members.all_support_splits && !has_outlasted(ctx);
         self.store.spare_deletes(spares && !ctx.rules.breaks(Mutation::MinorityPurges));
     }
 }

@@ -155,7 +155,7 @@ impl Net {
                 }
                 ReplicaEffect::Event(CacheEvent::Conflict { loser, .. }) => self.losers.push(loser),
                 ReplicaEffect::Event(CacheEvent::Discarded { .. }) => self.discarded += 1,
-                ReplicaEffect::Event(_) | ReplicaEffect::Changed => {}
+                ReplicaEffect::SendPurged { .. } | ReplicaEffect::Event(_) | ReplicaEffect::Changed => {}
                 #[cfg(feature = "consensus")]
                 ReplicaEffect::SendStrong { .. } | ReplicaEffect::Propose(_) | ReplicaEffect::Withdraw(_) => {
                     unreachable!("an effect of a `Strong` replica")

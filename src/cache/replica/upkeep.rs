@@ -63,7 +63,7 @@ impl Replica {
 
     /// Returns `true` if a node is missing, or has returned and may still offer its writes.
     fn may_merge(&self, ctx: Context<'_>) -> bool {
-        self.store.remembers_purges() || !ctx.members.departed.missing.is_empty()
+        self.rivals.expects_merge || !ctx.members.departed.missing.is_empty()
     }
 
     /// Returns how long tombstones are kept: the full `tombstone_ttl` while a merge may need them, and otherwise a

@@ -1,10 +1,12 @@
 //! The deletes whose tombstones a store has purged: a high watermark, and their keys while a node is missing.
 //!
 //! The merge after a network split needs the keys to tell a key that is new on the other side from one that this side
-//! has deleted.
+//! has deleted. A snapshot passes them on, because any later replica may be the one that merges.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::stamp::{Epochs, Stamp};
@@ -14,14 +16,38 @@ use crate::cache::version::Version;
 const MIN_KEYS: u64 = 1024;
 /// The estimated heap memory per key, in bytes.
 const KEY_BYTES: u64 = 40;
+/// The number of keys in one [`PurgedKeys`].
+const KEYS_PER_CHUNK: usize = 256;
 
 /// Identifies an encoded key. It is not the index's hash, whose seed changes when the store has been empty.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct KeyHash(u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct KeyHash(u64);
 
 impl KeyHash {
     pub(super) fn of(key: &[u8]) -> Self {
         Self(xxh3_64(key))
+    }
+}
+
+/// Some or all of a store's remembered keys, on their way to a new replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PurgedKeys {
+    since: Option<Version>,
+    /// The number of keys in all chunks.
+    total: u64,
+    keys: Vec<(KeyHash, Version)>,
+}
+
+impl PurgedKeys {
+    /// Returns the key after which the next chunk begins.
+    pub(crate) fn last(&self) -> Option<KeyHash> {
+        self.keys.last().map(|(key, _)| *key)
+    }
+
+    pub(crate) fn append(&mut self, chunk: Self) {
+        self.since = chunk.since;
+        self.total = chunk.total;
+        self.keys.extend(chunk.keys);
     }
 }
 
@@ -79,6 +105,25 @@ impl PurgedDeletes {
         self.keys()?.get(&KeyHash::of(key)).map(Stamp::version)
     }
 
+    /// Returns the chunk of remembered keys that follows `after`, unless none is left.
+    pub(super) fn chunk(&self, after: Option<KeyHash>) -> Option<PurgedKeys> {
+        let since = self.remembered.as_ref()?.since.clone();
+        let all = self.keys()?;
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = all.range((start, Bound::Unbounded)).take(KEYS_PER_CHUNK);
+        let keys: Vec<_> = next.map(|(key, stamp)| (*key, stamp.version())).collect();
+        if keys.is_empty() { None } else { Some(PurgedKeys { since, total: all.len() as u64, keys }) }
+    }
+
+    /// Remembers the keys of the snapshot's sender, if all have arrived.
+    pub(super) fn inherit(&mut self, sent: PurgedKeys, epochs: &mut Epochs) {
+        if sent.keys.is_empty() || sent.keys.len() as u64 != sent.total {
+            return;
+        }
+        let keys = sent.keys.iter().map(|(key, version)| (*key, epochs.stamp(version))).collect();
+        self.remembered = Some(Box::new(Remembered { absence: 0, since: sent.since, keys: Some(keys) }));
+    }
+
     /// Starts or continues to remember keys. After there were too many keys, it starts again only when `absence`
     /// changes, that is, when another node goes missing.
     pub(super) fn remember_keys(&mut self, absence: u64) {
@@ -112,5 +157,52 @@ impl PurgedDeletes {
     /// Raises the watermark to at least `version`.
     pub(super) fn raise_to(&mut self, version: Version) {
         self.through = self.through.take().max(Some(version));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::PartitionId;
+    use crate::cache::node::Message;
+    use crate::golden::cache::{decode, encode, epoch};
+
+    fn version(seq: u64) -> Version {
+        Version::new(epoch(), seq)
+    }
+
+    /// Returns a store's memory of the deletes with the sequence numbers 2 to `last`.
+    fn purged_through(last: u64) -> PurgedDeletes {
+        let mut purged = PurgedDeletes::up_to(Some(version(1)));
+        let mut epochs = Epochs::default();
+        purged.remember_keys(1);
+        for seq in 2..=last {
+            purged.record_key(KeyHash::of(&seq.to_le_bytes()), &version(seq), 0, &mut epochs);
+            purged.raise_to(version(seq));
+        }
+        purged
+    }
+
+    #[test]
+    fn a_new_replica_trusts_the_keys_only_after_the_last_chunk() {
+        let sender = purged_through(600);
+        let mut receiver = PurgedDeletes::up_to(sender.through().cloned());
+        let mut sent = PurgedKeys::default();
+        let mut is_complete = Vec::new();
+        while let Some(chunk) = sender.chunk(sent.last()) {
+            sent.append(chunk);
+            receiver.inherit(sent.clone(), &mut Epochs::default());
+            is_complete.push(receiver.knows_deletes_after(Some(&version(1))));
+        }
+        assert_eq!(is_complete, [false, false, true]);
+        assert!(!receiver.knows_deletes_after(None));
+        assert!((2..=600_u64).all(|seq| receiver.delete_of(&seq.to_le_bytes()) == Some(version(seq))));
+    }
+
+    #[test]
+    fn golden_bytes_of_purged_keys() {
+        let keys = purged_through(2).chunk(None).unwrap();
+        let message = Message::Purged(Box::new((PartitionId::new(3), 5, keys)));
+        crate::golden::check("purged-keys", &[message], encode, decode);
     }
 }

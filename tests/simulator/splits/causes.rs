@@ -172,6 +172,38 @@ fn all_cut_off(seed: u64) -> Checked {
     run.check()
 }
 
+/// Cuts one node off, link by link, while the majority purges deletes. The majority may then replace its nodes.
+fn purges_in_a_split(seed: u64) -> Checked {
+    let mut run = Run::new(5, 2 * seed + 1, Random::new(seed))?;
+    for spare in [3, 4] {
+        shut_down(&mut run.cluster, spare)?;
+    }
+    run.fill(0)?;
+    if seed.is_multiple_of(2) {
+        run.cluster.set_cut(|a, b| (a, b) == (1, 2));
+        run.cluster.run_for(ms(4000))?;
+        run.write(0, UNTOUCHED, None, Rank::Wins)?;
+        run.cluster.run_for(ms(3000))?;
+    }
+    let is_cut = |a, b| a == 2 || b == 2;
+    run.cluster.set_cut(is_cut);
+    run.cluster.run_for(ms(6000))?;
+    run.put(2, SHARED, Rank::Loses)?;
+    run.put(2, own_keys(2), Rank::Wins)?;
+    run.write(0, SHARED.start..SHARED.end / 2, None, Rank::Wins)?;
+    run.cluster.run_for(ms(3000))?;
+    for place in 0..(seed % 3) as usize {
+        run.cluster.start(place + 3)?;
+        run.cluster.run_for(ms(3000))?;
+        shut_down(&mut run.cluster, place)?;
+    }
+    let writer = if seed.is_multiple_of(3) { 0 } else { 3 };
+    run.write(writer, SHARED.end / 2..SHARED.end, None, Rank::Wins)?;
+    run.cluster.run_for(ms(3000))?;
+    run.heal(is_cut)?;
+    run.check()
+}
+
 /// Starts one to three nodes that reach only each other, and lets them meet the cluster. That may happen twice.
 fn newcomers(seed: u64) -> Checked {
     let mut random = Random::new(seed);
@@ -263,6 +295,18 @@ fn sweep(fault: fn(u64) -> Checked) {
 #[test]
 fn nodes_that_are_all_cut_off_from_each_other_lose_only_conflicting_writes() {
     sweep(all_cut_off);
+}
+
+// Catches: a replica that does not know which keys were purged, and so takes every new key for a deleted one.
+#[test]
+fn a_majority_that_purges_and_replaces_its_nodes_adopts_the_new_keys_of_the_minority() {
+    sweep(purges_in_a_split);
+}
+
+// Catches: a joining node that forgets the purged keys of its snapshot, because it has yet to hear of the split.
+#[test]
+fn a_snapshot_that_precedes_the_first_view_keeps_its_purged_keys() {
+    assert_eq!(purges_in_a_split(8).err().map(|violation| violation.to_string()), None);
 }
 
 #[test]

@@ -130,6 +130,7 @@ impl Net {
                 ReplicaEffect::Withdraw(change) => group.withdraw(&change),
                 ReplicaEffect::Written { ticket, result } => shared.written.push((ticket, result)),
                 ReplicaEffect::Send { .. }
+                | ReplicaEffect::SendPurged { .. }
                 | ReplicaEffect::SendStrong { .. }
                 | ReplicaEffect::Event(_)
                 | ReplicaEffect::Changed => {}

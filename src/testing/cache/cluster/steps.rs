@@ -200,6 +200,7 @@ impl Cluster {
         self.links_are_up()
             && self.links_are_empty()
             && self.is_fully_replicated()
+            && !self.slots.iter().flat_map(|slot| &slot.nodes).any(|node| node.is_meeting())
             // Only readiness shows whether the consensus groups have all their voters.
             && (!self.setup.is_strong() || self.is_ready())
     }
