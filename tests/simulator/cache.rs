@@ -168,3 +168,10 @@ fn traced(seed: u64) -> Options {
 fn a_purged_delete_is_remembered_in_an_empty_store() {
     run(&Options::of_seed(4049).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
+
+// Catches: an oracle that loses track of a write which is overwritten between two of several merges.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_write_is_traced_through_several_merges() {
+    run(&Options::of_seed(1_798_711_509).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}

@@ -133,6 +133,24 @@ impl Oracle {
         of.flat_map(|(_, with)| with)
     }
 
+    /// Returns `version` and the writes that have carried it, or an entry that superseded it, through any number of
+    /// merges.
+    fn carriers<'a>(
+        &'a self,
+        partition: u32,
+        version: &'a Version,
+        subject: Subject,
+    ) -> BTreeSet<&'a Version> {
+        let mut found = BTreeSet::new();
+        let mut open = vec![version];
+        while let Some(next) = open.pop() {
+            if found.insert(next) {
+                open.extend(self.merged_with(partition, next, Some(subject)));
+            }
+        }
+        found
+    }
+
     /// True if the replica's history contains this write to a key, directly or through a merge.
     fn contains(&self, partition: u32, store: &Store, version: &Version, subject: Subject) -> bool {
         let within = |version: &Version| within(store.lineage().entries(), store.applied(), version);
@@ -393,7 +411,10 @@ impl Oracle {
     fn is_accounted(&self, op: &Op, key: i64, version: &Version, store: &Store, records: &[i64]) -> bool {
         let partition = op.partition;
         let subject = self.subject(op, key);
-        if self.contains(partition, store, version, subject) || self.is_reported(op, key, version) {
+        let is_traced = |write: &Version| {
+            within(store.lineage().entries(), store.applied(), write) || self.is_reported(op, key, write)
+        };
+        if self.carriers(partition, version, subject).into_iter().any(is_traced) {
             return true;
         }
         // A discarded replica cannot report a record whose tombstone it had already purged.
