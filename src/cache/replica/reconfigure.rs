@@ -24,7 +24,7 @@ use std::time::Duration;
 use super::message::{ReplicaMessage, next_counter};
 use super::outputs::Stall;
 use super::quorum::{majority, quorum};
-use super::split::may_begin_epochs;
+use super::split::{may_begin_epochs, may_succeed};
 use super::stream::Stream;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::Store;
@@ -121,7 +121,7 @@ impl Replica {
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return false };
         leading.settled = false;
-        if !leading.effective || leading.hand_over.is_running() || !leading.may_begin_epoch(ctx) {
+        if !leading.effective || leading.hand_over.is_running() || !may_succeed(Some(&leading.config), ctx) {
             return false;
         }
         let owners = &leading.config.owners;

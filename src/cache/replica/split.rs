@@ -144,6 +144,15 @@ pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
         || (ctx.members.side.has_joined && ctx.members.side.shortfall_in_cache_or_scope.is_none())
 }
 
+/// Returns `true` if this node may begin the epoch after `config`. A node that was handed the partition while it joined
+/// must also overtake a younger cluster, because its join ends only after that meeting.
+pub(super) fn may_succeed(config: Option<&Config>, ctx: Context<'_>) -> bool {
+    let side = &ctx.members.side;
+    let own = config.filter(|config| config.epoch.primary == *ctx.me);
+    let must_overtake = own.is_some_and(|config| side.overtaking.is_due(config.epoch.counter));
+    may_begin_epochs(ctx) || (must_overtake && side.shortfall_in_cache_or_scope.is_none())
+}
+
 /// Returns `true` if this side is the majority and has given the missing nodes up. The loss policy proves
 /// nothing: a minority that has continued without them counts as the majority as soon as they reconnect.
 pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
@@ -177,14 +186,6 @@ impl Leading {
     fn is_witnessed(&self, ctx: Context<'_>) -> bool {
         let has_adopted = |voter: &Peer| ctx.members.live.contains(voter) && self.is_adopted_by(voter, ctx);
         ctx.members.side.voters.shortfall(has_adopted).is_none()
-    }
-
-    /// Returns `true` if the primary may begin its next epoch. A node that was handed the partition while it joined
-    /// must also overtake a younger cluster, because its join ends only after that meeting.
-    pub(super) fn may_begin_epoch(&self, ctx: Context<'_>) -> bool {
-        let side = &ctx.members.side;
-        let must_overtake = side.overtaking.is_due(self.config.epoch.counter);
-        may_begin_epochs(ctx) || (must_overtake && side.shortfall_in_cache_or_scope.is_none())
     }
 
     /// Returns `true` if the config cannot become effective yet for lack of witnesses.

@@ -47,7 +47,7 @@ use super::candidacy::Nomination;
 use super::message::{Config, ReplicaMessage, Report, next_counter};
 use super::outputs::Stall;
 use super::quorum::{is_prefix, quorum};
-use super::split::{STRIDE, may_begin_epochs, ownerless_counter};
+use super::split::{STRIDE, may_succeed, ownerless_counter};
 use super::{CacheEvent, Context, KnownConfig, Mutation, Replica, Role};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
@@ -260,7 +260,10 @@ impl Replica {
         let live = &ctx.members.live;
         let skip_checks =
             ctx.rules.breaks(Mutation::BirthUnasked) || ctx.rules.breaks(Mutation::QuorumCountsSilence);
-        if !live.contains(ctx.me) || !(ctx.members.complete || skip_checks) || !may_begin_epochs(ctx) {
+        if !live.contains(ctx.me)
+            || !(ctx.members.complete || skip_checks)
+            || !may_succeed(self.config(), ctx)
+        {
             return false;
         }
         let owners = self.config().map_or(&[][..], |config| &config.owners);

@@ -317,7 +317,7 @@ fn new_nodes_that_reach_only_each_other_lose_only_the_keys_that_the_older_cluste
 // Catches: a lone starter that outranks the cluster through a new member; a joining primary that never overtakes.
 #[test]
 fn a_new_node_between_two_clusters_does_not_change_the_winner() {
-    for seed in [1_798_702_578, 1_798_702_696, 1_798_702_700] {
+    for seed in [1_798_702_578, 1_798_702_696, 1_798_702_700, 1_798_711_594] {
         assert_eq!(newcomers(seed).err().map(|violation| violation.to_string()), None, "seed {seed}");
     }
 }
