@@ -200,8 +200,9 @@ impl Ownership {
         if let Some(mailbox) = self.mailboxes.get(&envelope.key) {
             return mailbox.probe(envelope);
         }
+        let is_lost = self.losses.includes(&envelope.key);
         // A caller would take `NotOwner` for the answer to all keys of the partition.
-        if self.is_recovering {
+        if self.is_recovering || (is_lost && host.may_regain_states(self.partition, &envelope.from)) {
             return Outcome::Busy;
         }
         // A key without a mailbox has not admitted the caller's earlier call, which must come first.

@@ -35,6 +35,7 @@
 mod branch;
 mod choice;
 mod clock;
+mod returns;
 mod slot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,13 +49,14 @@ use super::name::Flavor;
 use super::placement::Share;
 use super::roster::MemberRoutes;
 use super::rules::Mutation;
-use super::wire::{Answer, Grant, Report};
+use super::wire::{Answer, Grant, REPORTS_PER_MESSAGE, Report};
 use super::{Acquired, Inherited, ServiceConfig};
 use crate::cache::PartitionId;
 use crate::types::{NodeId, Peer};
 
 use choice::{Choice, Past, Reports};
 use clock::HybridClock;
+use returns::Returns;
 use slot::{Handed, Slot};
 
 /// The table's input: the service's members and this node's standing among them.
@@ -148,6 +150,7 @@ pub(crate) struct Table {
     knows_view_since: Option<Duration>,
     minority_since: Option<Duration>,
     past: Past,
+    returns: Returns,
     clock: HybridClock,
     slots: BTreeMap<u32, Slot>,
 }
@@ -179,6 +182,7 @@ impl Table {
             knows_view_since: None,
             minority_since: None,
             past: Past::default(),
+            returns: Returns::default(),
         }
     }
 
@@ -470,6 +474,7 @@ impl Table {
             return false;
         }
         self.eligible = eligible;
+        self.returns.handle_facts(&self.facts, &facts);
         self.facts = facts;
 
         let is_cut_off = self.is_cut_off();
@@ -585,6 +590,10 @@ impl Table {
         if self.breaks(Mutation::IgnoreReports) {
             return true;
         }
+        let has_last_partition = reports.last().map(|(last, _)| last) == self.slots.keys().next_back();
+        if has_last_partition || reports.len() < REPORTS_PER_MESSAGE {
+            self.returns.handle_last_reports(from);
+        }
         let is_lone_starter = self.past.meets_cluster_alone(&self.me, from, &reports, now);
         for (partition, report) in reports {
             if let Some(slot) = self.slots.get_mut(&partition) {
@@ -595,6 +604,19 @@ impl Table {
             }
         }
         true
+    }
+
+    /// Returns `true` if a node that has just returned may bring states of an owned partition. `is_reached` selects the
+    /// nodes that are back although they are no members yet.
+    pub(super) fn may_regain_states(
+        &mut self,
+        partition: u32,
+        is_reached: impl Fn(&Peer) -> bool,
+        now: Duration,
+    ) -> bool {
+        let is_back = |peer: &Peer| self.facts.members.contains_key(peer) || is_reached(peer);
+        self.returns.awaits_reports(is_back, now)
+            || self.slots.get(&partition).is_some_and(Slot::is_contested)
     }
 
     /// Ends a claim, or an ownership that leaves `state` to the next owner.

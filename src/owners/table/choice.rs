@@ -12,8 +12,8 @@ use crate::owners::rules::Mutation;
 use crate::owners::wire::{Grant, Kind, Report};
 use crate::types::{NodeId, Peer};
 
-/// The time in which the reports of a node's first members arrive.
-const MEETING_TIME: Duration = Duration::from_secs(3);
+/// The time in which the reports of a node's new members arrive.
+pub(super) const MEETING_TIME: Duration = Duration::from_secs(3);
 
 /// The result of a claim that every member has supported.
 #[derive(Debug)]

@@ -38,6 +38,25 @@ async fn a_state_of_the_minority_survives_unless_the_majority_has_run_its_key() 
     }
 }
 
+// Catches: a call that overtakes the returning node's reports, and starts its key empty.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn calls_during_the_heal_wait_for_the_states_of_the_returning_node() {
+    for caller in ["a", "c"] {
+        let cluster = Cluster::new(KEYS).await;
+        let node = cluster.node(caller);
+        cluster.split(&["c"], &NODES);
+        sleep(8 * SECOND).await;
+        cluster.network.heal_all();
+        if caller == "a" {
+            for name in ["a", "b"] {
+                cluster.node(name).until(SECOND, |state| state.view.len() == 3).await.unwrap();
+            }
+        }
+        assert_eq!(call_all(&node, 0..KEYS, Command::Read).await, [(1, KEYS)].into(), "{caller}");
+    }
+}
+
 // Catches: rival lines that are ranked by their tokens, although only one continues the state.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
