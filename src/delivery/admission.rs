@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::message::content_size;
 use super::{OVERHEAD, is_over_limit};
-use crate::node::relay::{Blocker, NewCast};
+use crate::node::relay::{Blocker, Limit, NewCast};
 use crate::node::{Mutation, Rules, Settings};
 use crate::types::Group;
 
@@ -53,6 +53,13 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
+    pub(crate) fn limit(&self) -> Option<Limit> {
+        match self {
+            Self::Relay(blocker) => blocker.as_ref().map(Blocker::limit),
+            Self::FanOut => Some(Limit::GroupDeliveries),
+        }
+    }
+
     /// True if the refusal is backpressure. False if the broadcast only waits for a congestion window, or for the
     /// group's router to list the nodes that have members.
     pub(crate) fn is_pressure(&self) -> bool {

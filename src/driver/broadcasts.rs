@@ -17,19 +17,20 @@ use tokio::sync::{Notify, oneshot};
 use super::fanout::LocalMode;
 use super::receipts::{Outcome, Receipts};
 use super::stats::Stats;
+use super::waits::Wait;
 use super::{Driver, reentry};
 use crate::delivery::{Admission, Message, Mode, OwnDelivery, Refusal};
 use crate::error::BroadcastError;
 use crate::node::Settings;
 use crate::node::group_list::is_list;
-use crate::node::relay::{Audience, Begun, NewCast};
+use crate::node::relay::{Audience, Begun, Limit, NewCast};
 use crate::sync::Mutex;
 use crate::types::{BroadcastId, Group};
 
 /// The broadcasts of one scope that wait to start or for their receipts.
 pub(super) struct Broadcasts {
     /// `None` once the scope has stopped.
-    queue: Mutex<Option<Admission<Caller>>>,
+    queue: Mutex<Option<Admission<Call>>>,
     /// The length of the queue, which lets callers skip the lock while it is empty.
     queued: AtomicUsize,
     /// Wakes the delivery task, which starts the queued broadcasts.
@@ -39,6 +40,12 @@ pub(super) struct Broadcasts {
     release_due: Notify,
     /// True once a [`Cutoff`] exists.
     watched: AtomicBool,
+}
+
+/// The driver's state for a queued broadcast.
+struct Call {
+    caller: Caller,
+    wait: Wait,
 }
 
 /// The caller of a queued broadcast.
@@ -112,7 +119,7 @@ impl Broadcasts {
     }
 
     /// Accesses the queue, and wakes the delivery task if it then has work. Returns `None` if the scope has stopped.
-    fn with_admission<R>(&self, act: impl FnOnce(&mut Admission<Caller>) -> R) -> Option<R> {
+    fn with_admission<R>(&self, act: impl FnOnce(&mut Admission<Call>) -> R) -> Option<R> {
         let mut guard = self.queue.lock();
         let queue = guard.as_mut()?;
         let result = act(queue);
@@ -163,12 +170,15 @@ impl Drop for Queued {
 impl Broadcasts {
     /// Starts or queues a broadcast without waiting. Returns `false` if there is no capacity.
     pub(super) fn try_broadcast(&self, driver: &Arc<Driver>, broadcast: NewCast) -> bool {
+        let mut wait = Wait::default();
         let accepted = if reentry::is_delivering() || self.has_queued(&broadcast.group) {
-            self.enqueue(driver, broadcast, Caller::Detached, Mode::Detached).is_ok()
+            self.enqueue(driver, broadcast, Call { caller: Caller::Detached, wait }, Mode::Detached).is_ok()
         } else {
             match Self::start(driver, broadcast, LocalMode::Detached, false) {
-                Err(NotStarted::Refused(broadcast, refusal)) if !refusal.is_pressure() => {
-                    self.enqueue(driver, *broadcast, Caller::Detached, Mode::Paced).is_ok()
+                Err(NotStarted::Refused(broadcast, refusal)) => {
+                    wait.record_refusal(&refusal, &driver.stats.waits);
+                    let call = Call { caller: Caller::Detached, wait };
+                    !refusal.is_pressure() && self.enqueue(driver, *broadcast, call, Mode::Paced).is_ok()
                 }
                 started => started.is_ok(),
             }
@@ -214,7 +224,8 @@ impl Broadcasts {
             || !driver.deliveries.accepts_own(&broadcast.group)
             || self.must_follow(&broadcast.group)
         {
-            let accepted = self.enqueue(driver, broadcast, Caller::Local, Mode::Detached).is_ok();
+            let call = Call { caller: Caller::Local, wait: Wait::default() };
+            let accepted = self.enqueue(driver, broadcast, call, Mode::Detached).is_ok();
             driver.stats.busy.add(u64::from(!accepted));
             return if accepted { members.len() } else { 0 };
         }
@@ -230,7 +241,7 @@ impl Broadcasts {
 
     /// True if a local broadcast to `group` could overtake a queued one.
     fn must_follow(&self, group: &Group) -> bool {
-        let is_local = |caller: &Caller| matches!(caller, Caller::Local);
+        let is_local = |call: &Call| matches!(call.caller, Caller::Local);
         self.queued() > 0 && self.with_admission(|queue| queue.any_in(group, is_local)) == Some(true)
     }
 
@@ -242,6 +253,7 @@ impl Broadcasts {
         look_ahead: bool,
     ) -> Result<Beginning, BroadcastError> {
         let group = &broadcast.group;
+        let mut wait = Wait::default();
         if !reentry::is_delivering()
             && !self.has_queued(group)
             && !driver.deliveries.should_yield_for(driver, group)
@@ -251,13 +263,15 @@ impl Broadcasts {
                 Err(NotStarted::Failed(error)) => return Err(error),
                 Err(NotStarted::Refused(refused, refusal)) => {
                     driver.stats.busy.add(u64::from(refusal.is_pressure()));
+                    wait.record_refusal(&refusal, &driver.stats.waits);
                     broadcast = *refused;
                 }
             }
         }
         let (reply, started) = oneshot::channel();
         let group = broadcast.group.clone();
-        let id = self.enqueue(driver, broadcast, Caller::Waiting(reply), Mode::Waiting)?;
+        let call = Call { caller: Caller::Waiting(reply), wait };
+        let id = self.enqueue(driver, broadcast, call, Mode::Waiting)?;
         Ok(Beginning::Queued(Queued { driver: driver.clone(), group, id, started }))
     }
 
@@ -266,13 +280,16 @@ impl Broadcasts {
         &self,
         driver: &Arc<Driver>,
         broadcast: NewCast,
-        caller: Caller,
+        call: Call,
         mode: Mode,
     ) -> Result<u64, BroadcastError> {
         let mode = if reentry::is_delivering() { Mode::Deferred } else { mode };
         let group = broadcast.group.clone();
-        let pushed = self.with_admission(|queue| queue.push(broadcast, caller, mode));
-        let id = pushed.ok_or(BroadcastError::Stopped)?.map_err(|_| BroadcastError::Busy)?;
+        let pushed = self.with_admission(|queue| queue.push(broadcast, call, mode));
+        let Ok(id) = pushed.ok_or(BroadcastError::Stopped)? else {
+            driver.stats.waits.count(Limit::AdmissionQueue);
+            return Err(BroadcastError::Busy);
+        };
         if mode == Mode::Deferred {
             reentry::defer(driver, group, id);
         }
@@ -362,22 +379,24 @@ impl Broadcasts {
 
     /// Runs `prepare` on the queue, and if it returns `true`, attempts the next broadcast. Returns `true` if it made an
     /// attempt.
-    fn attempt_next(&self, driver: &Driver, prepare: impl FnOnce(&mut Admission<Caller>) -> bool) -> bool {
+    fn attempt_next(&self, driver: &Driver, prepare: impl FnOnce(&mut Admission<Call>) -> bool) -> bool {
         let next = self.with_admission(|queue| if prepare(queue) { queue.take() } else { None });
-        let Some((entry, broadcast)) = next.flatten() else { return false };
+        let Some((mut entry, broadcast)) = next.flatten() else { return false };
         let group = broadcast.group.clone();
-        let result = match driver.contain("broadcast", || Self::attempt(driver, &entry.caller, broadcast)) {
+        let Call { caller, wait } = &mut entry.caller;
+        let result = match driver.contain("broadcast", || Self::attempt(driver, caller, broadcast)) {
             Some(Ok(started)) => Ok(started),
             Some(Err(NotStarted::Failed(error))) => Err(error),
             None => Err(BroadcastError::Interrupted),
             Some(Err(NotStarted::Refused(broadcast, refusal))) => {
+                wait.record_refusal(&refusal, &driver.stats.waits);
                 self.with_admission(|queue| queue.refused(entry, *broadcast, refusal));
                 return true;
             }
         };
         // Before the caller is woken, so that its next broadcast need not queue.
         self.with_admission(|queue| queue.done(&group));
-        if let Caller::Waiting(reply) = entry.caller {
+        if let Call { caller: Caller::Waiting(reply), .. } = entry.caller {
             driver.contain("broadcast", || drop(reply.send(result)));
         }
         true

@@ -66,6 +66,7 @@ mod tasks;
 mod transfers;
 mod undecodable;
 mod waiting;
+mod waits;
 
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;

@@ -12,10 +12,11 @@ use std::task::{Context, Poll, ready};
 use super::Driver;
 use super::broadcasts::{Beginning, Queued, Started};
 use super::local_deliveries::LocalDeliveries;
+use super::waits::Wait;
 use crate::error::BroadcastError;
 use crate::node::Ticket;
 use crate::node::message::MOST_IN_RUN;
-use crate::node::relay::{Credit, NewCast};
+use crate::node::relay::{Credit, Limit, NewCast};
 use crate::types::NodeId;
 
 /// The state behind a [`Publisher`](crate::Publisher), which keeps many broadcasts in flight.
@@ -30,6 +31,8 @@ pub(crate) struct Pipeline {
     local: LocalDeliveries,
     /// The broadcasts since the task last yielded.
     streak: usize,
+    /// The wait of the next broadcast.
+    wait: Wait,
 }
 
 impl Pipeline {
@@ -43,6 +46,7 @@ impl Pipeline {
             started: 0,
             local: LocalDeliveries::default(),
             streak: 0,
+            wait: Wait::default(),
         }
     }
 
@@ -51,7 +55,10 @@ impl Pipeline {
         ready!(self.poll_started(cx))?;
         if !self.local.is_empty() {
             let limit = self.driver.broadcasts.receipts().conditions().max_local_deliveries();
-            ready!(self.local.poll_at_most(limit, cx));
+            if self.local.poll_at_most(limit, cx).is_pending() {
+                self.wait.record(Limit::PublisherDeliveries, &self.driver.stats.waits);
+                return Poll::Pending;
+            }
         }
         if self.credit.is_used_up() {
             let receipts = self.driver.broadcasts.receipts();
@@ -60,6 +67,7 @@ impl Pipeline {
                 self.driver.update(|node, _| node.handle_full_window());
             }
             if renewed.is_pending() {
+                self.wait.record(Limit::PublisherWindow, &self.driver.stats.waits);
                 self.streak = 0;
                 return Poll::Pending;
             }
@@ -79,6 +87,7 @@ impl Pipeline {
             return Err(BroadcastError::Busy);
         }
         self.streak += 1;
+        self.wait = Wait::default();
         let mut cost = None;
         broadcast.ticket = None;
         if !broadcast.at_most_once {

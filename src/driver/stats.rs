@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
+use super::waits::Waits;
 use crate::delivery::GapCause;
 use crate::panics::{Panicked, catch};
 use crate::sync::{Stripes, stripe};
@@ -54,6 +55,7 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub(crate) struct Stats {
             $(pub(crate) $name: counters!(@type $($type)?),)*
+            pub(crate) waits: Waits,
         }
 
         /// A scope's monotonic counters on this node since it started.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use muster_router::transport::memory::Network;
 use muster_router::{Delivered, MailboxOptions};
 
-use crate::support::{advance_time, cluster, drain_texts, settle, start};
+use crate::support::{advance_time, cluster, drain_texts, group_routed_by, settle, start};
 
 const SAMPLE: Duration = Duration::from_millis(1100);
 
@@ -41,6 +41,47 @@ async fn traffic_matches_an_independent_count() {
     let bytes = |direction| sum(&text, "muster_link_bytes_total", &[direction]);
     assert_eq!(bytes("sent"), bytes("received"));
     assert!(bytes("sent") > 50 * ("awaited".len() + "pipelined".len()) as u64);
+}
+
+// Catches: a wait under another limit's label; one that counts again at each retry
+#[tokio::test(start_paused = true)]
+async fn a_wait_counts_once_under_its_limit() {
+    for (limit, group) in [("group_window", "one"), ("link_window", "two")] {
+        let network = Network::new();
+        let [a, b] = cluster(&network, ["a", "b"]).await;
+        let _members = [b.subscribe("one").await.unwrap(), b.subscribe("two").await.unwrap()];
+        // Longer than a timer tick, which retries the waiting broadcast.
+        network.delay("a", "b", Duration::from_millis(300)..Duration::from_millis(301));
+        let mut publisher = a.publisher();
+        publisher.publish("one", vec![0; 256 << 10]).await.unwrap();
+        publisher.publish(group, vec![0; 8 << 10]).await.unwrap();
+        let text = a.prometheus_text();
+        assert_eq!(sum(&text, "muster_broadcast_waits_total", &[limit]), 1, "{limit}");
+        assert_eq!(sum(&text, "muster_broadcast_waits_total", &[]), 1, "{limit}");
+    }
+}
+
+// Catches: uncounted limits outside the relay
+#[tokio::test(start_paused = true)]
+async fn a_publishers_window_and_the_admission_queue_count_their_waits() {
+    let network = Network::new();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let waits = |limit| sum(&a.prometheus_text(), "muster_broadcast_waits_total", &[limit]);
+    let rooms = ["one", "two", "three"].map(|prefix| group_routed_by(&b, "b", prefix));
+    let mut members = Vec::new();
+    for room in &rooms {
+        members.push(c.subscribe(room).await.unwrap());
+    }
+    network.delay("b", "c", Duration::from_millis(20)..Duration::from_millis(21));
+    let payload = bytes::Bytes::from(vec![0; 256 << 10]);
+    let mut publisher = a.publisher();
+    for room in &rooms {
+        publisher.publish(room, payload.clone()).await.unwrap();
+    }
+    assert_eq!(waits("publisher_window"), 1);
+
+    while a.try_broadcast(&rooms[2], payload.clone()).is_ok() {}
+    assert_eq!(waits("admission_queue"), 1);
 }
 
 #[tokio::test(start_paused = true)]

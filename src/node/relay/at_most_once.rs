@@ -5,7 +5,7 @@
 //! deliver. They are sent before its `unsent` queue of acknowledged broadcasts.
 
 use super::batch::{fits, is_annotated, is_small};
-use super::budget::Blocker;
+use super::flow::Blocker;
 use super::link::Link;
 use super::open::OpenBatch;
 use super::origin::{FrameKind, Plan, load_of};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Relay;
-use super::budget::Load;
+use super::flow::Load;
 use crate::types::Peer;
 
 fn expect_load(what: impl FnOnce() -> String, actual: Load, cached: Load) -> Result<(), String> {

@@ -12,10 +12,8 @@ use crate::node::message::{Cast, DataMessage};
 use crate::types::Peer;
 
 use super::body::{Body, Copies};
-use super::budget::Load;
-use super::congestion::LinkWindow;
+use super::flow::{LinkWindow, Load, LookupQueues};
 use super::inbox::Inbox;
-use super::lookup::LookupQueues;
 use super::open::OpenBatch;
 use super::origin::FrameKind;
 use super::relayed::RelayedBatches;

@@ -37,9 +37,9 @@
 //! # Isolation and order
 //!
 //! A slow group or node must not delay another. The broadcasts of a batch are therefore acknowledged and settled
-//! separately (`receiver`, `completion`), and admission has a budget per destination (`budget`). A burst does not fill
-//! a link that other groups share (`congestion`), nor the queues behind the routers (`publisher_window`). A group's
-//! broadcasts stay in order when their path changes (`streams`), also if a fault changes it (`order`).
+//! separately (`receiver`, `completion`), and admission has a budget per destination. A burst does not fill a link that
+//! other groups share, nor the queues behind the routers (`flow`). A group's broadcasts stay in order when their path
+//! changes (`streams`), also if a fault changes it (`order`).
 //!
 //! # Flooding
 //!
@@ -77,26 +77,23 @@ mod at_most_once;
 mod backlog;
 mod batch;
 mod body;
-mod budget;
 mod compat;
 mod completion;
-mod congestion;
 mod decision;
 mod dedupe;
 mod dedupe_window;
+mod flow;
 mod hot;
 mod inbox;
 mod invariants;
 mod link;
 mod links;
-mod lookup;
 mod open;
 mod open_batches;
 mod order;
 mod origin;
 mod outputs;
 mod peers;
-mod publisher_window;
 mod receiver;
 mod relayed;
 mod router;
@@ -105,7 +102,6 @@ mod seq_map;
 mod streams;
 #[cfg(test)]
 mod tests;
-mod tolerance;
 mod types;
 
 use crate::types::{Group, NodeId, Peer};
@@ -118,26 +114,22 @@ use super::{Action, Actions, Time};
 
 use backlog::Backlog;
 use batch::Batching;
-use budget::Budget;
-use congestion::LinkWindow;
 use dedupe::Deduplicator;
+use flow::{Budget, LinkWindow, Lookups};
 use hot::HotGroups;
 use link::Link;
 use links::Links;
-use lookup::Lookups;
 use open_batches::OpenBatches;
 use outputs::Outputs;
 use streams::Streams;
 
 pub use super::places::Places;
 pub use body::Body;
-pub(crate) use budget::Blocker;
-#[cfg(feature = "testing")]
-pub(crate) use budget::DISTANCE_FACTOR;
-pub(crate) use congestion::{LinkMeasurements, MIN_WINDOW};
 pub(crate) use dedupe::DeliveredSet;
+#[cfg(feature = "testing")]
+pub(crate) use flow::DISTANCE_FACTOR;
+pub(crate) use flow::{Blocker, Conditions, Credit, Limit, LinkMeasurements, MIN_WINDOW, PublisherWindow};
 pub(super) use origin::Destination;
-pub(crate) use publisher_window::{Conditions, Credit, PublisherWindow};
 pub(crate) use receiver::Arrival;
 pub(crate) use types::{Attempt, Confirmed, Drops, Features, Skipped};
 pub use types::{

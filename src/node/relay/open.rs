@@ -17,10 +17,9 @@ use crate::node::message::{Cast, DataMessage, Interim};
 use crate::types::{BroadcastId, Group, Peer};
 
 use super::body::{Body, Payloads};
-use super::budget::Load;
+use super::flow::{Load, Lookups};
 use super::link::Link;
 use super::links::Links;
-use super::lookup::Lookups;
 use super::order::unordered_mark;
 use super::origin::{FrameKind, Plan, RouteRequest};
 use super::outputs::Outputs;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::NewCast;
-use super::budget::Load;
+use super::flow::Load;
 use super::open::OpenBatch;
 use super::seq_map::SeqMap;
 

@@ -26,7 +26,7 @@ use crate::node::rules::Mutation;
 use crate::types::{BroadcastId, Peer};
 use crate::view::ViewHash;
 
-use super::budget::{Blocker, Load};
+use super::flow::{Blocker, Load};
 use super::link::Link;
 use super::open::{OpenBatch, content_bytes};
 use super::streams::Path;

@@ -12,8 +12,8 @@ use crate::node::message::{Cast, Interim, Routed, RoutedOutcome};
 use crate::types::{Group, Peer};
 
 use super::Places;
-use super::budget::Load;
 use super::decision::HolderCounts;
+use super::flow::Load;
 use super::order::Detours;
 use super::seq_map::SeqMap;
 

@@ -25,8 +25,8 @@ use crate::node::message::{Cast, PeersMark, Routed, RoutedOutcome};
 use crate::node::rules::Mutation;
 use crate::types::Peer;
 
-use super::budget::Load;
 use super::decision::{Decision, HolderCounts, Part};
+use super::flow::Load;
 use super::link::Link;
 use super::open::content_bytes;
 use super::origin::RouteRequest;

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use super::budget::Load;
+use super::flow::Load;
 use super::seq_map::SeqMap;
 use crate::types::Peer;
 

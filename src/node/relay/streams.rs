@@ -18,8 +18,7 @@
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
-use super::budget::Load;
-use super::congestion::SendWindow;
+use super::flow::{Load, SendWindow};
 use super::links::Links;
 use super::origin::Plan;
 use super::{NewCast, Relay, Wire};

@@ -11,7 +11,7 @@ use crate::node::published::{Flood, Published};
 use crate::types::{BroadcastId, Group, MemberId, Peer};
 use crate::view::ViewHash;
 
-use super::budget::Blocker;
+use super::flow::Blocker;
 use super::{Body, Places};
 
 /// The relay's read-only access to the rest of the node.

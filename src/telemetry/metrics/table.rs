@@ -167,6 +167,8 @@ fn traffic(table: &mut Table, driver: &Driver) {
         &decisions,
     );
     table.one("muster_broadcasts_busy_total", "Broadcasts that met a full queue.", counters.busy);
+    let waits = driver.stats.waits.labelled();
+    table.by("muster_broadcast_waits_total", "Broadcasts that a limit delayed or rejected.", "limit", &waits);
     table.one("muster_deliveries_total", "Messages accepted by local members.", counters.delivered);
     table.one("muster_slow_deliveries_total", "Subscriber calls above 10 ms.", counters.slow_deliveries);
     let drops = [

@@ -8,10 +8,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::budget::Blocker;
-use super::origin::Plan;
-use super::{Relay, World};
+use super::Blocker;
 use crate::node::hashing::shrink_queue;
+use crate::node::relay::origin::Plan;
+use crate::node::relay::{Relay, World};
 use crate::types::{Group, Peer};
 
 /// The maximum number of cached answers, and of answers queued for one origin.
@@ -19,27 +19,27 @@ const MAX_LOOKUPS: usize = 65_536;
 
 /// The origin's cache of the routers' answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Lookups {
+pub(crate) struct Lookups {
     /// The holders of each group that were over budget when the router answered. `None` while the query is open.
     answers: BTreeMap<Group, Option<Vec<Peer>>>,
 }
 
 impl Lookups {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.answers.len()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.answers.is_empty()
     }
 
     /// Returns the holders of `group` whose budgets its broadcasts must fit into. Empty without an answer.
-    pub(super) fn slow_holders(&self, group: &Group) -> &[Peer] {
+    pub(crate) fn slow_holders(&self, group: &Group) -> &[Peer] {
         self.answers.get(group).and_then(Option::as_deref).unwrap_or_default()
     }
 
     /// Adds `holder` to the cached answer for `group`, if there is one.
-    pub(super) fn add_slow_holder(&mut self, group: &Group, holder: &Peer) {
+    pub(crate) fn add_slow_holder(&mut self, group: &Group, holder: &Peer) {
         if let Some(Some(holders)) = self.answers.get_mut(group)
             && !holders.contains(holder)
         {
@@ -50,7 +50,7 @@ impl Lookups {
 
 /// The lookup messages that have yet to be sent to one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct LookupQueues {
+pub(crate) struct LookupQueues {
     /// This node's queries to the peer as router.
     queries: VecDeque<Group>,
     /// The holders of the groups that the peer has asked for.
@@ -59,20 +59,20 @@ pub(super) struct LookupQueues {
 
 impl LookupQueues {
     #[inline]
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queries.is_empty() && self.replies.is_empty()
     }
 
-    pub(super) fn pop_query(&mut self) -> Option<Group> {
+    pub(crate) fn pop_query(&mut self) -> Option<Group> {
         self.queries.pop_front()
     }
 
-    pub(super) fn pop_reply(&mut self) -> Option<(Group, Vec<Peer>)> {
+    pub(crate) fn pop_reply(&mut self) -> Option<(Group, Vec<Peer>)> {
         self.replies.pop_front()
     }
 
     /// Frees the memory of past bursts.
-    pub(super) fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         shrink_queue(&mut self.queries);
         shrink_queue(&mut self.replies);
     }
@@ -86,7 +86,7 @@ impl Relay {
 
     /// Refuses a broadcast while a peer is overrun and the router has not listed the group's holders, and queues the
     /// query for them.
-    pub(super) fn require_lookup(&mut self, group: &Group, plan: &Plan) -> Option<Blocker> {
+    pub(in crate::node::relay) fn require_lookup(&mut self, group: &Group, plan: &Plan) -> Option<Blocker> {
         let (router, _) = plan.router().filter(|(_, request)| request.sent_to.is_none())?;
         let is_answered = matches!(self.lookups.answers.get(group), Some(Some(_)));
         if is_answered || !self.is_overrun() {
@@ -108,7 +108,12 @@ impl Relay {
     }
 
     /// Answers an origin's queries from the routing table, with no holders if the table is not usable.
-    pub(super) fn handle_queries(&mut self, origin: &Peer, groups: Vec<Group>, world: &impl World) {
+    pub(in crate::node::relay) fn handle_queries(
+        &mut self,
+        origin: &Peer,
+        groups: Vec<Group>,
+        world: &impl World,
+    ) {
         if groups.is_empty() {
             return;
         }
@@ -123,7 +128,7 @@ impl Relay {
     }
 
     /// Caches a router's answer for `group`, reduced to the holders that are over their budgets.
-    pub(super) fn handle_reply(&mut self, group: &Group, mut holders: Vec<Peer>) {
+    pub(in crate::node::relay) fn handle_reply(&mut self, group: &Group, mut holders: Vec<Peer>) {
         holders
             .retain(|peer| self.link(peer).is_some_and(|link| self.budget.is_exceeded(link.charged, false)));
         if let Some(answer) = self.lookups.answers.get_mut(group) {
@@ -134,7 +139,7 @@ impl Relay {
     }
 
     /// Forgets the open queries, so that a lost one is repeated, and the answers too if the overrun has ended.
-    pub(super) fn expire_lookups(&mut self) {
+    pub(in crate::node::relay) fn expire_lookups(&mut self) {
         let overrun = !self.lookups.is_empty() && self.is_overrun();
         self.lookups.answers.retain(|_, answer| overrun && answer.is_some());
     }

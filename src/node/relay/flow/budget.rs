@@ -29,11 +29,12 @@
 
 use std::ops::{Add, AddAssign, SubAssign};
 
-use super::link::Link;
-use super::origin::Plan;
-use super::{Relay, Wire};
+use super::Blocker;
 use crate::config::MAX_DEDUPE_WINDOW;
 use crate::node::Time;
+use crate::node::relay::link::Link;
+use crate::node::relay::origin::Plan;
+use crate::node::relay::{Relay, Wire};
 use crate::node::rules::Mutation;
 use crate::node::settings::Settings;
 use crate::types::{Group, Peer};
@@ -56,18 +57,18 @@ const BROADCAST_OVERHEAD: usize = 256;
 
 /// An amount of broadcasts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Load {
-    pub(super) bytes: usize,
-    pub(super) count: usize,
+pub(crate) struct Load {
+    pub(crate) bytes: usize,
+    pub(crate) count: usize,
 }
 
 impl Load {
-    pub(super) fn one(bytes: usize) -> Self {
+    pub(crate) fn one(bytes: usize) -> Self {
         Self { bytes, count: 1 }
     }
 
     /// The bytes of the broadcasts, plus a fixed overhead for the work and memory that each costs its receiver.
-    pub(super) fn weight(self) -> usize {
+    pub(crate) fn weight(self) -> usize {
         self.bytes + self.count * BROADCAST_OVERHEAD
     }
 
@@ -107,14 +108,14 @@ impl SubAssign for Load {
 
 /// The limits that follow from [`Settings::max_unacknowledged`] and [`Settings::dedupe_window`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Budget {
+pub(crate) struct Budget {
     per_peer: Load,
     /// The maximum distance of a sequence number from the low watermark, which bounds the receivers' windows.
     max_distance: u64,
 }
 
 impl Budget {
-    pub(super) fn new(settings: &Settings) -> Self {
+    pub(crate) fn new(settings: &Settings) -> Self {
         let window = settings.dedupe_window.max(2);
         let count = usize::try_from(window / 2).unwrap_or(usize::MAX);
         Self {
@@ -134,60 +135,36 @@ impl Budget {
     }
 
     /// The limit for all destinations together.
-    pub(super) fn total(self, light: bool) -> Load {
+    pub(crate) fn total(self, light: bool) -> Load {
         self.per_peer(light).map(|limit| limit.saturating_mul(TOTAL_BUDGETS))
     }
 
     /// True if a peer's charge is above its budget, with or without the reserve for light groups.
-    pub(super) fn is_exceeded(self, charged: Load, light: bool) -> bool {
+    pub(crate) fn is_exceeded(self, charged: Load, light: bool) -> bool {
         !charged.within(self.per_peer(light))
     }
 
     /// The number of open batches from which the relay removes a disconnected peer in one step. The limit lets other
     /// broadcasts pass between the steps.
-    pub(super) fn backlog_step(self) -> usize {
+    pub(crate) fn backlog_step(self) -> usize {
         (self.per_peer.count / 16).clamp(1, 1024)
     }
 
     /// The limit on unacknowledged at-most-once frames per link, in bytes.
-    pub(super) fn at_most_once_bytes(self) -> usize {
+    pub(crate) fn at_most_once_bytes(self) -> usize {
         self.per_peer.bytes
     }
 
     /// True if a router must report a holder as slow that has yet to acknowledge `forwarded`.
-    pub(super) fn is_slow(self, forwarded: Load) -> bool {
+    pub(crate) fn is_slow(self, forwarded: Load) -> bool {
         let limit = self.per_peer.map(|limit| limit / SLOW_DIVISOR);
         !forwarded.within(Load { bytes: limit.bytes.min(MAX_SLOW_BYTES), ..limit })
     }
 }
 
-/// The limit that made the relay refuse a broadcast. Broadcasts with equal blockers wait for the same capacity.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Blocker {
-    /// The budget of one destination.
-    Peer { peer: Peer, light: bool },
-    /// The budget of the broadcasts that wait for a change of path.
-    Deferred { light: bool },
-    /// The limit for all destinations together.
-    Total { light: bool },
-    /// The limit on the distance of a sequence number from the oldest open broadcast.
-    Watermark,
-    /// The router has not yet answered the query for the group's holders.
-    Lookup(Peer),
-    /// The transport's queue to the router.
-    Queue(Peer),
-    /// The at-most-once window of the link to the router.
-    AtMostOnce(Peer),
-    /// The congestion window of a link. `quiet` is true if the group has so little in flight that it may exceed that
-    /// window. It is the counterpart of `light`, measured against the smallest window instead of a budget.
-    LinkWindow { peer: Peer, quiet: bool },
-    /// The congestion window of the group. [`Action::Retry`](crate::node::Action::Retry) follows when it opens.
-    GroupWindow,
-}
-
 impl Relay {
     /// True if `extra` fits whatever its destinations are. This is the usual case, and needs no lookup.
-    pub(super) fn has_spare_capacity(&self, extra: Load) -> bool {
+    pub(in crate::node::relay) fn has_spare_capacity(&self, extra: Load) -> bool {
         self.open.load().admits(extra, self.budget.per_peer) && !self.is_far_above_watermark()
     }
 
@@ -197,7 +174,13 @@ impl Relay {
     }
 
     /// Returns the limit that a broadcast of size `extra` would exceed, if any.
-    pub(super) fn blocker(&self, group: &Group, extra: Load, plan: &Plan, deferred: bool) -> Option<Blocker> {
+    pub(in crate::node::relay) fn blocker(
+        &self,
+        group: &Group,
+        extra: Load,
+        plan: &Plan,
+        deferred: bool,
+    ) -> Option<Blocker> {
         let pressure = self.streams.pressure(group);
         let light = self.budget.is_light(pressure.unfinished + extra);
         let limit = self.budget.per_peer(light);
@@ -228,7 +211,7 @@ impl Relay {
     }
 
     /// Marks the peers that have been suspect for too long as stalled. Their budgets then block no more broadcasts.
-    pub(super) fn check_stalls(&mut self, now: Time) {
+    pub(in crate::node::relay) fn check_stalls(&mut self, now: Time) {
         for link in self.links.iter_mut() {
             self.capacity_freed |= link.check_stall(now);
         }
@@ -236,7 +219,12 @@ impl Relay {
 
     /// Gives up on a stalled `peer` for open batch `seq` if the batch exceeds the peer's budget. Returns `true` if it
     /// did.
-    pub(super) fn skip_if_full(&mut self, seq: u64, peer: &Peer, wire: &mut impl Wire) -> bool {
+    pub(in crate::node::relay) fn skip_if_full(
+        &mut self,
+        seq: u64,
+        peer: &Peer,
+        wire: &mut impl Wire,
+    ) -> bool {
         let Some(link) = self.links.get(peer).filter(|link| link.is_stalled()) else { return false };
         let Some(open) = self.open.get_mut(seq).filter(|open| open.path.is_some()) else { return false };
         let light = self.budget.is_light(self.streams.pressure(&open.cast.group).unfinished);

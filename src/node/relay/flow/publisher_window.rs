@@ -25,12 +25,12 @@
 //!
 //! Invariant: a publisher waits only for its own receipts, so it never waits longer than a flush would.
 
-use super::NewCast;
 use super::budget::Load;
 use super::congestion::{DeliveryRate, LinkMeasurements};
-use super::origin::load_of;
 use super::tolerance::{RoundTrip, Tolerance};
 use crate::node::Time;
+use crate::node::relay::NewCast;
+use crate::node::relay::origin::load_of;
 
 /// The sum of the smallest windows of a node's busy publishers. All sizes are [weights](Load::weight).
 const SHARED_BYTES: usize = 256 << 10;

@@ -26,13 +26,14 @@
 
 use std::collections::VecDeque;
 
-use super::budget::{Blocker, Load};
-use super::link::Link;
-use super::origin::Plan;
+use super::Blocker;
+use super::budget::Load;
 use super::tolerance::{RoundTrip, Tolerance};
-use super::{Relay, Wire};
 use crate::node::Time;
 use crate::node::hashing::shrink_queue;
+use crate::node::relay::link::Link;
+use crate::node::relay::origin::Plan;
+use crate::node::relay::{Relay, Wire};
 use crate::node::rules::Mutation;
 use crate::types::Group;
 
@@ -113,7 +114,7 @@ impl DeliveryRate {
 /// A limit on the bytes in flight. As in TCP Vegas, it grows while round trips are about as fast as they have been,
 /// and shrinks when they queue. One round trip is timed at a time, and only a window that is in use grows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct SendWindow {
+pub(crate) struct SendWindow {
     min: usize,
     limit: usize,
     /// The total of all bytes sent.
@@ -147,7 +148,7 @@ struct Timed {
 impl SendWindow {
     /// Creates a window for which `in_flight` bytes have been sent already. `rate` stands in for its delivery rate
     /// until that is measured.
-    pub(super) fn new(min: usize, in_flight: usize, rate: u64, now: Time) -> Self {
+    pub(crate) fn new(min: usize, in_flight: usize, rate: u64, now: Time) -> Self {
         Self {
             min,
             limit: INITIAL_FACTOR * min,
@@ -163,7 +164,7 @@ impl SendWindow {
     }
 
     /// True if nothing more may be sent while `in_flight` bytes are outstanding.
-    pub(super) fn is_full(&self, in_flight: usize, now: impl FnOnce() -> Time) -> bool {
+    pub(crate) fn is_full(&self, in_flight: usize, now: impl FnOnce() -> Time) -> bool {
         in_flight.checked_sub(self.limit).is_some_and(|excess| {
             let silence = self.full_since.map_or(Time::ZERO, |since| now().saturating_sub(since));
             excess >= self.rate.allowance(silence)
@@ -171,12 +172,12 @@ impl SendWindow {
     }
 
     /// The start of the round trip that is being timed.
-    pub(super) fn waiting_since(&self) -> Option<Time> {
+    pub(crate) fn waiting_since(&self) -> Option<Time> {
         self.timed.map(|timed| timed.at)
     }
 
     /// Records a send of `bytes`, which `in_flight` includes.
-    pub(super) fn handle_sent(&mut self, bytes: usize, in_flight: usize, now: impl Fn() -> Time) {
+    pub(crate) fn handle_sent(&mut self, bytes: usize, in_flight: usize, now: impl Fn() -> Time) {
         if in_flight >= self.limit {
             self.full_since.get_or_insert_with(&now);
         }
@@ -208,7 +209,7 @@ impl SendWindow {
     }
 
     /// Records that only the last `in_flight` bytes are outstanding.
-    pub(super) fn handle_progress(&mut self, in_flight: usize, now: impl Fn() -> Time) {
+    pub(crate) fn handle_progress(&mut self, in_flight: usize, now: impl Fn() -> Time) {
         let done = self.sent.saturating_sub(in_flight as u64);
         if std::mem::replace(&mut self.done, done) == done {
             return;
@@ -252,7 +253,7 @@ impl SendWindow {
 
     /// Runs the timer, and returns `true` if the window has been in use since the last call. An unused one measures
     /// its path again, which may have become longer.
-    pub(super) fn handle_tick(&mut self, now: Time) -> bool {
+    pub(crate) fn handle_tick(&mut self, now: Time) -> bool {
         self.rate.measure(self.done, now);
         if self.done == self.sent {
             self.rate.skip_idle_time(self.done, now);
@@ -278,7 +279,7 @@ struct FrameInFlight {
 
 /// The window of one link, with this node's frames in flight on it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct LinkWindow {
+pub(crate) struct LinkWindow {
     window: SendWindow,
     frames: VecDeque<FrameInFlight>,
     in_flight: usize,
@@ -289,7 +290,7 @@ pub(super) struct LinkWindow {
 }
 
 impl LinkWindow {
-    pub(super) fn new(min: usize, now: Time) -> Self {
+    pub(crate) fn new(min: usize, now: Time) -> Self {
         Self {
             window: SendWindow::new(min, 0, 0, now),
             frames: VecDeque::new(),
@@ -305,11 +306,11 @@ impl LinkWindow {
     }
 
     /// The bytes per second that the link has recently delivered.
-    pub(super) fn rate(&self) -> u64 {
+    pub(crate) fn rate(&self) -> u64 {
         self.window.rate.get()
     }
 
-    pub(super) fn handle_sent(&mut self, hop: u64, load: Load, now: impl Fn() -> Time) {
+    pub(crate) fn handle_sent(&mut self, hop: u64, load: Load, now: impl Fn() -> Time) {
         let bytes = load.weight();
         let passed_at = if self.in_flight >= self.window.limit { Some(now()) } else { None };
         self.beyond = if passed_at.is_some() { self.beyond + bytes } else { 0 };
@@ -319,7 +320,7 @@ impl LinkWindow {
     }
 
     /// Records that frame `hop` has arrived. The link is FIFO, so all earlier ones have too.
-    pub(super) fn handle_arrived(&mut self, hop: u64, now: impl Fn() -> Time) {
+    pub(crate) fn handle_arrived(&mut self, hop: u64, now: impl Fn() -> Time) {
         let mut last_passed_at = None;
         while let Some(frame) = self.frames.front().filter(|frame| frame.hop <= hop) {
             self.in_flight -= frame.bytes;
@@ -332,12 +333,12 @@ impl LinkWindow {
         self.window.handle_progress(self.in_flight, now);
     }
 
-    pub(super) fn waiting_since(&self) -> Option<Time> {
+    pub(crate) fn waiting_since(&self) -> Option<Time> {
         self.window.waiting_since()
     }
 
     /// Runs the timer. Returns `true` if the window may have refused a broadcast that it now admits.
-    pub(super) fn handle_tick(&mut self, now: Time) -> bool {
+    pub(crate) fn handle_tick(&mut self, now: Time) -> bool {
         self.fastest = self.fastest.into_iter().chain(self.window.fastest).min();
         self.window.handle_tick(now);
         shrink_queue(&mut self.frames);
@@ -379,7 +380,7 @@ impl Relay {
     }
 
     /// Runs the timers of all windows, and has the broadcasts that they have refused retried.
-    pub(super) fn tick_windows(&mut self, now: Time) {
+    pub(in crate::node::relay) fn tick_windows(&mut self, now: Time) {
         for window in self.links.iter_mut().filter_map(|link| link.window.as_mut()) {
             self.capacity_freed |= window.handle_tick(now);
         }
@@ -390,7 +391,11 @@ impl Relay {
     }
 
     /// Refuses a broadcast while the window of its group is full.
-    pub(super) fn group_congestion(&mut self, group: &Group, wire: &impl Wire) -> Result<(), Blocker> {
+    pub(in crate::node::relay) fn group_congestion(
+        &mut self,
+        group: &Group,
+        wire: &impl Wire,
+    ) -> Result<(), Blocker> {
         if !self.streams.refuses(group, || wire.now()) {
             return Ok(());
         }
@@ -400,7 +405,7 @@ impl Relay {
 
     /// Refuses a broadcast of size `load` while the window of one of its first hops is full. A suspect link has
     /// only its budget.
-    pub(super) fn link_congestion(
+    pub(in crate::node::relay) fn link_congestion(
         &self,
         group: &Group,
         load: Load,
