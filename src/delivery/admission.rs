@@ -99,8 +99,8 @@ struct GroupQueue<T> {
 enum State {
     /// In the class of its refusal, at this position.
     Filed(u64),
-    /// The entry with this id is being attempted. `retry` is true if capacity was freed meanwhile.
-    Taken { id: u64, retry: bool },
+    /// The entry with this id is being attempted, from this position. `retry` is true if capacity was freed meanwhile.
+    Taken { id: u64, position: u64, retry: bool },
     /// In no class: the first entry is held, or waits for [`Admission::retry_group`].
     Unfiled,
 }
@@ -318,12 +318,12 @@ impl<T> Admission<T> {
     /// [`Admission::refused`].
     pub(crate) fn take(&mut self) -> Option<(Entry<T>, NewCast)> {
         let runnable = self.classes.values().filter(|class| class.runnable);
-        let (_, group) = runnable.filter_map(|class| class.groups.first_key_value()).min()?;
+        let (&position, group) = runnable.filter_map(|class| class.groups.first_key_value()).min()?;
         let group = group.clone();
         self.unfile(&group);
         let queue = self.queues.get_mut(&group)?;
         let (entry, broadcast) = queue.entries.pop_front()?;
-        queue.state = State::Taken { id: entry.id, retry: false };
+        queue.state = State::Taken { id: entry.id, position, retry: false };
         queue.bytes -= entry.bytes;
         self.len -= 1;
         self.bytes -= entry.bytes;
@@ -345,7 +345,7 @@ impl<T> Admission<T> {
         let group = broadcast.group.clone();
         self.taken.retain(|taken| *taken != group);
         let Some(queue) = self.queues.get_mut(&group) else { return };
-        let retry = matches!(queue.state, State::Taken { retry: true, .. });
+        let State::Taken { position, retry, .. } = queue.state else { return };
         queue.state = State::Unfiled;
         queue.bytes += entry.bytes;
         queue.paced |= !refusal.is_pressure();
@@ -356,10 +356,15 @@ impl<T> Admission<T> {
         } else {
             queue.entries.push_front((entry, broadcast));
         }
+        // A full link window refuses the whole class, so the group keeps its turn. At the back, it could be the one that
+        // is refused in every round. Another limit may admit the next group, whose broadcast may be smaller.
+        let keeps_turn = refusal.limit() == Some(Limit::LinkWindow);
         queue.refusal = Some(refusal);
         let key = queue.class();
         let waits_for_shared_limit = key.is_some();
-        if waits_for_shared_limit || retry {
+        if keeps_turn {
+            self.file_at(&group, position);
+        } else if waits_for_shared_limit || retry {
             self.file(&group);
         }
         if waits_for_shared_limit && let Some(class) = self.classes.get_mut(&key) {
@@ -382,6 +387,12 @@ impl<T> Admission<T> {
     /// Puts an unfiled group at the back of its class if its first entry is not held. Removes its queue if that is
     /// empty.
     fn file(&mut self, group: &Group) {
+        self.file_at(group, self.next_id);
+        self.next_id += 1;
+    }
+
+    /// Like [`Admission::file`], at a `position` that no other group has.
+    fn file_at(&mut self, group: &Group, position: u64) {
         let Some(queue) = self.queues.get_mut(group).filter(|queue| queue.state == State::Unfiled) else {
             return;
         };
@@ -391,9 +402,8 @@ impl<T> Admission<T> {
             Some(_) => {
                 let new = || Class { groups: BTreeMap::new(), runnable: true };
                 let class = self.classes.entry(queue.class()).or_insert_with(new);
-                class.groups.insert(self.next_id, group.clone());
-                queue.state = State::Filed(self.next_id);
-                self.next_id += 1;
+                class.groups.insert(position, group.clone());
+                queue.state = State::Filed(position);
             }
         }
     }

@@ -246,6 +246,9 @@ impl Relay {
         for receiver in batch.receivers.iter().filter(|receiver| receiver.charged) {
             if let Some(link) = self.links.get_mut(&receiver.peer) {
                 link.charged += load;
+                if let Some(window) = &mut link.window {
+                    window.handle_held(load);
+                }
             }
         }
         self.streams.add(&broadcast.group, broadcast.body.len(), path);
@@ -265,6 +268,9 @@ impl Relay {
             // frames.
             link.held |= link.unsent.is_empty();
             link.unsent.push_back((id.seq, *kind));
+            if let Some(window) = &mut link.window {
+                window.handle_held(open.load());
+            }
             self.batching.hold(&mut self.outputs);
         }
         self.insert_open(open);

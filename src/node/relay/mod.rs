@@ -357,6 +357,9 @@ impl Relay {
         let Some(link) = self.link_mut(peer) else { return };
         let was_full = link.is_full();
         link.held = false;
+        if let Some(window) = &mut link.window {
+            window.handle_released();
+        }
         let own_first = !link.sent.next_hop().is_multiple_of(2);
         self.flush_at_most_once(peer, wire);
         // With capacity for only one frame at a time, the same queue must not always be first.

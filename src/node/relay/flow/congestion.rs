@@ -4,8 +4,9 @@
 //! other group on it must wait for. So a broadcast is admitted only while two [`SendWindow`]s are open, and otherwise
 //! waits in the admission queue, where groups take turns.
 //!
-//! * Each **link** has a window for this node's frames, until the peer acknowledges them or a later one. It limits
-//!   the queue on the first hop, however many groups share it. A slow holder behind a router does not count.
+//! * Each **link** has a window for this node's held batches and frames, until the peer acknowledges them or a later
+//!   one. It limits the queue on the first hop, however many groups share it. A slow holder behind a router does not
+//!   count.
 //! * Each **busy group** has a window for its broadcasts, until their receipts. It limits the queue at a bottleneck
 //!   anywhere on the group's path, and affects no other group.
 //!
@@ -283,6 +284,9 @@ pub(crate) struct LinkWindow {
     window: SendWindow,
     frames: VecDeque<FrameInFlight>,
     in_flight: usize,
+    /// The bytes of the batches that are held for the link. If they did not count, an open window would admit every
+    /// waiting broadcast at once.
+    held: usize,
     /// The bytes sent since the frame that last filled the window.
     beyond: usize,
     /// The fastest round trip of the session, as of the last timer tick.
@@ -295,19 +299,38 @@ impl LinkWindow {
             window: SendWindow::new(min, 0, 0, now),
             frames: VecDeque::new(),
             in_flight: 0,
+            held: 0,
             beyond: 0,
             fastest: None,
         }
     }
 
-    /// True if the link admits no broadcast now. For a `quiet` group, only the bytes sent beyond the full window count.
+    /// True if the link admits no broadcast now. For a `quiet` group, only the bytes beyond the full window count.
     fn is_full(&self, quiet: bool, now: impl FnOnce() -> Time) -> bool {
-        self.window.is_full(if quiet { self.in_flight.min(self.beyond) } else { self.in_flight }, now)
+        let admitted = self.in_flight + self.held;
+        let counted = if !quiet {
+            admitted
+        } else if self.in_flight < self.window.limit {
+            admitted.saturating_sub(self.window.limit)
+        } else {
+            self.in_flight.min(self.beyond) + self.held
+        };
+        self.window.is_full(counted, now)
     }
 
     /// The bytes per second that the link has recently delivered.
     pub(crate) fn rate(&self) -> u64 {
         self.window.rate.get()
+    }
+
+    /// Records that `load` has joined a held batch.
+    pub(crate) fn handle_held(&mut self, load: Load) {
+        self.held += load.weight();
+    }
+
+    /// Records that no batch is held any more. Each counts again when it is sent.
+    pub(crate) fn handle_released(&mut self) {
+        self.held = 0;
     }
 
     pub(crate) fn handle_sent(&mut self, hop: u64, load: Load, now: impl Fn() -> Time) {
