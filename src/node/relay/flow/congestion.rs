@@ -231,13 +231,13 @@ impl SendWindow {
         if !timed.used {
             return;
         }
+        let has_doubled = self.limit >= 2 * self.min;
         let trip = RoundTrip {
             delay,
             limit: fastest + fastest / 2 + MAX_QUEUEING,
-            is_window_minimal: self.limit == self.min || timed.alone.is_some(),
+            is_window_minimal: !has_doubled || timed.alone.is_some(),
             has_competitors: false,
         };
-        let has_doubled = self.limit >= 2 * self.min;
         self.tolerance.review_step(delay, has_doubled);
         let allowed = self.tolerance.handle_round_trip(trip, now) - fastest;
         let limit = match timed.alone {
