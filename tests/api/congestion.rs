@@ -7,7 +7,7 @@ use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::*;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::latency::{Load, Throttled, slowest_delivery};
 use crate::support::*;
@@ -93,6 +93,88 @@ async fn a_quiet_group_waits_for_only_one_payload_on_the_first_hop() {
         // The link takes 84 ms for one payload.
         assert!(slowest <= Duration::from_millis(90), "{groups} groups: {slowest:?}");
     }
+}
+
+/// Starts a and b, with a round trip of 20 ms and an uplink of `megabits` per second on a.
+async fn pair_with_uplink(network: &Network, megabits: u32) -> [Muster; 2] {
+    let uplink = Throttled::with_megabits(network.node("a"), megabits);
+    let a = Muster::builder("rooms").transport(uplink).start().await.unwrap();
+    let pair = [a, start(network, "b").await];
+    settle(&pair).await;
+    set_round_trip(network, Duration::from_millis(20), Duration::from_micros(1));
+    pair
+}
+
+/// Sets the round trip between a and b, and adds up to `jitter` each way.
+fn set_round_trip(network: &Network, round_trip: Duration, jitter: Duration) {
+    let delay = round_trip / 2..round_trip / 2 + jitter;
+    network.delay("a", "b", delay.clone());
+    network.delay("b", "a", delay);
+}
+
+// Catches: held batches that the link's window does not count; a group that loses its turn when the window refuses it
+#[tokio::test(start_paused = true)]
+async fn many_publishers_on_a_slow_link_delay_a_quiet_group_by_less_than_a_second() {
+    for (busy_bytes, quiet_bytes) in [(1000, 100), (3000, 100), (8000, 100), (3000, 8000)] {
+        let network = Network::new();
+        let [a, b] = pair_with_uplink(&network, 10).await;
+        let received = Counter::default();
+        let groups: Vec<String> = (0..200).map(|number| format!("busy{number}")).collect();
+        let mut members = vec![b.join("quiet", Counter::default()).await.unwrap()];
+        for group in &groups {
+            members.push(b.join(group, received.clone()).await.unwrap());
+        }
+        let mut publishers = JoinSet::new();
+        for group in groups {
+            let mut publisher = a.publisher();
+            publishers
+                .spawn(async move { while publisher.publish(&group, vec![0; busy_bytes]).await.is_ok() {} });
+        }
+        let start = Instant::now();
+        while start.elapsed() < Duration::from_secs(5) {
+            sleep(Duration::from_millis(100)).await;
+            let receipt = timeout(Duration::from_secs(1), a.broadcast("quiet", vec![0; quiet_bytes])).await;
+            assert!(matches!(receipt, Ok(Ok(_))), "{quiet_bytes} bytes beside {busy_bytes}: {receipt:?}");
+        }
+        let megabits = (8 * busy_bytes * received.deliveries()) as f64 / 1e6 / start.elapsed().as_secs_f64();
+        assert!(megabits > 9.0, "{busy_bytes} bytes: {megabits} Mbit/s");
+    }
+}
+
+// Catches: a window that stays at its minimum, because it takes the slower round trips of a longer path for a queue
+#[tokio::test(start_paused = true)]
+async fn a_stream_catches_up_on_a_longer_path_with_jitter() {
+    let mut late = Vec::new();
+    for (bytes, round_trip, jitter) in [(20_000, 70, 20), (20_000, 70, 40), (8000, 40, 20)] {
+        // 8 Mbit/s.
+        let interval = Duration::from_micros(bytes as u64);
+        let network = Network::new();
+        let [a, b] = pair_with_uplink(&network, 1000).await;
+        let received = Counter::default();
+        let room = group_routed_by(&a, "a", "room");
+        let _member = b.join(&room, received.clone()).await.unwrap();
+        let start = Instant::now();
+        let stream = tokio::spawn(async move {
+            let mut publisher = a.publisher();
+            let mut schedule = tokio::time::interval(interval);
+            loop {
+                schedule.tick().await;
+                publisher.publish(&room, vec![0; bytes]).await.unwrap();
+            }
+        });
+        // Between two timer ticks, because each makes an unused window forget the short path.
+        sleep(Duration::from_millis(3137)).await;
+        set_round_trip(&network, Duration::from_millis(round_trip), Duration::from_millis(jitter));
+        sleep(Duration::from_secs(15)).await;
+        stream.abort();
+        let behind = start.elapsed().saturating_sub(interval * received.deliveries() as u32);
+        if behind > Duration::from_millis(250) {
+            late.push(format!(
+                "{bytes} bytes, {round_trip} ms with {jitter} ms of jitter: {behind:?} behind"
+            ));
+        }
+    }
+    assert!(late.is_empty(), "{late:#?}");
 }
 
 // Catches: a window that refuses a burst which the budget allows

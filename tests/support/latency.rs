@@ -14,23 +14,26 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The time that a byte takes at 100 Mbit/s.
-const PER_BYTE: Duration = Duration::from_nanos(80);
-
-/// A transport whose broadcast frames leave through an uplink of 100 Mbit/s, with a queue of any length.
+/// A transport whose broadcast frames leave through an uplink of limited speed, with a queue of any length.
 pub(crate) struct Throttled {
     inner: Arc<dyn Transport>,
     uplink: mpsc::UnboundedSender<(Instant, Peer, Frame)>,
 }
 
 impl Throttled {
+    /// Gives `inner` an uplink of 100 Mbit/s.
     pub(crate) fn new(inner: impl Transport) -> Self {
+        Self::with_megabits(inner, 100)
+    }
+
+    pub(crate) fn with_megabits(inner: impl Transport, per_second: u32) -> Self {
+        let per_byte = Duration::from_micros(8) / per_second;
         let (inner, (uplink, mut queue)) =
             (Arc::new(inner), mpsc::unbounded_channel::<(Instant, Peer, Frame)>());
         let (network, mut free_at) = (inner.clone(), Instant::now());
         tokio::spawn(async move {
             while let Some((queued_at, to, frame)) = queue.recv().await {
-                free_at = free_at.max(queued_at) + PER_BYTE * frame.len() as u32;
+                free_at = free_at.max(queued_at) + per_byte * frame.len() as u32;
                 sleep_until(free_at).await;
                 let _fails_after_a_shutdown = network.send(&to, frame).await;
             }

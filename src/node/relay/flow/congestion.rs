@@ -308,12 +308,14 @@ impl LinkWindow {
     /// True if the link admits no broadcast now. For a `quiet` group, only the bytes beyond the full window count.
     fn is_full(&self, quiet: bool, now: impl FnOnce() -> Time) -> bool {
         let admitted = self.in_flight + self.held;
+        // Held bytes beyond the window count twice. A passing frame as large as the window would keep it full until
+        // nothing is in flight, and the link would then idle for a round trip.
         let counted = if !quiet {
             admitted
         } else if self.in_flight < self.window.limit {
-            admitted.saturating_sub(self.window.limit)
+            2 * admitted.saturating_sub(self.window.limit)
         } else {
-            self.in_flight.min(self.beyond) + self.held
+            self.in_flight.min(self.beyond) + 2 * self.held
         };
         self.window.is_full(counted, now)
     }
