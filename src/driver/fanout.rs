@@ -2,7 +2,7 @@
 //!
 //! These threads and the task share a budget of one [`SLICE`] of work, which only the delivery task renews, after it
 //! has yielded. So the transport and the application's tasks get to run between slices, however many threads bring
-//! broadcasts.
+//! broadcasts. Beyond that budget, a batch of several groups gets the work that queueing it would cost.
 //!
 //! The queue's lock comes before the node's locks. No member is called under it.
 //!
@@ -179,9 +179,14 @@ impl Deliveries {
     pub(super) fn receive_broadcasts(&self, driver: &Driver, arrival: &mut Arrival, now: Time) {
         reentry::delivering(|| {
             let mut context = DeliveryContext::new(driver, now);
-            let allowance = self.remaining();
+            let metadata = &arrival.frame.cast;
+            // Queueing a batch of many small groups takes longer than delivering it. Their turns would also use up the
+            // next slice, so that the next batches would be queued too.
+            let allowance = self.remaining().max(metadata.turns.len() * TURN_WORK);
+            // A backlog seldom concerns more than a few groups of a batch.
+            let is_behind = self.is_occupied() && metadata.turns.is_empty();
             driver.node.look_up(arrival);
-            if allowance == 0 || self.is_occupied() || arrival.frame.cast.has_list() {
+            if allowance == 0 || is_behind || arrival.frame.cast.has_list() {
                 // The frame may be queued, and its payloads must not be copied under the lock.
                 context.set_unpacked(unpack(&arrival.frame, &driver.node));
             }

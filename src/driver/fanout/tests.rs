@@ -309,6 +309,23 @@ async fn a_quiet_group_waits_for_one_slice_of_a_burst() {
     assert!(fixture.received().len() <= 2 * PER_SLICE + 2, "{}", fixture.received().len());
 }
 
+// Catches: a batch of small groups that is queued once the slice is used up; one that delivers to a large group too
+#[tokio::test(start_paused = true)]
+async fn a_batch_of_small_groups_does_not_wait_for_the_next_slice() {
+    let fixture = LargeGroup::open().await;
+    let mut one = fixture.subscribe("one").await;
+    let mut two = fixture.subscribe("two").await;
+    let last = PER_SLICE as u64;
+    fixture.feed("b", frames(1..=last, 1));
+    let mut mixed = cast(last + 1, last + 1);
+    for (seq, group) in (last + 1..).zip(["one", "two", "hall"]) {
+        mixed.push(seq, &Group::from(group), 0);
+    }
+    fixture.feed("b", vec![deliver(mixed, "")]);
+    assert!(one.try_recv().is_some() && two.try_recv().is_some());
+    assert_eq!(fixture.muster.driver().backlog(), 1);
+}
+
 // Catches: small payloads that are slices of the transport's read buffer, inline or queued
 #[tokio::test(start_paused = true)]
 async fn unread_small_messages_do_not_keep_their_read_buffers() {
