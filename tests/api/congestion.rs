@@ -145,7 +145,8 @@ async fn many_publishers_on_a_slow_link_delay_a_quiet_group_by_less_than_a_secon
 #[tokio::test(start_paused = true)]
 async fn a_stream_catches_up_on_a_longer_path_with_jitter() {
     let mut late = Vec::new();
-    for (bytes, round_trip, jitter) in [(20_000, 70, 20), (20_000, 70, 40), (8000, 40, 20)] {
+    let cases = [(20_000, 70, 1010), (20_000, 70, 1070), (20_000, 70, 1190), (10_000, 40, 1070)];
+    for (bytes, round_trip, change_at) in cases {
         // 8 Mbit/s.
         let interval = Duration::from_micros(bytes as u64);
         let network = Network::new();
@@ -162,16 +163,14 @@ async fn a_stream_catches_up_on_a_longer_path_with_jitter() {
                 publisher.publish(&room, vec![0; bytes]).await.unwrap();
             }
         });
-        // Between two timer ticks, because each makes an unused window forget the short path.
-        sleep(Duration::from_millis(3137)).await;
-        set_round_trip(&network, Duration::from_millis(round_trip), Duration::from_millis(jitter));
+        // At several times, because each timer tick makes an unused window forget the short path.
+        sleep(Duration::from_millis(change_at)).await;
+        set_round_trip(&network, Duration::from_millis(round_trip), Duration::from_millis(20));
         sleep(Duration::from_secs(15)).await;
         stream.abort();
         let behind = start.elapsed().saturating_sub(interval * received.deliveries() as u32);
         if behind > Duration::from_millis(250) {
-            late.push(format!(
-                "{bytes} bytes, {round_trip} ms with {jitter} ms of jitter: {behind:?} behind"
-            ));
+            late.push(format!("{bytes} bytes, {round_trip} ms from {change_at} ms: {behind:?} behind"));
         }
     }
     assert!(late.is_empty(), "{late:#?}");

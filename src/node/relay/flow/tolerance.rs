@@ -136,7 +136,8 @@ impl Tolerance {
         let Period { fastest, slowest, .. } = period;
         let accepts_jitter = self.accepted == PathDelay::default() && !has_competitors;
         let jitter = if accepts_jitter { MAX_JITTER.min(slowest - fastest) } else { Time::ZERO };
-        if fastest + jitter < limit {
+        // A window that grows by an eighth exceeds its limit by that much even without jitter.
+        if fastest < limit && fastest + jitter < limit + limit / 8 {
             self.starved_periods = 0;
             return;
         }
