@@ -146,6 +146,7 @@ impl Reader {
                 return;
             }
             if !packets.is_empty() {
+                self.mesh.load.record_read(packets.len());
                 self.mesh.driver.receive(&self.connection.handle, &mut packets, &mut frames).await;
             }
             // Pass on discovery's messages only after the driver has handled the packets. Discovery ignores the peer

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use super::builder::Settings;
 use super::connection::Connection;
 use super::discovery::{Address, MemberInfo, Outcome};
+use super::load::NodeLoad;
 use super::stats::Counters;
 use crate::sync::Mutex;
 use crate::transport::driver::LinkDriver;
@@ -41,6 +42,7 @@ pub(super) struct Mesh {
     pub(super) driver: LinkDriver,
     pub(super) settings: Arc<Settings>,
     pub(super) counters: Arc<Counters>,
+    pub(super) load: NodeLoad,
     /// The connections that the link layer has not closed yet.
     pub(super) connections: Mutex<BTreeMap<RawId, Arc<Connection>>>,
     pub(super) inputs: Mutex<Vec<Input>>,
@@ -64,6 +66,7 @@ impl Mesh {
             driver,
             settings,
             counters,
+            load: NodeLoad::default(),
             connections: Mutex::default(),
             inputs: Mutex::default(),
             members: Mutex::default(),

@@ -200,6 +200,7 @@ mod discovery;
 pub(crate) mod fuzz;
 mod io;
 mod listener;
+mod load;
 mod mesh;
 mod network;
 pub(crate) mod preamble;

@@ -2,7 +2,7 @@
 //!
 //! While the writer task sleeps, it lends its socket to the threads that produce output. Such a thread writes
 //! a request or a response itself, because waking another thread takes longer than the write. A stream of frames
-//! goes through the task, which gathers them into few writes.
+//! goes through the task, which gathers them into few writes. So does the output of a [busy node](super::load).
 //!
 //! The output consists of the link layer's packets and of discovery messages (peer lists and gossip). The driver
 //! holds the link layer's lock. It withholds output while it has effects to carry out, such as delivering received
@@ -19,6 +19,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use super::connection::Connection;
+use super::load::NodeLoad;
 use super::mesh::Mesh;
 use super::record::Batch;
 use super::socket::WriteHalf;
@@ -33,7 +34,7 @@ const OUTPUT_LIMIT: OutputLimit = OutputLimit { chunks: 1024, bytes: 128 << 10 }
 /// Output within this time of the last write is part of a stream, and more is likely to follow.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(100);
 /// After this time without a write, the connection is idle or its writer task is overdue. A thread with output then
-/// writes it itself, even if the last read or write showed load.
+/// writes it itself, even if the node is busy or the last read or write showed load.
 const OVERDUE: Duration = Duration::from_millis(10);
 /// A longer read or write probably holds several frames, which shows that the connection is under load.
 const LONE_FRAME_BYTES: usize = 512;
@@ -108,7 +109,7 @@ impl Writer {
                     handle.wake.notified().await;
                     let Some(returned) = self.lent.lock().take() else { return Ok(()) };
                     socket = returned;
-                    if socket.last_write.elapsed() < BUSY_THRESHOLD {
+                    if self.mesh.load.is_busy() || socket.last_write.elapsed() < BUSY_THRESHOLD {
                         // Other tasks are likely to queue more frames. Yield so that they share one write.
                         yielder.yield_now().await;
                     }
@@ -176,7 +177,7 @@ impl DirectWriter for Writer {
         let read = self.connection.read_since_write.load(Ordering::Relaxed);
         // Only the writer task writes discovery messages. It may have put some back while effects were pending, and
         // then depends on the wake-up that `false` causes.
-        if !socket.should_write_now(read) || self.connection.has_messages() {
+        if !socket.should_write_now(read, &self.mesh.load) || self.connection.has_messages() {
             return false;
         }
         match self.fill(socket) {
@@ -206,8 +207,8 @@ impl Socket {
 
     /// Returns `true` if waiting for more output is unlikely to save a write. `read` is the bytes received since the
     /// last write.
-    fn should_write_now(&self, read: usize) -> bool {
-        let is_under_load = read.max(self.last_bytes) > LONE_FRAME_BYTES;
+    fn should_write_now(&self, read: usize, load: &NodeLoad) -> bool {
+        let is_under_load = load.is_busy() || read.max(self.last_bytes) > LONE_FRAME_BYTES;
         if is_under_load {
             return self.last_write.elapsed() >= OVERDUE;
         }
@@ -230,5 +231,24 @@ impl Socket {
             }
         }
         WriterStep::Idle
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Catches: a connection that is judged alone, and a past load that still delays the output of an idle one.
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_node_defers_a_short_response_unless_the_connection_is_idle() {
+        let socket = Socket::new(Box::new(tokio::io::sink()));
+        let load = NodeLoad::default();
+        assert!(socket.should_write_now(100, &load));
+        for _ in 0..100 {
+            load.record_read(4);
+        }
+        assert!(!socket.should_write_now(100, &load));
+        tokio::time::advance(OVERDUE).await;
+        assert!(socket.should_write_now(100, &load));
     }
 }
