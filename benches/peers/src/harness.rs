@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
@@ -142,6 +142,18 @@ fn join(case: Case, nodes: &mut [Process], servers: &[(Process, u16)]) -> Res<Jo
     })
 }
 
+fn measure_threads(case: Case, program: &Path) -> Res<Sample> {
+    let mut command = Command::new(program);
+    command.args(["--node", &case.name(), "0"]);
+    let line = Process::start(command, false)?.read_line("threads")?;
+    let [expected, done, elapsed_ns, cpu_ns] = parse_numbers(&line)[..] else {
+        return Err(format!("unexpected answer `{line}`").into());
+    };
+    let rate = done as f64 * 1e9 / elapsed_ns as f64;
+    let cpu_us = cpu_ns as f64 / 1e3 / done as f64;
+    Ok(Sample { rate, cpu_us, busiest_us: cpu_us, expected, lost: expected - done, ..Sample::default() })
+}
+
 fn free_port() -> Res<u16> {
     Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }
@@ -160,6 +172,7 @@ pub struct Harness {
     servers: HashMap<Broker, Vec<(Process, u16)>>,
     dir: PathBuf,
     serial: u32,
+    failures: Vec<String>,
 }
 
 #[derive(Default)]
@@ -195,7 +208,7 @@ impl Harness {
     pub fn new() -> Res<Self> {
         let dir = std::env::temp_dir().join(format!("muster-peers-{}-{}", std::process::id(), now()));
         std::fs::create_dir(&dir)?;
-        Ok(Self { servers: HashMap::new(), dir, serial: 0 })
+        Ok(Self { servers: HashMap::new(), dir, serial: 0, failures: Vec::new() })
     }
 
     fn redis(&self, primary: Option<u16>) -> Res<(Process, u16)> {
@@ -250,12 +263,40 @@ impl Harness {
         })
     }
 
-    pub fn measure(&mut self, case: Case) -> Res<Sample> {
+    pub fn failures(&self) -> &[String] {
+        &self.failures
+    }
+
+    /// Measures a case with application processes of `program`. Prints the outcome, and records a failure.
+    pub fn sample(&mut self, label: &str, case: Case, program: &Path) -> Option<Sample> {
+        let name = format!("{label} {}", case.name());
+        let started = now();
+        match self.measure(case, program) {
+            Ok(sample) => {
+                let Sample { rate, cpu_us, lost, expected, .. } = sample;
+                let elapsed = (now() - started) as f64 / 1e9;
+                eprintln!(
+                    "{name}: {rate:.0}/s, {cpu_us:.2} us CPU, lost {lost} of {expected} ({elapsed:.2} s)"
+                );
+                if lost > 0 && case.guarantees_delivery() {
+                    self.failures.push(format!("{name}: lost {lost} of {expected}"));
+                }
+                Some(sample)
+            }
+            Err(error) => {
+                eprintln!("{name}: FAILED: {error}");
+                self.failures.push(format!("{name}: {error}"));
+                None
+            }
+        }
+    }
+
+    fn measure(&mut self, case: Case, program: &Path) -> Res<Sample> {
         self.serial += 1;
         // Twelve idle servers would take CPU time from other measurements.
         self.servers.remove(&Broker::RedisShards);
-        if let Call::Threads(count) = case.call {
-            return crate::threads::measure(count, case.row.size);
+        if case.row.workload == Workload::Local {
+            return measure_threads(case, program);
         }
         let broker = match case.system {
             System::Nats | System::MusterNats => Some(Broker::Nats),
@@ -278,7 +319,7 @@ impl Harness {
             if broker.is_none() {
                 ports.push(free_port()?);
             }
-            let mut command = Command::new(std::env::current_exe()?);
+            let mut command = Command::new(program);
             command.args(["--node", &case.name(), &me.to_string()]).args(ports.iter().map(u16::to_string));
             command.env("PEERS_SERIAL", self.serial.to_string());
             nodes.push(Process::start(command, false)?);

@@ -3,6 +3,7 @@
 
 mod harness;
 mod node;
+mod pairs;
 mod plan;
 mod readers;
 mod rooms;
@@ -12,7 +13,7 @@ mod threads;
 mod timer;
 
 use harness::{Harness, Sample};
-use plan::Case;
+use plan::{Call, Case};
 
 type Res<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -63,6 +64,9 @@ fn main() -> Res<()> {
         && flag == "--node"
     {
         let case = plan::cases().into_iter().find(|case| case.name() == *name).ok_or("no such case")?;
+        if let Call::Threads(count) = case.call {
+            return threads::main(count, case.row.size);
+        }
         return node::main(
             case,
             me.parse()?,
@@ -73,10 +77,14 @@ fn main() -> Res<()> {
         if filter.len() == 1 { name.starts_with(filter) } else { name.contains(filter) }
     };
     let selected = |case: &Case| args.is_empty() || args.iter().any(|filter| matches(case.name(), filter));
-    let mut cases: Vec<(Case, Vec<Sample>)> =
-        plan::cases().into_iter().filter(selected).map(|case| (case, vec![])).collect();
+    let baseline = std::env::var_os("PEERS_BASELINE");
+    let mut known = plan::cases();
+    if baseline.is_some() {
+        known.retain(Case::is_muster);
+    }
+    let cases: Vec<Case> = known.iter().copied().filter(selected).collect();
     if cases.is_empty() {
-        plan::cases().iter().for_each(|case| eprintln!("{}", case.name()));
+        known.iter().for_each(|case| eprintln!("{}", case.name()));
         return Err("a filter is the number of a row, or a part of one of these names".into());
     }
     for server in ["nats-server", "redis-server"] {
@@ -85,34 +93,32 @@ fn main() -> Res<()> {
             Err(error) => println!("{server} is not on PATH: {error}"),
         }
     }
-    let rounds = env_number("PEERS_ROUNDS", 3.0) as usize;
+    let rounds = env_number("PEERS_ROUNDS", if baseline.is_some() { 6.0 } else { 3.0 }) as usize;
     let (cores, load) = (std::thread::available_parallelism()?, std::fs::read_to_string("/proc/loadavg")?);
     println!("{cores} cores, load {} before; medians of {rounds} rounds of {} s", &load[..4], seconds());
-    let (mut harness, started, mut failures) = (Harness::new()?, now(), Vec::new());
+    let mut harness = Harness::new()?;
+    let started = now();
+    match baseline {
+        Some(baseline) => pairs::compare(&mut harness, &cases, baseline.as_ref(), rounds)?,
+        None => compare_with_peers(&mut harness, &cases, rounds)?,
+    }
+    println!("Took {} s.", (now() - started) / 1_000_000_000);
+    for failure in harness.failures() {
+        println!("FAILED {failure}");
+    }
+    if harness.failures().is_empty() { Ok(()) } else { Err("some measurements failed".into()) }
+}
+
+fn compare_with_peers(harness: &mut Harness, cases: &[Case], rounds: usize) -> Res<()> {
+    let program = std::env::current_exe()?;
+    let mut cases: Vec<(Case, Vec<Sample>)> = cases.iter().map(|&case| (case, vec![])).collect();
     for round in 0..rounds {
         for row in cases.chunk_by_mut(|a, b| a.0.row.name == b.0.row.name) {
             let candidates = row.len();
             for index in 0..candidates {
                 // Rotate the order, so that a different candidate runs first in each round.
                 let (case, samples) = &mut row[(index + round * candidates / rounds) % candidates];
-                let (name, start) = (format!("round {} {}", round + 1, case.name()), now());
-                match harness.measure(*case) {
-                    Ok(sample) => {
-                        let Sample { rate, cpu_us, lost, expected, .. } = sample;
-                        let elapsed = (now() - start) as f64 / 1e9;
-                        eprintln!(
-                            "{name}: {rate:.0}/s, {cpu_us:.2} us CPU, lost {lost} of {expected} ({elapsed:.2} s)"
-                        );
-                        if lost > 0 && case.guarantees_delivery() {
-                            failures.push(format!("{name}: lost {lost} of {expected}"));
-                        }
-                        samples.push(sample);
-                    }
-                    Err(error) => {
-                        eprintln!("{name}: FAILED: {error}");
-                        failures.push(format!("{name}: {error}"));
-                    }
-                }
+                samples.extend(harness.sample(&format!("round {}", round + 1), *case, &program));
             }
         }
     }
@@ -121,7 +127,5 @@ fn main() -> Res<()> {
     println!(
         "\nRatios are ours / best peer: above 1 is good for a rate, below 1 for latency and CPU. ! = one of the two lost messages."
     );
-    println!("Took {} s.", (now() - started) / 1_000_000_000);
-    failures.iter().for_each(|failure| println!("FAILED {failure}"));
-    if failures.is_empty() { Ok(()) } else { Err("some measurements failed".into()) }
+    Ok(())
 }

@@ -3,20 +3,26 @@
 use crate::harness::Sample;
 use crate::plan::{Call, Case, System, Workload};
 
-type Metric = fn(&Sample) -> f64;
+/// The headings and the cells of one line.
+pub type Line = Vec<(&'static str, String)>;
+pub type Metric = fn(&Sample) -> f64;
 type Results = (Case, Vec<Sample>);
 
 /// Returns the minimum, median and maximum of a metric.
-fn min_median_max(samples: &[Sample], metric: Metric) -> [f64; 3] {
+pub fn min_median_max<T>(samples: &[T], metric: impl Fn(&T) -> f64) -> [f64; 3] {
     let mut values: Vec<_> = samples.iter().map(metric).collect();
     values.sort_by(f64::total_cmp);
     let n = values.len();
     [values[0], (values[(n - 1) / 2] + values[n / 2]) / 2.0, values[n - 1]]
 }
 
+pub fn cpu_heading(workload: Workload) -> &'static str {
+    if workload == Workload::Chat { "CPU us/delivery" } else { "CPU us/msg" }
+}
+
 /// Returns the headings and the cells of one candidate.
-fn cells(row: &[Results], (case, samples): &Results) -> Vec<(&'static str, String)> {
-    let median = |metric| min_median_max(samples, metric)[1];
+fn cells(row: &[Results], (case, samples): &Results) -> Line {
+    let median = |metric: Metric| min_median_max(samples, metric)[1];
     let number = |metric: Metric, digits: usize| format!("{:.digits$}", median(metric));
     let range = |metric: Metric| {
         let [min, _, max] = min_median_max(samples, metric);
@@ -68,11 +74,8 @@ fn cells(row: &[Results], (case, samples): &Results) -> Vec<(&'static str, Strin
             peak.clone(),
         ],
     });
-    let (cpu, busiest) = match workload {
-        Workload::Chat => ("CPU us/delivery", "busiest us/delivery"),
-        _ => ("CPU us/msg", "busiest us/msg"),
-    };
-    cells.push((cpu, number(|s| s.cpu_us, 2)));
+    let busiest = if workload == Workload::Chat { "busiest us/delivery" } else { "busiest us/msg" };
+    cells.push((cpu_heading(workload), number(|s| s.cpu_us, 2)));
     cells.extend((workload != Workload::Local).then(|| ("CPU ratio", cost_ratio(|s| s.cpu_us))));
     cells.push((busiest, number(|s| s.busiest_us, 2)));
     let (lost, expected) =
@@ -106,13 +109,21 @@ fn cells(row: &[Results], (case, samples): &Results) -> Vec<(&'static str, Strin
 }
 
 pub fn print(row: &[Results]) {
+    let title = format!("{}: {}", row[0].0.row.name, row[0].0.row.description);
+    print_lines(&title, row.iter().map(|results| cells(row, results)).collect());
+}
+
+pub fn print_lines(title: &str, lines: Vec<Line>) {
+    if lines.is_empty() {
+        return;
+    }
     let (headings, mut lines): (Vec<Vec<_>>, Vec<Vec<_>>) =
-        row.iter().map(|results| cells(row, results).into_iter().unzip()).unzip();
+        lines.into_iter().map(|line| line.into_iter().unzip()).unzip();
     lines.insert(0, headings[0].iter().map(|heading| heading.to_string()).collect());
     let widths: Vec<_> =
         (0..lines[0].len()).map(|n| lines.iter().map(|line| line[n].len()).max().unwrap()).collect();
     lines.insert(1, widths.iter().map(|&width| "-".repeat(width)).collect());
-    println!("\n### {}: {}\n", row[0].0.row.name, row[0].0.row.description);
+    println!("\n### {title}\n");
     for line in lines {
         let padded: Vec<_> =
             line.iter().zip(&widths).map(|(text, &width)| format!("{text:width$}")).collect();

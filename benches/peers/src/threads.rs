@@ -1,4 +1,4 @@
-//! The row in which threads of one node await broadcasts to separate local groups. It runs in the harness's
+//! The row in which threads of one node await broadcasts to separate local groups. It runs in one
 //! process, and the threads share none of the benchmark's counters.
 
 use std::sync::Arc;
@@ -8,7 +8,6 @@ use std::time::Duration;
 use muster_router::transport::memory::Network;
 use muster_router::{Group, Message, Muster};
 
-use crate::harness::Sample;
 use crate::{Res, clock, now};
 
 /// A counter that shares no cache line with another.
@@ -33,7 +32,8 @@ async fn run_thread(muster: &Muster, index: usize, size: usize, until: u64) -> R
     Ok((sent, received.0.load(Relaxed)))
 }
 
-pub fn measure(threads: usize, size: usize) -> Res<Sample> {
+/// Prints the numbers of messages sent and received, and then the elapsed time and the CPU time in ns.
+pub fn main(threads: usize, size: usize) -> Res<()> {
     let runtime = &tokio::runtime::Runtime::new()?;
     let muster = &runtime.block_on(Muster::builder("peers").transport(Network::new().node("n0")).start())?;
     runtime.block_on(muster.until_ready(Duration::from_secs(20)))?;
@@ -51,6 +51,6 @@ pub fn measure(threads: usize, size: usize) -> Res<Sample> {
         return Err(format!("duplicates: (sent, received) are {counts:?}").into());
     }
     let (expected, done) = counts.iter().fold((0, 0), |sum, count| (sum.0 + count.0, sum.1 + count.1));
-    let (rate, cpu_us) = (done as f64 * 1e9 / elapsed as f64, cpu as f64 / 1e3 / done as f64);
-    Ok(Sample { rate, cpu_us, busiest_us: cpu_us, expected, lost: expected - done, ..Sample::default() })
+    println!("{expected} {done} {elapsed} {cpu}");
+    Ok(())
 }
