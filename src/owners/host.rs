@@ -142,7 +142,8 @@ impl Host {
         peer == self.driver.node.me() || self.table.lock().facts().members.contains_key(peer)
     }
 
-    /// Returns `true` if `caller` or another node has just returned from a split, and may bring states of the partition.
+    /// Returns `true` if `caller` or another node has just returned from a split, and may bring states of the
+    /// partition.
     pub(crate) fn may_regain_states(&self, partition: u32, caller: &Peer) -> bool {
         let is_reached = |peer: &Peer| peer == caller || connection(&self.driver, peer).is_some();
         self.table.lock().may_regain_states(partition, is_reached, self.driver.now())

@@ -36,9 +36,9 @@ pub struct Health {
     /// that a rollout can replace those two. Its `until_ready` still waits for the agreement. If one of the two
     /// unlinked nodes drains, its drain can time out, because it cannot offer its replicas to the other.
     pub started: Check,
-    /// For a rollout. Passes when the cluster is stable and every cache is fully replicated on its assigned
-    /// owners, or when this node has finished draining or has stopped. With [zones](crate::Config#structfield.zone), it
-    /// waits until replicas and voters are spread over them.
+    /// For a check before you stop a node. Passes when the cluster is stable and every cache is fully replicated on its
+    /// assigned owners, or when this node has finished draining or has stopped. With
+    /// [zones](crate::Config#structfield.zone), it waits until replicas and voters are spread over them.
     ///
     /// It assumes a graceful shutdown. It also fails if a peer has not answered a frame or a ping, if a cache lacks the
     /// majority that it requires or could not write without this node, or if a `Strong` cache has no voter to spare. A
