@@ -10,7 +10,7 @@ use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::error::StartError;
 use crate::muster::Muster;
-use crate::panics;
+use crate::runtime::panics;
 use crate::transport::Transport;
 
 /// Maximum length of a scope name, in bytes.

@@ -101,16 +101,12 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod bounded_yield;
 mod config;
-mod coop;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
 mod delivery;
 mod driver;
 mod error;
-#[cfg(test)]
-mod golden;
 pub mod guide;
 #[cfg(feature = "http-api")]
 pub mod http_api;
@@ -118,14 +114,12 @@ mod majority;
 mod mutation;
 #[doc(hidden)]
 pub mod node;
-mod panics;
 mod ring;
-mod sync;
-#[cfg(test)]
-mod test_size;
+mod runtime;
 #[cfg(feature = "conformance")]
 pub mod testing;
-mod timing;
+#[cfg(test)]
+mod tests;
 pub mod transport;
 mod types;
 mod view;

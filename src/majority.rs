@@ -71,7 +71,7 @@ mod voters;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::types::{NodeId, Peer};
 
 pub(crate) use absences::Fate;

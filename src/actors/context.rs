@@ -14,7 +14,7 @@ use super::{Actor, StopReason};
 use crate::cache::Term;
 use crate::owners::queue::{Job, Response};
 use crate::owners::wire::Outcome;
-use crate::timing::FOREVER;
+use crate::runtime::timing::FOREVER;
 
 /// The longest reason for an undecodable message that is sent back, in characters.
 const MAX_REASON_CHARS: usize = 500;

@@ -152,7 +152,7 @@ impl Drops {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden::{check_postcard, peer};
+    use crate::tests::golden::{check_postcard, peer};
 
     #[test]
     fn losses_err_only_towards_telling() {

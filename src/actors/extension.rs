@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::driver::Driver;
 use crate::driver::accepted::{Accepted, Gauge, Held};
 use crate::driver::extension::{Extension, HandOver, Losses};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// The state that all kinds of actors on a node share.
 #[derive(Default)]

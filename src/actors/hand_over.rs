@@ -14,7 +14,7 @@ use crate::owners::host::{Host, supports_turns};
 use crate::owners::leaving::LeavingActor;
 use crate::owners::wire::{Answer, CHUNK_LEN, Control, Grant, Kind, Resume};
 use crate::requests::handlers::{BUDGET_BYTES, MIN_CHARGE};
-use crate::timing::exponential;
+use crate::runtime::timing::exponential;
 use crate::types::Peer;
 
 /// The bytes of states that a node has on their way. They share a budget with the messages that renew its lease.

@@ -24,7 +24,7 @@ use crate::owners::rules::Mutation;
 use crate::owners::tenant::Admission;
 use crate::owners::wire::{Envelope, Outcome};
 use crate::owners::{Call, Inherited};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::Peer;
 
 /// The longest time for which a caller is remembered after its last call. Forgetting it too soon only repeats a call.

@@ -16,7 +16,7 @@ use crate::cache::api::keyvalue::compact::to_compact_msgpack;
 use crate::cache::api::keyvalue::encoding::{from_msgpack, to_msgpack};
 use crate::owners::Inherited;
 use crate::owners::wire::Kind;
-use crate::panics::{Panicked, catch};
+use crate::runtime::panics::{Panicked, catch};
 
 pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, String> {
     contained(|| to_msgpack(value)).map(Bytes::from)

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use crate::owners::Blame;
-use crate::timing::exponential;
+use crate::runtime::timing::exponential;
 
 /// The range of the pause before a failed start is repeated without a call, which doubles each time.
 const MIN_DELAY: Duration = Duration::from_secs(1);

@@ -25,7 +25,7 @@ use crate::owners::deadlines::Step;
 use crate::owners::leaving::LeavingActor;
 use crate::owners::wire::{Kind, Outcome};
 use crate::owners::{Blame, Inherited};
-use crate::panics::catch_future;
+use crate::runtime::panics::catch_future;
 
 /// The pause in which a partition should go to another node, before the start is repeated here.
 const STAND_IN_TIME: Duration = Duration::from_secs(1);

@@ -31,8 +31,8 @@ use crate::owners::tenant::{Admission, Merge, Tenant};
 use crate::owners::wire::{ActorId, Answer, CallHead, Envelope, Outcome, Resume};
 use crate::owners::{Acquired, Inherited};
 use crate::requests::wire::encode;
-use crate::sync::Mutex;
-use crate::timing::exponential;
+use crate::runtime::sync::Mutex;
+use crate::runtime::timing::exponential;
 use crate::types::Peer;
 
 /// The interval at which an owner checks that the states which it waits for can still come.

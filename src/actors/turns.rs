@@ -18,7 +18,7 @@ use crate::cache::Term;
 use crate::owners::host::Host;
 use crate::owners::table::Table;
 use crate::owners::wire::ActorId;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// The number of turns, unless a drain needs more.
 const TURNS: usize = 64;

@@ -11,7 +11,7 @@ use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::driver::session::Session;
 use crate::node::Status;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::{NodeId, Peer};
 
 const MAX_EVENTS: usize = 50;

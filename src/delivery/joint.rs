@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::Message;
 use crate::node::{Node, group_list};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::BroadcastId;
 
 /// The state that the jobs of one broadcast to several groups share.

@@ -30,10 +30,10 @@ use std::task::{Context, Poll, Waker};
 use smallvec::SmallVec;
 
 use super::{ClosedReason, Gap, MailboxOptions, Message, OVERHEAD, Overflow, Received};
-use crate::coop;
 use crate::node::Time;
-use crate::panics::catch;
-use crate::sync::{Mutex, MutexGuard};
+use crate::runtime::coop;
+use crate::runtime::panics::catch;
+use crate::runtime::sync::{Mutex, MutexGuard};
 use crate::types::Group;
 pub(crate) use memory::SharedMemory;
 use queue::Queue;

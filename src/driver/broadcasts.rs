@@ -24,7 +24,7 @@ use crate::error::BroadcastError;
 use crate::node::Settings;
 use crate::node::group_list::is_list;
 use crate::node::relay::{Audience, Begun, Limit, NewCast};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::{BroadcastId, Group};
 
 /// The broadcasts of one scope that wait to start or for their receipts.

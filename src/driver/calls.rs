@@ -12,7 +12,7 @@ use super::out::Out;
 use super::session::Session;
 use super::stats::Stats;
 use super::{Driver, capabilities, counting, groups};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
 use crate::wire;

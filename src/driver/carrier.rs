@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::stats::Stats;
-use crate::panics::catch_future;
+use crate::runtime::panics::catch_future;
 use crate::transport::{Frame, SendError, Transport};
 use crate::types::Peer;
 

@@ -11,9 +11,9 @@ use std::task::{Context, Poll, Waker};
 
 use futures_core::Stream;
 
-use crate::coop;
 use crate::node::{NodeEvent, Status};
-use crate::sync::Mutex;
+use crate::runtime::coop;
+use crate::runtime::sync::Mutex;
 use crate::types::{Group, MemberId, NodeId, Peer};
 use crate::view::ViewHash;
 

@@ -19,14 +19,14 @@ use super::deliver::DeliveryContext;
 use super::member::{Member, Target};
 use super::out::Out;
 use super::{Driver, reentry};
-use crate::bounded_yield::BoundedYield;
 use crate::config::Config;
 use crate::delivery::{
     FanOut, Gap, Mailbox, MailboxOptions, Next, Offer, OwnDelivery, Recipients, SharedMemory, Work, unpack,
 };
 use crate::node::relay::Arrival;
 use crate::node::{LocalMembers, MemberRef, Time};
-use crate::sync::Mutex;
+use crate::runtime::bounded_yield::BoundedYield;
+use crate::runtime::sync::Mutex;
 use crate::types::Group;
 
 /// The deliveries in one scheduling slice, which is about 1 ms of work.

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use crate::node::relay::Sent;
-use crate::sync::Lock;
+use crate::runtime::sync::Lock;
 
 /// The most frames between two flushes. It bounds the time for which one input holds the relay's lock.
 const MAX_PUSHED: usize = 256;

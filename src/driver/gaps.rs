@@ -16,7 +16,7 @@ use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report, Support
 use crate::delivery::{Gap, GapCause};
 use crate::node::message::Cast;
 use crate::node::{Settings, Status};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::Lane;
 use crate::types::{Group, Peer};
 use crate::view::View;

@@ -203,7 +203,7 @@ mod tests {
     // Catches: a page that scans all groups, which takes 41 reads for each of these.
     #[tokio::test(start_paused = true)]
     async fn a_walk_reads_each_name_a_few_times() {
-        let count = if crate::test_size::is_full() { 200_000 } else { 2_000 };
+        let count = if crate::tests::size::is_full() { 200_000 } else { 2_000 };
         let reads = reads_per_group(count).await;
         println!("{reads} reads for each of {count} groups");
         assert!(reads <= 8);

@@ -18,7 +18,7 @@ use crate::majority::{
     Audience, Ballot, Departures, Fate, Mandate, Observation, Shortfall, StableView, Voting,
 };
 use crate::node::{Published, Settings, Status};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::Lane;
 use crate::types::{NodeId, Peer};
 use crate::view::Standing;

@@ -17,7 +17,7 @@ use super::stats::log_panic;
 use super::subscriber::{Delivered, Subscriber};
 use super::{Driver, reentry};
 use crate::delivery::{Gap, Mailbox, Message, Offer, Scheduler};
-use crate::panics::{Panicked, catch};
+use crate::runtime::panics::{Panicked, catch};
 use crate::types::{Group, MemberId};
 
 /// A delivery that takes longer is counted and logged, because it delays the thread that brings the messages.

@@ -209,7 +209,7 @@ impl Driver {
             Inbound::new(Arc::downgrade(&receiver), terms).with_singleton_timeout(config.singleton_timeout);
         let link_sampler = inbound.link_sampler();
         let mut unfinished = Unfinished { transport: Some(transport.clone()), runtime: runtime.clone() };
-        let started = crate::panics::catch_future(|| transport.start(inbound)).await;
+        let started = crate::runtime::panics::catch_future(|| transport.start(inbound)).await;
         let started = started.map_err(|panicked| StartError::TransportPanicked { message: panicked.0 })?;
         unfinished.transport = None;
         let me = match started {

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use super::Driver;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, Problem, Receiver};
 use crate::types::Peer;
 

@@ -13,7 +13,7 @@ use super::Driver;
 use crate::config::Config;
 use crate::delivery::ClosedReason;
 use crate::node::{Published, Status};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::Problem;
 use crate::types::Peer;
 use crate::view::{Standing, View, ViewHash};

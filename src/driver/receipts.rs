@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use crate::error::BroadcastError;
 use crate::node::relay::{Conditions, Confirmed, Credit, LinkMeasurements, PublisherWindow, Reach};
 use crate::node::{Ticket, Time};
-use crate::sync::{Mutex, STRIPES, Stripes, stripe};
+use crate::runtime::sync::{Mutex, STRIPES, Stripes, stripe};
 use crate::types::NodeId;
 
 /// The unused slots that a stripe keeps.

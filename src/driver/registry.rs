@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use super::member::{Member, Target};
 use crate::delivery::{Mailbox, SHARDS, shard_of};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::Group;
 
 /// A shard's table does not shrink below this many buckets.

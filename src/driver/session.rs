@@ -24,7 +24,7 @@ use super::out::DataFrame;
 use super::transfers::{Transfers, apply_transfers};
 use crate::config::Zone;
 use crate::node::hashing::SeededState;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::{NodeId, Peer};
 use crate::wire;

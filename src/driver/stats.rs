@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::waits::Waits;
 use crate::delivery::GapCause;
-use crate::panics::{Panicked, catch};
-use crate::sync::{Stripes, stripe};
+use crate::runtime::panics::{Panicked, catch};
+use crate::runtime::sync::{Stripes, stripe};
 
 /// A monotonic counter.
 #[derive(Debug, Default)]

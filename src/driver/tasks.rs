@@ -9,9 +9,9 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::Driver;
-use crate::bounded_yield::BoundedYield;
-use crate::panics::catch_future;
-use crate::sync::Mutex;
+use crate::runtime::bounded_yield::BoundedYield;
+use crate::runtime::panics::catch_future;
+use crate::runtime::sync::Mutex;
 use crate::transport::Cork;
 
 /// The delay before a task that panicked is restarted, so that repeated panics do not occupy a thread.

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::Driver;
 use super::session::Session;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::Frame;
 use crate::types::Peer;
 

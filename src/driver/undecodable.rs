@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::Driver;
 use super::session::Session;
 use super::stats::Stats;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::Peer;
 use crate::wire::WireError;
 use crate::wire::calls::Service;

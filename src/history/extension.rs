@@ -15,7 +15,7 @@ use crate::cache::operation::log::MergeMutation;
 use crate::driver::Driver;
 use crate::driver::extension::{Extension, HandOver};
 use crate::requests::{self, Handler, Request};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// A token that a publish holds from its first poll until it has finished. A drain waits for the earlier tokens.
 pub(super) type Accepted = Arc<()>;

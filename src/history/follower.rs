@@ -26,7 +26,7 @@ use crate::delivery::{Gap, Message};
 use crate::driver::member::Target;
 use crate::driver::subscriber::{Delivered, Subscriber};
 use crate::muster::join;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::Group;
 
 /// The most subscribers that the delivery of a notice wakes itself. The task wakes a larger number.

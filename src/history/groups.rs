@@ -13,8 +13,8 @@ use super::HistoryError;
 use super::shared::Shared;
 use crate::cache::operation::log::Listing;
 use crate::cache::{CacheError, PartitionId};
-use crate::coop;
 use crate::driver::readiness::Reason;
+use crate::runtime::coop;
 use crate::types::Group;
 
 type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Bytes>, Walk)>, CacheError>> + Send>>;

@@ -209,9 +209,9 @@ use bytes::Bytes;
 
 use crate::cache::operation::log::Edit;
 use crate::cache::{CacheError, CacheNotReady, CacheStats};
-use crate::coop;
 use crate::driver::random_seed;
 use crate::muster::Muster;
+use crate::runtime::coop;
 use crate::types::Group;
 
 pub use config::HistoryConfig;

@@ -171,7 +171,7 @@ impl Rounds {
 mod tests {
     use super::*;
     use crate::cache::Epoch;
-    use crate::golden::peer;
+    use crate::tests::golden::peer;
 
     // Catches: a quiet feed that is compared after a write to another log, and one that is skipped without a checkpoint or
     // beside a node that cannot tell its changes.

@@ -20,7 +20,7 @@ use super::{HistoryConfig, HistoryError, Start};
 use crate::cache::operation::log::{Action, LogCommand, LogPage, LogResult};
 use crate::cache::{Applied, Cache, CacheError, PartitionId};
 use crate::driver::{Driver, random_seed};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::Group;
 
 /// The start of the names of the groups that carry notices. It is not UTF-8, so no string begins with it.

@@ -12,7 +12,7 @@ use super::cursor::Cursor;
 use super::feed::Next;
 use super::follower::Follower;
 use super::{HistoryEvent, Position};
-use crate::coop;
+use crate::runtime::coop;
 use crate::types::Group;
 
 /// A [`Stream`] of one group's messages in order, without a hole or a duplicate between resets.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 
 /// How long a minority must have been back at the size of the former cluster before it continues.
 const REPLACED_AFTER: Duration = Duration::from_secs(60);

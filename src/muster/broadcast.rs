@@ -8,11 +8,11 @@ use serde::Serialize;
 
 use super::Muster;
 use super::join_guard::superseded;
-use crate::coop;
 use crate::driver::Driver;
 use crate::driver::receipts::Outcome;
 use crate::error::{BroadcastError, TryBroadcastError};
 use crate::node::relay::{Audience, NewCast, Reach};
+use crate::runtime::coop;
 use crate::types::{BroadcastId, Group, MemberId, NodeId};
 
 /// The maximum total size of a broadcast's header names and values, in bytes. An empty header counts as one byte.

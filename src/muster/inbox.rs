@@ -17,13 +17,13 @@ use futures_core::Stream;
 use self::joining::{Joining, Ticket};
 use super::join_guard::{self, Membership};
 use super::subscription::{inspect, ready};
-use crate::coop;
 use crate::delivery::{ClosedReason, Mailbox, MailboxOptions, Received};
 use crate::driver::Driver;
 use crate::driver::member::{Member, Target};
 use crate::driver::registry::Registry;
 use crate::error::JoinError;
-use crate::sync::Mutex;
+use crate::runtime::coop;
+use crate::runtime::sync::Mutex;
 use crate::types::{Group, MemberId};
 
 /// The maximum number of joins that one call runs concurrently.

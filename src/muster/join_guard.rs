@@ -10,12 +10,12 @@ use std::sync::{Arc, Weak};
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::coop;
 use crate::driver::Driver;
 use crate::driver::member::{Member, Target};
 use crate::driver::registry::Begin;
 use crate::error::JoinError;
 use crate::node::{JoinRefused, JoinStart, Ticket};
+use crate::runtime::coop;
 use crate::types::{Group, Incarnation, MemberId};
 
 /// A guard that keeps a member in its group.

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Muster;
-use crate::coop;
 use crate::driver::extension::{HandOver, Losses};
 use crate::error::DrainTimeout;
-use crate::timing::FOREVER;
+use crate::runtime::coop;
+use crate::runtime::timing::FOREVER;
 
 /// The interval at which a graceful shutdown checks for unfinished requests.
 const REQUEST_POLL: Duration = Duration::from_millis(5);

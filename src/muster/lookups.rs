@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use tokio::sync::watch;
 
 use super::{LocalMembers, Muster};
-use crate::coop;
 use crate::driver::ScopeState;
 use crate::driver::counting::{self, MemberCount};
 use crate::driver::events::Events;
 use crate::driver::groups::{self, GroupPage, GroupsError};
 use crate::error::CountError;
 use crate::node::Status;
+use crate::runtime::coop;
 use crate::types::{Group, MemberId, NodeId, Peer};
 use crate::view::{View, ViewHash};
 

@@ -15,12 +15,12 @@ use tokio::time::{Instant, timeout_at};
 
 use super::broadcast::prepare_broadcast;
 use super::{BroadcastOptions, Decision, Muster, Receipt};
-use crate::coop;
 use crate::driver::Driver;
 use crate::driver::pipeline::Pipeline;
 use crate::error::BroadcastError;
 use crate::node::group_list;
 use crate::node::relay::NewCast;
+use crate::runtime::coop;
 use crate::types::{BroadcastId, Group};
 
 /// The bytes of a list that do not count against `max_payload_len`. Every frame has space for them.

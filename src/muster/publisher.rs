@@ -10,9 +10,9 @@ use futures_sink::Sink;
 
 use super::Muster;
 use super::broadcast::{BroadcastOptions, prepare_broadcast};
-use crate::coop;
 use crate::driver::pipeline::Pipeline;
 use crate::error::BroadcastError;
+use crate::runtime::coop;
 use crate::types::{Group, NodeId};
 
 /// Sends a stream of broadcasts, waiting only for capacity. Created by [`Muster::publisher`].

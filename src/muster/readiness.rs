@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::Muster;
-use crate::coop;
 use crate::driver::ScopeState;
 use crate::driver::readiness::Reason;
 use crate::node::Status;
+use crate::runtime::coop;
 use crate::transport::Problem;
 use crate::types::Peer;
 

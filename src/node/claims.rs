@@ -51,7 +51,7 @@ use std::sync::Arc;
 
 use indexmap::IndexMap;
 
-use crate::sync::Counter;
+use crate::runtime::sync::Counter;
 use crate::types::{Group, Peer};
 
 use super::effect::{JoinRefused, NodeEvent, Ticket};

@@ -53,7 +53,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::ring::{Ring, RingConfig};
-use crate::sync::{Cell, Counter};
+use crate::runtime::sync::{Cell, Counter};
 use crate::types::{Incarnation, Lane, NodeId, Peer};
 use crate::view::{Standing, View, ViewHash};
 

@@ -99,7 +99,7 @@ mod transfer;
 
 use std::sync::Arc;
 
-use crate::sync::{Cell, Counter, Lock};
+use crate::runtime::sync::{Cell, Counter, Lock};
 use crate::types::Peer;
 
 use claims::ClaimShard;

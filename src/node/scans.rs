@@ -8,7 +8,7 @@ use super::coordinator::{Coordinator, Step};
 use super::digest::{Digest, bucket_of};
 use super::occupancy::OccupancyShard;
 use super::published::Published;
-use crate::sync::{Cell, Lock};
+use crate::runtime::sync::{Cell, Lock};
 use crate::types::{Group, NodeId, Peer};
 use crate::view::ViewHash;
 

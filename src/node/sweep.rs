@@ -18,7 +18,7 @@ use super::occupancy::{Row, SweepAction};
 use super::published::Published;
 use super::rules::{Mutation, Rules};
 use super::settings::Settings;
-use crate::sync::Cell;
+use crate::runtime::sync::Cell;
 use crate::types::Group;
 use crate::view::ViewHash;
 

@@ -29,7 +29,7 @@ use crate::muster::Muster;
 use crate::requests::handlers::MIN_CHARGE;
 use crate::requests::wire::{decode, encode};
 use crate::requests::{self, RequestError};
-use crate::timing::FOREVER;
+use crate::runtime::timing::FOREVER;
 use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::Capability;
 

@@ -29,7 +29,7 @@ use crate::driver::extension::{Extension, HandOver, HealthCheck, Losses};
 use crate::driver::gather::gather;
 use crate::driver::readiness::Reason;
 use crate::requests::{self, Handler, Request, ServeError};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::Peer;
 
 /// The handler to which a node sends the name of a service that it has retired from.

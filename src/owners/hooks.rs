@@ -16,8 +16,8 @@ use super::wire::{CallHead, Outcome};
 use super::{Acquired, Call, Inherited, Service};
 use crate::cache::{PartitionId, Term};
 use crate::driver::member::report_panic;
-use crate::panics::catch_future;
-use crate::sync::Mutex;
+use crate::runtime::panics::catch_future;
+use crate::runtime::sync::Mutex;
 
 /// For how long a partition's acquire must have failed before its state is suspected as the cause.
 const SUSPECT_STATE_AFTER: Duration = Duration::from_secs(10);

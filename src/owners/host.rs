@@ -27,7 +27,7 @@ use crate::driver::Driver;
 use crate::driver::gather::gather;
 use crate::requests::wire::{decode, encode};
 use crate::requests::{self, Request, RequestError};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::Capability;
 

@@ -15,7 +15,7 @@ use crate::driver::Driver;
 use crate::requests::handlers::refund_current_request;
 use crate::requests::wire::{decode, encode};
 use crate::requests::{self, Request};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::NodeId;
 
 /// The handler to which the notices go. Their payload is a [`CallId`].

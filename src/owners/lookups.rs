@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::CallError;
-use crate::sync::Mutex;
-use crate::timing::exponential;
+use crate::runtime::sync::Mutex;
+use crate::runtime::timing::exponential;
 use crate::types::Peer;
 
 /// The range of the pause between two attempts, which doubles each time.

@@ -14,7 +14,7 @@ use super::table::{AskedMembers, Support};
 use super::tenant::{Merge, Tenant};
 use super::wire::{ACTORS_PER_MESSAGE, ActorId, Answer, CHUNK_LEN, Control, Grant};
 use super::{Acquired, Inherited};
-use crate::timing::exponential;
+use crate::runtime::timing::exponential;
 use crate::types::Peer;
 
 /// The first pause after a refused claim, and between two demands to an owner. Both double up to [`MAX_BACK_OFF`].

@@ -125,7 +125,7 @@ impl Placement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden::peer;
+    use crate::tests::golden::peer;
 
     fn placement_on(nodes: usize) -> Placement {
         let mut placement = Placement::new(&ServiceConfig::new("rooms").for_actors());

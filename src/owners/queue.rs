@@ -19,8 +19,8 @@ use super::wire::Outcome;
 use crate::cache::Term;
 use crate::driver::accepted::Held;
 use crate::requests::handlers::MIN_CHARGE;
-use crate::sync::Mutex;
-use crate::timing::FOREVER;
+use crate::runtime::sync::Mutex;
+use crate::runtime::timing::FOREVER;
 
 /// The size above which calls without a deadline are refused. Their callers run release 0.1.2, and would otherwise
 /// spend their whole budget on one queue.

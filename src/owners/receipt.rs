@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::host::Host;
 use super::wire::{Answer, Control};
-use crate::timing::exponential;
+use crate::runtime::timing::exponential;
 
 /// The range of the pause before each question, which doubles each time.
 const MIN_PAUSE: Duration = Duration::from_millis(2);

@@ -22,7 +22,7 @@ use crate::cache::PartitionId;
 use crate::driver::Driver;
 use crate::requests::handlers::BUDGET_BYTES;
 use crate::requests::{Outcomes, Request, RequestError};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::NodeId;
 
 /// The time that one node gets to name an owner.

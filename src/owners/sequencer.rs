@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::CallError;
 use super::budget::Share;
 use crate::requests::RequestError;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::NodeId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,7 +118,7 @@ pub(super) struct Place {
 
 // Getters.
 impl Place {
-    fn order(&self) -> crate::sync::MutexGuard<'_, Order> {
+    fn order(&self) -> crate::runtime::sync::MutexGuard<'_, Order> {
         self.sequencer.shared.order.lock()
     }
 

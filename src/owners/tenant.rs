@@ -16,7 +16,7 @@ use crate::cache::Term;
 use crate::driver::Driver;
 use crate::requests::Request;
 use crate::requests::wire::{decode, encode};
-use crate::timing::FOREVER;
+use crate::runtime::timing::FOREVER;
 use crate::types::Peer;
 
 /// A tenant's decision on a call that has arrived.

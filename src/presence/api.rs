@@ -14,10 +14,10 @@ use super::queries::until_answered;
 use super::types::{
     Count, EntryId, MAX_KEY_LEN, MAX_META_LEN, PresenceError, PresenceEvent, Record, Snapshot, WatchOptions,
 };
-use crate::coop;
 use crate::driver::Driver;
 use crate::driver::missing::add_absent_nodes;
 use crate::muster::Muster;
+use crate::runtime::coop;
 use crate::types::Group;
 
 /// # Presence, history, actors and caches

@@ -13,9 +13,9 @@ use super::driver::{command, poll, release, wait};
 use super::node::message::Question;
 use super::node::{Node, Outcome};
 use super::types::{Entry, EntryCount, GroupEvent, PresenceError, Snapshot, WatchOptions};
-use crate::coop;
 use crate::driver::Driver;
 use crate::muster::Muster;
+use crate::runtime::coop;
 
 /// Waits for the end of `query`, and ends it after `rpc_timeout`. The node wakes the caller as `number`.
 pub(super) async fn until_answered(driver: &Driver, number: u64, query: u64) -> Result<(), PresenceError> {

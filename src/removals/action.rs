@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::coop;
 use crate::delivery::{ClosedReason, Gap, GapCause, SHARDS};
 use crate::driver::groups::HISTORY_PREFIX;
 use crate::driver::member::{Member, Target};
 use crate::driver::{Driver, reentry};
 use crate::requests::wire;
-use crate::sync::Mutex;
+use crate::runtime::coop;
+use crate::runtime::sync::Mutex;
 use crate::types::Group;
 
 /// The shards of the registry that a scan reads before it yields.

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use self::action::{Action, Closings};
-use crate::coop;
 use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::muster::Muster;
 use crate::requests::{self, Handler, Replies, Request, RequestError, wire};
+use crate::runtime::coop;
 use crate::types::{Group, NameError, NodeId};
 use crate::wire::capabilities::Capability;
 

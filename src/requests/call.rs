@@ -10,13 +10,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::wire::{self, Address, Status, Timed};
 use super::{Handlers, MAX_NAME_LEN, Request, RequestError, is_reserved};
-use crate::coop;
 use crate::driver::calls::CallError;
 use crate::driver::gather::gather;
 use crate::driver::session::Session;
 use crate::driver::{Driver, counting, missing};
 use crate::muster::Muster;
-use crate::timing::FOREVER;
+use crate::runtime::coop;
+use crate::runtime::timing::FOREVER;
 use crate::types::{Group, NodeId};
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capability;

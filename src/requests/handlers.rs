@@ -24,9 +24,9 @@ use crate::driver::extension::{Extension, HandOver, IncomingCall, Served};
 use crate::driver::gather::gather;
 use crate::driver::member::report_panic;
 use crate::muster::Muster;
-use crate::panics::catch_future;
-use crate::sync::Mutex;
-use crate::timing::FOREVER;
+use crate::runtime::panics::catch_future;
+use crate::runtime::sync::Mutex;
+use crate::runtime::timing::FOREVER;
 use crate::types::{Group, NodeId};
 use crate::wire::calls::{Declined, Service};
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::coop;
 use crate::driver::Driver;
 use crate::driver::counting::{self, FloodCause};
 use crate::error::CountError;
 use crate::muster::Muster;
+use crate::runtime::coop;
 use crate::types::{Group, NodeId};
 
 /// The routing of one group, returned by [`Muster::explain`]. `Display` gives a line for an operator.

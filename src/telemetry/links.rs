@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::slow_links::{Finding, SlowLinks};
 use crate::driver::Driver;
 use crate::driver::extension::Extension;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::link::LinkSample;
 use crate::types::Peer;
 

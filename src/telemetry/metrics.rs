@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::node::Status;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::view::ViewHash;
 
 const DURATION_NAME: &str = "muster_view_change_duration_seconds";

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use super::{Frame, SendError};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::Peer;
 
 /// The senders that wait for capacity, with one notifier per peer.

@@ -14,7 +14,7 @@ use crate::cache::{
     Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, PatternError, Record,
     RecordPattern, Reply, Term, Version,
 };
-use crate::coop;
+use crate::runtime::coop;
 
 /// Maximum number of operations that one call has in flight.
 const MAX_IN_FLIGHT: usize = 4096;

@@ -29,11 +29,11 @@ use crate::cache::driver::{CacheEvents, CacheStats, Caches, HostedCache, report_
 use crate::cache::node::{PartitionStatus, Readiness};
 use crate::cache::store::Loser;
 use crate::cache::{CacheConfig, CacheError, PartitionId, Term};
-use crate::coop;
 use crate::driver::Driver;
 use crate::error::DrainTimeout;
 use crate::muster::Muster;
-use crate::timing::FOREVER;
+use crate::runtime::coop;
+use crate::runtime::timing::FOREVER;
 use crate::types::Peer;
 
 pub use keyvalue::KeyValue;

@@ -9,7 +9,7 @@ use super::Cache;
 use crate::cache::driver::BATCH_BYTES;
 use crate::cache::operation::scope;
 use crate::cache::{CacheError, Operation, Options, Outcome, PartitionId, Record, WriteOp};
-use crate::coop;
+use crate::runtime::coop;
 
 impl Cache {
     /// Writes one record. In a set it replaces the record with the same key; in a bag it is added to that

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::{Cache, CallOptions, SessionToken};
 use crate::cache::{CacheError, PartitionId, Version};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// The versions of a session's last writes: per partition, one for each epoch, in ascending order.
 ///

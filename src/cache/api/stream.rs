@@ -9,7 +9,7 @@ use futures_core::Stream;
 use super::{Cache, Partition};
 use crate::cache::operation::{Page, ReadCommand};
 use crate::cache::{CacheError, Outcome, PartitionId, Record, RecordPattern, Term};
-use crate::coop;
+use crate::runtime::coop;
 
 type Row = Vec<Term>;
 type Fetch = Pin<Box<dyn Future<Output = Result<(Vec<Row>, Option<Position>), CacheError>> + Send>>;

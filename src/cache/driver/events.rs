@@ -13,9 +13,9 @@ use super::stats::Stats;
 use crate::cache::PartitionId;
 use crate::cache::replica::CacheEvent;
 use crate::cache::store::Loser;
-use crate::coop;
-use crate::panics::catch;
-use crate::sync::Mutex;
+use crate::runtime::coop;
+use crate::runtime::panics::catch;
+use crate::runtime::sync::Mutex;
 
 /// The number of events buffered for a reader. Beyond it, the oldest are dropped and counted.
 const EVENT_CAPACITY: usize = 1024;

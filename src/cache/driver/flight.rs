@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::cache::Record;
 use crate::cache::operation::Key;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// The delay before a waiting caller loads, indexed by the number of consecutive failed loads. The last entry applies
 /// to all higher numbers.

@@ -38,7 +38,7 @@ use crate::driver::introduction::Introduction;
 use crate::driver::readiness::Reason;
 use crate::driver::session::Session;
 use crate::driver::{Driver, random_seed};
-use crate::sync::{Mutex, RwLock};
+use crate::runtime::sync::{Mutex, RwLock};
 use crate::transport::{Frame, Lane};
 use crate::types::Peer;
 use crate::wire::capabilities::Capabilities;

@@ -18,13 +18,13 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::MAX_CACHES;
-use crate::bounded_yield::BoundedYield;
 use crate::cache::node::codec::body::BodyWriter;
 use crate::cache::node::{Message, codec};
 use crate::driver::Driver;
 use crate::driver::introduction::Introduction;
 use crate::driver::session::Session;
-use crate::sync::Mutex;
+use crate::runtime::bounded_yield::BoundedYield;
+use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;

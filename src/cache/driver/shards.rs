@@ -35,7 +35,7 @@ use crate::cache::{
 };
 use crate::driver::Driver;
 use crate::driver::introduction::Introduction;
-use crate::sync::{Mutex, MutexGuard};
+use crate::runtime::sync::{Mutex, MutexGuard};
 use crate::types::Peer;
 use crate::wire::{self, CacheHead};
 pub(crate) use calls::Started;

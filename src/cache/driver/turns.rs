@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// The queues of callers, by a hash of their key. A collision only makes two keys share a queue. The callers of a
 /// queue share one `S`.

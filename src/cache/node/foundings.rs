@@ -319,7 +319,7 @@ fn target_above(counter: u64) -> u64 {
 mod tests {
     use super::*;
     use crate::cache::node::Message;
-    use crate::golden::cache::{decode, encode};
+    use crate::tests::golden::cache::{decode, encode};
 
     #[test]
     fn golden_bytes_of_a_founding() {

@@ -28,7 +28,7 @@ use crate::majority::{
     Audience, Ballot, Departures, Fate, Mandate, Observation, PRESUMED_DEAD_AFTER, Shortfall, Side,
     StableView, Voting,
 };
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;

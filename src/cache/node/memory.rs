@@ -485,7 +485,7 @@ mod tests {
     use super::super::{CacheNode, Output, Shard};
     use super::*;
     use crate::cache::{CacheConfig, Operation, Options, ReadMode, Record};
-    use crate::golden::peer;
+    use crate::tests::golden::peer;
     use crate::wire::capabilities::Capabilities;
 
     const NOW: Duration = Duration::ZERO;
@@ -570,8 +570,8 @@ mod tests {
     #[test]
     fn golden_bytes_of_a_trim() {
         let trim = Message::Trim(Trim { partition: PartitionId::new(3), level: Level::ALL });
-        assert_eq!(crate::golden::cache::encode(&trim), [85, 3, 0, 100]);
-        assert_eq!(crate::golden::cache::decode(&[85, 3, 0, 100]), trim);
+        assert_eq!(crate::tests::golden::cache::encode(&trim), [85, 3, 0, 100]);
+        assert_eq!(crate::tests::golden::cache::decode(&[85, 3, 0, 100]), trim);
     }
 
     #[test]

@@ -79,7 +79,7 @@ use super::term::{EncodedTerm, Record};
 use super::version::Version;
 use crate::config::Zone;
 use crate::majority::{Audience, Ballot, Departures, Side};
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::{Capabilities, Capability};

@@ -26,7 +26,7 @@ use crate::cache::partition::PartitionId;
 use crate::cache::replica::Mutation;
 #[cfg(feature = "testing")]
 use crate::cache::replica::Rules;
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;

@@ -131,7 +131,7 @@ impl ToldConfigs {
 mod tests {
     use super::*;
     use crate::cache::node::Message;
-    use crate::golden::cache::{decode, encode};
+    use crate::tests::golden::cache::{decode, encode};
 
     #[test]
     fn golden_bytes_of_a_digest() {

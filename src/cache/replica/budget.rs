@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Context;
 use super::log::entry_len;
 use crate::cache::store::{Cursor, Entry, Store};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// How far a sender may run ahead of the rate.
 const BURST: Duration = Duration::from_millis(100);

@@ -100,7 +100,7 @@ use super::operation::{Reply, WriteCommand};
 use super::partition::PartitionId;
 use super::store::Store;
 use super::version::{Epoch, Version};
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::effect::{CacheEvent, OwnerState, ReplicaEffect};
 use super::message::ReplicaMessage;
 use crate::cache::partition::PartitionId;
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 

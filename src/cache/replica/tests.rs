@@ -10,7 +10,7 @@ use crate::cache::store::Loser;
 use crate::cache::term::{Record, Term};
 use crate::cache::tests::network::{Adapter, MAX_STEPS, Network};
 use crate::record;
-use crate::test_size::scaled;
+use crate::tests::size::scaled;
 use crate::types::{Incarnation, NodeId};
 
 mod accept_loss;

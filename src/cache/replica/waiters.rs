@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::cache::operation::Outcome;
 use crate::cache::version::Version;
 use crate::node::hashing::shrink_queue;
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 
 /// A caller that waits for its write to be committed.
 #[derive(Debug)]

@@ -140,7 +140,7 @@ mod tests {
             ([Some(1), None, Some(3)], 2),
         ] {
             let mut store = Store::new(&CacheConfig::default());
-            store.open_epoch(&Epoch::new(1, crate::golden::peer("a")), None).unwrap();
+            store.open_epoch(&Epoch::new(1, crate::tests::golden::peer("a")), None).unwrap();
             for deadline in deadlines {
                 let put = Write::Put(crate::record!["k"].with_deadline(deadline.map(at)));
                 store.apply(&put, &store.next_version().unwrap(), Duration::ZERO).unwrap();

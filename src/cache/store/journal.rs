@@ -89,7 +89,7 @@ mod tests {
     use crate::cache::store::{Store, Write};
     use crate::cache::version::{Epoch, Version};
     use crate::cache::{CacheConfig, Record, Term};
-    use crate::golden::peer;
+    use crate::tests::golden::peer;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -298,7 +298,7 @@ mod tests {
     fn most_tombstones(lifetime: fn(&CacheConfig) -> TombstoneLifetime) -> u64 {
         let config = CacheConfig::default();
         let mut store = Store::new(&config);
-        store.open_epoch(&Epoch::new(1, crate::golden::peer("a")), None).unwrap();
+        store.open_epoch(&Epoch::new(1, crate::tests::golden::peer("a")), None).unwrap();
         let mut most = 0;
         for second in 0..700 {
             let now = Duration::from_secs(second as u64);

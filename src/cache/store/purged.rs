@@ -165,7 +165,7 @@ mod tests {
     use super::*;
     use crate::cache::PartitionId;
     use crate::cache::node::Message;
-    use crate::golden::cache::{decode, encode, epoch};
+    use crate::tests::golden::cache::{decode, encode, epoch};
 
     fn version(seq: u64) -> Version {
         Version::new(epoch(), seq)
@@ -203,6 +203,6 @@ mod tests {
     fn golden_bytes_of_purged_keys() {
         let keys = purged_through(2).chunk(None).unwrap();
         let message = Message::Purged(Box::new((PartitionId::new(3), 5, keys)));
-        crate::golden::check("purged-keys", &[message], encode, decode);
+        crate::tests::golden::check("purged-keys", &[message], encode, decode);
     }
 }

@@ -61,7 +61,12 @@ fn golden_bytes_of_a_numbered_report() {
     let bytes = b"\x02\x01\x01\x02\x01g\xac\x02\x01h\x04\x02\x01\xad\x02\xc8\x00";
     assert_eq!(golden.encode(), bytes[..]);
     assert_eq!(Report::decode(bytes), golden);
-    crate::golden::check("numbered-gap-report", &[golden.clone()], |it| it.encode().into(), Report::decode);
+    crate::tests::golden::check(
+        "numbered-gap-report",
+        &[golden.clone()],
+        |it| it.encode().into(),
+        Report::decode,
+    );
 
     golden.runs[1] = vec![Run { first: 1, len: 1 }; 32_768];
     assert_eq!(Report::decode(&golden.encode()), report(false, Unlisted::Any, &[]), "too many runs");

@@ -1,4 +1,4 @@
-//! Golden bytes of notices, queries, a position, and the names on which all nodes must agree. See [`crate::golden`].
+//! Golden bytes of notices, queries, a position, and the names on which all nodes must agree. See [`crate::tests::golden`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use crate::cache::operation::log::Mark;
 use crate::cache::{Epoch, PartitionId, Term, Version};
-use crate::golden::{assert_covers, check, check_postcard, peer};
 use crate::history::notice::{Batch, Notice};
 use crate::history::rounds::{Changes, Query, Served, log_hash};
 use crate::history::{Position, Start};
 use crate::muster::Muster;
 use crate::requests;
+use crate::tests::golden::{assert_covers, check, check_postcard, peer};
 use crate::transport::memory::Network;
 
 #[test]

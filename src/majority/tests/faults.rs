@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::model::{GRACE, Model};
 use crate::majority::Voting;
-use crate::test_size::{is_full, scaled};
+use crate::tests::size::{is_full, scaled};
 
 /// The names of the nodes that join. They sort before, between and after those of the first nodes.
 const NEW_NAMES: &str = "azekcygxiw";

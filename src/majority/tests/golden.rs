@@ -1,7 +1,7 @@
-//! Golden bytes of the hash by which a vote names its members. See [`crate::golden`].
+//! Golden bytes of the hash by which a vote names its members. See [`crate::tests::golden`].
 
-use crate::golden::{check_postcard, peer};
 use crate::majority::message::Proposal;
+use crate::tests::golden::{check_postcard, peer};
 
 #[test]
 fn a_proposal() {

@@ -1,13 +1,13 @@
-//! Golden bytes of a broadcast to several groups and of an abbreviated digest. See [`crate::golden`].
+//! Golden bytes of a broadcast to several groups and of an abbreviated digest. See [`crate::tests::golden`].
 
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::golden::{check_frames, from_json, peer};
 use crate::node::digest::{Digest, Repeats};
 use crate::node::group_list;
 use crate::node::message::{Cast, DataMessage, Message};
 use crate::node::relay::{Audience, NewCast};
+use crate::tests::golden::{check_frames, from_json, peer};
 use crate::types::{BroadcastId, Group, Lane};
 use crate::wire::Incoming;
 

@@ -1,9 +1,8 @@
 //! Golden bytes of a service's messages, its tokens, and the names and hashes on which all nodes must agree. See
-//! [`crate::golden`].
+//! [`crate::tests::golden`].
 
 use std::time::Duration;
 
-use crate::golden::{assert_covers, check_heads, check_postcard, peer};
 use crate::majority::Departures;
 use crate::owners::ServiceConfig;
 use crate::owners::extension::FAREWELL;
@@ -15,6 +14,7 @@ use crate::owners::wire::{
     ActorId, Answer, CHUNK_LEN, CallHead, CallId, Contents, Control, Envelope, Grant, Kind, Link, Outcome,
     Receipt, Renewal, Report, Resume, Status, Tenancy,
 };
+use crate::tests::golden::{assert_covers, check_heads, check_postcard, peer};
 
 fn grant(token: u64) -> Grant {
     Grant { token, branch: 8, origin: 6, owner: peer("a") }

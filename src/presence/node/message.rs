@@ -260,7 +260,7 @@ mod tests {
     // Catches: a change of the encoding of the messages that release 0.1.1 lacks.
     #[test]
     fn golden_bytes_of_room_queries() {
-        let (owner, second) = (crate::golden::peer("a"), Duration::new(1, 2));
+        let (owner, second) = (crate::tests::golden::peer("a"), Duration::new(1, 2));
         let found = Found::new(Entry::new(&owner, 3, Record::new("k".into(), [7].into())), Some(second));
         let page = Reply::Entries { entries: vec![found], next: Some(Question::Count) };
         let samples: [(Message, &[u8]); 19] = [

@@ -13,7 +13,7 @@ use super::{DURATION_HELP, DURATION_NAME, view_change_durations};
 use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::muster::Muster;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const METADATA: Metadata<'static> = Metadata::new("muster_router", Level::INFO, None);
@@ -101,7 +101,7 @@ impl Extension for Exporter {
 
     fn close(&self, driver: &Driver) {
         // The recorder is application code, and this may run during a drop.
-        drop(crate::panics::catch(|| self.export(driver)));
+        drop(crate::runtime::panics::catch(|| self.export(driver)));
     }
 }
 

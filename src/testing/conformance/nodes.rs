@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::recorder::{Ended, Sending};
 use super::{Harness, Recorder, Seen, Unsupported, Verdict};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Inbound, Lane, Receiver, SendError, Terms, Transport};
 use crate::types::Peer;
 

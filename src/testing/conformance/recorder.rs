@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Verdict;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Receiver};
 use crate::types::{Incarnation, NodeId, Peer};
 

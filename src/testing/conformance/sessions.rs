@@ -9,7 +9,7 @@ use super::frames::no_link;
 use super::load::{exchange, in_order, join, load_arrived, numbered, numbers, read_number, spawn_load};
 use super::nodes::{Node, Nodes, linked};
 use super::{Harness, Seen, Verdict};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::{Lane, SendError};
 use crate::types::Peer;
 

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::futures::Notified;
 
 use super::{Event, LinkDriver, RawHandle, State, Stop};
-use crate::sync::RwLockWriteGuard;
+use crate::runtime::sync::RwLockWriteGuard;
 use crate::transport::Frame;
 use crate::transport::cork::{self, Cork};
 use crate::transport::link::{Arrived, DownReason, Effect, Links, Packet, Time};

@@ -19,7 +19,7 @@ use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use super::{LinkDriver, State};
-use crate::sync::modelled::atomic::AtomicBool;
+use crate::runtime::sync::modelled::atomic::AtomicBool;
 use crate::transport::link::{Links, RawId};
 use crate::types::NodeId;
 

@@ -40,8 +40,8 @@ use tokio::time::Instant;
 use super::link::{LinkConfig, Links, RawId, Refusal, Time};
 use super::waiters::SendWaiters;
 use super::{Frame, Inbound, SendError, TransportError, cork};
-use crate::sync::modelled::atomic::AtomicUsize;
-use crate::sync::{RwLock, RwLockWriteGuard};
+use crate::runtime::sync::modelled::atomic::AtomicUsize;
+use crate::runtime::sync::{RwLock, RwLockWriteGuard};
 use crate::types::{Incarnation, NodeId, Peer};
 #[cfg(feature = "tcp-no-provider")]
 pub(crate) use handle::DirectWriter;

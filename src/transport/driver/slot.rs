@@ -8,7 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwapOption;
 
 use super::{LinkDriver, Stop};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, SendError, TransportError};
 use crate::types::{Incarnation, Peer};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::timing::Backoff;
+use crate::runtime::timing::Backoff;
 use crate::transport::link::Time;
 use crate::types::NodeId;
 

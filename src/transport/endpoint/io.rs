@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::dials::Dials;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::driver::{Awaited, Io, LinkDriver, is_dialled};
 use crate::transport::link::{RawId, Refusal, Time};
 use crate::types::NodeId;

@@ -1,7 +1,7 @@
 //! The failure detector of one session: when the peer is pinged, becomes suspect, or is down.
 
 use super::{DownReason, LinkConfig, Time};
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 
 /// The action that a session's timer requires.
 #[derive(Debug, PartialEq, Eq)]

@@ -145,7 +145,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::sync::modelled::MutexGuard;
+use crate::runtime::sync::modelled::MutexGuard;
 use crate::transport::{Frame, SendError, Terms};
 use crate::types::{NodeId, Peer};
 #[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]

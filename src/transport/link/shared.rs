@@ -10,7 +10,7 @@ use super::chunks::Chunk;
 use super::raw::Phase;
 use super::session::{Accepted, FastPath, Report, Session};
 use super::{LinkSample, Links, Packet, RawId, Time, packet};
-use crate::sync::modelled::{Mutex, MutexGuard};
+use crate::runtime::sync::modelled::{Mutex, MutexGuard};
 use crate::transport::{Frame, SendError};
 use crate::types::{NodeId, NodeMap, Peer};
 

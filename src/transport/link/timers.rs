@@ -8,7 +8,7 @@ use super::ack::AckTimer;
 use super::raw::RawConnection;
 use super::session::Session;
 use super::{LinkConfig, RawId, Time};
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::types::NodeId;
 
 /// The owner of a deadline.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use tokio::time::Instant;
 
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::Lane;
 use crate::transport::driver::{LinkDriver, Stop};
 use crate::transport::link::{Packet, RawId};

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Shared;
 use super::connection::{Arrival, Connection, Item, NodeState};
-use crate::timing::Backoff;
+use crate::runtime::timing::Backoff;
 use crate::transport::driver::{Awaited, Io};
 use crate::transport::link::{Links, Output, RawId, Refusal, Time};
 use crate::types::NodeId;

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use super::driver::{self, LinkDriver, Slot, StartGuard, Stop, TaskGuard, next_incarnation};
 use super::link::{LinkConfig, LinkStats, Links, RawId};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::{Incarnation, NameError, NodeId, Peer};
 use connection::{Arrival, Connection, Item, NodeState};
 use faults::Faults;

@@ -25,7 +25,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use super::envelope::{Presence, PresenceKind};
 use super::subject::InstanceId;
-use crate::timing::Backoff;
+use crate::runtime::timing::Backoff;
 use crate::transport::link::Time;
 use crate::transport::tick_timeout::TickTimeout;
 use crate::types::{NodeId, Peer};

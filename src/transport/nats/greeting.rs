@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tokio::net::TcpStream;
 
 use super::within;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// A server that neither greets nor refuses the connection within this time counts as hanging.
 const GREETING_TIMEOUT: Duration = Duration::from_millis(250);

@@ -166,8 +166,8 @@ pub use stats::NatsStats;
 
 use super::driver::{self, LinkDriver, Slot, StartGuard, Stop, next_incarnation};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
-use crate::sync::MutexGuard;
-use crate::timing::exponential;
+use crate::runtime::sync::MutexGuard;
+use crate::runtime::timing::exponential;
 use crate::types::{NodeId, Peer};
 use builder::Settings;
 use greeting::ServerChoice;

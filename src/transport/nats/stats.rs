@@ -7,8 +7,8 @@ use async_nats::{Event, ServerError};
 use tokio::sync::Notify;
 
 use super::builder::OnEvent;
-use crate::panics::{Panicked, catch};
-use crate::sync::Mutex;
+use crate::runtime::panics::{Panicked, catch};
+use crate::runtime::sync::Mutex;
 use crate::transport::link::LinkStats;
 
 /// Counters and gauges for one incarnation of a [`NatsTransport`](super::NatsTransport).

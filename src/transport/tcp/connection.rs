@@ -19,7 +19,7 @@ use super::preamble::Preamble;
 use super::record::{self, Record};
 use super::socket::{ReadHalf, WriteHalf};
 use super::writer;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::driver::{RawHandle, TaskGuard};
 use crate::transport::link::Packet;
 use crate::types::NodeId;

@@ -15,7 +15,7 @@ use super::listener::{self, authenticate, refused};
 use super::mesh::{Input, Mesh};
 use super::network::{self, Opened};
 use super::preamble::{self, Mode, Preamble, PreambleBody};
-use crate::panics::{Panicked, catch_future};
+use crate::runtime::panics::{Panicked, catch_future};
 use crate::transport::driver::{Event, TaskGuard};
 use crate::types::NodeId;
 

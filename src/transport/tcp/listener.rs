@@ -29,7 +29,7 @@ use super::network::{Listener, Opened};
 use super::preamble::Preamble;
 use super::socket::{ReadHalf, WriteHalf};
 use super::tls::TlsOptions;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::driver::TaskGuard;
 
 /// Delay after a failed accept, whose usual cause is a lack of file descriptors.

@@ -16,7 +16,7 @@ use super::connection::Connection;
 use super::discovery::{Address, MemberInfo, Outcome};
 use super::load::NodeLoad;
 use super::stats::Counters;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::driver::LinkDriver;
 use crate::transport::link::RawId;
 use crate::types::NodeId;

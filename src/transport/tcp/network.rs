@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::discovery::Address;
 use super::socket::Socket;
-use crate::panics::{Panicked, catch_future};
+use crate::runtime::panics::{Panicked, catch_future};
 
 type Incoming = Pin<Box<dyn Stream<Item = io::Result<Socket>> + Send>>;
 type Dial = Pin<Box<dyn Future<Output = io::Result<Socket>> + Send>>;

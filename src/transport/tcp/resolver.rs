@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use crate::panics::{Panicked, catch_future};
+use crate::runtime::panics::{Panicked, catch_future};
 
 /// A lookup in progress.
 type Lookup = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;

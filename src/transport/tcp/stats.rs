@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::auth::RefusalCause;
 use super::discovery::DiscoveryStats;
-use crate::sync::{Mutex, MutexGuard};
+use crate::runtime::sync::{Mutex, MutexGuard};
 use crate::transport::link::LinkStats;
 use crate::types::NodeId;
 

@@ -31,7 +31,7 @@ use arc_swap::ArcSwap;
 use tokio::time::Instant;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::types::NodeId;
 use certificate::now;
 use credentials::Credentials;

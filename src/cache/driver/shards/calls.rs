@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 use super::{Answer, Effects, HostedCache, ShardState};
 use crate::cache::operation::Command;
 use crate::cache::{CacheError, Options, PartitionId};
-use crate::coop;
 use crate::driver::Driver;
-use crate::sync::MutexGuard;
+use crate::runtime::coop;
+use crate::runtime::sync::MutexGuard;
 
 /// Numbers the operations of a cache on this node, and counts those that wait for their answer.
 pub(super) struct CallCounter {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::timing::FOREVER;
+use crate::runtime::timing::FOREVER;
 
 /// Stands for the absence of a timeout.
 const NEVER: u64 = u64::MAX;

@@ -34,7 +34,7 @@ use crate::cache::node::settings::Settings;
 use crate::cache::operation::{Command, Options, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::{Epoch, Version};
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::types::Peer;
 
 /// The most time that is reserved for a response to travel back before the origin's deadline. The reserve is

@@ -1,4 +1,4 @@
-//! Golden bytes of expiring writes, the marks of records and the hash of the participants. See [`crate::golden`].
+//! Golden bytes of expiring writes, the marks of records and the hash of the participants. See [`crate::tests::golden`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::{Entry, Write};
 use crate::cache::term::Marks;
 use crate::cache::{CacheConfig, PartitionId, Version};
-use crate::golden::cache::{decode, encode, epoch, first_record, options};
-use crate::golden::{check, check_postcard, peer};
 use crate::record;
+use crate::tests::golden::cache::{decode, encode, epoch, first_record, options};
+use crate::tests::golden::{check, check_postcard, peer};
 use crate::wire::capabilities::Capabilities;
 
 /// A put has a compact form. The delete stands for all other writes.

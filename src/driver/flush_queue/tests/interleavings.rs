@@ -6,7 +6,7 @@ use loom::thread;
 
 use crate::driver::flush_queue::{FlushQueue, Flushed};
 use crate::node::relay::Sent;
-use crate::sync::Lock;
+use crate::runtime::sync::Lock;
 
 struct Link {
     /// The number of accepted frames, and of those that wait for capacity.

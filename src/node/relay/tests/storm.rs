@@ -27,7 +27,7 @@ use crate::node::published::{Flood, Published};
 use crate::node::relay::*;
 use crate::node::{Outbound, Ticket};
 use crate::ring::{Ring, RingConfig};
-use crate::test_size::scaled;
+use crate::tests::size::scaled;
 use crate::types::{Incarnation, NodeId};
 use crate::view::View;
 use crate::view::ViewHash;

@@ -114,7 +114,7 @@ impl Host {
 fn explore(first: fn(&Host, Vec<Packet>), second: fn(&Host)) -> Vec<Vec<Seen>> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let (_clock, outcomes) = (runtime.enter(), Arc::new(crate::sync::Mutex::new(Vec::new())));
+    let (_clock, outcomes) = (runtime.enter(), Arc::new(crate::runtime::sync::Mutex::new(Vec::new())));
     let (mut builder, shared) = (loom::model::Builder::new(), outcomes.clone());
     builder.max_branches = 100_000;
     builder.check(move || {

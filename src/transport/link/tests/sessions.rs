@@ -258,7 +258,7 @@ fn mem_16_a_clock_that_goes_back_changes_nothing() {
 #[test]
 fn invalid_input_is_logged_once_for_each_peer_and_cause() {
     #[derive(Clone, Default)]
-    struct Text(std::sync::Arc<crate::sync::Mutex<Vec<u8>>>);
+    struct Text(std::sync::Arc<crate::runtime::sync::Mutex<Vec<u8>>>);
     impl std::io::Write for Text {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().extend_from_slice(bytes);

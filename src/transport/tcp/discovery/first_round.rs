@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::Time;
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::transport::tick_timeout::TickTimeout;
 
 /// Once a peer has listed its peers, the time that other addresses and lookups still get to answer.

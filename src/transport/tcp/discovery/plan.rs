@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{Action, Address, AddressBook, Entry, Target, Time, is_found};
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 use crate::types::NodeId;
 
 /// Maximum number of concurrent dials.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::Time;
 use super::random::Random;
-use crate::timing::exponential;
+use crate::runtime::timing::exponential;
 
 /// The wait before the first round. It doubles after every second round, which gives 16 rounds in 26 s. Two nodes
 /// behind a random balancer, the worst case, miss each other in all of them with a probability below 4^-16.

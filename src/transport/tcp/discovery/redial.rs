@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::DiscoveryOptions;
 use super::random::Random;
-use crate::timing::exponential;
+use crate::runtime::timing::exponential;
 use crate::types::NodeId;
 
 /// Chooses the waits. A node without a session is dialled with exponential backoff, and one whose session can still

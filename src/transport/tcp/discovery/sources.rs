@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::outputs::Outputs;
 use super::redial::Redial;
 use super::{Action, Address, Time};
-use crate::timing::earliest;
+use crate::runtime::timing::earliest;
 
 /// Minimum interval between successful lookups of a DNS name.
 const MIN_DNS_INTERVAL: Duration = Duration::from_millis(100);

@@ -11,7 +11,7 @@ use super::certificate::now;
 use super::credentials::Credentials;
 use super::files::Files;
 use super::{Shared, TlsError, TlsOptions};
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 
 /// Configures and loads [`TlsOptions`]. Created by [`TlsOptions::builder`].
 ///

@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{
 
 use super::certificate::{CertificateInfo, time};
 use super::credentials::Credentials;
-use crate::sync::Mutex;
+use crate::runtime::sync::Mutex;
 use crate::transport::tcp::auth::Reject;
 
 /// Verifies the peer's certificate on one connection, and records the detailed reason if it is refused.

@@ -1,4 +1,4 @@
-//! Golden bytes of keys and values that are stored as MessagePack or as byte strings. See [`crate::golden`].
+//! Golden bytes of keys and values that are stored as MessagePack or as byte strings. See [`crate::tests::golden`].
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cache::Term;
 use crate::cache::api::keyvalue::encoding::{decode_key, decode_value, encode_key, encode_value, is_packed};
-use crate::golden::check;
+use crate::tests::golden::check;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Role {

@@ -1,9 +1,9 @@
-//! Golden bytes of a log's commands, results and stored records. See [`crate::golden`].
+//! Golden bytes of a log's commands, results and stored records. See [`crate::tests::golden`].
 
 use std::fmt::Debug;
 
 use crate::cache::operation::log::*;
-use crate::golden::{assert_covers, check, check_postcard, peer};
+use crate::tests::golden::{assert_covers, check, check_postcard, peer};
 
 fn mark(offset: u64) -> Mark {
     Mark { epoch: 300, offset }
@@ -188,7 +188,9 @@ fn pinned_copies() {
 #[test]
 fn the_records_of_an_archive() {
     let mut head = edited_head();
-    head.set_archive(Some(crate::golden::from_json(serde_json::json!({ "newest": 12, "oldest": extent() }))));
+    head.set_archive(Some(crate::tests::golden::from_json(
+        serde_json::json!({ "newest": 12, "oldest": extent() }),
+    )));
     check_record("log-archived-head", Slot::Head(head.written_in.clone().as_ref()), head);
     check_record("log-chunk", Slot::Chunk(12), extent().segments);
 }

@@ -1,11 +1,11 @@
-//! Golden bytes of presence batches, and the hashes that choose a directory and a reporter. See [`crate::golden`].
+//! Golden bytes of presence batches, and the hashes that choose a directory and a reporter. See [`crate::tests::golden`].
 
 use std::time::Duration;
 
-use crate::golden::{assert_covers, check, check_postcard, peer};
 use crate::presence::node::links::{best, best_listener, link_id};
 use crate::presence::node::message::{Answer, Batch, Found, Lookup, Message, Notice, Question, Rank, Reply};
 use crate::presence::types::{Entry, Record};
+use crate::tests::golden::{assert_covers, check, check_postcard, peer};
 
 /// Returns the messages that need the capability `RoomQueries`.
 fn room_queries() -> Vec<Message> {

@@ -1,6 +1,6 @@
-//! Golden bytes of a notice with an address that only the application's dial function reads. See [`crate::golden`].
+//! Golden bytes of a notice with an address that only the application's dial function reads. See [`crate::tests::golden`].
 
-use crate::golden::{check, peer};
+use crate::tests::golden::{check, peer};
 use crate::transport::tcp::discovery::Address;
 use crate::transport::tcp::discovery::exchange::{self, Message, Notice};
 
