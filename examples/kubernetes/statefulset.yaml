@@ -1,5 +1,5 @@
 # Three nodes as a StatefulSet. A replaced pod keeps its name, which is also its node name.
-# It fits examples/server.rs, on IPv4 and IPv6. It has not been run on a Kubernetes cluster: tests/api/rollouts.rs plays
+# It fits examples/server.rs, on IPv4 and IPv6. It has not been run on a Kubernetes cluster: tests/api/rollouts/mod.rs plays
 # its probes against a model of the kubelet and the controller. Create the mesh's secret first:
 #
 #   kubectl create secret generic chat-mesh --from-literal=mesh="$(openssl rand -hex 32)"

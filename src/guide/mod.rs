@@ -92,9 +92,9 @@ pub mod internals {
     //! [`delivery/fanout.rs`]: ../../../src/muster_router/delivery/fanout.rs.html
     //! [`delivery/mod.rs`]: ../../../src/muster_router/delivery/mod.rs.html
     //! [`driver/broadcasts.rs`]: ../../../src/muster_router/driver/broadcasts.rs.html
-    //! [`driver/fanout.rs`]: ../../../src/muster_router/driver/fanout.rs.html
+    //! [`driver/fanout/mod.rs`]: ../../../src/muster_router/driver/fanout/mod.rs.html
     //! [`driver/out.rs`]: ../../../src/muster_router/driver/out.rs.html
-    //! [`majority.rs`]: ../../../src/muster_router/majority.rs.html
+    //! [`majority/mod.rs`]: ../../../src/muster_router/majority/mod.rs.html
     //! [`majority/voters.rs`]: ../../../src/muster_router/majority/voters.rs.html
     //! [`node/claims.rs`]: ../../../src/muster_router/node/claims.rs.html
     //! [`node/coordinator.rs`]: ../../../src/muster_router/node/coordinator.rs.html

@@ -1,6 +1,6 @@
 //! The mutations of the routing protocol: deliberate bugs that the checkers must detect.
 //!
-//! The variants also cover the relay, and the records and reports of `delivery/gaps.rs`.
+//! The variants also cover the relay, and the records and reports of `delivery/gaps/mod.rs`.
 
 use crate::mutation::{mutations, rules};
 

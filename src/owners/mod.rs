@@ -110,7 +110,7 @@
 // `tenant` runs the application's code: `hooks` here, or the actors. On the calling side, `call` sends in the order of
 // a `sequencer`, within a `budget`, to an owner from `routes`.
 //
-// Terms, beside those in the glossary of `guide/internals.md` and in `majority.rs`:
+// Terms, beside those in the glossary of `guide/internals.md` and in `majority/mod.rs`:
 //
 // * A *host* is the state of one service on one node. Its *tenant* is a `Service`, whose *hooks* are acquire and
 //   release, or a kind of actor. Its *tenancy* is the condition of that code, such as the partitions that it *declines*

@@ -1,4 +1,4 @@
-//! Message history through its public API. Seeded faults are in `tests/simulator/history.rs`.
+//! Message history through its public API. Seeded faults are in `tests/simulator/history/mod.rs`.
 
 mod edits;
 mod faults;

@@ -4,7 +4,7 @@
 //! changes; a new message adds one. Each sample must encode to its line and decode from it. Fields of one type
 //! hold different values, so that swapping two of them is noticed.
 
-#[path = "../support/golden.rs"]
+#[path = "../../support/golden.rs"]
 mod checker;
 mod errors;
 mod messages;
@@ -44,7 +44,7 @@ fn check_messages(golden: &str, samples: &[CacheMessage]) {
 
 #[test]
 fn session_token() {
-    let text = include_str!("golden/token.txt").trim_end();
+    let text = include_str!("token.txt").trim_end();
     let token: SessionToken = text.parse().unwrap();
     let of_b = Version::new(Epoch::new(1 << 40, peer("b")), u64::MAX);
     let versions =

@@ -1,5 +1,5 @@
 //! Tests of the relay's receiving side with inputs that correct nodes do not produce, and of deferred
-//! deduplication. `node/tests.rs`, the submodules and the simulator cover normal operation.
+//! deduplication. `node/tests/mod.rs`, the submodules and the simulator cover normal operation.
 
 mod accounting;
 mod batching;

@@ -273,7 +273,7 @@ async fn a_creds_file_authenticates() {
     if !is_installed("a .creds file") {
         return;
     }
-    let server = NatsServer::start_configured(include_str!("nats/operator.conf"));
+    let server = NatsServer::start_configured(include_str!("operator.conf"));
     let build = |options| builder_with(&server, options).build().expect("valid");
     let error = Node::start(build(connect_options()), "s").await.err().expect("refused").to_string();
     assert!(error.contains("authorization"), "{error}");

@@ -14,10 +14,10 @@ use crate::support::WATCHDOG;
 /// The program after step 3.
 #[allow(dead_code, reason = "`main` is only compiled")]
 mod one_node {
-    include!("rooms/server.rs");
-    include!("rooms/one_node.rs");
-    include!("rooms/receive.rs");
-    include!("rooms/send.rs");
+    include!("server.rs");
+    include!("one_node.rs");
+    include!("receive.rs");
+    include!("send.rs");
 
     pub(super) fn spawn(listener: TcpListener, muster: Muster) {
         tokio::spawn(serve(listener, muster));
@@ -28,25 +28,25 @@ mod one_node {
 #[cfg(all(unix, feature = "tcp"))]
 #[allow(dead_code, reason = "it is only compiled")]
 mod three_processes {
-    include!("rooms/server.rs");
-    include!("rooms/receive.rs");
-    include!("rooms/send.rs");
-    include!("rooms/tcp_node.rs");
-    include!("rooms/graceful_stop.rs");
+    include!("server.rs");
+    include!("receive.rs");
+    include!("send.rs");
+    include!("tcp_node.rs");
+    include!("graceful_stop.rs");
 }
 
 #[test]
 fn the_guide_shows_this_code() {
-    let guide = include_str!("../../../src/guide/rooms.md").replace("\r\n", "\n");
+    let guide = include_str!("../../../../src/guide/rooms.md").replace("\r\n", "\n");
     let blocks = guide.split("```rust,ignore\n").skip(1);
     let shown: Vec<&str> = blocks.map(|rest| rest.split_once("```").unwrap().0).collect();
     let compiled = [
-        include_str!("rooms/server.rs"),
-        include_str!("rooms/one_node.rs"),
-        include_str!("rooms/receive.rs"),
-        include_str!("rooms/send.rs"),
-        include_str!("rooms/tcp_node.rs"),
-        include_str!("rooms/graceful_stop.rs"),
+        include_str!("server.rs"),
+        include_str!("one_node.rs"),
+        include_str!("receive.rs"),
+        include_str!("send.rs"),
+        include_str!("tcp_node.rs"),
+        include_str!("graceful_stop.rs"),
     ];
     assert_eq!(shown, compiled.map(|code| code.replace("\r\n", "\n")));
 }

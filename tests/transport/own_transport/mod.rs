@@ -10,7 +10,7 @@ use muster_router::transport::link::LinkConfig;
 
 use crate::support::tolerant_links;
 
-include!("own_transport/channels.rs");
+include!("channels.rs");
 
 #[derive(Default)]
 struct ChannelHarness(
