@@ -59,6 +59,7 @@ fn check_messages(samples: &[Message]) {
         Message::Briefing(_) => "briefing",
         Message::Ballot(_) => "cache-ballot",
         Message::Founding(_) => unreachable!("`cache/node/foundings.rs` has these"),
+        Message::Purged(_) => unreachable!("`cache/store/purged.rs` has these"),
     };
     check(section, samples, encode, decode);
 }
