@@ -175,3 +175,10 @@ fn a_purged_delete_is_remembered_in_an_empty_store() {
 fn a_write_is_traced_through_several_merges() {
     run(&Options::of_seed(1_798_711_509).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
+
+// Catches: an oracle that still expects a deleted put, once a lone starter's put has brought its key back.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_lone_starter_may_put_a_key_whose_delete_is_purged() {
+    run(&Options::of_seed(1_798_715_066).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}

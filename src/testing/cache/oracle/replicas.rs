@@ -276,7 +276,7 @@ impl Oracle {
                 let mut there = live().filter(|(_, at)| *at >= version);
                 let there =
                     if self.is_set { there.next().is_some() } else { there.any(|(n, _)| n == number) };
-                let stale = if self.is_set { live().next() } else { None };
+                let stale = if self.is_set { live().find(|(_, at)| !outlives_delete(at)) } else { None };
                 match (there, stale) {
                     (true, _) => None,
                     (false, Some((stale, at))) => Some(format!("has {key}/{stale} at {at}")),
