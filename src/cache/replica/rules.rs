@@ -122,7 +122,8 @@ mutations! {
         PromiseForgotten in SPLITS,
         /// An absent node keeps its vote for its whole grace period, and no node adopts the voters of a later term.
         VotersStandStill in SPLITS,
-        /// The voters grow beside a broken link before its ends have heard of each other's configs.
+        /// A primary that regains the majority does not hear of the other side's configs before it strides: they do not
+        /// precede the ballots, and it does not ask its witnesses again.
         GrowthUntold in SPLITS,
         /// A minority that has been replaced takes long strides, like the former majority.
         ReplacedOutranks in SPLITS,

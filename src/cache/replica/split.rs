@@ -124,6 +124,8 @@ pub(super) struct Contest {
     pub(super) open: bool,
     /// The last value of [`Departed::absence_count`](super::Departed::absence_count).
     absence_count: Option<u64>,
+    /// The counter of the last epoch in which this node has seen no majority.
+    minority_counter: Option<u64>,
     /// True while the primary accepts no operation, because a merge may be due.
     pub(super) holds: bool,
 }
@@ -267,6 +269,9 @@ impl Replica {
         if has_rival || members.side.shortfall_in_cache.is_some() {
             leading.contest(ctx);
         }
+        if !sees_majority(ctx) {
+            leading.contest.minority_counter = Some(leading.config.epoch.counter);
+        }
         // Only a config that is adopted after the absence shows which members are still connected.
         leading.renew |= has_rival && leading.contest.open;
         let has_company = members.live.len() > 1 || !members.up.is_empty();
@@ -279,9 +284,9 @@ impl Replica {
     }
 
     /// Ends the contest with a much later epoch, once enough members have adopted the current one. Returns `true` if
-    /// it did.
+    /// it did, or has asked for new witnesses.
     pub(super) fn outrank_other_sides(&mut self, ctx: Context<'_>) -> bool {
-        let Role::Leading(leading) = &self.role else { return false };
+        let Role::Leading(leading) = &mut self.role else { return false };
         let is_steady = leading.effective && !leading.renew && !leading.hand_over.is_running();
         if !leading.contest.open || !is_steady || !leading.is_witnessed(ctx) {
             return false;
@@ -291,6 +296,11 @@ impl Replica {
             return false;
         }
         let mut counter = leading.config.epoch.counter;
+        // A witness from the time in the minority may since have met another side, and follow its later epoch.
+        if leading.contest.minority_counter == Some(counter) && !ctx.rules.breaks(Mutation::GrowthUntold) {
+            leading.renew = true;
+            return true;
+        }
         let overtaking = ctx.members.side.overtaking;
         if overtaking.is_due(counter) {
             counter = overtaking.target + counter % STRIDE;
@@ -306,7 +316,7 @@ impl Replica {
             && live.len() > 1
             && live.iter().all(|peer| leading.is_adopted_by(peer, ctx))
         {
-            let was_written_alone = self.end().is_some() && leading.config.owners.len() == 1;
+            let was_written_alone = self.store.applied().is_some() && leading.config.owners.len() == 1;
             let lead = established_lead(was_written_alone, ctx.members);
             // Strides rank the sides by their epochs since the last multiple, so no side may pass the next one early.
             (initial_counter(ctx) / STRIDE + 1).saturating_mul(STRIDE).saturating_add(lead)

@@ -472,6 +472,13 @@ fn a_purge_before_the_primary_notices_the_split_costs_no_new_key() {
     assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
 }
 
+// Catches: a minority that regains the majority as the heal begins, and strides without asking its witnesses again.
+#[test]
+fn a_record_from_before_the_split_does_not_replace_the_write_of_an_empty_side() {
+    let outcome = crate::majorities::run_restart(1_798_714_345, Rules::all());
+    assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
+}
+
 // Catches: a restarted node that counts for no side, because its predecessor has left the voters.
 #[test]
 fn three_of_five_continue_if_one_has_restarted_before_the_split_was_noticed() {
