@@ -182,3 +182,11 @@ fn a_write_is_traced_through_several_merges() {
 fn a_lone_starter_may_put_a_key_whose_delete_is_purged() {
     run(&Options::of_seed(1_798_715_066).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
+
+// Catches: a draining node that drops the last copy of a `Strong` partition, just before the group makes it an owner.
+#[test]
+#[cfg(feature = "consensus")]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_draining_node_awaits_the_last_proposal_of_a_crashed_primary() {
+    run(&Options::of_seed(1_798_717_046).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}

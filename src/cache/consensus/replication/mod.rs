@@ -70,6 +70,8 @@ use primary::PrimaryState;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The time that each earlier owner in the view gets to take over before the next one tries.
 const TAKEOVER_STAGGER: Duration = Duration::from_millis(1000);
+/// The time in which a working group decides the last proposal of a lost primary, and tells all members.
+const LAST_DECISION_TIME: Duration = Duration::from_secs(2);
 
 /// The node-wide state that a replica borrows for each input.
 #[derive(Clone, Copy, Debug)]
@@ -355,9 +357,10 @@ impl StrongReplica {
             Some(config) if config.epoch.primary == *ctx.base.me => self.hand_over_without_data(ctx),
             Some(_) => self.consider_takeover(ctx),
         };
-        self.drop_unneeded_data(ctx);
+        let delays_drain = self.drop_unneeded_data(ctx);
         self.report_state(ctx);
-        self.reconcile_at = if unsettled || waits { Some(ctx.base.now + RETRY_INTERVAL) } else { None };
+        self.reconcile_at =
+            if unsettled || waits || delays_drain { Some(ctx.base.now + RETRY_INTERVAL) } else { None };
     }
 
     /// Asks the Raft group to replace the current config with `config`, unless the same proposal is pending.
@@ -462,17 +465,23 @@ impl StrongReplica {
     }
 
     /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring. It waits while
-    /// the primary is unreachable, because the group may have made it an owner at that primary's last request.
-    fn drop_unneeded_data(&mut self, ctx: StrongContext<'_>) {
+    /// the primary is unreachable, because the group may have made it an owner at that primary's last request. A
+    /// draining node waits only for that decision. Returns true if a retry is needed.
+    fn drop_unneeded_data(&mut self, ctx: StrongContext<'_>) -> bool {
         let me = ctx.base.me;
         let members = ctx.base.members;
         let is_lost = |primary: &Peer| primary != me && !members.up.contains(primary);
-        let may_own = |config: &Decided| {
-            config.has(me) || (is_lost(&config.epoch.primary) && !members.draining.contains(me))
-        };
-        if !self.config.as_ref().is_some_and(may_own) && self.follow.is_none() && !self.wanted.contains(me) {
+        let config = self.config.as_ref();
+        if config.is_some_and(|config| config.has(me)) || self.follow.is_some() || self.wanted.contains(me) {
+            return false;
+        }
+        let is_draining = members.draining.contains(me);
+        let has_waited = self.gone_since.is_some_and(|since| since + LAST_DECISION_TIME <= ctx.base.now);
+        let is_ruled_out = !self.has_complete_replica() || (has_waited && ctx.consensus.can_decide());
+        if !config.is_some_and(|config| is_lost(&config.epoch.primary)) || (is_draining && is_ruled_out) {
             self.data = None;
         }
+        is_draining && self.data.is_some()
     }
 
     /// Emits an event if the replica has changed between absent, syncing and active.
