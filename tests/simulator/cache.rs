@@ -190,3 +190,10 @@ fn a_lone_starter_may_put_a_key_whose_delete_is_purged() {
 fn a_draining_node_awaits_the_last_proposal_of_a_crashed_primary() {
     run(&Options::of_seed(1_798_717_046).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
+
+// Catches: an oracle that judges a write by the owners of an epoch that began after its commit, in the same input.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_write_needs_a_majority_of_the_owners_at_its_commit() {
+    run(&Options::of_seed(1_798_714_399).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}

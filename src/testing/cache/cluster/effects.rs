@@ -154,7 +154,10 @@ impl Cluster {
         let expected_nodes = self.setup.config.expected_nodes;
         let own = version.is_some_and(|version| version.epoch.primary == self.peer(place));
         let status = self.status(place, partition).filter(|status| own && status.serving);
-        let here = status.map(|status| (status.owners.len(), self.slots[place].view.len()));
+        // One input can commit a write, and then begin an epoch with more owners.
+        let slot = &self.slots[place];
+        let owners_before = slot.serves.get(&partition.get()).map_or(usize::MAX, |(_, owners)| *owners);
+        let here = status.map(|status| (status.owners.len().min(owners_before), slot.view.len()));
         Requirement { min_copies, expected_nodes, here }
     }
 
@@ -204,8 +207,8 @@ impl Cluster {
                 return broken("epoch", format!("n{place} serves partition {partition} in no epoch"));
             };
             // A primary that keeps serving may have moved to a new epoch.
-            let before = self.slots[place].serves.insert(number, epoch.clone());
-            if before.as_ref() == Some(epoch) {
+            let before = self.slots[place].serves.insert(number, (epoch.clone(), status.owners.len()));
+            if before.as_ref().is_some_and(|(before, _)| before == epoch) {
                 continue;
             }
             let me = self.peer(place);

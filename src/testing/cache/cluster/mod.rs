@@ -143,8 +143,8 @@ struct Slot {
     settled: bool,
     /// The pending operations, by ticket.
     waiting: BTreeMap<u64, PendingOp>,
-    /// The partitions that this node serves, with their epochs.
-    serves: BTreeMap<u32, Epoch>,
+    /// The partitions that this node serves, with their epochs and numbers of owners. Updated at the end of an input.
+    serves: BTreeMap<u32, (Epoch, usize)>,
     /// The partitions for which this node has seen another primary.
     knows: BTreeSet<u32>,
     /// The largest view of this incarnation.
