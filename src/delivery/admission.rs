@@ -5,6 +5,9 @@
 //! time. The groups that the relay has refused are filed in one *class* for each exhausted budget, so that a retry
 //! costs one attempt for each budget that is still exhausted, however many groups wait for it.
 //!
+//! The groups that had nothing in flight when a link's window first refused them get at least every other turn. So
+//! an occasional broadcast does not wait for a round of all the groups that fill the link.
+//!
 //! A refusal counts as backpressure unless the broadcast only waits for a congestion window or for a routing lookup.
 //!
 //! # Invariants
@@ -19,7 +22,7 @@ use super::message::content_size;
 use super::{OVERHEAD, is_over_limit};
 use crate::node::relay::{Blocker, Limit, NewCast};
 use crate::node::{Mutation, Rules, Settings};
-use crate::types::Group;
+use crate::types::{Group, Peer};
 
 /// The length at which a group's queue refuses broadcasts whose callers do not wait, unless it is [paced](Mode::Paced).
 const MAX_QUEUE_LEN: usize = 1024;
@@ -74,6 +77,8 @@ impl Refusal {
 #[derive(Clone, Debug)]
 pub(crate) struct Entry<T> {
     pub(crate) caller: T,
+    /// The peer whose link's window has refused the last attempt.
+    pub(crate) waited_for: Option<Peer>,
     id: u64,
     /// True until [`Admission::release`], for a [`Mode::Deferred`] broadcast.
     held: bool,
@@ -131,6 +136,8 @@ pub(crate) struct Admission<T> {
     taken: Vec<Group>,
     /// Numbers the entries and the positions in classes.
     next_id: u64,
+    /// True if the last turn went to a class that [`is_idle`].
+    served_idle: bool,
     len: usize,
     bytes: usize,
     budget: Budget,
@@ -139,6 +146,11 @@ pub(crate) struct Admission<T> {
 
 /// The limit that a class waits for, as in [`Refusal::Relay`]. `None` for the groups that wait for no shared limit.
 type ClassKey = Option<Option<Blocker>>;
+
+/// True for a class of groups that had nothing in flight when they began to wait for a link's window.
+fn is_idle(class: &ClassKey) -> bool {
+    matches!(class, Some(Some(Blocker::LinkWindow { idle: true, .. })))
+}
 
 impl<T> GroupQueue<T> {
     /// Returns the key of the class in which this group waits after its last refusal.
@@ -163,6 +175,7 @@ impl<T> Admission<T> {
             classes: BTreeMap::new(),
             taken: Vec::new(),
             next_id: 0,
+            served_idle: false,
             len: 0,
             bytes: 0,
             budget: Budget { bytes: settings.max_unacknowledged, count },
@@ -252,7 +265,8 @@ impl<T> Admission<T> {
         let queue = self.queues.entry(group.clone()).or_insert_with(new);
         queue.bytes += bytes;
         queue.paced |= mode == Mode::Paced;
-        queue.entries.push_back((Entry { caller, id, held: mode == Mode::Deferred, bytes }, broadcast));
+        let entry = Entry { caller, waited_for: None, id, held: mode == Mode::Deferred, bytes };
+        queue.entries.push_back((entry, broadcast));
         if queue.entries.len() == 1 {
             self.file(&group);
         }
@@ -317,8 +331,12 @@ impl<T> Admission<T> {
     /// Takes the next broadcast to attempt. Report the result to [`Admission::done`] or
     /// [`Admission::refused`].
     pub(crate) fn take(&mut self) -> Option<(Entry<T>, NewCast)> {
-        let runnable = self.classes.values().filter(|class| class.runnable);
-        let (&position, group) = runnable.filter_map(|class| class.groups.first_key_value()).min()?;
+        let runnable = self.classes.iter().filter(|(_, class)| class.runnable);
+        let heads = runnable.filter_map(|(key, class)| {
+            let waits_in_line = self.served_idle || !is_idle(key);
+            Some((waits_in_line, class.groups.first_key_value()?))
+        });
+        let (_, (&position, group)) = heads.min()?;
         let group = group.clone();
         self.unfile(&group);
         let queue = self.queues.get_mut(&group)?;
@@ -335,13 +353,17 @@ impl<T> Admission<T> {
     pub(crate) fn done(&mut self, group: &Group) {
         self.taken.retain(|taken| taken != group);
         if let Some(queue) = self.queues.get_mut(group) {
+            self.served_idle = is_idle(&queue.class());
+            if self.served_idle {
+                queue.refusal = None;
+            }
             queue.state = State::Unfiled;
             self.file(group);
         }
     }
 
     /// Puts a refused broadcast back at the front of its group's queue.
-    pub(crate) fn refused(&mut self, entry: Entry<T>, broadcast: NewCast, refusal: Refusal) {
+    pub(crate) fn refused(&mut self, mut entry: Entry<T>, broadcast: NewCast, mut refusal: Refusal) {
         let group = broadcast.group.clone();
         self.taken.retain(|taken| *taken != group);
         let Some(queue) = self.queues.get_mut(&group) else { return };
@@ -351,6 +373,12 @@ impl<T> Admission<T> {
         queue.paced |= !refusal.is_pressure();
         self.len += 1;
         self.bytes += entry.bytes;
+        entry.waited_for = None;
+        if let Refusal::Relay(Some(Blocker::LinkWindow { peer, idle, .. })) = &mut refusal {
+            entry.waited_for = Some(peer.clone());
+            // Every group has nothing in flight once it has waited long enough.
+            *idle &= queue.refusal.is_none() || is_idle(&queue.class());
+        }
         if self.rules.breaks(Mutation::AdmissionOvertakes) {
             queue.entries.push_back((entry, broadcast));
         } else {

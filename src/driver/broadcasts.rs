@@ -23,7 +23,7 @@ use crate::delivery::{Admission, Message, Mode, OwnDelivery, Refusal};
 use crate::error::BroadcastError;
 use crate::node::Settings;
 use crate::node::group_list::is_list;
-use crate::node::relay::{Audience, Begun, Limit, NewCast};
+use crate::node::relay::{Approach, Audience, Begun, Limit, NewCast};
 use crate::runtime::sync::Mutex;
 use crate::types::{BroadcastId, Group};
 
@@ -174,7 +174,7 @@ impl Broadcasts {
         let accepted = if reentry::is_delivering() || self.has_queued(&broadcast.group) {
             self.enqueue(driver, broadcast, Call { caller: Caller::Detached, wait }, Mode::Detached).is_ok()
         } else {
-            match Self::start(driver, broadcast, LocalMode::Detached, false) {
+            match Self::start(driver, broadcast, LocalMode::Detached, Approach::default()) {
                 Err(NotStarted::Refused(broadcast, refusal)) => {
                     wait.record_refusal(&refusal, &driver.stats.waits);
                     let call = Call { caller: Caller::Detached, wait };
@@ -258,7 +258,12 @@ impl Broadcasts {
             && !self.has_queued(group)
             && !driver.deliveries.should_yield_for(driver, group)
         {
-            match Self::start(driver, broadcast, LocalMode::Awaited, look_ahead) {
+            match Self::start(
+                driver,
+                broadcast,
+                LocalMode::Awaited,
+                Approach { look_ahead, waited_for: None },
+            ) {
                 Ok(started) => return Ok(Beginning::Started(started)),
                 Err(NotStarted::Failed(error)) => return Err(error),
                 Err(NotStarted::Refused(refused, refusal)) => {
@@ -299,13 +304,12 @@ impl Broadcasts {
 
 // Starting.
 impl Broadcasts {
-    /// Passes a broadcast to the relay and to the local members. With `look_ahead`, the node looks up the
-    /// destination before it locks the relay.
+    /// Passes a broadcast to the relay and to the local members.
     fn start(
         driver: &Driver,
         mut broadcast: NewCast,
         mode: LocalMode,
-        look_ahead: bool,
+        approach: Approach<'_>,
     ) -> Result<Started, NotStarted> {
         let for_here = !matches!(&broadcast.audience, Audience::Node(peer) if peer != driver.node.me());
         if for_here && !driver.deliveries.accepts_own(&broadcast.group) {
@@ -314,7 +318,7 @@ impl Broadcasts {
         // Only this node delivers to its own members, so the other nodes need not know of the exclusion.
         let is_fence = broadcast.is_fence();
         let local_except = broadcast.except.take_if(|member| member.peer == *driver.node.me() && !is_fence);
-        let attempt = driver.pass_to_relay(&broadcast, look_ahead);
+        let attempt = driver.pass_to_relay(&broadcast, approach);
         let (id, deliver_here) = match attempt.begun {
             Begun::Sent { id, deliver_here } => (id, deliver_here),
             Begun::Busy(mut broadcast) => {
@@ -384,7 +388,9 @@ impl Broadcasts {
         let Some((mut entry, broadcast)) = next.flatten() else { return false };
         let group = broadcast.group.clone();
         let Call { caller, wait } = &mut entry.caller;
-        let result = match driver.contain("broadcast", || Self::attempt(driver, caller, broadcast)) {
+        let approach = Approach { look_ahead: false, waited_for: entry.waited_for.as_ref() };
+        let result = match driver.contain("broadcast", || Self::attempt(driver, caller, broadcast, approach))
+        {
             Some(Ok(started)) => Ok(started),
             Some(Err(NotStarted::Failed(error))) => Err(error),
             None => Err(BroadcastError::Interrupted),
@@ -403,13 +409,18 @@ impl Broadcasts {
     }
 
     /// Tries to start a queued broadcast in the way that its caller asked for. Fails if a waiting caller has gone.
-    fn attempt(driver: &Driver, caller: &Caller, broadcast: NewCast) -> Result<Started, NotStarted> {
+    fn attempt(
+        driver: &Driver,
+        caller: &Caller,
+        broadcast: NewCast,
+        approach: Approach<'_>,
+    ) -> Result<Started, NotStarted> {
         match caller {
             Caller::Waiting(reply) if reply.is_closed() || driver.is_stopped() => {
                 Err(NotStarted::Failed(BroadcastError::Stopped))
             }
-            Caller::Waiting(_) => Self::start(driver, broadcast, LocalMode::Awaited, false),
-            Caller::Detached => Self::start(driver, broadcast, LocalMode::Detached, false),
+            Caller::Waiting(_) => Self::start(driver, broadcast, LocalMode::Awaited, approach),
+            Caller::Detached => Self::start(driver, broadcast, LocalMode::Detached, approach),
             Caller::Local if driver.deliveries.accepts_own(&broadcast.group) => {
                 Self::start_local(driver, broadcast, LocalMode::Detached);
                 Ok(Started { id: BroadcastId::new(driver.node.me().clone(), 0), delivered: Vec::new() })

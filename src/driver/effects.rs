@@ -4,7 +4,7 @@ use super::events::Event;
 use super::member::Member;
 use super::out::Out;
 use super::{Driver, ScopeState, readiness};
-use crate::node::relay::{Attempt, NewCast};
+use crate::node::relay::{Approach, Attempt, NewCast};
 use crate::node::{Action, Actions, Effect, Node, NodeEvent};
 use crate::transport::Cork;
 
@@ -23,12 +23,12 @@ impl Driver {
     }
 
     /// Starts a broadcast and carries out its effects; see [`Node::start_broadcast`].
-    pub(super) fn pass_to_relay(&self, broadcast: &NewCast, look_ahead: bool) -> Attempt {
+    pub(super) fn pass_to_relay(&self, broadcast: &NewCast, approach: Approach<'_>) -> Attempt {
         loop {
             let mut actions = Actions::new();
             let mut out = Out::new(self);
             let cork = Cork::all();
-            let attempt = self.node.start_broadcast(broadcast, look_ahead, &mut out, &mut actions);
+            let attempt = self.node.start_broadcast(broadcast, approach, &mut out, &mut actions);
             let reopened = out.flush();
             drop(cork);
             if !actions.is_empty() {

@@ -100,7 +100,7 @@ pub(super) struct Receipts {
     busy_publishers: AtomicUsize,
     /// The fields of [`LinkMeasurements`], as of the last timer tick.
     longest_round_trip_micros: AtomicU64,
-    highest_link_rate: AtomicU64,
+    receipt_rate: AtomicU64,
 }
 
 impl Receipts {
@@ -175,7 +175,7 @@ impl Receipts {
     pub(super) fn conditions(&self) -> Conditions {
         let links = LinkMeasurements {
             longest_round_trip: Time::from_micros(self.longest_round_trip_micros.load(Ordering::Relaxed)),
-            highest_rate: self.highest_link_rate.load(Ordering::Relaxed),
+            receipt_rate: self.receipt_rate.load(Ordering::Relaxed),
         };
         Conditions { busy_publishers: self.busy_publishers.load(Ordering::Relaxed), links }
     }
@@ -231,7 +231,7 @@ impl Receipts {
     pub(super) fn tick_windows(&self, links: LinkMeasurements) {
         let micros = u64::try_from(links.longest_round_trip.as_micros()).unwrap_or(u64::MAX);
         self.longest_round_trip_micros.store(micros, Ordering::Relaxed);
-        self.highest_link_rate.store(links.highest_rate, Ordering::Relaxed);
+        self.receipt_rate.store(links.receipt_rate, Ordering::Relaxed);
         if self.busy_publishers.load(Ordering::Relaxed) == 0 {
             return;
         }

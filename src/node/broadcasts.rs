@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::message::{Cast, DataMessage, SelectiveProgress};
 use super::outputs::Actions;
 use super::relay::{
-    Arrival, Attempt, DeliveredSet, Destination, Drops, Features, FrameId, LinkMeasurements, NewCast, Places,
-    Reach, Received, Relay, Wire,
+    Approach, Arrival, Attempt, DeliveredSet, Destination, Drops, Features, FrameId, LinkMeasurements,
+    NewCast, Places, Reach, Received, Relay, Wire,
 };
 use super::{Node, Time};
 use crate::types::{Group, NodeId, Peer};
@@ -36,29 +36,25 @@ impl<M: Clone> Node<M> {
 
     /// Starts a broadcast, or returns the cause of its refusal.
     pub(crate) fn try_broadcast(&self, broadcast: &NewCast, wire: &mut impl Wire) -> Attempt {
-        self.begin_broadcast(broadcast, true, wire, |_| {})
+        self.begin_broadcast(broadcast, Approach { look_ahead: true, waited_for: None }, wire, |_| {})
     }
 
     /// Like [`Node::try_broadcast`], and passes the relay to `then` before it is unlocked.
-    ///
-    /// With `look_ahead`, the group's destination is looked up before the relay is locked, which shortens the time
-    /// under the lock. A caller that sends many broadcasts in a row passes `false`, because the relay needs no lookup
-    /// to extend a batch.
-    fn begin_broadcast(
+    pub(crate) fn begin_broadcast(
         &self,
         broadcast: &NewCast,
-        look_ahead: bool,
+        approach: Approach<'_>,
         wire: &mut impl Wire,
         then: impl FnOnce(&mut Relay),
     ) -> Attempt {
         let begin = |known: Option<&Destination<'_>>| {
             self.relay.with(|relay| {
-                let attempt = relay.try_broadcast(broadcast, known, self, wire);
+                let attempt = relay.try_broadcast(broadcast, known, approach.waited_for, self, wire);
                 then(relay);
                 attempt
             })
         };
-        if !look_ahead || broadcast.at_most_once {
+        if !approach.look_ahead || broadcast.at_most_once {
             return begin(None);
         }
         self.with_published(|published| {
@@ -71,11 +67,11 @@ impl<M: Clone> Node<M> {
     pub(crate) fn start_broadcast(
         &self,
         broadcast: &NewCast,
-        look_ahead: bool,
+        approach: Approach<'_>,
         wire: &mut impl Wire,
         actions: &mut Actions,
     ) -> Attempt {
-        self.begin_broadcast(broadcast, look_ahead, wire, |relay| relay.take_actions(actions))
+        self.begin_broadcast(broadcast, approach, wire, |relay| relay.take_actions(actions))
     }
 
     /// Sends the broadcasts that were held for batching. Call it in response to [`Effect::Release`](super::Effect).

@@ -1,8 +1,10 @@
 //! A burst or a frozen node holds up no other group or member for long.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;
 use muster_router::*;
@@ -139,6 +141,90 @@ async fn many_publishers_on_a_slow_link_delay_a_quiet_group_by_less_than_a_secon
         let megabits = (8 * busy_bytes * received.deliveries()) as f64 / 1e6 / start.elapsed().as_secs_f64();
         assert!(megabits > 9.0, "{busy_bytes} bytes: {megabits} Mbit/s");
     }
+}
+
+/// Starts a, b and c on links of 5 ms, with an uplink of 10 Mbit/s on the `slow` one.
+async fn trio_with_uplink(network: &Network, slow: &str) -> Vec<Muster> {
+    let names = ["a", "b", "c"];
+    let mut all = Vec::new();
+    for name in names {
+        let uplink = Throttled::with_megabits(network.node(name), if name == slow { 10 } else { 100 });
+        all.push(Muster::builder("rooms").transport(uplink).start().await.unwrap());
+        for to in names.into_iter().filter(|to| *to != name) {
+            network.delay(name, to, Duration::from_micros(4999)..Duration::from_millis(5));
+        }
+    }
+    settle(&all).await;
+    all
+}
+
+/// Starts one publisher for each of `groups`, which `holder` joins. Each sends 1 kB payloads as fast as it can, and
+/// moves on by `stride` groups after each.
+async fn saturate(origin: &Muster, holder: &Muster, groups: Vec<String>, stride: usize) -> JoinSet<()> {
+    let members = join_all(groups.iter().map(|group| holder.join(group, Counter::default()))).await;
+    let groups = Arc::new(groups);
+    let mut publishers = JoinSet::new();
+    for (mut next, member) in members.into_iter().enumerate() {
+        let mut publisher = origin.publisher();
+        let groups = groups.clone();
+        publishers.spawn(async move {
+            let _member = member.unwrap();
+            while publisher.publish(&groups[next], vec![0; 1000]).await.is_ok() {
+                next = (next + stride) % groups.len();
+            }
+        });
+    }
+    publishers
+}
+
+async fn assert_receipts_within_a_second(origin: &Muster, group: &str, bytes: usize) {
+    for _ in 0..10 {
+        sleep(Duration::from_millis(100)).await;
+        let receipt = timeout(Duration::from_secs(1), origin.broadcast(group, vec![0; bytes])).await;
+        assert!(matches!(receipt, Ok(Ok(_))), "{bytes} bytes: {receipt:?}");
+    }
+}
+
+fn busy_groups(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("busy{number}")).collect()
+}
+
+// Catches: an occasional broadcast that waits for a round of all busy groups
+#[tokio::test(start_paused = true)]
+async fn a_quiet_group_does_not_wait_for_each_of_thousands_of_publishers() {
+    let [a, b] = pair_with_uplink(&Network::new(), 10).await;
+    let _member = b.join("quiet", Counter::default()).await.unwrap();
+    let _publishers = saturate(&a, &b, busy_groups(2000), 0).await;
+    // Their first broadcasts are occasional ones too.
+    sleep(Duration::from_secs(2)).await;
+    assert_receipts_within_a_second(&a, "quiet", 100).await;
+}
+
+// Catches: a broadcast that starves, because it needs the windows of two busy links to be open at once
+#[tokio::test(start_paused = true)]
+async fn a_broadcast_passes_two_busy_links() {
+    let all = trio_with_uplink(&Network::new(), "a").await;
+    let quiet = group_routed_by(&all[0], "a", "quiet");
+    let _on_b = all[1].join(&quiet, Counter::default()).await.unwrap();
+    let _on_c = all[2].join(&quiet, Counter::default()).await.unwrap();
+    let _publishers = saturate(&all[0], &all[2], busy_groups(200), 0).await;
+    for bytes in [100, 8000] {
+        assert_receipts_within_a_second(&all[0], &quiet, bytes).await;
+    }
+}
+
+// Catches: publishers that take their common queue for a pause or for a long path, and keep adding to it
+#[tokio::test(start_paused = true)]
+async fn many_publishers_keep_a_short_queue_behind_a_slow_router() {
+    let all = trio_with_uplink(&Network::new(), "b").await;
+    let routed = |name: &String| group_routed_by(&all[0], "b", &format!("{name}-"));
+    let quiet = routed(&"quiet".to_owned());
+    let _member = all[2].join(&quiet, Counter::default()).await.unwrap();
+    // A publisher that stayed with one group would make it hot, and bypass the router.
+    let _publishers = saturate(&all[0], &all[2], busy_groups(200).iter().map(routed).collect(), 1).await;
+    // A window needs a few round trips to measure the queue.
+    sleep(Duration::from_secs(8)).await;
+    assert_receipts_within_a_second(&all[0], &quiet, 100).await;
 }
 
 // Catches: a window that stays at its minimum, because it takes the slower round trips of a longer path for a queue

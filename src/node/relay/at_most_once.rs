@@ -17,11 +17,12 @@ impl Relay {
     pub(super) fn send_at_most_once(
         &mut self,
         broadcast: &NewCast,
+        waited_for: Option<&Peer>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
         let mut plan = self.plan(broadcast, None, world);
-        self.link_congestion(&broadcast.group, load_of(broadcast), &plan, wire)?;
+        self.link_congestion(&broadcast.group, load_of(broadcast), &plan, waited_for, wire)?;
         if let Some((router, request)) = plan.router() {
             match self.offer(broadcast, &plan, router, FrameKind::Route(request), wire) {
                 Sent::Accepted => plan.frames.clear(),

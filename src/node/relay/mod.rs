@@ -131,7 +131,7 @@ pub(crate) use flow::DISTANCE_FACTOR;
 pub(crate) use flow::{Blocker, Conditions, Credit, Limit, LinkMeasurements, MIN_WINDOW, PublisherWindow};
 pub(super) use origin::Destination;
 pub(crate) use receiver::Arrival;
-pub(crate) use types::{Attempt, Confirmed, Drops, Features, Skipped};
+pub(crate) use types::{Approach, Attempt, Confirmed, Drops, Features, Skipped};
 pub use types::{
     Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,
 };

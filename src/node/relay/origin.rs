@@ -125,6 +125,7 @@ impl Relay {
         &mut self,
         broadcast: &NewCast,
         known: Option<&Destination<'_>>,
+        waited_for: Option<&Peer>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Attempt {
@@ -138,7 +139,7 @@ impl Relay {
         let (begun, blocker) = if remote.is_some_and(|peer| self.link(peer).is_none()) {
             (Begun::NoLink(Box::new(broadcast.clone())), None)
         } else {
-            match self.admit(broadcast, known, world, wire) {
+            match self.admit(broadcast, known, waited_for, world, wire) {
                 Ok(id) => (Begun::Sent { id, deliver_here }, None),
                 Err(blocker) => (Begun::Busy(Box::new(broadcast.clone())), Some(blocker)),
             }
@@ -166,14 +167,15 @@ impl Relay {
         &mut self,
         broadcast: &NewCast,
         known: Option<&Destination<'_>>,
+        waited_for: Option<&Peer>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
         if broadcast.at_most_once {
-            return self.send_at_most_once(broadcast, world, wire);
+            return self.send_at_most_once(broadcast, waited_for, world, wire);
         }
         self.group_congestion(&broadcast.group, wire)?;
-        let id = self.admit_acknowledged(broadcast, known, world, wire)?;
+        let id = self.admit_acknowledged(broadcast, known, waited_for, world, wire)?;
         let weight = Load::one(content_bytes(&broadcast.headers, &broadcast.body)).weight();
         self.streams.handle_sent(&broadcast.group, weight, &self.links, || wire.now());
         self.advance_streams(wire);
@@ -185,6 +187,7 @@ impl Relay {
         &mut self,
         broadcast: &NewCast,
         known: Option<&Destination<'_>>,
+        waited_for: Option<&Peer>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
@@ -213,7 +216,7 @@ impl Relay {
         if !spare && let Some(blocker) = self.blocker(&broadcast.group, load, &plan, deferred) {
             return Err(blocker);
         }
-        self.link_congestion(&broadcast.group, load, &plan, wire)?;
+        self.link_congestion(&broadcast.group, load, &plan, waited_for, wire)?;
         if !spare && let Some(blocker) = self.require_lookup(&broadcast.group, &plan) {
             return Err(blocker);
         }

@@ -18,7 +18,7 @@
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
-use super::flow::{Load, SendWindow};
+use super::flow::{DeliveryRate, Load, SendWindow};
 use super::links::Links;
 use super::origin::Plan;
 use super::{NewCast, Relay, Wire};
@@ -105,6 +105,9 @@ pub(super) struct Streams {
     windows: usize,
     /// The index that the last lookup found. A broadcast looks its group up several times in a row.
     recent: usize,
+    /// The total weight of the broadcasts that have got their receipts, and its recent growth.
+    settled: u64,
+    receipt_rate: DeliveryRate,
 }
 
 impl PartialEq for Streams {
@@ -132,11 +135,17 @@ impl Streams {
             min_window: None,
             windows: 0,
             recent: 0,
+            settled: 0,
+            receipt_rate: DeliveryRate::new(0, Time::ZERO),
         }
     }
 
     pub(super) fn len(&self) -> usize {
         self.groups.0.len()
+    }
+
+    pub(super) fn receipt_rate(&self) -> u64 {
+        self.receipt_rate.get()
     }
 
     /// True if [`Streams::pop_reopened`] has a group.
@@ -278,6 +287,7 @@ impl Streams {
     /// Subtracts completed broadcasts from their group, and removes the group's entry if it is no longer needed.
     pub(super) fn remove(&mut self, group: &Group, Completed { settled, finished, ordered }: Completed) {
         let Some((index, _, stream)) = self.groups.0.get_full_mut(group) else { return };
+        self.settled += settled.weight() as u64;
         stream.in_flight -= settled.weight();
         stream.unfinished -= finished;
         if ordered {
@@ -358,6 +368,7 @@ impl Streams {
                 kept
             });
         }
+        self.receipt_rate.handle_tick(self.settled, self.groups.0.is_empty(), now);
         shrink_table(&mut self.groups.0);
         waiting
     }

@@ -195,6 +195,16 @@ pub struct LocalDelivery {
     pub hop: u64,
 }
 
+/// How a driver attempts a broadcast.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Approach<'a> {
+    /// Looks the group's destination up before the relay is locked, which shortens the time under the lock. Of no use
+    /// for many broadcasts in a row, because the relay needs no lookup to extend a batch.
+    pub(crate) look_ahead: bool,
+    /// The peer whose link's window has refused the previous attempt.
+    pub(crate) waited_for: Option<&'a Peer>,
+}
+
 /// A [`Begun`] with the details that a driver needs to schedule its next step.
 #[derive(Debug)]
 pub(crate) struct Attempt {

@@ -57,8 +57,9 @@ pub(crate) enum Blocker {
     /// The at-most-once window of the link to the router.
     AtMostOnce(Peer),
     /// The congestion window of a link. `quiet` is true if the group has so little in flight that it may exceed that
-    /// window. It is the counterpart of `light`, measured against the smallest window instead of a budget.
-    LinkWindow { peer: Peer, quiet: bool },
+    /// window. It is the counterpart of `light`, measured against the smallest window instead of a budget. `idle` is
+    /// true if the group has nothing in flight.
+    LinkWindow { peer: Peer, quiet: bool, idle: bool },
     /// The congestion window of the group. [`Action::Retry`](crate::node::Action::Retry) follows when it opens.
     GroupWindow,
 }

@@ -21,7 +21,7 @@
 //!
 //! A *pause* is a time without receipts although a span is overdue, as when a holder stops for a moment. During a pause
 //! the window grants an *allowance*: it admits at the recent delivery rate, like the windows of the `congestion`
-//! module. Until the publisher's own rate is measured, its share of the fastest link's rate stands in.
+//! module. Until the publisher's own rate is measured, its share of the node's rate of receipts stands in.
 //!
 //! Invariant: a publisher waits only for its own receipts, so it never waits longer than a flush would.
 
@@ -40,6 +40,15 @@ const MAX_WINDOW_BYTES: usize = 64 << 20;
 const MAX_CREDIT_BYTES: usize = 16 << 10;
 /// The queueing that is allowed, besides a third of the path's own delay.
 const MAX_QUEUEING: Time = Time::from_millis(5);
+/// The most delay beyond the links' lengths that a publisher accepts beside others. Their smallest windows can form a
+/// standing queue, which each would take for its path, and add to.
+const MAX_UNEXPLAINED: Time = Time::from_millis(400);
+/// The number of spans whose times are kept. Each pause delays two.
+const SPAN_TIMES: usize = 8;
+/// The part of a span's usual time beyond this may be a standing queue, which can double without any pause.
+const STEADY_SPAN: Time = Time::from_millis(50);
+/// A span that takes longer has waited in a queue, because by default a holder that pauses is suspect sooner.
+const MAX_PAUSE: Time = Time::from_secs(1);
 /// After this long without a wait, the window measures its path again, which may have become longer.
 const REMEASURE_AFTER: Time = Time::from_secs(1);
 
@@ -63,9 +72,9 @@ impl Conditions {
         share.max(MIN_WINDOW_BYTES)
     }
 
-    /// One publisher's share of the bytes per second that the fastest link has recently delivered.
+    /// One publisher's share of the bytes per second that have recently got their receipts.
     fn share_of_rate(&self) -> u64 {
-        self.links.highest_rate / self.busy_publishers.max(1) as u64
+        self.links.receipt_rate / self.busy_publishers.max(1) as u64
     }
 }
 
@@ -153,13 +162,14 @@ pub(crate) struct PublisherWindow {
     wait: Option<Wait>,
     last_wait_ended: Time,
     renewed_at: Time,
+    /// The first renewal since the publisher was last idle.
+    busy_since: Time,
     /// The shortest time from the opening of a span to its return, among the spans that were waited for.
     fastest: Option<Time>,
     tolerance: Tolerance,
-    /// The time in which a span is due: the shortest in which one has returned since the publisher was idle. Unlike
-    /// `fastest`, it is also measured without a wait, so the first wait can already tell a pause from a normal round
-    /// trip.
-    due_after: Option<Time>,
+    /// The times in which the last spans have returned, latest first. Unlike `fastest`, they are also measured without
+    /// a wait, so the first wait can already tell a pause from a normal round trip.
+    span_times: [Option<Time>; SPAN_TIMES],
     /// The total weight of the spans that have returned.
     delivered: u64,
     rate: DeliveryRate,
@@ -176,9 +186,10 @@ impl PublisherWindow {
             wait: None,
             last_wait_ended: now,
             renewed_at: now,
+            busy_since: now,
             fastest: None,
             tolerance: Tolerance::default(),
-            due_after: None,
+            span_times: [None; SPAN_TIMES],
             delivered: 0,
             rate: DeliveryRate::new(0, now),
         }
@@ -187,6 +198,9 @@ impl PublisherWindow {
     /// Renews a credit that is used up. If it is still used up afterwards, the publisher must wait: call this again
     /// when [`PublisherWindow::handle_receipt`] returns `true`, and at each timer tick.
     pub(crate) fn renew(&mut self, credit: &mut Credit, conditions: Conditions, now: Time) {
+        if now.saturating_sub(self.renewed_at) >= REMEASURE_AFTER {
+            self.busy_since = now;
+        }
         self.open.sent += std::mem::take(&mut credit.spent);
         let window = self.window.max(conditions.smallest_window());
         let mut limit = window / 2;
@@ -228,16 +242,18 @@ impl PublisherWindow {
     }
 
     /// Makes the open span the previous one, and opens a new span after broadcast `after_seq`. Updates the delivery
-    /// rate and `due_after`.
+    /// rate and `span_times`.
     fn open_span(&mut self, after_seq: u64, now: Time) {
         self.delivered += self.previous.sent.weight() as u64;
         self.rate.measure(self.delivered + self.open.delivered(), now);
         let returned = if self.open.has_returned() { &self.open } else { &self.previous };
-        if now.saturating_sub(self.open.opened_at) >= REMEASURE_AFTER {
-            self.due_after = None;
-        } else if returned.sent.count > 0 {
-            let took = now.saturating_sub(returned.opened_at);
-            self.due_after = Some(self.due_after.map_or(took, |shortest| shortest.min(took)));
+        if returned.sent.count > 0 {
+            let took = now.saturating_sub(returned.opened_at.max(self.busy_since));
+            if took > MAX_PAUSE {
+                self.span_times.fill(None);
+            }
+            self.span_times.rotate_right(1);
+            self.span_times[0] = Some(took);
         }
         self.late += self.previous.sent.count.saturating_sub(self.previous.receipts);
         self.previous = self.open;
@@ -249,10 +265,12 @@ impl PublisherWindow {
         if self.wait.is_none() && now.saturating_sub(self.last_wait_ended) >= REMEASURE_AFTER {
             self.fastest = None;
             self.tolerance = Tolerance::default();
-            self.rate.record_queueing(Time::ZERO);
         }
-        // No receipts are expected before the previous span is due, so that time earns no allowance.
-        let due = self.previous.opened_at + self.due_after.unwrap_or_default();
+        // No receipts are expected before the previous span is due, so that time earns no allowance. The usual time
+        // is the shortest, because several spans in a row may meet a pause.
+        let usual = self.span_times.into_iter().flatten().min().unwrap_or_default();
+        let variation = usual.saturating_sub(STEADY_SPAN);
+        let due = self.previous.opened_at + usual + variation;
         let wait = self.wait.get_or_insert(Wait {
             // Count from the previous renewal rather than from now, so that a steady stream has an allowance at once
             // and need not stop.
@@ -294,10 +312,12 @@ impl PublisherWindow {
             is_window_minimal: window <= wait.smallest_window,
             has_competitors: wait.smallest_window < SHARED_BYTES,
         };
-        let limit = self.tolerance.handle_round_trip(trip, now);
+        let mut limit = self.tolerance.handle_round_trip(trip, now);
+        if trip.has_competitors {
+            limit = limit.min(wait.path_delay + wait.path_delay / 3 + MAX_UNEXPLAINED);
+        }
         let queued = delay.saturating_sub(unqueued);
-        self.rate.record_queueing(queued);
-        let allowed = limit - unqueued;
+        let allowed = limit.saturating_sub(unqueued);
         let next = if queued < allowed / 4 {
             2 * window
         } else {
@@ -317,7 +337,7 @@ mod tests {
     /// Publishes as fast as the window allows for ten round trips, and returns the broadcasts of the last one. Those
     /// that `is_slow` selects get no receipt.
     fn last_round(longest_round_trip: Time, is_slow: impl Fn(u64) -> bool) -> usize {
-        let links = LinkMeasurements { longest_round_trip, highest_rate: 0 };
+        let links = LinkMeasurements { longest_round_trip, receipt_rate: 0 };
         let conditions = Conditions { busy_publishers: 1000, links };
         let mut window = PublisherWindow::new(0, Time::ZERO);
         let mut credit = Credit::initial();

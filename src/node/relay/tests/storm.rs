@@ -299,7 +299,7 @@ impl Storm {
             .collect();
         let world = self.world(n);
         // The ticket was registered above, because this step may already issue the receipt.
-        match self.step(n, |relay, out| relay.try_broadcast(&cast, None, &world, out).begun) {
+        match self.step(n, |relay, out| relay.try_broadcast(&cast, None, None, &world, out).begun) {
             Some(Begun::Sent { id, deliver_here }) => {
                 assert!(deliver_here);
                 self.begun += 1;

@@ -6,7 +6,7 @@ use super::*;
 use crate::delivery::{self, Refusal};
 use crate::node::group_list;
 use crate::node::message::SelectiveProgress;
-use crate::node::relay::Features;
+use crate::node::relay::{Approach, Features};
 
 /// Returns the headers of the run's broadcast number `index`. Every fifth broadcast has one header.
 pub(super) fn headers_of(index: u64) -> Vec<(String, Bytes)> {
@@ -177,13 +177,20 @@ impl Cluster {
     }
 
     /// Starts a broadcast and records it in the oracle, unless the relay or the local delivery queue refuses it.
-    pub(super) fn attempt(&mut self, place: usize, call: Call) -> Result<Outcome, Violation> {
+    pub(super) fn attempt(
+        &mut self,
+        place: usize,
+        call: Call,
+        waited_for: Option<&Peer>,
+    ) -> Result<Outcome, Violation> {
         let (request, mut new) = self.request(place, call);
         if !self.slots[place].queues.accepts_own(&request.group) {
             return Ok(Outcome::Refused(Box::new(request), Refusal::FanOut));
         }
+        let approach = Approach { look_ahead: true, waited_for };
         let mut attempt = None;
-        let sent = self.act(place, |node, wire| attempt = Some(node.try_broadcast(&request, wire)));
+        let sent = self
+            .act(place, |node, wire| attempt = Some(node.begin_broadcast(&request, approach, wire, |_| {})));
         let (id, deliver_here) = match attempt.map(|attempt| (attempt.begun, attempt.blocker)) {
             Some((Begun::Sent { id, deliver_here }, _)) => (id, deliver_here),
             refused => {

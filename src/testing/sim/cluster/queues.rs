@@ -211,7 +211,7 @@ impl Cluster {
         let waiting = if self.slots[place].queues.admission.contains(&self.groups[call.group]) {
             self.request(place, call).0
         } else {
-            match self.attempt_in_order(place, call)? {
+            match self.attempt_in_order(place, call, None)? {
                 Outcome::Started(cast) => return Ok(Some(cast)),
                 Outcome::Refused(cast, _) if self.deferring => *cast,
                 Outcome::Refused(..) | Outcome::Failed => return Ok(None),
@@ -224,8 +224,13 @@ impl Cluster {
     }
 
     /// Tries to start a broadcast, and checks that a group's broadcasts start in the order of their calls.
-    fn attempt_in_order(&mut self, place: usize, call: Call) -> Result<Outcome, Violation> {
-        let outcome = self.attempt(place, call)?;
+    fn attempt_in_order(
+        &mut self,
+        place: usize,
+        call: Call,
+        waited_for: Option<&Peer>,
+    ) -> Result<Outcome, Violation> {
+        let outcome = self.attempt(place, call, waited_for)?;
         if matches!(outcome, Outcome::Started(_)) {
             let previous = self.slots[place].queues.started.insert(call.group, call.number);
             if previous > Some(call.number) {
@@ -256,7 +261,7 @@ impl Cluster {
         }
         if let Some((entry, cast)) = self.slots[place].queues.admission.take() {
             // The request is built anew, because its payload is its index in the oracle.
-            let outcome = self.attempt_in_order(place, entry.caller)?;
+            let outcome = self.attempt_in_order(place, entry.caller, entry.waited_for.as_ref())?;
             let admission = &mut self.slots[place].queues.admission;
             match outcome {
                 Outcome::Refused(_, refusal) => admission.refused(entry, cast, refusal),

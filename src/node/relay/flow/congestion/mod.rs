@@ -36,7 +36,7 @@ use crate::node::relay::link::Link;
 use crate::node::relay::origin::Plan;
 use crate::node::relay::{Relay, Wire};
 use crate::node::rules::Mutation;
-use crate::types::Group;
+use crate::types::{Group, Peer};
 
 /// The smallest window of a server, in bytes.
 pub(crate) const MIN_WINDOW: usize = 16 << 10;
@@ -51,7 +51,7 @@ const MIN_RATE_PERIOD: Time = Time::from_millis(100);
 
 /// The bytes per second that a path has recently delivered.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct DeliveryRate {
+pub(crate) struct DeliveryRate {
     /// The last two measurements. The latest may include a part of a pause.
     rates: [u64; 2],
     /// The start of the current measurement, and the total of the bytes delivered then.
@@ -63,11 +63,11 @@ pub(super) struct DeliveryRate {
 
 impl DeliveryRate {
     /// `rate` stands in until the first measurements.
-    pub(super) fn new(rate: u64, now: Time) -> Self {
+    pub(crate) fn new(rate: u64, now: Time) -> Self {
         Self { rates: [rate; 2], since: now, delivered_then: 0, queueing: [Time::ZERO; 4] }
     }
 
-    fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.rates[0].max(self.rates[1])
     }
 
@@ -87,7 +87,7 @@ impl DeliveryRate {
     }
 
     /// Records by how much a round trip has exceeded the fastest one.
-    pub(super) fn record_queueing(&mut self, queued: Time) {
+    fn record_queueing(&mut self, queued: Time) {
         self.queueing.rotate_right(1);
         self.queueing[0] = queued;
     }
@@ -104,9 +104,10 @@ impl DeliveryRate {
         }
     }
 
-    /// Starts the current measurement again if it is empty. Call it while nothing is in flight.
-    fn skip_idle_time(&mut self, delivered: u64, now: Time) {
-        if delivered <= self.delivered_then {
+    /// Like [`DeliveryRate::measure`], and starts an empty measurement again if the path `is_idle`.
+    pub(crate) fn handle_tick(&mut self, delivered: u64, is_idle: bool, now: Time) {
+        self.measure(delivered, now);
+        if is_idle && delivered <= self.delivered_then {
             self.since = now;
         }
     }
@@ -255,10 +256,7 @@ impl SendWindow {
     /// Runs the timer, and returns `true` if the window has been in use since the last call. An unused one measures
     /// its path again, which may have become longer.
     pub(crate) fn handle_tick(&mut self, now: Time) -> bool {
-        self.rate.measure(self.done, now);
-        if self.done == self.sent {
-            self.rate.skip_idle_time(self.done, now);
-        }
+        self.rate.handle_tick(self.done, self.done == self.sent, now);
         if !self.used && self.timed.is_none() {
             self.fastest = None;
             self.tolerance = Tolerance::default();
@@ -377,8 +375,8 @@ impl LinkWindow {
 pub(crate) struct LinkMeasurements {
     /// The longest round trip of any link, without queueing delay.
     pub(crate) longest_round_trip: Time,
-    /// The most bytes per second that any link has recently delivered.
-    pub(crate) highest_rate: u64,
+    /// The bytes per second that have recently got their receipts. A first hop can be much faster than that.
+    pub(crate) receipt_rate: u64,
 }
 
 impl Relay {
@@ -397,10 +395,10 @@ impl Relay {
     }
 
     pub(in crate::node) fn link_measurements(&self) -> LinkMeasurements {
-        let windows = || self.links.iter().filter_map(|link| link.window.as_ref());
+        let windows = self.links.iter().filter_map(|link| link.window.as_ref());
         LinkMeasurements {
-            longest_round_trip: windows().filter_map(|window| window.fastest).max().unwrap_or_default(),
-            highest_rate: windows().map(LinkWindow::rate).max().unwrap_or_default(),
+            longest_round_trip: windows.filter_map(|window| window.fastest).max().unwrap_or_default(),
+            receipt_rate: self.streams.receipt_rate(),
         }
     }
 
@@ -430,19 +428,26 @@ impl Relay {
 
     /// Refuses a broadcast of size `load` while the window of one of its first hops is full. A suspect link has
     /// only its budget.
+    ///
+    /// The broadcast passes the windows one after another, and resumes at the one that it has `waited_for`. The windows
+    /// of two busy links may never be open at the same time.
     pub(in crate::node::relay) fn link_congestion(
         &self,
         group: &Group,
         load: Load,
         plan: &Plan,
+        waited_for: Option<&Peer>,
         wire: &impl Wire,
     ) -> Result<(), Blocker> {
-        let links = plan.frames.iter().filter_map(|(peer, _)| self.link(peer)).filter(|link| !link.suspect);
+        let peers = plan.frames.iter().map(|(peer, _)| peer);
+        let passed = waited_for.and_then(|last| peers.clone().position(|peer| peer == last)).unwrap_or(0);
+        let links = peers.skip(passed).filter_map(|peer| self.link(peer)).filter(|link| !link.suspect);
         for (link, window) in links.filter_map(|link| Some((link, link.window.as_ref()?))) {
             if window.is_full(false, || wire.now()) {
-                let quiet = self.streams.in_flight(group) + load.weight() <= window.window.min / 4;
+                let in_flight = self.streams.in_flight(group);
+                let quiet = in_flight + load.weight() <= window.window.min / 4;
                 if window.is_full(quiet, || wire.now()) {
-                    return Err(Blocker::LinkWindow { peer: link.peer.clone(), quiet });
+                    return Err(Blocker::LinkWindow { peer: link.peer.clone(), quiet, idle: in_flight == 0 });
                 }
             }
         }
