@@ -261,6 +261,7 @@
 // * A replica is *complete* (`whole`) if it has every write of its history up to its last one, although it may lag. It
 //   is *active* if its node is also an owner.
 // * A *plain* cache is one that is not `Strong`. Both sides of a split may write to it, and a *merge* reconciles them.
+// * A *stride* is a jump of the epoch counter, by which the majority outranks the other side of a split.
 // * A *set* is a table with one record per key, and a *bag* one with several.
 // * A *load* computes a missing record in `get_or_load`, and stores it with a `Fill`. That record is *loaded*.
 // * An operation's *origin* is the node on which it was called. Its *ticket* identifies it to the caller, and stays the

@@ -41,9 +41,9 @@ pub(crate) enum Mode {
     /// Like `Detached`, after a refusal that is not backpressure. The group's queue may then grow to the size of one
     /// destination's budget: the congestion windows pace a burst, and must not refuse one that the budgets allow.
     Paced,
-    /// The caller is a subscriber. The broadcast is held until [`Admission::release`]. Refused if the queue
+    /// The caller is a subscriber. The broadcast is postponed until [`Admission::release`]. Refused if the queue
     /// is full.
-    Deferred,
+    Postponed,
 }
 
 /// The reason why a broadcast could not start.
@@ -80,8 +80,8 @@ pub(crate) struct Entry<T> {
     /// The peer whose link's window has refused the last attempt.
     pub(crate) waited_for: Option<Peer>,
     id: u64,
-    /// True until [`Admission::release`], for a [`Mode::Deferred`] broadcast.
-    held: bool,
+    /// True until [`Admission::release`], for a [`Mode::Postponed`] broadcast.
+    postponed: bool,
     /// The bytes counted against the memory limits.
     bytes: usize,
 }
@@ -106,7 +106,7 @@ enum State {
     Filed(u64),
     /// The entry with this id is being attempted, from this position. `retry` is true if capacity was freed meanwhile.
     Taken { id: u64, position: u64, retry: bool },
-    /// In no class: the first entry is held, or waits for [`Admission::retry_group`].
+    /// In no class: the first entry is postponed, or waits for [`Admission::retry_group`].
     Unfiled,
 }
 
@@ -243,7 +243,7 @@ impl<T> Admission<T> {
                 let has_backpressure = last_refusal.is_some_and(Refusal::is_pressure);
                 has_backpressure || (full && (!paced || self.exceeds_budget(queue)))
             }
-            Mode::Deferred => full,
+            Mode::Postponed => full,
         };
         if refused {
             return Err(Box::new((broadcast, caller)));
@@ -265,7 +265,7 @@ impl<T> Admission<T> {
         let queue = self.queues.entry(group.clone()).or_insert_with(new);
         queue.bytes += bytes;
         queue.paced |= mode == Mode::Paced;
-        let entry = Entry { caller, waited_for: None, id, held: mode == Mode::Deferred, bytes };
+        let entry = Entry { caller, waited_for: None, id, postponed: mode == Mode::Postponed, bytes };
         queue.entries.push_back((entry, broadcast));
         if queue.entries.len() == 1 {
             self.file(&group);
@@ -273,11 +273,11 @@ impl<T> Admission<T> {
         Ok(id)
     }
 
-    /// Lets a [`Mode::Deferred`] broadcast start.
+    /// Lets a [`Mode::Postponed`] broadcast start.
     pub(crate) fn release(&mut self, group: &Group, id: u64) {
         let Some(queue) = self.queues.get_mut(group) else { return };
         if let Some((entry, _)) = queue.index_of(id).and_then(|index| queue.entries.get_mut(index)) {
-            entry.held = false;
+            entry.postponed = false;
             self.file(group);
         }
     }
@@ -384,8 +384,8 @@ impl<T> Admission<T> {
         } else {
             queue.entries.push_front((entry, broadcast));
         }
-        // A full link window refuses the whole class, so the group keeps its turn. At the back, it could be the one that
-        // is refused in every round. Another limit may admit the next group, whose broadcast may be smaller.
+        // A full link window refuses the whole class, so the group keeps its turn. At the back, it could be the one
+        // that is refused in every round. Another limit may admit the next group, whose broadcast may be smaller.
         let keeps_turn = refusal.limit() == Some(Limit::LinkWindow);
         queue.refusal = Some(refusal);
         let key = queue.class();
@@ -412,7 +412,7 @@ impl<T> Admission<T> {
             || is_over_limit(self.bytes, bytes.saturating_mul(DETACHED_BUDGETS), queue.is_some())
     }
 
-    /// Puts an unfiled group at the back of its class if its first entry is not held. Removes its queue if that is
+    /// Puts an unfiled group at the back of its class if its first entry is not postponed. Removes its queue if that is
     /// empty.
     fn file(&mut self, group: &Group) {
         self.file_at(group, self.next_id);
@@ -426,7 +426,7 @@ impl<T> Admission<T> {
         };
         match queue.entries.front() {
             None => drop(self.queues.remove(group)),
-            Some((entry, _)) if entry.held => {}
+            Some((entry, _)) if entry.postponed => {}
             Some(_) => {
                 let new = || Class { groups: BTreeMap::new(), runnable: true };
                 let class = self.classes.entry(queue.class()).or_insert_with(new);

@@ -17,6 +17,7 @@
 //! * A *turn* is the limited amount of queued work that one group gets before the other groups are served.
 //! * To *complete* a received broadcast lets the node acknowledge it. An *own* broadcast is one that this node has
 //!   made.
+//! * A *burst buffer* keeps the messages behind a full mailbox until its reader is scheduled.
 //! * A gap is *known* if members have missed broadcasts, and *possible* if they may have. A *sweep* queues one gap for
 //!   all groups.
 //! * An origin keeps a *record* of the broadcasts that a peer may lack, and sends it as a *report* when they reconnect.

@@ -236,10 +236,10 @@ fn a_retry_during_an_attempt_is_not_lost() {
 fn deferred_broadcasts_are_held_and_bounded_in_bytes() {
     let (mut queue, payload) = (queued(&[]), cast("g", 1 << 20));
     let ids: Vec<u64> =
-        (0..).map_while(|caller| queue.push(payload.clone(), caller, Mode::Deferred).ok()).collect();
+        (0..).map_while(|caller| queue.push(payload.clone(), caller, Mode::Postponed).ok()).collect();
     assert_eq!(ids.len(), 64);
     let other =
-        queue.push(cast("h", 1 << 20), 99, Mode::Deferred).expect("a group without a backlog has a reserve");
+        queue.push(cast("h", 1 << 20), 99, Mode::Postponed).expect("a group without a backlog has a reserve");
     queue.release(&payload.group, ids[1]);
     assert_eq!(attempt_all(&mut queue, 9), [0; 0], "the first one is still held");
     queue.release(&"h".into(), other);

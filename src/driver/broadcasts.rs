@@ -3,7 +3,7 @@
 //! A broadcast starts on the calling thread if it can. Otherwise it waits in the [`Admission`] queue, and the
 //! delivery task starts it. The task does that, not the caller, so a future that is no longer polled delays nothing.
 //!
-//! A broadcast that a subscriber makes during a delivery is *held* in the queue until that delivery ends, so that
+//! A broadcast that a subscriber makes during a delivery is *postponed* in the queue until that delivery ends, so that
 //! deliveries never recurse.
 
 use std::future::poll_fn;
@@ -280,7 +280,8 @@ impl Broadcasts {
         Ok(Beginning::Queued(Queued { driver: driver.clone(), group, id, started }))
     }
 
-    /// Adds a broadcast to the admission queue and returns its id. During a delivery it is held, whatever `mode` is.
+    /// Adds a broadcast to the admission queue and returns its id. During a delivery it is postponed, whatever `mode`
+    /// is.
     fn enqueue(
         &self,
         driver: &Arc<Driver>,
@@ -288,15 +289,15 @@ impl Broadcasts {
         call: Call,
         mode: Mode,
     ) -> Result<u64, BroadcastError> {
-        let mode = if reentry::is_delivering() { Mode::Deferred } else { mode };
+        let mode = if reentry::is_delivering() { Mode::Postponed } else { mode };
         let group = broadcast.group.clone();
         let pushed = self.with_admission(|queue| queue.push(broadcast, call, mode));
         let Ok(id) = pushed.ok_or(BroadcastError::Stopped)? else {
             driver.stats.waits.count(Limit::AdmissionQueue);
             return Err(BroadcastError::Busy);
         };
-        if mode == Mode::Deferred {
-            reentry::defer(driver, group, id);
+        if mode == Mode::Postponed {
+            reentry::postpone(driver, group, id);
         }
         Ok(id)
     }
@@ -366,8 +367,8 @@ impl Broadcasts {
         }
     }
 
-    /// Ends the hold on the queued broadcast `id`, which a subscriber made during a delivery. If `start` is set, also
-    /// attempts the next queued broadcast on this thread.
+    /// Ends the postponement of the queued broadcast `id`, which a subscriber made during a delivery. If `start` is
+    /// set, also attempts the next queued broadcast on this thread.
     pub(super) fn release(&self, driver: &Driver, group: &Group, id: u64, start: bool) {
         self.attempt_next(driver, |queue| {
             queue.release(group, id);

@@ -158,7 +158,7 @@ impl Recipients for DeliveryContext<'_> {
         self.flush();
         // After each message, because the subscribers may answer a burst with more broadcasts than the admission queue
         // holds.
-        let caused = reentry::release_deferred();
+        let caused = reentry::release_postponed();
         if caused > 0 {
             self.clock = None;
         }

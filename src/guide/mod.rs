@@ -90,6 +90,7 @@ pub mod history {
 pub mod internals {
     //! [`delivery/admission.rs`]: ../../../src/muster_router/delivery/admission.rs.html
     //! [`delivery/fanout.rs`]: ../../../src/muster_router/delivery/fanout.rs.html
+    //! [`delivery/inline.rs`]: ../../../src/muster_router/delivery/inline.rs.html
     //! [`delivery/mod.rs`]: ../../../src/muster_router/delivery/mod.rs.html
     //! [`driver/broadcasts.rs`]: ../../../src/muster_router/driver/broadcasts.rs.html
     //! [`driver/fanout/mod.rs`]: ../../../src/muster_router/driver/fanout/mod.rs.html

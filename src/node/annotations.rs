@@ -1,8 +1,8 @@
 //! The exclusions and headers of the single broadcasts in a batch. An *exclusion* names a member that must not get the
 //! broadcast.
 //!
-//! Release 0.1.0 batches only broadcasts that have neither, and its message has no field for them. An *annotated*
-//! batch therefore has one header with an empty name, whose value is a table. Such a batch goes only to peers with
+//! Release 0.1.0 batches only broadcasts that have neither, and its message has no field for them. A batch that has
+//! some therefore has one header with an empty name, whose value is a table. Such a batch goes only to peers with
 //! the `annotated-batches` capability.
 //!
 //! The table has an entry for each broadcast with an exclusion or headers, in ascending order: its index as one

@@ -1,6 +1,6 @@
 //! Postpones the socket writes that a thread causes, as `TCP_CORK` does.
 //!
-//! The router sends frames under its locks, and a system call there would hold up every other thread. Postponing also
+//! The scope sends frames under its locks, and a system call there would hold up every other thread. Postponing also
 //! lets the frames that one input causes go out in one write per connection.
 
 use std::cell::{Cell, RefCell};

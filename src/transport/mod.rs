@@ -1,7 +1,7 @@
-//! The interface between the router and the network, and its built-in implementations.
+//! The interface between the scope and the network, and its built-in implementations.
 //!
-//! The router decides which peers must receive a message; a [`Transport`] carries the [`Frame`]s to them and reports
-//! peers and incoming frames through an [`Inbound`] handle. Each node of a scope runs its own router and transport.
+//! The scope decides which peers must receive a message; a [`Transport`] carries the [`Frame`]s to them and reports
+//! peers and incoming frames through an [`Inbound`] handle. Each node runs its own instance of both.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -14,7 +14,7 @@
 // Terms, beside those in the glossary of `guide/internals.md` and in `link`:
 //
 // * The *link layer* is `link::Links`, which `driver` runs. Its *effects* are the actions that it asks of the driver,
-//   such as announcing a peer or delivering a frame. A *report* is a call from the driver to the router, through
+//   such as announcing a peer or delivering a frame. A *report* is a call from the driver to the scope, through
 //   `Inbound`.
 // * A *link* is a session. A connection is *live* while it carries one, and its peer is then *linked*.
 // * A connection's *reader* is the task that receives its packets, and its *writer* takes its output.
@@ -183,7 +183,7 @@ pub enum TransportError {
 /// # Panics in an implementation
 ///
 /// With `panic = "unwind"`, a panic in `try_send`, `send` or `shutdown` is caught, logged and counted in
-/// [`Counters::panics`](crate::Counters). The router treats the frame as not accepted and sends it again, so
+/// [`Counters::panics`](crate::Counters). The scope treats the frame as not accepted and sends it again, so
 /// an implementation must not panic after it has accepted a frame.
 ///
 /// # Reasons for the contract
@@ -195,7 +195,7 @@ pub enum TransportError {
 /// | Both ends report a peer as down before either reports it as up again. No frame of the old session arrives afterwards. | Both ends must reset their state about each other together. |
 /// | A restarted node is a new peer with a higher incarnation. The old peer goes down first. | State from a dead process must not apply to its successor. |
 /// | A short connection break loses no frame and takes no peer down. | Each view change causes flooding. |
-/// | A full queue returns `Busy` with the frame. | Memory stays bounded, and the router can use another path. |
+/// | A full queue returns `Busy` with the frame. | Memory stays bounded, and the scope can use another path. |
 /// | `send` and `try_send` do not call back into the scope. Reports about one peer are not concurrent. | The caller may hold a lock that a report needs. |
 /// | Discovery settles once, after all known nodes have been tried. | A node that is certainly alone can serve at once. |
 /// | Nothing is reported after `shutdown`. A later start has a new incarnation. | A scope can be stopped and started again. |
@@ -328,7 +328,7 @@ forward!(impl<T: Transport + ?Sized> Transport for Arc<T>);
 // Not for every `Box<T>`: that would conflict with an application's own `impl Transport for Box<Local>`.
 forward!(impl Transport for Box<dyn Transport>);
 
-/// The callbacks through which a transport reports to the router.
+/// The callbacks through which a transport reports to the scope.
 ///
 /// No callback waits. A callback may call [`Transport::try_send`], so the transport must not hold a lock that
 /// `try_send` needs while it reports.
@@ -336,7 +336,7 @@ pub trait Receiver: Send + Sync + 'static {
     /// Reports that a session with `peer` has begun. Returns before either end transmits a frame in it.
     ///
     /// A `peer` with the local node's own name and a later incarnation means that the local node has been
-    /// superseded; the router then stops participating.
+    /// superseded; the scope then stops participating.
     fn peer_up(&self, peer: Peer);
     /// Reports that the connection to `peer` broke or stopped responding. The session continues, and frames
     /// for the peer stay queued.
@@ -398,7 +398,7 @@ pub struct Terms {
     pub protocol: u16,
 }
 
-/// The handle through which a transport reports to the router.
+/// The handle through which a transport reports to the scope.
 ///
 /// It holds a weak reference, so a transport never keeps its scope alive. Reports made after the scope has
 /// been dropped are ignored.

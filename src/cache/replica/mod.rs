@@ -19,8 +19,7 @@
 //!   to accept nothing older. A *nomination* lets a node inquire although it is not first in line. A primary hands the
 //!   partition over to its *successor*.
 //! * A primary is *contested* while another node may be continuing its partition. A *witness* adopts a config only to
-//!   show that the primary reaches it. A *stride* is a jump of the epoch counter, by which the majority outranks the
-//!   other side of a split.
+//!   show that the primary reaches it.
 //! * Of `n` owners, a *majority* is `n / 2 + 1` and a *quorum* is `n - majority + 1`: 1 of 2, 2 of 3, 2 of 4, 3 of 5.
 //!   Every quorum intersects every majority. Two quorums need not intersect. Only complete replicas count in either.
 //!
@@ -44,7 +43,7 @@
 //!
 //! # When may a replica take over?
 //! A node begins a new epoch as primary when all of these hold:
-//! 1. **It is the candidate.** Membership is settled, and the node comes first among those owners of its
+//! 1. **It is the candidate.** All participants are known, and the node comes first among those owners of its
 //!    newest config that are still in the view; or no owner is in the view and it is the ring's first owner;
 //!    or it was nominated. A primary counts as gone only when it leaves the view; replicas run no failure
 //!    detector of their own.

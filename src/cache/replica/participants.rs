@@ -20,7 +20,7 @@ pub(crate) struct Participants {
     pub(crate) draining: BTreeSet<Peer>,
     /// The participants' zones. Empty while a participant's release would place replicas without them.
     pub(crate) zones: Zones,
-    /// True if membership is settled: the view is stable, and every node in it has announced whether it
+    /// True if all participants are known: the view is stable, and every node in it has announced whether it
     /// participates.
     pub(crate) complete: bool,
     /// True if every participant has reported the same participants.

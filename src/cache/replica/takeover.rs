@@ -254,7 +254,7 @@ impl Replica {
     /// Returns true if this node is nominated, is the first owner in the view, or is the ring's first owner
     /// while no owner is in the view.
     ///
-    /// Always false while membership is unsettled: the inquiry could not finish, and the node's promise to
+    /// Always false until all participants are known: the inquiry could not finish, and the node's promise to
     /// itself would only prevent it from following another primary.
     fn is_candidate(&self, ctx: Context<'_>) -> bool {
         let live = &ctx.members.live;
@@ -492,7 +492,7 @@ impl Replica {
 
     // ---- the decision
 
-    /// Concludes the inquiry once membership is settled and every member has promised.
+    /// Concludes the inquiry once all participants are known and every member has promised.
     fn decide(&mut self, ctx: Context<'_>) {
         let Some(inquiry) = &self.inquiry else { return };
         let all = ctx.members.live.iter().all(|peer| inquiry.answers.contains_key(peer));

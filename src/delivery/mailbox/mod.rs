@@ -6,7 +6,7 @@
 //! 1. It yields to the other tasks until it has done so [`YIELDS`] times since it woke the reader.
 //! 2. If the reader runs on the runtime's only thread, it has had its turn by then, and is slow.
 //! 3. On another thread it may just have lost its processor, which no yield shows. The group goes on, and further
-//!    messages wait in the mailbox's *burst buffer*. The reader is slow if the buffer lasts for [`BURST_TIME`].
+//!    messages wait in the mailbox's burst buffer. The reader is slow if the buffer lasts for [`BURST_TIME`].
 //!
 //! The overflow policy applies to a slow reader, and to its burst buffer, until the reader next waits on an empty
 //! mailbox.

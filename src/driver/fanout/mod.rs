@@ -5,8 +5,6 @@
 //! broadcasts. Beyond that budget, a batch of several groups gets the work that queueing it would cost.
 //!
 //! The queue's lock comes before the node's locks. No member is called under it.
-//!
-//! A *burst buffer* keeps the messages behind a full mailbox until its reader is scheduled.
 
 use std::ops::Range;
 use std::sync::Arc;

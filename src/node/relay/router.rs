@@ -5,8 +5,8 @@
 //! the target's capabilities is queued instead, which also keeps the order for an origin of an older release. The
 //! origin's budgets bound that queue, and the router enforces the same limit itself.
 //!
-//! The response to a lone request also acknowledges it, which saves a frame. The origin's next frame, or the next timer
-//! tick, ends that wait.
+//! To save a frame, the router delays the acknowledgement of a single small broadcast until its response, the origin's
+//! next frame or the next timer tick.
 //!
 //! An origin with the `selective-acks` capability also gets interim results: when some groups of a batch are complete
 //! before the others, and when a holder is slow. For a hot group, whose origin sends directly to a cached list of the

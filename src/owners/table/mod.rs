@@ -15,8 +15,8 @@
 //! These add to the terms in `owners/mod.rs`.
 //!
 //! - A *rival* is another node with a later grant.
-//! - A node is *cut off* while it lacks the majority or its lease, or is excluded from the service. It is *eligible*
-//!   while it may make and support claims.
+//! - A node is *cut off* while it lacks the majority or its lease, has other options than the cluster, or is
+//!   superseded. It is *eligible* while it may make and support claims.
 //!
 //! # Invariants
 //! * A member that is claiming or owning does not answer "free". Two nodes that ask each other never both succeed.

@@ -16,7 +16,7 @@ use crate::transport::cork::{self, Cork};
 use crate::transport::link::{Arrived, DownReason, Effect, Links, Packet, Time};
 
 impl LinkDriver {
-    /// Feeds input to the link layer, and leaves the effects to the driver's task. Never calls the router.
+    /// Feeds input to the link layer, and leaves the effects to the driver's task. Never calls the scope.
     pub(crate) fn feed<T>(&self, apply: impl FnOnce(&mut Links, Time) -> T) -> T {
         let mut state = self.state.write();
         let result = apply(&mut state.links, self.now());
@@ -25,9 +25,9 @@ impl LinkDriver {
     }
 
     /// Handles the packets that have arrived on a connection, and waits until their effects have run. This applies
-    /// backpressure from the router to a reader. `frames` is an empty buffer.
+    /// backpressure from the scope to a reader. `frames` is an empty buffer.
     ///
-    /// Must not be called from `send` or `try_send`, because the effects would re-enter the router.
+    /// Must not be called from `send` or `try_send`, because the effects would re-enter the scope.
     pub(crate) async fn receive(
         &self,
         handle: &Arc<RawHandle>,
@@ -88,7 +88,7 @@ impl LinkDriver {
         None
     }
 
-    /// Passes `frames` to the router, and schedules their acknowledgement. Decrements `State::readers`, which the
+    /// Passes `frames` to the scope, and schedules their acknowledgement. Decrements `State::readers`, which the
     /// caller has incremented. Returns `true` if an effect or a task is waiting for the readers to finish.
     #[inline]
     fn report(&self, handle: &Arc<RawHandle>, arrived: &Arrived, frames: &mut Vec<Frame>) -> bool {
@@ -185,7 +185,7 @@ impl LinkDriver {
         }
     }
 
-    /// Carries out one effect: tells the router or the waiting senders, and queues an event for the driver's task if
+    /// Carries out one effect: tells the scope or the waiting senders, and queues an event for the driver's task if
     /// the effect concerns discovery or the start.
     fn effect(&self, effect: Effect) {
         let inbound = &self.inbound;
@@ -233,7 +233,7 @@ impl LinkDriver {
     }
 }
 
-/// Dropped only if an effect panics. It is then unknown which effects reached the router, so the transport
+/// Dropped only if an effect panics. It is then unknown which effects reached the scope, so the transport
 /// cannot continue.
 struct PanicGuard<'a> {
     driver: &'a LinkDriver,

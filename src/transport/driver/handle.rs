@@ -4,8 +4,8 @@
 //! writer task. The tasks end by a shared deadline, which is set when the connection starts to close and can only
 //! move earlier.
 //!
-//! Nothing is written while the link layer has effects pending, such as telling the router of a new session.
-//! Otherwise a peer could hear of a session before the local router has.
+//! Nothing is written while the link layer has effects pending, such as telling the scope of a new session.
+//! Otherwise a peer could hear of a session before the local scope has.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -201,7 +201,7 @@ impl LinkDriver {
         Some(handle)
     }
 
-    /// Removes a connection that has ended. Never calls the router, so it is safe in a destructor.
+    /// Removes a connection that has ended. Never calls the scope, so it is safe in a destructor.
     pub(crate) fn closed(&self, handle: &RawHandle) {
         let mut state = self.state.write();
         state.links.handle_closed(handle.raw, self.now());

@@ -17,7 +17,7 @@
 //! reporting and will pick them up (a combining lock). Invariants:
 //! * The reports about one peer are ordered and never overlap, and the lock is not held during a report.
 //! * Nothing is written while effects are pending or running alone, because a peer must not hear of a session before
-//!   the router has. While a reader reports frames, only the acknowledgement to their sender is held back.
+//!   the scope has. While a reader reports frames, only the acknowledgement to their sender is held back.
 //! * Nothing is reported once the driver has halted.
 
 mod effects;
@@ -80,7 +80,7 @@ pub(crate) enum Stop {
     allow(dead_code, reason = "some events come from one transport only")
 )]
 pub(crate) enum Event {
-    /// A session began or resumed, and the router has been told.
+    /// A session began or resumed, and the scope has been told.
     Linked(NodeId),
     /// A session became suspect or ended.
     Unlinked(NodeId),
@@ -128,7 +128,7 @@ impl State {
         !self.events.is_empty() || (!self.running && (has_effects || self.links.has_output()))
     }
 
-    /// Returns `true` while any task is running effects or reporting frames to the router.
+    /// Returns `true` while any task is running effects or reporting frames to the scope.
     fn is_reporting(&self) -> bool {
         self.running || self.has_readers()
     }

@@ -30,7 +30,7 @@ pub(crate) struct Slot<T: AsRef<LinkDriver>> {
     starting: Mutex<()>,
 }
 
-// A panic in a call to the router halts the driver, so a caller never sees the driver's state half updated.
+// A panic in a call to the scope halts the driver, so a caller never sees the driver's state half updated.
 impl<T: AsRef<LinkDriver>> UnwindSafe for Slot<T> {}
 impl<T: AsRef<LinkDriver>> RefUnwindSafe for Slot<T> {}
 

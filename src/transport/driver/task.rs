@@ -70,7 +70,7 @@ pub(crate) trait Io: Send + 'static {
         Vec::new()
     }
 
-    /// Called once when initial discovery ends, just before the router is told.
+    /// Called once when initial discovery ends, just before the scope is told.
     fn handle_settled(&mut self) {}
 
     /// Writes the link layer's output, if the connections have no tasks of their own.
@@ -152,7 +152,7 @@ impl<I: Io> Task<I> {
         if !driver.is_halted() {
             self.goodbye(driver).await;
         }
-        // Another task may be in the middle of a call to the router, and no such call may outlast the shutdown.
+        // Another task may be in the middle of a call to the scope, and no such call may outlast the shutdown.
         driver.stop(Stop::Abort);
         while driver.state.write().is_reporting() {
             driver.finish_reports().await;
@@ -291,14 +291,14 @@ impl<I: Io> Task<I> {
     }
 
     /// Gives up this node's name, which another process holds as incarnation `live`. Fails the start or, if the start
-    /// is over, tells the router. Then ends all sessions and stops.
+    /// is over, tells the scope. Then ends all sessions and stops.
     fn lose_name(&mut self, driver: &LinkDriver, live: Incarnation) {
         if driver.is_starting() {
             self.alive.send_replace(Phase::Superseded(live));
         } else {
             tracing::error!(me = %driver.node, %live, "another live node has this name; shutting down");
             let by = Peer::new(driver.node.clone(), live);
-            // Tell the router before the peers go down, so that it stops instead of concluding that it is alone.
+            // Tell the scope before the peers go down, so that it stops instead of concluding that it is alone.
             driver.inbound.problem(Some(Problem::NameTaken { by: by.clone() }));
             driver.inbound.peer_up(by);
         }
@@ -349,7 +349,7 @@ impl<I: Io> Task<I> {
             driver.inbound.discovery_settled();
         }
         if tried && driver.is_starting() {
-            // The router now relies on this incarnation, so it must not change again.
+            // The scope now relies on this incarnation, so it must not change again.
             driver.links(Links::settle);
             self.alive.send_replace(Phase::Started(driver.me()));
         }

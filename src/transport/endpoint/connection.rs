@@ -1,6 +1,6 @@
 //! The future that reads and writes one connection of an endpoint.
 //!
-//! Both directions apply backpressure. The reader waits until the router has received a batch before it reads
+//! Both directions apply backpressure. The reader waits until the scope has received a batch before it reads
 //! the next. The writer takes a bounded amount of output from the link layer, and no more until the sink has
 //! accepted it.
 

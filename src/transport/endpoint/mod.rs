@@ -1,12 +1,12 @@
 //! Building blocks for a custom transport.
 //!
 //! An [`Endpoint`] implements everything in a transport except the network. It owns the queues, tasks and
-//! timers, drives the [link layer](super::link) and reports to the router, and so upholds the
+//! timers, drives the [link layer](super::link) and reports to the scope, and so upholds the
 //! [`Transport`](super::Transport) contract. Your code discovers nodes and opens connections to them. A
 //! connection is a `Stream` and a `Sink` of `Bytes` messages, which must arrive whole and in order.
 //!
 //! ```text
-//!   your transport                         Endpoint                                  router
+//!   your transport                         Endpoint                                  scope
 //!   ──────────────                         ────────                                  ──────
 //!   start ───────────────▶ Endpoint::start(inbound, |running| …)
 //!   incoming connection ─▶ Running::accepted(stream, sink) ─┐
@@ -145,7 +145,7 @@ impl Endpoint {
     ///
     /// This method then waits until each of those nodes is linked, has refused the link or has proved unreachable. It
     /// waits for at most [`LinkConfig::handshake_timeout`]; a pause of the process counts as at most a tenth of that.
-    /// Discovery settles (the router is told that initial discovery is complete) at the same time, unless all those
+    /// Discovery settles (the scope is told that initial discovery is complete) at the same time, unless all those
     /// nodes were unreachable: it then settles with the first answer, or after [`Inbound::singleton_timeout`].
     ///
     /// # Errors

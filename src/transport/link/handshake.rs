@@ -302,7 +302,7 @@ impl Links {
         }
     }
 
-    /// On the leader: begins the offered session after the follower's `Up`. The follower's router knows of the session
+    /// On the leader: begins the offered session after the follower's `Up`. The follower's scope knows of the session
     /// by now, so frames may be written at once.
     fn on_confirmed(&mut self, raw: RawId, session: u64) {
         let Some(peer) = self.raws.peer_of(raw) else { return };

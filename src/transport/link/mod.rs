@@ -8,11 +8,11 @@
 //!   packets in flight.
 //! * A **session** is the frame stream between two incarnations, from `peer_up` to `peer_down`. It can span
 //!   several raw connections. There is at most one session per peer name, and an ended session never resumes.
-//! * An **incarnation** is one start of a named node. The **router** is the layer above the transport; it sends
+//! * An **incarnation** is one start of a named node. The **scope** is the layer above the transport; it sends
 //!   **frames** (messages), each on one of three priority **lanes**. The **driver** is the code that calls `Links` and
 //!   does the I/O.
 //! * A **control message** is a packet of this layer itself (`Hello`, `Ack`, `Ping`, ...). It is unrelated to the
-//!   router's frames on [`Lane::Control`](super::Lane::Control).
+//!   scope's frames on [`Lane::Control`](super::Lane::Control).
 //!
 //! # When a frame is sent again
 //!
@@ -33,7 +33,7 @@
 //! * The TCP and NATS transports delay an acknowledgement until it can travel with a frame, for at most 25 ms or
 //!   a twentieth of `suspect_after`.
 //! * A frame is never sent again in another session. When a session ends, its unacknowledged frames are
-//!   discarded; each may or may not have been delivered, and both routers see `peer_down`.
+//!   discarded; each may or may not have been delivered, and both scopes see `peer_down`.
 //!
 //! # Handshake
 //!
@@ -101,12 +101,12 @@
 //! 3. Write packets ([`Links::poll_dirty`], [`Links::poll_output`]).
 //! 4. Sleep until [`Links::poll_timeout`] or the next input.
 //!
-//! Step 2 must precede step 3: `Up` and `Ack` assert that the local router has been informed, so they must
+//! Step 2 must precede step 3: `Up` and `Ack` assert that the local scope has been informed, so they must
 //! not leave before it has.
 //!
 //! A session accepts frames from the moment the driver takes its [`Effect::Up`] until the state machine ends
 //! it, which is before the driver takes its [`Effect::Down`]. One input can replace a session with another to
-//! the same peer, but a frame that the router meant for the old session never enters the new one.
+//! the same peer, but a frame that the scope meant for the old session never enters the new one.
 
 // Terms, beside those above and in `transport/mod.rs`:
 //
@@ -431,7 +431,7 @@ impl Links {
         let now = self.timers.now();
         if self.timers.acks_mut().fire(now) {
             // Sessions with unwritten chunks are flushed too. A connection's reader task postpones the writes that the
-            // router's frame callback causes until that callback returns, and the callback may be stuck.
+            // scope's frame callback causes until that callback returns, and the callback may be stuck.
             let owing = self.sessions.values_mut().filter(|session| session.has_output());
             for raw in owing.filter_map(|session| session.raw) {
                 self.raws.mark_dirty(raw);
@@ -462,7 +462,7 @@ impl Links {
     /// # Errors
     ///
     /// * [`SendError::NoLink`] if there is no session with `to`, or the driver has not yet taken the session's
-    ///   [`Effect::Up`]. Until then the router does not know of the new session, so the frame can only be meant for the
+    ///   [`Effect::Up`]. Until then the scope does not know of the new session, so the frame can only be meant for the
     ///   previous one.
     /// * [`SendError::TooLarge`] if the frame exceeds [`LinkConfig::max_frame`].
     /// * [`SendError::Busy`] if the queue is full. [`Effect::Room`] signals when to retry.

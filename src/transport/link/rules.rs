@@ -6,9 +6,9 @@ mutations! {
     /// A deliberate violation of one rule of the link layer.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub enum LinkMutation {
-        /// A session accepts frames before the local router has been told that the peer is up.
+        /// A session accepts frames before the local scope has been told that the peer is up.
         TakesUnreported,
-        /// Frames are written before the remote router has been told that the peer is up.
+        /// Frames are written before the remote scope has been told that the peer is up.
         WritesUntold,
         /// A resumed session retransmits nothing.
         WritesNothingAgain,

@@ -6,7 +6,7 @@
 //! * The write cursor returns to the first unacknowledged chunk only in [`Session::resume`]. That is the only
 //!   source of retransmissions.
 //! * A chunk waits for at most `stall_timeout + ping_timeout + reconnect_grace` without any acknowledgement
-//!   progress, however often the session reconnects. The router's `tombstone_ttl` relies on this bound.
+//!   progress, however often the session reconnects. The scope's `tombstone_ttl` relies on this bound.
 
 use std::collections::VecDeque;
 
@@ -59,7 +59,7 @@ pub(crate) struct Session {
     pub(crate) id: u64,
     /// The connection that currently carries the session.
     pub(crate) raw: Option<RawId>,
-    /// True once the remote router knows of the session, so that frames may be written.
+    /// True once the remote scope knows of the session, so that frames may be written.
     pub(crate) confirmed: bool,
     /// True once the driver has taken the session's `Effect::Up`, so that frames may be accepted.
     pub(crate) reported: bool,
@@ -87,14 +87,14 @@ pub(crate) struct Session {
     round_trip: RoundTripTimer,
 }
 
-/// Whether the connection's reader task is passing the session's frames to the router. Meanwhile other threads may
-/// write chunks to the connection, but no acknowledgement, because that would assert that the router has the frames.
+/// Whether the connection's reader task is passing the session's frames to the scope. Meanwhile other threads may
+/// write chunks to the connection, but no acknowledgement, because that would assert that the scope has the frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     None,
     Running,
     /// Like `Running`, and a writer has meanwhile been denied the acknowledgement. The reader must have it written once
-    /// the router has the frames.
+    /// the scope has the frames.
     Awaited,
 }
 

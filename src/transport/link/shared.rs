@@ -91,7 +91,7 @@ pub(crate) struct Arrived {
     /// True if the acknowledgement must not wait.
     pub(crate) is_urgent: bool,
     /// True if the caller must arm the acknowledgement timer with [`Links::schedule_ack`]. This holds for an urgent
-    /// acknowledgement too: if the router's callback gets stuck, the timer starts the writes that the reader has
+    /// acknowledgement too: if the scope's callback gets stuck, the timer starts the writes that the reader has
     /// postponed until the callback returns.
     pub(crate) needs_timer: bool,
 }
@@ -168,10 +168,10 @@ impl Links {
 
     /// Handles `packets` by [`Session::try_fast_path`], and moves the completed frames into `frames`. Stops at the
     /// first packet that the fast path declines, and returns it. No effect may be pending, or these frames would reach
-    /// the router before it.
+    /// the scope before it.
     ///
     /// If a chunk has arrived, the peer gets no acknowledgement until [`Links::handle_reported`]. The peer therefore
-    /// suspects this node if the router's callback gets stuck.
+    /// suspects this node if the scope's callback gets stuck.
     #[inline]
     pub(crate) fn take_frames(
         &self,
@@ -210,7 +210,7 @@ impl Links {
         (Some(arrived), declined)
     }
 
-    /// Records that the router has the frames of [`Links::take_frames`]. Returns `true` if a writer was denied the
+    /// Records that the scope has the frames of [`Links::take_frames`]. Returns `true` if a writer was denied the
     /// acknowledgement meanwhile, so that the caller must have it written.
     #[inline]
     pub(crate) fn handle_reported(&self, peer: &Peer) -> bool {

@@ -1,7 +1,7 @@
 //! The nodes and raw connections of the in-memory network.
 //!
 //! Writing a packet appends it to the receiver's inbox. A window per direction stands in for socket buffers and
-//! provides backpressure. Only the router's frames count against it, and not the link layer's own control messages,
+//! provides backpressure. Only the scope's frames count against it, and not the link layer's own control messages,
 //! such as pings.
 
 use std::collections::VecDeque;

@@ -256,7 +256,7 @@ impl NatsTransport {
     /// Stops immediately without notifying the peers, as `kill -9` would. Intended for tests.
     ///
     /// Nothing is reported after this returns. Until [`Transport::shutdown`] is called, sends succeed and
-    /// their frames are discarded, so that the router cannot conclude from [`SendError::NoLink`] that a frame
+    /// their frames are discarded, so that the scope cannot conclude from [`SendError::NoLink`] that a frame
     /// had no receiver. The transport can be started again after the shutdown.
     ///
     /// # Cancel safety
@@ -273,7 +273,7 @@ impl NatsTransport {
         Self(Arc::new(Inner { settings, slot: Slot::new(), crashed: AtomicBool::new(false) }))
     }
 
-    /// Turns a send error into success after a simulated crash. A killed process would see no error, and the router
+    /// Turns a send error into success after a simulated crash. A killed process would see no error, and the scope
     /// must not conclude from one that the frame had no receiver.
     fn unless_crashed(&self, sent: Result<(), SendError>) -> Result<(), SendError> {
         match sent {

@@ -105,11 +105,11 @@ impl Io for TcpIo {
         self.book.silent_seeds()
     }
 
-    /// Handles the end of initial discovery: tells the router how long former peers may take to dial this node, and
+    /// Handles the end of initial discovery: tells the scope how long former peers may take to dial this node, and
     /// ends the quick retries of the seeds.
     fn handle_settled(&mut self) {
         // A node that is its own only seed cannot tell its restart from the first start of the cluster. After a
-        // restart, its former peers dial it within `redial_cap`. Until then, the router must not assume that the node
+        // restart, its former peers dial it within `redial_cap`. Until then, the scope must not assume that the node
         // is alone.
         let redial_cap = self.mesh.settings.discovery.redial_cap;
         self.mesh.driver.inbound().expect_dials(redial_cap.saturating_add(DIAL_MARGIN));

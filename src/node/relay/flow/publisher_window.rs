@@ -17,7 +17,8 @@
 //! more CPU than a short queue saves. Its [`Tolerance`] allows more delay if the path has become longer.
 //!
 //! A broadcast is *late* if it has no receipt when the span after next opens. There is a queue on its path then, which
-//! the spans' times do not show. While any is late, all delay that the links' lengths do not explain counts as queueing.
+//! the spans' times do not show. While any is late, all delay that the links' lengths do not explain counts as
+//! queueing.
 //!
 //! A *pause* is a time without receipts although a span is overdue, as when a holder stops for a moment. During a pause
 //! the window grants an *allowance*: it admits at the recent delivery rate, like the windows of the `congestion`

@@ -19,7 +19,7 @@ enum Seen {
     Acknowledgement,
 }
 
-/// The router and the socket of a driver with one connection.
+/// The scope and the socket of a driver with one connection.
 #[derive(Default)]
 struct Host {
     link: OnceLock<(LinkDriver, Arc<RawHandle>)>,

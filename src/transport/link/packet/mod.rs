@@ -148,9 +148,9 @@ pub(crate) enum ControlMessage {
     Resume { received: PerLane },
     /// Leader to follower: ends any earlier session and begins this one.
     Fresh { session: u64 },
-    /// The sender has reported `peer_up` for this session to its router.
+    /// The sender has reported `peer_up` for this session to its scope.
     Up { session: u64 },
-    /// Cumulative acknowledgement. Every complete frame up to these numbers has been delivered to the router.
+    /// Cumulative acknowledgement. Every complete frame up to these numbers has been delivered to the scope.
     Ack { received: PerLane },
     /// Requests a `Pong`. Carries the last numbers written, so the receiver detects a loss at the end of a
     /// burst.

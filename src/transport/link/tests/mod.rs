@@ -41,7 +41,7 @@ struct Connection {
     held: [bool; 2],
 }
 
-/// A report from the link layer to its router.
+/// A report from the link layer to its scope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Report {
     Up(Peer),
