@@ -193,6 +193,18 @@ impl<T> Admission<T> {
         self.queues.contains_key(group)
     }
 
+    /// True if a new broadcast to `group` would overtake one to the same group, or could take the space in a link's
+    /// window for which other groups have waited.
+    pub(crate) fn precedes(&self, group: &Group) -> bool {
+        let mut runnable = self.classes.iter().filter(|(_, class)| class.runnable);
+        self.contains(group) || runnable.any(|(key, _)| matches!(key, Some(Some(Blocker::LinkWindow { .. }))))
+    }
+
+    /// Returns the last refusal of the broadcasts that are queued for `group`.
+    pub(crate) fn refusal_of(&self, group: &Group) -> Option<&Refusal> {
+        self.queues.get(group)?.refusal.as_ref()
+    }
+
     /// True if the caller of a broadcast that is queued for `group` satisfies `test`.
     pub(crate) fn any_in(&self, group: &Group, test: impl Fn(&T) -> bool) -> bool {
         self.queues.get(group).is_some_and(|queue| queue.entries.iter().any(|(entry, _)| test(&entry.caller)))

@@ -132,6 +132,10 @@ impl Broadcasts {
         Some(result)
     }
 
+    fn must_queue(&self, group: &Group) -> bool {
+        self.queued() > 0 && self.queue.lock().as_ref().is_some_and(|queue| queue.precedes(group))
+    }
+
     fn has_queued(&self, group: &Group) -> bool {
         self.queued() > 0 && self.queue.lock().as_ref().is_some_and(|queue| queue.contains(group))
     }
@@ -255,7 +259,7 @@ impl Broadcasts {
         let group = &broadcast.group;
         let mut wait = Wait::default();
         if !reentry::is_delivering()
-            && !self.has_queued(group)
+            && !self.must_queue(group)
             && !driver.deliveries.should_yield_for(driver, group)
         {
             match Self::start(
@@ -286,12 +290,17 @@ impl Broadcasts {
         &self,
         driver: &Arc<Driver>,
         broadcast: NewCast,
-        call: Call,
+        mut call: Call,
         mode: Mode,
     ) -> Result<u64, BroadcastError> {
         let mode = if reentry::is_delivering() { Mode::Postponed } else { mode };
         let group = broadcast.group.clone();
-        let pushed = self.with_admission(|queue| queue.push(broadcast, call, mode));
+        let pushed = self.with_admission(|queue| {
+            if let Some(refusal) = queue.refusal_of(&group) {
+                call.wait.record_refusal(refusal, &driver.stats.waits);
+            }
+            queue.push(broadcast, call, mode)
+        });
         let Ok(id) = pushed.ok_or(BroadcastError::Stopped)? else {
             driver.stats.waits.count(Limit::AdmissionQueue);
             return Err(BroadcastError::Busy);

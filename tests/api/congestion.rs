@@ -143,14 +143,15 @@ async fn many_publishers_on_a_slow_link_delay_a_quiet_group_by_less_than_a_secon
     }
 }
 
-/// Starts a, b and c on links of 5 ms, with an uplink of 10 Mbit/s on the `slow` one.
-async fn trio_with_uplink(network: &Network, slow: &str) -> Vec<Muster> {
-    let names = ["a", "b", "c"];
+/// Starts `count` nodes from a on, with links of 5 ms and an uplink of 10 Mbit/s on the `slow` one.
+async fn cluster_with_uplink(count: usize, slow: &str) -> Vec<Muster> {
+    let network = Network::new();
+    let names: Vec<String> = ('a'..='z').take(count).map(String::from).collect();
     let mut all = Vec::new();
-    for name in names {
+    for name in &names {
         let uplink = Throttled::with_megabits(network.node(name), if name == slow { 10 } else { 100 });
         all.push(Muster::builder("rooms").transport(uplink).start().await.unwrap());
-        for to in names.into_iter().filter(|to| *to != name) {
+        for to in names.iter().filter(|to| *to != name) {
             network.delay(name, to, Duration::from_micros(4999)..Duration::from_millis(5));
         }
     }
@@ -203,7 +204,7 @@ async fn a_quiet_group_does_not_wait_for_each_of_thousands_of_publishers() {
 // Catches: a broadcast that starves, because it needs the windows of two busy links to be open at once
 #[tokio::test(start_paused = true)]
 async fn a_broadcast_passes_two_busy_links() {
-    let all = trio_with_uplink(&Network::new(), "a").await;
+    let all = cluster_with_uplink(3, "a").await;
     let quiet = group_routed_by(&all[0], "a", "quiet");
     let _on_b = all[1].join(&quiet, Counter::default()).await.unwrap();
     let _on_c = all[2].join(&quiet, Counter::default()).await.unwrap();
@@ -213,10 +214,46 @@ async fn a_broadcast_passes_two_busy_links() {
     }
 }
 
+// Catches: links that take each other's queue for their path; a batch that grows beyond its link's window
+#[tokio::test(start_paused = true)]
+async fn links_that_share_an_uplink_keep_its_queue_short() {
+    let all = cluster_with_uplink(12, "a").await;
+    let _member = all[1].join("quiet", Counter::default()).await.unwrap();
+    let _publishers = saturate(&all[0], &all[1], busy_groups(200), 0).await;
+    sleep(Duration::from_secs(10)).await;
+    assert_receipts_within_a_second(&all[0], "quiet", 100).await;
+}
+
+// Catches: a saturated link that admits a whole budget while it reconnects
+#[tokio::test(start_paused = true)]
+async fn a_reconnect_does_not_fill_a_slow_link() {
+    let network = Network::new();
+    let [a, b] = pair_with_uplink(&network, 10).await;
+    let _member = b.join("quiet", Counter::default()).await.unwrap();
+    let _publishers = saturate(&a, &b, busy_groups(200), 0).await;
+    sleep(Duration::from_secs(2)).await;
+    network.blip("a", "b");
+    assert_receipts_within_a_second(&a, "quiet", 100).await;
+}
+
+// Catches: a caller whose next broadcast takes the space that its last one has freed, ahead of the waiting groups
+#[tokio::test(start_paused = true)]
+async fn awaiting_callers_take_turns_on_a_slow_link() {
+    let [a, _b] = pair_with_uplink(&Network::new(), 10).await;
+    let callers = busy_groups(50).into_iter().map(|group| (a.clone(), group)).map(|(a, group)| async move {
+        for _ in 0..10 {
+            // A round of all callers takes 0.64 s.
+            let sent = timeout(Duration::from_secs(1), a.send_to_node("b", &group, vec![0; 16_000])).await;
+            assert!(matches!(sent, Ok(Ok(()))), "{group}: {sent:?}");
+        }
+    });
+    callers.collect::<JoinSet<()>>().join_all().await;
+}
+
 // Catches: publishers that take their common queue for a pause or for a long path, and keep adding to it
 #[tokio::test(start_paused = true)]
 async fn many_publishers_keep_a_short_queue_behind_a_slow_router() {
-    let all = trio_with_uplink(&Network::new(), "b").await;
+    let all = cluster_with_uplink(3, "b").await;
     let routed = |name: &String| group_routed_by(&all[0], "b", &format!("{name}-"));
     let quiet = routed(&"quiet".to_owned());
     let _member = all[2].join(&quiet, Counter::default()).await.unwrap();
@@ -227,11 +264,20 @@ async fn many_publishers_keep_a_short_queue_behind_a_slow_router() {
     assert_receipts_within_a_second(&all[0], &quiet, 100).await;
 }
 
-// Catches: a window that stays at its minimum, because it takes the slower round trips of a longer path for a queue
+// Catches: a window that stays at its minimum, because it takes the slower round trips of a longer path for a queue;
+// one that takes a batch for a single large payload; one that alternates between one and two large payloads
 #[tokio::test(start_paused = true)]
 async fn a_stream_catches_up_on_a_longer_path_with_jitter() {
     let mut late = Vec::new();
-    let cases = [(20_000, 70, 1010), (20_000, 70, 1070), (20_000, 70, 1190), (10_000, 40, 1070)];
+    let cases = [
+        (20_000, 70, 1010),
+        (20_000, 70, 1070),
+        (20_000, 70, 1190),
+        (10_000, 40, 1070),
+        (1000, 70, 1070),
+        (1000, 140, 1010),
+        (50_000, 70, 1010),
+    ];
     for (bytes, round_trip, change_at) in cases {
         // 8 Mbit/s.
         let interval = Duration::from_micros(bytes as u64);

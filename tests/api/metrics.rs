@@ -61,6 +61,20 @@ async fn a_wait_counts_once_under_its_limit() {
     }
 }
 
+// Catches: a wait that counts only for the first of a group's queued broadcasts
+#[tokio::test(start_paused = true)]
+async fn a_broadcast_behind_a_waiting_one_counts_its_wait() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let _member = b.subscribe("room").await.unwrap();
+    network.delay("a", "b", Duration::from_millis(300)..Duration::from_millis(301));
+    for _ in 0..4 {
+        a.try_broadcast("room", vec![0; 256 << 10]).unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(sum(&a.prometheus_text(), "muster_broadcast_waits_total", &["group_window"]), 3);
+}
+
 // Catches: uncounted limits outside the relay
 #[tokio::test(start_paused = true)]
 async fn a_publishers_window_and_the_admission_queue_count_their_waits() {

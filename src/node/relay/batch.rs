@@ -32,6 +32,7 @@ use crate::node::message::MOST_IN_RUN;
 use crate::node::published::Status;
 use crate::types::{BroadcastId, Peer};
 
+use super::flow::LinkWindow;
 use super::link::Link;
 use super::links::Links;
 use super::open::{OpenBatch, content_bytes};
@@ -172,6 +173,10 @@ impl Relay {
         let (_, FrameKind::Route(request)) = link.unsent.back().filter(|(seq, _)| *seq == first)? else {
             return None;
         };
+        let mut windows = last.receivers.iter().filter_map(|to| self.link(&to.peer)?.window.as_ref());
+        if !windows.all(LinkWindow::has_space) {
+            return None;
+        }
         let path = last.path;
         let is_same_view =
             world.with_published(|now| now.status == Status::Ready && now.hash == request.hash);

@@ -131,8 +131,8 @@ impl HotGroups {
 
 impl Relay {
     /// Adds the cached holders to a path through the router if the group is hot, or becomes hot with this
-    /// broadcast.
-    pub(super) fn add_hot_holders(&mut self, group: &Group, plan: &mut Plan) {
+    /// broadcast. The retries of one broadcast are no streak.
+    pub(super) fn add_hot_holders(&mut self, group: &Group, is_retry: bool, plan: &mut Plan) {
         let (Some((router, request)), Some(Path::Forwarded(session))) = (plan.router(), plan.path) else {
             return;
         };
@@ -141,7 +141,7 @@ impl Relay {
             self.hot.groups.remove(group);
         }
         let may_add = !self.hot.groups.contains_key(group) && self.hot.groups.len() < MAX_HOT_GROUPS;
-        if may_add && self.becomes_hot(group) {
+        if may_add && !is_retry && self.becomes_hot(group) {
             self.hot.groups.insert(group.clone(), HotGroup::new(router.clone(), request.hash, seq));
         }
         let lagging = self.is_lagging(group);

@@ -200,7 +200,7 @@ impl Relay {
         if spare && let Some(id) = self.settle_at_once(broadcast, &plan, wire) {
             return Ok(id);
         }
-        self.add_hot_holders(&broadcast.group, &mut plan);
+        self.add_hot_holders(&broadcast.group, waited_for.is_some(), &mut plan);
         if self.is_lagging(&broadcast.group)
             && let Some((_, kind)) = plan.frames.first_mut()
             && let Some(path) = &mut plan.path

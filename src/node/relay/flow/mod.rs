@@ -30,13 +30,15 @@ mod congestion;
 mod limit;
 mod lookup;
 mod publisher_window;
+mod rate;
 mod tolerance;
 
 #[cfg(feature = "testing")]
 pub(crate) use budget::DISTANCE_FACTOR;
 pub(super) use budget::{Budget, Load};
-pub(super) use congestion::{DeliveryRate, LinkWindow, SendWindow};
 pub(crate) use congestion::{LinkMeasurements, MIN_WINDOW};
+pub(super) use congestion::{LinkWindow, SendWindow};
 pub(crate) use limit::{Blocker, Limit};
 pub(super) use lookup::{LookupQueues, Lookups};
 pub(crate) use publisher_window::{Conditions, Credit, PublisherWindow};
+pub(super) use rate::DeliveryRate;

@@ -27,7 +27,8 @@
 //! Invariant: a publisher waits only for its own receipts, so it never waits longer than a flush would.
 
 use super::budget::Load;
-use super::congestion::{DeliveryRate, LinkMeasurements};
+use super::congestion::LinkMeasurements;
+use super::rate::DeliveryRate;
 use super::tolerance::{RoundTrip, Tolerance};
 use crate::node::Time;
 use crate::node::relay::NewCast;

@@ -83,6 +83,11 @@ struct Period {
 }
 
 impl Tolerance {
+    /// Returns the path's own delay by the last step that was kept, or zero.
+    pub(super) fn path(&self) -> Time {
+        self.before_step.unwrap_or(self.accepted).fastest
+    }
+
     /// Records a round trip that has ended at `now`, and returns the delay at which the window shrinks.
     pub(super) fn handle_round_trip(&mut self, trip: RoundTrip, now: Time) -> Time {
         // A much faster round trip shows that the path is short again, or that the delay was a queue.

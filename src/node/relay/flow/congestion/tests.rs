@@ -1,3 +1,5 @@
+use std::collections::VecDeque;
+
 use super::*;
 
 /// Saturates a path for 30 s. Returns the broadcasts per second, and their longest delay after the first second.
