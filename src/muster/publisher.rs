@@ -28,6 +28,10 @@ use crate::types::{Group, NodeId};
 /// trips to open, so keep a publisher rather than creating one for each burst. Finally, it waits while too many of its
 /// broadcasts are queued for this node's own members.
 ///
+/// The smallest window is about 4 KiB, or two broadcasts if they are larger, so many publishers still form a queue on a
+/// slow link behind a router. With 64 or more busy publishers, a window stays that small if its round trip takes 400 ms
+/// longer than this node's links explain.
+///
 /// A slow group or node holds up the whole publisher, so use one per independent stream. Like a [`Muster`], a
 /// publisher keeps the scope running. Broadcasts that have started complete even if it is dropped.
 ///

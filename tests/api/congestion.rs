@@ -308,6 +308,26 @@ async fn a_stream_catches_up_on_a_longer_path_with_jitter() {
     assert!(late.is_empty(), "{late:#?}");
 }
 
+// Catches: busy links that take a much longer path for their common queue, and stay at 0.3 Mbit/s
+#[tokio::test(start_paused = true)]
+async fn a_stream_on_two_links_recovers_on_much_longer_paths() {
+    let network = Network::new();
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let room = group_routed_by(&a, "a", "room");
+    let _member = c.join(&room, Counter::default()).await.unwrap();
+    let lengthen = async {
+        for millis in [20, 400] {
+            for to in ["b", "c"] {
+                network.delay("a", to, Duration::from_millis(millis)..Duration::from_millis(millis + 20));
+            }
+            sleep(Duration::from_secs(2)).await;
+        }
+    };
+    let load = Load { per_second: 250, bytes: 4000, lasts: Duration::from_secs(20) };
+    let (slowest, ()) = tokio::join!(slowest_delivery((&a, &b), &room, load, || {}), lengthen);
+    assert!(slowest < Duration::from_secs(15), "{slowest:?}");
+}
+
 // Catches: a window that refuses a burst which the budget allows
 #[tokio::test(start_paused = true)]
 async fn a_loop_that_never_yields_may_fill_the_budget() {

@@ -42,8 +42,8 @@ const MAX_WINDOW_BYTES: usize = 64 << 20;
 const MAX_CREDIT_BYTES: usize = 16 << 10;
 /// The queueing that is allowed, besides a third of the path's own delay.
 const MAX_QUEUEING: Time = Time::from_millis(5);
-/// The most delay beyond the links' lengths that a publisher accepts beside others. Their smallest windows can form a
-/// standing queue, which each would take for its path, and add to.
+/// The most delay beyond the links' lengths that a publisher accepts while 64 or more are busy. Their smallest windows
+/// can form a standing queue, which each would take for its path, and add to.
 const MAX_UNEXPLAINED: Time = Time::from_millis(400);
 /// The number of spans whose times are kept. Each pause delays two.
 const SPAN_TIMES: usize = 8;
@@ -315,7 +315,7 @@ impl PublisherWindow {
             has_competitors: wait.smallest_window < SHARED_BYTES,
         };
         let mut limit = self.tolerance.handle_round_trip(trip, now);
-        if trip.has_competitors {
+        if wait.smallest_window == MIN_WINDOW_BYTES {
             limit = limit.min(wait.path_delay + wait.path_delay / 3 + MAX_UNEXPLAINED);
         }
         let queued = delay.saturating_sub(unqueued);

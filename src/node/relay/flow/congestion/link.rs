@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use super::uplink::{Baseline, Contest};
 use super::{MAX_QUEUEING, SendWindow};
 use crate::node::Time;
 use crate::node::hashing::shrink_queue;
@@ -37,8 +38,7 @@ pub(crate) struct LinkWindow {
     beyond: usize,
     /// The fastest round trip of the session, as of the last timer tick.
     fastest: Option<Time>,
-    /// The window's fastest round trip when at most one link was last busy.
-    uncontested: Option<Time>,
+    baseline: Baseline,
 }
 
 impl LinkWindow {
@@ -50,7 +50,7 @@ impl LinkWindow {
             held: 0,
             beyond: 0,
             fastest: None,
-            uncontested: None,
+            baseline: Baseline::default(),
         }
     }
 
@@ -122,14 +122,8 @@ impl LinkWindow {
     }
 
     /// Runs the timer. Returns `true` if the window may have refused a broadcast that it now admits.
-    ///
-    /// If several links are busy, `contest` is the fastest round trip among them. It stands in for this link's, if that
-    /// was not measured before.
-    fn handle_tick(&mut self, contest: Option<Time>, now: Time) -> bool {
-        if contest.is_none() {
-            self.uncontested = self.window.fastest.or(self.uncontested);
-        }
-        self.window.uncontested = contest.map(|stand_in| self.uncontested.unwrap_or(stand_in));
+    fn handle_tick(&mut self, contest: Option<Contest>, now: Time) -> bool {
+        self.window.bounds = self.baseline.update(&self.window, contest);
         self.fastest = self.fastest.into_iter().chain(self.window.fastest).min();
         self.window.handle_tick(now);
         shrink_queue(&mut self.frames);
@@ -172,10 +166,8 @@ impl Relay {
 
     /// Runs the timers of all windows, and has the broadcasts that they have refused retried.
     pub(in crate::node::relay) fn tick_windows(&mut self, now: Time) {
-        let busy =
-            || self.links.iter().filter_map(|link| link.window.as_ref()).filter(|link| link.window.used);
-        let fastest = busy().filter_map(|link| link.window.fastest).min();
-        let contest = fastest.filter(|_| busy().count() > 1);
+        let windows = self.links.iter().filter_map(|link| link.window.as_ref());
+        let contest = Contest::among(windows.map(|link| &link.window));
         for window in self.links.iter_mut().filter_map(|link| link.window.as_mut()) {
             self.capacity_freed |= window.handle_tick(contest, now);
         }

@@ -23,10 +23,12 @@
 //! acknowledging for a while.
 
 mod link;
+mod uplink;
 
 use super::rate::DeliveryRate;
 use super::tolerance::{RoundTrip, Tolerance};
 use crate::node::Time;
+use uplink::DelayBounds;
 
 pub(crate) use link::{LinkMeasurements, LinkWindow};
 
@@ -38,9 +40,6 @@ const MAX_FACTOR: usize = 4096;
 /// The delay beyond the fastest round trip at which a window shrinks. Half the fastest is allowed besides, because
 /// a burst on a long path queues behind itself.
 const MAX_QUEUEING: Time = Time::from_millis(25);
-/// The most queueing that a link accepts beside other busy links. If they share the node's uplink, each takes the
-/// others' queue for its path, and adds to it.
-const MAX_CONTESTED_QUEUEING: Time = Time::from_millis(300);
 
 /// A limit on the bytes in flight. As in TCP Vegas, it grows while round trips are about as fast as they have been,
 /// and shrinks when they queue. One round trip is timed at a time, and only a window that is in use grows.
@@ -57,8 +56,9 @@ pub(crate) struct SendWindow {
     rate: DeliveryRate,
     fastest: Option<Time>,
     tolerance: Tolerance,
-    /// While several links are busy, the fastest round trip from before that. Later ones may include a shared queue.
-    uncontested: Option<Time>,
+    bounds: DelayBounds,
+    /// True if the window was within one step of its minimum when it was last resized.
+    is_smallest: bool,
     timed: Option<Timed>,
     /// True if at least half of the window was in flight since the last timer tick.
     used: bool,
@@ -93,7 +93,8 @@ impl SendWindow {
             rate: DeliveryRate::new(rate, now),
             fastest: None,
             tolerance: Tolerance::default(),
-            uncontested: None,
+            bounds: DelayBounds::NONE,
+            is_smallest: false,
             timed: None,
             used: false,
         }
@@ -167,12 +168,14 @@ impl SendWindow {
         let delay = now.saturating_sub(timed.at);
         let fastest = self.fastest.map_or(delay, |fastest| fastest.min(delay));
         self.fastest = Some(fastest);
-        let fastest = fastest.min(self.uncontested.unwrap_or(fastest));
+        let fastest = fastest.min(self.bounds.path);
         self.rate.record_queueing(delay - fastest);
         if !timed.used {
             return;
         }
-        let has_doubled = self.limit > 2 * self.min.max(timed.payload);
+        let smallest = self.min.max(timed.payload);
+        let has_doubled = self.limit > 2 * smallest;
+        self.is_smallest = self.limit <= smallest + smallest / 8 || timed.alone;
         let trip = RoundTrip {
             delay,
             limit: fastest + fastest / 2 + MAX_QUEUEING,
@@ -180,8 +183,7 @@ impl SendWindow {
             has_competitors: false,
         };
         self.tolerance.review_step(delay, has_doubled);
-        let ceiling = self.uncontested.map_or(Time::MAX, |path| path + path / 2 + MAX_CONTESTED_QUEUEING);
-        let longest = self.tolerance.handle_round_trip(trip, now).min(ceiling);
+        let longest = self.tolerance.handle_round_trip(trip, now).min(self.bounds.longest);
         let unqueued = fastest.max(self.tolerance.path());
         let allowed = longest.saturating_sub(unqueued);
         let queued = delay.saturating_sub(unqueued);
