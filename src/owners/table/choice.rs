@@ -36,6 +36,8 @@ pub(super) struct Past {
     pub(super) forked_at: u64,
     /// The time at which this node had its first member.
     pub(super) alone_until: Option<Duration>,
+    /// The clock reading at that time. A later grant may continue another node's line.
+    pub(super) joined_at: u64,
 }
 
 impl Past {

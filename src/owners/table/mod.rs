@@ -463,8 +463,9 @@ impl Table {
             self.handle_majority(&facts, now);
         }
         track_since(&mut self.minority_since, facts.minority, now);
-        if !facts.members.is_empty() {
-            self.past.alone_until.get_or_insert(now);
+        if !facts.members.is_empty() && self.past.alone_until.is_none() {
+            self.past.alone_until = Some(now);
+            self.past.joined_at = self.clock(now);
         }
         self.granted.handle_peers(facts.members.keys(), &facts.missing, now);
         self.update_has_met(&facts, now);
@@ -598,7 +599,7 @@ impl Table {
         for (partition, report) in reports {
             if let Some(slot) = self.slots.get_mut(&partition) {
                 if is_lone_starter && let Some(rival) = &report.latest {
-                    slot.rank_behind(rival);
+                    slot.rank_behind(rival, self.past.joined_at);
                 }
                 slot.handle_introduction(report);
             }

@@ -214,9 +214,15 @@ impl Slot {
         }
     }
 
-    /// Ranks this node's state behind the line of `rival`, as that of a minority which has started empty.
-    pub(super) fn rank_behind(&mut self, rival: &Grant) {
-        if let Some(branch) = self.branch_mut()
+    /// Ranks this node's state behind the line of `rival`, as that of a minority which has started empty, if its
+    /// token is below `joined_at`.
+    pub(super) fn rank_behind(&mut self, rival: &Grant, joined_at: u64) {
+        let grant = match &self.phase {
+            Phase::Owning { grant, .. } => Some(grant),
+            Phase::Idle | Phase::Claiming => self.parked.as_ref().map(|parked| &parked.grant),
+        };
+        if grant.is_some_and(|grant| grant.token < joined_at)
+            && let Some(branch) = self.branch_mut()
             && *branch < rival.branch
         {
             *branch = Takeover::EmptyMinority.shift(rival.branch);

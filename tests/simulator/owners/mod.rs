@@ -138,6 +138,12 @@ fn rollouts_under_new_names_keep_one_owner() {
     sweep(Subject::Service, Scenario::NewNames);
 }
 
+// Catches: a node that has just joined the majority, and ranks the states that it got there as a lone starter's.
+#[test]
+fn a_new_node_keeps_the_majoritys_states_at_a_heal() {
+    pass(Subject::Service, Scenario::NewNames, 5);
+}
+
 // Catches: states that a failed start drops, and partitions that stay where they cannot start.
 #[test]
 fn a_failing_node_fails_no_call_and_loses_nothing() {
