@@ -174,7 +174,7 @@ impl SendWindow {
             return;
         }
         let smallest = self.min.max(timed.payload);
-        let has_doubled = self.limit > 2 * smallest;
+        let has_doubled = self.limit >= 2 * smallest;
         self.is_smallest = self.limit <= smallest + smallest / 8 || timed.alone;
         let trip = RoundTrip {
             delay,
