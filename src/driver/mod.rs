@@ -157,6 +157,9 @@ pub(crate) struct Driver {
     pub(crate) zone: Option<Zone>,
     pub(crate) runtime: tokio::runtime::Handle,
     start: Instant,
+    /// The time that the transport took to start. It chose the incarnation before that, and `start` comes after.
+    #[cfg_attr(not(feature = "cache"), expect(dead_code, reason = "only the owners' clock needs it"))]
+    pub(crate) transport_start: Time,
     pub(crate) node: Node<Member>,
     extensions: Vec<Box<dyn Extension>>,
 
@@ -209,6 +212,7 @@ impl Driver {
             Inbound::new(Arc::downgrade(&receiver), terms).with_singleton_timeout(config.singleton_timeout);
         let link_sampler = inbound.link_sampler();
         let mut unfinished = Unfinished { transport: Some(transport.clone()), runtime: runtime.clone() };
+        let began = Instant::now();
         let started = crate::runtime::panics::catch_future(|| transport.start(inbound)).await;
         let started = started.map_err(|panicked| StartError::TransportPanicked { message: panicked.0 })?;
         unfinished.transport = None;
@@ -250,6 +254,7 @@ impl Driver {
             link_sampler,
             runtime,
             start,
+            transport_start: start - began,
             node,
             extensions,
             broadcasts,

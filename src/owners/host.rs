@@ -107,7 +107,7 @@ impl Host {
             cache,
             placement,
             roster: Mutex::new(Roster::new(me.clone(), &config)),
-            table: Mutex::new(Table::new(me.clone(), config.clone())),
+            table: Mutex::new(Table::new(me.clone(), config.clone()).started_after(driver.transport_start)),
             failures: Mutex::default(),
             stats: Arc::default(),
             roster_changed: Notify::new(),

@@ -534,6 +534,12 @@ impl Table {
         self.granted.handle_renewal(peer, now);
     }
 
+    /// Advances a new table's clock by the `delay` from the choice of the incarnation until time zero.
+    pub(super) fn started_after(mut self, delay: Duration) -> Self {
+        self.observe(self.clock(delay), Duration::ZERO);
+        self
+    }
+
     /// Advances the clock to that of a peer.
     pub(super) fn observe(&mut self, clock: u64, now: Duration) {
         self.clock.observe(clock, now);

@@ -473,3 +473,22 @@ async fn a_failing_acquire_fails_the_started_check_until_it_succeeds() {
     sleep(3 * SECOND).await;
     assert!(a.health().started.ok);
 }
+
+// Catches: a clock that lags by the time that the transport took to start, so that a later owner has a lower token
+#[tokio::test(start_paused = true)]
+async fn a_slow_start_does_not_set_the_tokens_back() {
+    let network = Network::new();
+    let _peer = start(&network, "a").await;
+    network.delay("a", "b", SECOND / 5..SECOND / 4);
+    let began = Instant::now();
+    let muster = start(&network, "b").await;
+    assert!(began.elapsed() >= SECOND / 5);
+
+    let record = Arc::<Mutex<Record>>::default();
+    let _serving = muster.serve_partitions(config(), Log("b".into(), record.clone())).unwrap();
+    while record.lock().acquires.is_empty() {
+        sleep(SECOND / 100).await;
+    }
+    let clock = Duration::from_micros(record.lock().acquires[0].token - muster.peer().incarnation.get());
+    assert!(clock.abs_diff(began.elapsed()) <= SECOND / 50, "{clock:?} after {:?}", began.elapsed());
+}
