@@ -144,6 +144,13 @@ fn a_new_node_keeps_the_majoritys_states_at_a_heal() {
     pass(Subject::Service, Scenario::NewNames, 5);
 }
 
+// Catches: an oracle that expects a majority, although a failed drain has left none.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn the_earlier_states_win_if_a_failed_drain_leaves_no_majority() {
+    pass(Subject::Actors, Scenario::NewNames, 1_798_726_090);
+}
+
 // Catches: states that a failed start drops, and partitions that stay where they cannot start.
 #[test]
 fn a_failing_node_fails_no_call_and_loses_nothing() {

@@ -234,7 +234,11 @@ impl Oracle {
             Winner::Side(side) => {
                 !side.contains(&holder.node) && rivals.any(|rival| side.contains(&rival.node))
             }
-            Winner::Continued => holder.state.2 > self.judged && remaining.state.2 <= self.judged,
+            Winner::Continued => {
+                // If the earlier state's node has crashed, both sides begin empty.
+                let is_tie = !self.crashes.is_empty() && rivals.next().is_some();
+                holder.state.2 > self.judged && (remaining.state.2 <= self.judged || is_tie)
+            }
             Winner::Either => rivals.next().is_some(),
         }
     }

@@ -585,6 +585,15 @@ impl World {
         muster.shutdown().await;
     }
 
+    /// True if `stopping` leaves two voters, before it has noticed that the lower one is cut off. That one would win the
+    /// tie, but does not learn of the stop.
+    fn leaves_no_majority(&self, stopping: &Muster) -> bool {
+        let voters: Vec<&str> = self.nodes.borrow().keys().copied().filter(|name| *name != GATEWAY).collect();
+        let [lower, _] = voters[..] else { return false };
+        let is_cut_off = matches!(&self.oracle.lock().winner, Winner::Side(side) if !side.contains(&lower));
+        is_cut_off && stopping.connected().iter().any(|peer| peer.node.as_str() == lower)
+    }
+
     async fn drain(self: Rc<Self>, name: &'static str, dice: Dice) {
         let Some((muster, mut serving)) = self.nodes.borrow_mut().remove(name) else { return };
         if dice.below(3) == 0 {
@@ -608,6 +617,9 @@ impl World {
         let has_failed = has_failed && self.scenario != Scenario::BadKeys;
         if has_failed && !drained.as_ref().is_err_and(has_only_lost) {
             self.oracle.lock().crash(name);
+        }
+        if has_failed && self.leaves_no_majority(&muster) {
+            self.oracle.lock().winner = Winner::Continued;
         }
         if has_failed && (is_lasting || self.scenario.is_planned()) {
             self.oracle.lock().fail(format!("stuck: the drain of {name}"));
