@@ -82,6 +82,16 @@ pub(super) struct Policy {
     report_hand: SlotId,
 }
 
+/// Whether a plan may choose a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Evictable {
+    Now,
+    /// The key stays queued for a later plan.
+    Later,
+    /// The policy forgets the key, which the caller must evict by a rule of its own.
+    Never,
+}
+
 /// The fate of the key at the end of a queue.
 enum Visit {
     Spared,
@@ -231,7 +241,7 @@ impl Policy {
         slots: &Slots,
         costs: HeapCosts,
         spared_bytes: Option<u64>,
-        may_evict: impl Fn(SlotId) -> bool,
+        evictable: impl Fn(SlotId) -> Evictable,
     ) -> Vec<Term> {
         let has_records = |id| slots.at(id).is_some_and(|slot| slot.records().next().is_some());
         // The victims of the last plan that still exist were not deleted.
@@ -244,7 +254,8 @@ impl Policy {
         if self.ghost.len() * 2 <= slots.len() {
             self.ghost = vec![0; slots.len()];
         }
-        let is_candidate = |id| has_records(id) && may_evict(id);
+        let is_candidate = |id| has_records(id) && evictable(id) != Evictable::Never;
+        let mut deferred = Vec::new();
         let mut keys = Vec::new();
         let mut freed = 0;
         while freed < bytes {
@@ -253,6 +264,11 @@ impl Policy {
                 freed += spared_bytes.unwrap_or(0);
                 continue;
             };
+            if evictable(id) == Evictable::Later {
+                self.set_mark(id, QUEUED);
+                deferred.push(id);
+                continue;
+            }
             if from_small {
                 let hash = slots.hash(slots.key(id));
                 if let Some(ghost) = self.ghost_of(hash) {
@@ -266,6 +282,7 @@ impl Policy {
             }
             freed += costs.per_key();
         }
+        self.small.extend(deferred);
         keys
     }
 }

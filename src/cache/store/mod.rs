@@ -84,8 +84,8 @@ mod stamp;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use eviction::KeyUse;
 use eviction::Policy;
+pub(crate) use eviction::{Evictable, KeyUse};
 pub(crate) use exchange::Purges;
 pub use exchange::{Chunk, Cursor, Loser, MergePlan, SnapshotHeader};
 use expiry::Deadlines;
@@ -808,15 +808,20 @@ impl Store {
     pub(crate) fn plan_eviction(&mut self, bytes: u64) -> Vec<Term> {
         let policy = self.policy.get_or_insert_with(|| Box::new(Policy::tracking(&self.slots)));
         let costs = HeapCosts::of(self.table);
-        policy.plan(bytes, &self.slots, costs, eviction::spared_bytes(&self.ledger, costs), |_| true)
+        policy
+            .plan(bytes, &self.slots, costs, eviction::spared_bytes(&self.ledger, costs), |_| Evictable::Now)
     }
 
-    /// Chooses keys whose records take at least `bytes`, among the byte strings that `may_evict` accepts. The policy
-    /// forgets the other keys, which the caller must evict by a rule of its own.
-    pub(crate) fn plan_eviction_among(&mut self, bytes: u64, may_evict: fn(&[u8]) -> bool) -> Vec<Term> {
+    /// Chooses keys whose records take at least `bytes`, among the byte strings that are `evictable`.
+    pub(crate) fn plan_eviction_among(
+        &mut self,
+        bytes: u64,
+        evictable: impl Fn(&[u8]) -> Evictable,
+    ) -> Vec<Term> {
         let policy = self.policy.get_or_insert_with(|| Box::new(Policy::tracking(&self.slots)));
-        let may_evict = |id| split_byte_string(self.slots.key(id)).is_none_or(|(key, _)| may_evict(key));
-        policy.plan(bytes, &self.slots, HeapCosts::of(self.table), None, may_evict)
+        let evictable =
+            |id| split_byte_string(self.slots.key(id)).map_or(Evictable::Now, |(key, _)| evictable(key));
+        policy.plan(bytes, &self.slots, HeapCosts::of(self.table), None, evictable)
     }
 
     /// Marks the next write as an eviction, whose tombstones need not wait for their lifetime.

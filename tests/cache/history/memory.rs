@@ -123,6 +123,10 @@ async fn tiny_rooms_lose_their_heads_last() {
         publish_to_each(&all[0], batch, 200).await;
     }
     assert_bounded(&all).await;
+    // The reads make the old rooms the ones in use, and need memory themselves.
+    for batch in rooms[..8000].chunks(50) {
+        join_all(batch.iter().map(|room| all[1].read(room, Start::Last(1), 1).map(Result::unwrap))).await;
+    }
     for room in late.iter().rev().take(50) {
         assert_eq!(retained(&all[1], room, 1).await, 1, "{room}");
     }

@@ -12,16 +12,18 @@
 //! reader finds the oldest messages missing, as after their expiry.
 //!
 //! Heads outlast their messages by days, and could leave no space for a new one. So the messages, and likewise the
-//! writers' records, have a *reserve* that shrinks only together with the records of the last rank.
+//! writers' records, have a *reserve* that shrinks only together with the records of the last rank. The heads of the
+//! reserved messages stay with them, because a message without its head cannot be read.
 
 use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Slot, Stored};
-use crate::cache::store::{Pair, Store};
+use crate::cache::store::{Evictable, Pair, Store};
 use crate::cache::term::Term;
 
 const LAST: u16 = 0;
@@ -145,7 +147,7 @@ impl Histogram {
 /// Returns the keys that `level` selects, or the first of them that take about `max_bytes`. The caller must delete them
 /// in its next write, which the store then treats as an eviction.
 pub(crate) fn plan(store: &mut Store, level: Level, max_bytes: u64) -> Vec<Term> {
-    let Ranking { candidates, last } = Ranking::of(store);
+    let Ranking { candidates, last, reserved_logs } = Ranking::of(store);
     let ranks = candidates.chunk_by(|one, next| one.rank == next.rank);
     let count: u64 = ranks.map(|same| level.part_of(same[0].rank, same.len() as u64)).sum();
     let mut keys = Vec::new();
@@ -159,12 +161,30 @@ pub(crate) fn plan(store: &mut Store, level: Level, max_bytes: u64) -> Vec<Term>
     }
     let bytes = budget.min(level.part_of(LAST, Store::without_slots(last.bytes, last.records)));
     if bytes > 0 {
-        keys.extend(store.plan_eviction_among(bytes, |key| matches!(Kind::of(key), Kind::Last)));
+        let reserved_logs = reserved_logs.into_iter().map(Box::from).collect();
+        keys.extend(plan_last_rank(store, bytes, &reserved_logs));
+        if keys.is_empty() {
+            // Only large heads with small messages are left.
+            keys = plan_last_rank(store, bytes, &BTreeSet::new());
+        }
     }
     if !keys.is_empty() {
         store.expect_eviction();
     }
     keys
+}
+
+/// Chooses records of the last rank that take `bytes`, apart from the heads of `spared_logs`.
+fn plan_last_rank(store: &mut Store, bytes: u64, spared_logs: &BTreeSet<Box<[u8]>>) -> Vec<Term> {
+    let is_spared_head = |key: &[u8]| {
+        postcard::from_bytes::<(bool, &[u8])>(key)
+            .is_ok_and(|(is_head, log)| is_head && spared_logs.contains(log))
+    };
+    store.plan_eviction_among(bytes, |key| match Kind::of(key) {
+        Kind::Message { .. } | Kind::Writer { .. } => Evictable::Never,
+        Kind::Last if is_spared_head(key) => Evictable::Later,
+        Kind::Last => Evictable::Now,
+    })
 }
 
 enum Kind<'a> {
@@ -199,6 +219,8 @@ struct Ranking<'a> {
     candidates: Vec<Candidate<'a>>,
     /// The records of the last rank.
     last: Amount,
+    /// The log of each message in the reserve.
+    reserved_logs: Vec<&'a [u8]>,
 }
 
 impl<'a> Ranking<'a> {
@@ -227,15 +249,19 @@ impl<'a> Ranking<'a> {
             }
         }
         rank_log(&mut messages[log_start..]);
+        let mut reserved_logs = Vec::new();
         for candidates in [&mut messages, &mut writers] {
             candidates.sort_unstable_by_key(|it| (Reverse(it.rank), it.deadline, it.offset));
             let mut reserve = last.bytes / RESERVE_DIVISOR;
             while let Some(kept) = candidates.pop_if(|candidate| candidate.bytes <= reserve) {
                 reserve -= kept.bytes;
+                if let Kind::Message { log } = Kind::of(kept.key) {
+                    reserved_logs.push(log);
+                }
             }
         }
         messages.append(&mut writers);
-        Self { candidates: messages, last }
+        Self { candidates: messages, last, reserved_logs }
     }
 }
 
