@@ -82,8 +82,7 @@ pub(crate) use mandate::Mandate;
 pub(crate) use message::{Ballot, Departures, Voting};
 use message::{Proposal, Vote};
 use older::OlderVoters;
-pub(crate) use replacement::PRESUMED_DEAD_AFTER;
-use replacement::Replacement;
+use replacement::{PRESUMED_DEAD_AFTER, Replacement};
 use statements::Statements;
 pub(crate) use voters::{Shortfall, Voters};
 

@@ -11,7 +11,7 @@ use crate::runtime::timing::earliest;
 /// How long a minority must have been back at the size of the former cluster before it continues.
 const REPLACED_AFTER: Duration = Duration::from_secs(60);
 /// How long a minority allows for its absent nodes still running as the majority, on the other side of a split.
-pub(crate) const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
+pub(super) const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
 
 /// The state of one node. Methods are getters, inputs (`handle_*`) and commands.
 #[derive(Clone, Debug)]

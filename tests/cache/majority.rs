@@ -523,6 +523,35 @@ async fn a_rollout_during_a_split_leaves_a_majority_after_the_heal() {
     }
 }
 
+// Catches: new nodes that do not hear of a split that began long ago, and so forget which keys have been deleted
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_rollout_in_the_second_hour_of_a_split_keeps_the_minoritys_new_keys() {
+    let config = config().partitions(8);
+    let split = Split::prepare(config.clone(), 2).await;
+    split.cut().await;
+    let written = split.held_by_minority(KEYS..2 * KEYS);
+    assert!(!written.is_empty());
+    split.minority.put_batch(written.iter().map(|key| user(*key, "new"))).await.unwrap();
+    for key in 0..KEYS {
+        split.majority.delete_key(format!("user:{key}")).await.unwrap();
+    }
+    let Split { network, mut nodes, mut all, .. } = split;
+    for (pause, old, new) in [(60, "a", "d"), (0, "b", "e"), (3700, "d", "f"), (0, "e", "g")] {
+        sleep(Duration::from_secs(pause)).await;
+        network.cut("c", new);
+        nodes.push(start(&network, new).await);
+        all.push(open(nodes.last().unwrap(), &config).await);
+        sleep(Duration::from_secs(2)).await;
+        let leaving = nodes.iter().find(|node| node.node().as_str() == old).unwrap();
+        leaving.graceful_shutdown(WATCHDOG).await.unwrap();
+        remove_node(old, &mut nodes, &mut all);
+    }
+    heal(&network, &nodes, &all).await;
+    assert_eq!(count_readable(&all[1], 2 * KEYS, "new").await, written.len());
+    assert_eq!(count_readable(&all[1], KEYS, "old").await, 0);
+}
+
 // Catches: a cut-off node that takes itself for the last one, and discards what it has acknowledged
 #[tokio::test(start_paused = true)]
 async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {

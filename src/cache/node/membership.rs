@@ -25,8 +25,7 @@ use crate::cache::config::{CacheConfig, LossPolicy};
 use crate::cache::error::CacheError;
 use crate::cache::replica::{Arrival, CacheSide, Config, Departed, Mutation, Participants, ReplicaMessage};
 use crate::majority::{
-    Audience, Ballot, Departures, Fate, Mandate, Observation, PRESUMED_DEAD_AFTER, Shortfall, Side,
-    StableView, Voting,
+    Audience, Ballot, Departures, Fate, Mandate, Observation, Shortfall, Side, StableView, Voting,
 };
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
@@ -83,8 +82,6 @@ pub(super) struct Membership {
     participants: Participants,
     /// The time at which `participants` last changed.
     changed_at: Duration,
-    /// The time at which this node last learned of a missing participant.
-    missed_at: Duration,
     /// The cached result of [`Peers::outvoted`], which every operation checks.
     outvoted: Option<CacheError>,
     /// False under a driver that cannot report the peers' capabilities.
@@ -106,7 +103,6 @@ impl Membership {
             refresh_due: None,
             participants: Participants::default(),
             changed_at: Duration::ZERO,
-            missed_at: Duration::ZERO,
             outvoted: None,
             learns_capabilities: true,
         }
@@ -424,9 +420,6 @@ impl Membership {
         }
         let changes =
             Changes { participants: participants != self.participants, outvoted: outvoted != self.outvoted };
-        if !participants.departed.missing.is_subset(&self.participants.departed.missing) {
-            self.missed_at = ctx.now;
-        }
         self.participants = participants;
         self.outvoted = outvoted;
         if changes.participants {
@@ -590,8 +583,7 @@ impl Membership {
         let mut named: BTreeSet<Peer> = ctx.replicas.consensus_voters().into_iter().collect();
         named.extend(owners.filter(|owner| !self.peers.takes_part(owner)).cloned());
         // A node that joins during a split must remember its purges too, because it may be the one that merges.
-        let may_return = ctx.now < self.missed_at.saturating_add(PRESUMED_DEAD_AFTER);
-        if may_return && !ctx.settings.config.require_majority {
+        if !ctx.settings.config.require_majority {
             let given_up: Vec<&Peer> = self.stable.with_fate(Fate::GivenUp).collect();
             named.extend(given_up.into_iter().rev().take(MAX_NAMED_MISSING).cloned());
         }

@@ -57,8 +57,27 @@ struct Remembered {
     absence: u64,
     /// The watermark at the start. The keys of earlier purges are unknown.
     since: Option<Version>,
+    /// The watermark at the last change of `absence`.
+    absence_began: Option<Version>,
     /// The latest purged delete of each key. `None` once there were too many.
     keys: Option<BTreeMap<KeyHash, Stamp>>,
+}
+
+impl Remembered {
+    fn new(absence: u64, since: Option<Version>, keys: BTreeMap<KeyHash, Stamp>) -> Box<Self> {
+        Box::new(Self { absence, absence_began: since.clone(), since, keys: Some(keys) })
+    }
+
+    /// Leaves fewer than `limit` keys. Those from before the latest absence go first, or a node that crashed long ago
+    /// would use up the memory for a later split. If that is not enough, all go.
+    fn make_space(&mut self, limit: u64) {
+        let Some(keys) = self.keys.as_mut().filter(|keys| keys.len() as u64 >= limit) else { return };
+        self.since.clone_from(&self.absence_began);
+        keys.retain(|_, stamp| Some(stamp.version()) > self.since);
+        if keys.len() as u64 >= limit {
+            self.keys = None;
+        }
+    }
 }
 
 /// See the [module documentation](self).
@@ -121,19 +140,20 @@ impl PurgedDeletes {
             return;
         }
         let keys = sent.keys.iter().map(|(key, version)| (*key, epochs.stamp(version))).collect();
-        self.remembered = Some(Box::new(Remembered { absence: 0, since: sent.since, keys: Some(keys) }));
+        self.remembered = Some(Remembered::new(0, sent.since, keys));
     }
 
     /// Starts or continues to remember keys. After there were too many keys, it starts again only when `absence`
     /// changes, that is, when another node goes missing.
     pub(super) fn remember_keys(&mut self, absence: u64) {
         match &mut self.remembered {
-            Some(remembered) if remembered.keys.is_some() || remembered.absence == absence => {
+            Some(remembered) if remembered.absence == absence => {}
+            Some(remembered) if remembered.keys.is_some() => {
                 remembered.absence = absence;
+                remembered.absence_began.clone_from(&self.through);
             }
             Some(_) | None => {
-                let empty = Remembered { absence, since: self.through.clone(), keys: Some(BTreeMap::new()) };
-                self.remembered = Some(Box::new(empty));
+                self.remembered = Some(Remembered::new(absence, self.through.clone(), BTreeMap::new()));
             }
         }
     }
@@ -142,14 +162,12 @@ impl PurgedDeletes {
         self.remembered = None;
     }
 
-    /// Remembers the delete of a key, in a store that has this many `records`. At the limit, it forgets all keys
-    /// instead, which bounds the memory.
+    /// Remembers the delete of a key, in a store that has this many `records`.
     pub(super) fn record_key(&mut self, key: KeyHash, version: &Version, records: u64, epochs: &mut Epochs) {
         let Some(remembered) = &mut self.remembered else { return };
+        remembered.make_space(records.max(MIN_KEYS));
         let Some(keys) = &mut remembered.keys else { return };
-        if keys.len() as u64 >= records.max(MIN_KEYS) {
-            remembered.keys = None;
-        } else if keys.get(&key).is_none_or(|held| held < version) {
+        if keys.get(&key).is_none_or(|held| held < version) {
             keys.insert(key, epochs.stamp(version));
         }
     }
@@ -174,13 +192,31 @@ mod tests {
     /// Returns a store's memory of the deletes with the sequence numbers 2 to `last`.
     fn purged_through(last: u64) -> PurgedDeletes {
         let mut purged = PurgedDeletes::up_to(Some(version(1)));
-        let mut epochs = Epochs::default();
         purged.remember_keys(1);
-        for seq in 2..=last {
+        purge(&mut purged, 2..=last);
+        purged
+    }
+
+    fn purge(purged: &mut PurgedDeletes, seqs: impl Iterator<Item = u64>) {
+        let mut epochs = Epochs::default();
+        for seq in seqs {
             purged.record_key(KeyHash::of(&seq.to_le_bytes()), &version(seq), 0, &mut epochs);
             purged.raise_to(version(seq));
         }
-        purged
+    }
+
+    #[test]
+    fn an_earlier_absence_leaves_the_whole_limit_to_a_later_one() {
+        let mut purged = purged_through(1000);
+        purged.remember_keys(2);
+        purge(&mut purged, 1001..=1000 + MIN_KEYS);
+        assert!(purged.knows_deletes_after(Some(&version(1000))));
+        assert!(!purged.knows_deletes_after(Some(&version(999))));
+        assert_eq!(purged.delete_of(&1001_u64.to_le_bytes()), Some(version(1001)));
+
+        purge(&mut purged, 3000..=3000);
+        assert!(!purged.knows_deletes_after(Some(&version(1000))));
+        assert_eq!(purged.heap_bytes(), 0);
     }
 
     #[test]
