@@ -15,7 +15,7 @@
 //! | a node crashes | Its partitions are acquired with [`Lost`](crate::owners::Inherited::Lost) after the failure detection and `takeover_delay`, about 6 s. Calls that had been sent to it fail, and may have run. |
 //! | a network split | The side without a [majority](crate::guide::failures#the-majority) of the serving nodes releases when its links go down or its [lease](#leases) ends, and keeps the states. They are handed over if the split ends before the majority takes over, as after a crash. |
 //! | half of the nodes or more crash, or a split lasts | After `minority_grace`, 10 s, a minority takes over all partitions, unless `require_majority` is set. Its own states continue as [`Partial`](crate::owners::Inherited::Partial). In a split, **both sides then have owners**. |
-//! | a split heals | The majority's state wins, and continues as `Partial`. If no side was the majority, the state from before the split wins over one that began empty. Of two clusters that formed apart, the older wins. Nodes that regain the majority give the others another 6 s before they take over. |
+//! | a split heals | The majority's state wins, and continues as `Partial`. That holds even without a call, because a service can load or change its state by itself; [actors](crate::actors#splits) merge by key. If no side was the majority, the state from before the split wins over one that began empty. Of two clusters that formed apart, the older wins. Nodes that regain the majority give the others another 6 s before they take over. |
 //! | two nodes lose only their link | Their calls and hand-overs go through a serving node that reaches both. Partitions are placed by the ring meanwhile, not by a cache's primaries. Nothing moves while two serving nodes have no such node between them. |
 //! | the only node between them leaves | The larger part continues, or the one with the lowest name. A drain moves all states there first. The other part does not take over, even if the first has crashed too, until [`accept_loss`](crate::Muster::accept_loss). |
 //! | the last node drains | It releases. [`drain`](crate::Muster::drain) lists `service <name>` among the caches without a taker, unless all states are empty. |
@@ -42,7 +42,8 @@
 //! | `release`, or the start or stop of an actor | 30 s | until the drain's timeout, if that is later | until the others may take over: 1 to 4 s | [`Lost`](crate::owners::Inherited::Lost), except after a start |
 //!
 //! [`hook_timeout`](crate::owners::ServiceConfig::hook_timeout) replaces the first two columns with one fixed limit. A
-//! higher `takeover_delay` gives a node that is cut off more time.
+//! higher `takeover_delay` gives a node that is cut off more time. Such a node cannot tell whether the others have taken
+//! over, so code that ran longer could overwrite its successor's work.
 //!
 //! A drain waits until another node has acquired each state, or has started its actor. It fails with
 //! [`lost_states`](crate::DrainTimeout::lost_states) if a state is lost before that. If its time is up first, its error
