@@ -35,7 +35,8 @@ impl Muster {
     /// each group has a gap, or one gap concerns all.
     ///
     /// With two or more groups, the broadcast bypasses the routers: every node gets one copy with the list of groups,
-    /// and the receipt says [`Decision::Flooded`]. An empty list sends nothing.
+    /// and the receipt says [`Decision::Flooded`]. On a congested link, all such broadcasts of a node together get the
+    /// share of one group. An empty list sends nothing.
     ///
     /// # Errors
     /// Returns [`BroadcastError::Unsupported`] while a connected node runs an older release, and

@@ -224,6 +224,35 @@ async fn links_that_share_an_uplink_keep_its_queue_short() {
     assert_receipts_within_a_second(&all[0], "quiet", 100).await;
 }
 
+// Catches: a link that accepts a longer queue than the others, and so keeps their windows at the minimum
+#[tokio::test(start_paused = true)]
+async fn links_that_share_an_uplink_each_get_a_part_of_it() {
+    let all = cluster_with_uplink(4, "a").await;
+    let mut receivers = Vec::new();
+    let mut callers = JoinSet::new();
+    for holder in &all[1..] {
+        let received = Counter::default();
+        for name in busy_groups(50) {
+            let group = group_routed_by(holder, holder.node().as_str(), &format!("{name}-"));
+            let member = holder.join(&group, received.clone()).await.unwrap();
+            let origin = all[0].clone();
+            callers.spawn(async move {
+                let _member = member;
+                while origin.broadcast(&group, vec![0; 16_000]).await.is_ok() {}
+            });
+        }
+        receivers.push(received);
+    }
+    for _ in 0..10 {
+        let before: Vec<usize> = receivers.iter().map(Counter::deliveries).collect();
+        sleep(Duration::from_secs(20)).await;
+        let counts: Vec<usize> =
+            receivers.iter().zip(before).map(|(it, then)| it.deliveries() - then).collect();
+        let mean = counts.iter().sum::<usize>() / counts.len();
+        assert!(counts.iter().all(|count| *count > mean / 2), "{counts:?}");
+    }
+}
+
 // Catches: a saturated link that admits a whole budget while it reconnects
 #[tokio::test(start_paused = true)]
 async fn a_reconnect_does_not_fill_a_slow_link() {

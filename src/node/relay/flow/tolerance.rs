@@ -88,6 +88,11 @@ impl Tolerance {
         self.before_step.unwrap_or(self.accepted).fastest
     }
 
+    /// Returns the delay that the last step has accepted, or zero.
+    pub(super) fn limit(&self) -> Time {
+        self.accepted.limit()
+    }
+
     /// Records a round trip that has ended at `now`, and returns the delay at which the window shrinks.
     pub(super) fn handle_round_trip(&mut self, trip: RoundTrip, now: Time) -> Time {
         // A much faster round trip shows that the path is short again, or that the delay was a queue.

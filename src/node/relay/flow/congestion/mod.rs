@@ -183,7 +183,8 @@ impl SendWindow {
             has_competitors: false,
         };
         self.tolerance.review_step(delay, has_doubled);
-        let longest = self.tolerance.handle_round_trip(trip, now).min(self.bounds.longest);
+        let tolerated = self.tolerance.handle_round_trip(trip, now);
+        let longest = tolerated.max(self.bounds.accepted).min(self.bounds.longest);
         let unqueued = fastest.max(self.tolerance.path());
         let allowed = longest.saturating_sub(unqueued);
         let queued = delay.saturating_sub(unqueued);

@@ -3,23 +3,28 @@
 //! There is a *contest* while several links are busy. Each window would then take the others' queue for its path, and
 //! add to it. So a link keeps the round trip that it measured before, and accepts only [`MAX_CONTESTED_QUEUEING`] more.
 //! A delay that remains when the windows have shrunk is accepted too, because the path may have become longer.
+//!
+//! The window that accepts the longest delay would take the whole uplink. So one with a small share accepts a little
+//! more than any other, and one with a large share gets only two thirds of the bound.
 
 use super::{MAX_QUEUEING, SendWindow};
 use crate::node::Time;
 
 const MAX_CONTESTED_QUEUEING: Time = Time::from_millis(300);
 
-/// Upper limits on what a window concludes from its own round trips.
+/// Limits on what a window concludes from its own round trips.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct DelayBounds {
     /// The round trip without a queue.
     pub(super) path: Time,
     /// The round trip at which the window shrinks.
     pub(super) longest: Time,
+    /// The round trip below which it does not, unless that exceeds `longest`.
+    pub(super) accepted: Time,
 }
 
 impl DelayBounds {
-    pub(super) const NONE: Self = Self { path: Time::MAX, longest: Time::MAX };
+    pub(super) const NONE: Self = Self { path: Time::MAX, longest: Time::MAX, accepted: Time::ZERO };
 }
 
 /// What the busy links have measured together.
@@ -29,6 +34,10 @@ pub(super) struct Contest {
     fastest: Time,
     /// True if one that meets a long queue has a window that can still shrink.
     is_queue_avoidable: bool,
+    /// The mean size of their windows.
+    mean_limit: usize,
+    /// The longest delay that one of them accepts because it has been starved.
+    tolerated: Time,
 }
 
 impl Contest {
@@ -40,7 +49,12 @@ impl Contest {
         let fastest = busy.iter().filter_map(|window| window.fastest).min()?;
         let mut queued =
             busy.iter().filter(|window| window.rate.standing_queue() > MAX_CONTESTED_QUEUEING / 2);
-        Some(Self { fastest, is_queue_avoidable: queued.any(|window| !window.is_smallest) })
+        Some(Self {
+            fastest,
+            is_queue_avoidable: queued.any(|window| !window.is_smallest),
+            mean_limit: busy.iter().map(|window| window.limit / busy.len()).sum(),
+            tolerated: busy.iter().map(|window| window.tolerance.limit()).max()?,
+        })
     }
 }
 
@@ -64,7 +78,12 @@ impl Baseline {
             return DelayBounds::NONE;
         };
         let path = self.path.unwrap_or(contest.fastest);
-        let queueing = MAX_CONTESTED_QUEUEING.max(self.unavoidable + 2 * MAX_QUEUEING);
-        DelayBounds { path, longest: path + path / 2 + queueing }
+        let has_large_share = window.limit > contest.mean_limit * 4 / 3;
+        let allowed = if has_large_share { MAX_CONTESTED_QUEUEING * 2 / 3 } else { MAX_CONTESTED_QUEUEING };
+        let queueing = allowed.max(self.unavoidable + 2 * MAX_QUEUEING);
+        let longest = path + path / 2 + queueing;
+        let has_small_share = window.limit < contest.mean_limit * 2 / 3;
+        let accepted = if has_small_share { contest.tolerated * 9 / 8 } else { Time::ZERO };
+        DelayBounds { path, longest, accepted }
     }
 }
