@@ -4,8 +4,8 @@
 //! add to it. So a link keeps the round trip that it measured before, and accepts only [`MAX_CONTESTED_QUEUEING`] more.
 //! A delay that remains when the windows have shrunk is accepted too, because the path may have become longer.
 //!
-//! The window that accepts the longest delay would take the whole uplink. So one with a small share accepts a little
-//! more than any other, and one with a large share gets only two thirds of the bound.
+//! The window that accepts the longest delay would take the whole uplink. So one below the mean size accepts a third
+//! more than any other, and the rest get only two thirds of the bound.
 
 use super::{MAX_QUEUEING, SendWindow};
 use crate::node::Time;
@@ -78,12 +78,12 @@ impl Baseline {
             return DelayBounds::NONE;
         };
         let path = self.path.unwrap_or(contest.fastest);
-        let has_large_share = window.limit > contest.mean_limit * 4 / 3;
-        let allowed = if has_large_share { MAX_CONTESTED_QUEUEING * 2 / 3 } else { MAX_CONTESTED_QUEUEING };
+        let (allowed, accepted) = if window.limit < contest.mean_limit {
+            (MAX_CONTESTED_QUEUEING, contest.tolerated * 4 / 3)
+        } else {
+            (MAX_CONTESTED_QUEUEING * 2 / 3, Time::ZERO)
+        };
         let queueing = allowed.max(self.unavoidable + 2 * MAX_QUEUEING);
-        let longest = path + path / 2 + queueing;
-        let has_small_share = window.limit < contest.mean_limit * 2 / 3;
-        let accepted = if has_small_share { contest.tolerated * 9 / 8 } else { Time::ZERO };
-        DelayBounds { path, longest, accepted }
+        DelayBounds { path, longest: path + path / 2 + queueing, accepted }
     }
 }
