@@ -137,6 +137,14 @@ fn a_learner_keeps_its_replica_while_it_may_have_become_an_owner() {
     assert!(report.histories.iter().all(|history| is_linearizable(history)));
 }
 
+// Catches: a leader that never repeats a snapshot, which a member has dropped while it had promised another group
+#[test]
+fn a_member_that_has_dropped_its_snapshot_gets_another() {
+    let report = execute(&window(1_798_737_078, 100, Rules::all()), &mut Counts::default());
+    assert!(report.violation.is_none(), "{:?}", report.violation);
+    assert!(report.histories.iter().all(|history| is_linearizable(history)));
+}
+
 #[test]
 fn a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began() {
     let prepare = |seed: u64, operations| {

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::{ConfChange, Entry, EntryType, Message};
-use raft::{RawNode, SnapshotStatus, StateRole};
+use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::log::{EntryId, Log};
@@ -202,7 +202,19 @@ impl Group {
         if self.abstain_ticks == 0 {
             self.raw.tick();
         }
+        self.report_snapshots_sent();
         self.seed_election_timeout();
+    }
+
+    /// Lets the library probe the members that it has sent a snapshot. It would otherwise wait forever for one that
+    /// has dropped the snapshot, as a frozen member does. A probe cannot overtake the snapshot on its link.
+    fn report_snapshots_sent(&mut self) {
+        let waiting =
+            self.raw.raft.prs().iter().filter(|(_, member)| member.state == ProgressState::Snapshot);
+        let ids: Vec<u64> = waiting.map(|(id, _)| *id).collect();
+        for id in ids {
+            self.raw.report_snapshot(id, SnapshotStatus::Finish);
+        }
     }
 
     pub(super) fn step(&mut self, from: &Member, message: RaftMessage) {
