@@ -197,3 +197,10 @@ fn a_draining_node_awaits_the_last_proposal_of_a_crashed_primary() {
 fn a_write_needs_a_majority_of_the_owners_at_its_commit() {
     run(&Options::of_seed(1_798_714_399).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
+
+// Catches: a final check that expects a provisional majority to purge the tombstones which a merge may still need.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_provisional_majority_purges_once_the_loss_is_accepted() {
+    run(&Options::of_seed(1_798_736_737).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}

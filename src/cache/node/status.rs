@@ -347,10 +347,11 @@ impl CacheNode {
         (summary, self.shared.membership.outvoted().is_some())
     }
 
-    /// Returns `true` if fewer than a majority of the cache's voters are in the view.
+    /// Returns `true` if fewer than a majority of the cache's voters are in the view, or its majority is provisional.
     #[cfg(feature = "testing")]
-    pub(crate) fn is_in_minority(&self) -> bool {
-        self.shared.participants().side.shortfall_in_cache.is_some()
+    pub(crate) fn may_be_minority(&self) -> bool {
+        let side = &self.shared.participants().side;
+        side.shortfall_in_cache.is_some() || side.is_provisional
     }
 
     /// Returns `true` while this node's cluster and another one have met, and have yet to join.

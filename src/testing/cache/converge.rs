@@ -60,7 +60,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
         // A minority keeps tombstones for the merge, until the operator declares the crashed nodes gone.
         for place in (0..cluster.len()).filter(|place| cluster.is_open(*place)).collect::<Vec<_>>() {
             cluster.input(place, |node, now| {
-                if node.is_in_minority() {
+                if node.may_be_minority() {
                     node.give_up_absent(now);
                 }
             })?;
