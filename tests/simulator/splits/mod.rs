@@ -384,6 +384,12 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.cut();
         // Until it has reconnected, it is still the minority of the first split.
         run.wait(ms(600))?;
+        // That takes longer if a peer notices the first split only now.
+        for _ in 0..10 {
+            if run.cluster.view(returning) == [returning] {
+                run.wait(ms(50))?;
+            }
+        }
     }
     run.cut();
     let time = run.random.between(2500, 6500);
@@ -463,6 +469,13 @@ fn the_majority_loses_nothing_and_reads_nothing_stale_with_one_node_cut_off_or_r
 #[test]
 fn a_purged_delete_wins_after_a_hand_over_between_two_merges() {
     assert_eq!(run(9421, Rules::all()).err().map(|violation| violation.to_string()), None);
+}
+
+// Catches: a scenario that takes a write for the majority's, although its node is still alone after the first split.
+#[test]
+fn a_node_writes_for_the_majority_only_once_it_has_reconnected() {
+    let outcome = run(100_000_001_798_737_100, Rules::all());
+    assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
 }
 
 // Catches: a new primary that forgets a purged key, because only its peer has noticed the split so far.
