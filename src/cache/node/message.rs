@@ -56,7 +56,7 @@ pub enum CacheMessage {
         operation: Operation,
         /// The modes, timeout and resend information.
         options: ForwardOptions,
-        /// The epoch in which the sender believes the receiver to be primary, if known.
+        /// The latest epoch that the sender knows. A primary of an earlier one rejects the operation.
         epoch: Option<Epoch>,
     },
     /// The response to a `Forward`.

@@ -355,6 +355,9 @@ impl Calls {
             _ => known_epoch(partition, &to, shared),
         };
         self.pending.enter(id, State::Sent { to: to.clone(), opening, epoch: epoch.clone() }, None);
+        // A guess or a hint may lead to a primary that does not know of its successor, as when a split heals.
+        let latest = shared.replicas.of(partition).and_then(Replica::config).map(|config| &config.epoch);
+        let epoch = if epoch.as_ref() < latest { latest.cloned() } else { epoch };
         let forward = ForwardCommand { request: id, partition, command, options, epoch, expires_us };
         shared.send_command(to, forward);
     }

@@ -150,6 +150,30 @@ fn a_stale_rejection_does_not_affect_the_next_attempt() {
     });
 }
 
+// Catches: a retry without the known epoch, which a superseded primary from the other side of a split would execute.
+#[test]
+fn a_retry_at_another_node_names_the_latest_known_epoch() {
+    for hinted in [None, Some(peer("c"))] {
+        let mut net = Net::of(1, &["a", "b", "c"], &config().replicas(3));
+        let (partition, put) = put_of(&config(), &key_at(&net, "b"), 1);
+        let latest = net.node("b").status(partition).epoch;
+        net.hold = sent_by("a", "Forward");
+        let ticket = net.begin("a", partition, put, |_| {});
+        let (request, attempt) = request_and_attempt(&net, ticket);
+        let epoch = hinted.clone().map(|primary| Epoch::new(1, primary));
+        let result = Err(CacheError::WrongOwner { partition, primary: hinted, epoch });
+        let refusal = CacheMessage::Answer { request, attempt, result };
+        net.with("a", |node, now| node.receive(&peer("b"), refusal.into(), now));
+        net.run_for(SECOND / 10);
+        let named = net.sent.iter().filter_map(|(_, to, message)| match message {
+            Message::Base(CacheMessage::Forward { epoch, .. })
+            | Message::Command(ForwardCommand { epoch, .. }) => Some((to.node.as_str(), epoch)),
+            _ => None,
+        });
+        assert_eq!(Vec::from_iter(named), [("b", &latest), ("c", &latest)]);
+    }
+}
+
 // Catches: a shared timer that keeps the first deadline, or that ends every operation when it expires.
 #[test]
 fn each_operation_ends_at_its_own_deadline() {
