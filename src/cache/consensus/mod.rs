@@ -268,6 +268,16 @@ impl Consensus {
         self.is_viable() && self.active().is_some_and(Group::has_leader)
     }
 
+    /// Returns true if the group can decide, and this node leads it or has just heard from its leader.
+    pub(crate) fn is_working(&self) -> bool {
+        self.can_decide() && self.active().is_some_and(Group::hears_leader)
+    }
+
+    /// Returns true if this node's log has no entry that may yet be decided.
+    pub(crate) fn has_applied_all(&self) -> bool {
+        self.active().is_some_and(|group| group.applied() == group.last_index())
+    }
+
     /// Returns true if this node knows its group to be established.
     pub fn is_established(&self) -> bool {
         self.group.as_ref().is_some_and(|group| group.state().established)

@@ -105,6 +105,8 @@ pub(crate) struct StrongReplica {
     creation: Option<Decided>,
     /// When this node first saw the primary missing from its view.
     gone_since: Option<Duration>,
+    /// The time since which a working group could have made this draining node an owner, at a lost primary's request.
+    awaited_since: Option<Duration>,
     reconcile_at: Option<Duration>,
     last_stream: u64,
     /// The followers and stream IDs that this node had when it last stopped leading.
@@ -132,6 +134,7 @@ impl StrongReplica {
             refused_open: None,
             creation: None,
             gone_since: None,
+            awaited_since: None,
             reconcile_at: None,
             last_stream: 0,
             abandoned_streams: Vec::new(),
@@ -471,13 +474,17 @@ impl StrongReplica {
         let me = ctx.base.me;
         let members = ctx.base.members;
         let is_lost = |primary: &Peer| primary != me && !members.up.contains(primary);
+        let awaited_since = self.awaited_since.take().unwrap_or(ctx.base.now);
         let config = self.config.as_ref();
         if config.is_some_and(|config| config.has(me)) || self.follow.is_some() || self.wanted.contains(me) {
             return false;
         }
         let is_draining = members.draining.contains(me);
-        let has_waited = self.gone_since.is_some_and(|since| since + LAST_DECISION_TIME <= ctx.base.now);
-        let is_ruled_out = !self.has_complete_replica() || (has_waited && ctx.consensus.can_decide());
+        if is_draining && self.gone_since.is_some() && ctx.consensus.is_working() {
+            self.awaited_since = Some(awaited_since);
+        }
+        let has_waited = self.awaited_since.is_some_and(|since| since + LAST_DECISION_TIME <= ctx.base.now);
+        let is_ruled_out = !self.has_complete_replica() || (has_waited && ctx.consensus.has_applied_all());
         if !config.is_some_and(|config| is_lost(&config.epoch.primary)) || (is_draining && is_ruled_out) {
             self.data = None;
         }
