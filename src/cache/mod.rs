@@ -190,11 +190,14 @@
 //!
 //! **Deletes.** A record that the majority has deleted never returns. While a node is missing, a replica remembers the
 //! keys of the tombstones that it purges: about 40 bytes each, for as many keys as it has records, and at least 1,024.
-//! Nodes that join take that task over. Beyond that limit, a replica cannot tell new keys from deleted ones. It adopts
-//! no record of a key that it lacks, and reports those as conflicts. A replica that started empty on the other side has
-//! only new records, which lose only to a tombstone or a remembered key. The minority's deletes last however long the
-//! split does, within [`max_memory`](#memory-and-eviction). A `Discarded` event says that a merge lacked purged
-//! tombstones of one side.
+//! Nodes that join take that task over. Beyond that limit, a smaller Bloom filter replaces the list, and a second one
+//! covers earlier faults. A filter mistakes some new keys of the minority for deleted ones: under 1 % at ten times the
+//! limit, and all at about a hundred times. Those lose, and are reported as conflicts. A cache with `max_memory` keeps
+//! records instead of filters, so there all new keys lose beyond the limit.
+//!
+//! A replica that started empty on the other side has only new records, which lose only to a tombstone or a listed key.
+//! The minority's deletes last however long the split does, within [`max_memory`](#memory-and-eviction). A `Discarded`
+//! event says that a merge lacked purged tombstones of one side.
 //!
 //! **Refusing writes.** With `require_majority(true)`, a node outside the majority fails writes with `NoQuorum`, and
 //! takes over no partition. A change of owners counts only once all reachable nodes, and a majority, have confirmed it,

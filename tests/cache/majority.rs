@@ -552,6 +552,36 @@ async fn a_rollout_in_the_second_hour_of_a_split_keeps_the_minoritys_new_keys() 
     assert_eq!(count_readable(&all[1], KEYS, "old").await, 0);
 }
 
+// Catches: a majority that has purged more deletes than it can list, and takes every new key for a deleted one
+#[tokio::test(start_paused = true)]
+async fn many_deletes_and_a_rollout_keep_the_minoritys_new_keys() {
+    let config = config().partitions(1).tombstone_ttl(Duration::from_secs(2));
+    let split = Split::prepare(config.clone(), 0).await;
+    split.cut().await;
+    split.minority.put_batch((0..3 * KEYS).map(|key| user(key, "new"))).await.unwrap();
+    // The majority deletes the old keys, half of the new ones, and many of its own.
+    for key in (0..KEYS).chain(2 * KEYS..3000) {
+        split.majority.delete_key(format!("user:{key}")).await.unwrap();
+    }
+    let Split { network, mut nodes, mut all, .. } = split;
+    for (old, new) in [("b", "d"), ("c", "e")] {
+        sleep(Duration::from_secs(60)).await;
+        network.cut("a", new);
+        nodes.push(start(&network, new).await);
+        all.push(open(nodes.last().unwrap(), &config).await);
+        sleep(Duration::from_secs(2)).await;
+        let leaving = nodes.iter().find(|node| node.node().as_str() == old).unwrap();
+        leaving.graceful_shutdown(WATCHDOG).await.unwrap();
+        remove_node(old, &mut nodes, &mut all);
+    }
+    heal(&network, &nodes, &all).await;
+    for key in 0..3 * KEYS {
+        let found = all[1].get_key(format!("user:{key}")).await.unwrap();
+        let expected = (KEYS..2 * KEYS).contains(&key).then(|| user(key, "new"));
+        assert_eq!(found, expected.as_slice());
+    }
+}
+
 // Catches: a cut-off node that takes itself for the last one, and discards what it has acknowledged
 #[tokio::test(start_paused = true)]
 async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {

@@ -84,7 +84,7 @@ pub enum CacheEvent {
         /// The number required.
         need: usize,
     },
-    /// A replica was not merged completely, because tombstones had been purged on one side of the split.
+    /// A replica may not have been merged completely, because tombstones had been purged on one side of the split.
     ///
     /// Its records that the surviving side may have deleted are reported as [`CacheEvent::Conflict`]. Deletes that
     /// only it applied are undone if `max_memory` has displaced their tombstones; no other event reports them.

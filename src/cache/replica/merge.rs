@@ -19,7 +19,7 @@
 //!   the offering replica may hold the only other copy. This includes a chunk that changes nothing: an
 //!   earlier offer of it may have reached only the primary.
 //! * If the primary has purged tombstones that the replica missed, it checks the offered records against the keys that
-//!   it remembers. If those were too many, it adopts no record of a key that it lacks ([`CacheEvent::Discarded`]),
+//!   it remembers. If those were too many, it adopts no record that it may have deleted ([`CacheEvent::Discarded`]),
 //!   unless the two histories [began apart](began_apart).
 //! * While a participant runs release 0.1.1 or earlier, that release's rule applies: the higher version wins, and a
 //!   replica that has missed purged tombstones is discarded, even if it is the primary's.

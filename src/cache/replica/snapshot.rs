@@ -15,7 +15,7 @@ use super::log::Log;
 use super::merge::holds_logs;
 use super::message::ReplicaMessage;
 use super::{Context, Mutation, Replica, ReplicaEffect, Role};
-use crate::cache::store::{Entry, KeyHash, PurgedKeys, SnapshotHeader, Store};
+use crate::cache::store::{Entry, PurgedCursor, PurgedKeys, SnapshotHeader, Store};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -28,8 +28,7 @@ pub(super) struct OutgoingSnapshot {
     began: Epoch,
     /// True once `SnapshotBegin` has been sent.
     begun: bool,
-    /// The last purged key that has been sent.
-    last_purged: Option<KeyHash>,
+    purged: PurgedCursor,
     chunks: PacedSnapshot,
     /// The number of the unacknowledged chunk.
     in_flight: Option<u64>,
@@ -37,7 +36,13 @@ pub(super) struct OutgoingSnapshot {
 
 impl OutgoingSnapshot {
     pub(super) fn new(began: Epoch) -> Self {
-        Self { began, begun: false, last_purged: None, chunks: PacedSnapshot::default(), in_flight: None }
+        Self {
+            began,
+            begun: false,
+            purged: PurgedCursor::default(),
+            chunks: PacedSnapshot::default(),
+            in_flight: None,
+        }
     }
 }
 
@@ -78,9 +83,8 @@ impl Replica {
         if sending.in_flight.is_some() {
             return;
         }
-        let purged = if holds_logs(ctx) { None } else { self.store.purged_keys(sending.last_purged) };
+        let purged = if holds_logs(ctx) { None } else { self.store.purged_keys(&mut sending.purged) };
         let mut entries = if let Some(keys) = purged {
-            sending.last_purged = keys.last();
             self.outputs.push(ReplicaEffect::SendPurged { to: peer.clone(), keys });
             Vec::new()
         } else if let Some(entries) = sending.chunks.next_chunk(&self.store, ctx) {

@@ -119,9 +119,9 @@ pub struct Loser {
 /// The purged deletes that win against the records of another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purges {
-    /// Also those whose keys are forgotten, which rule out every key that this replica lacks.
+    /// Also those whose keys are not listed. They beat every key that this replica lacks, unless a filter clears it.
     Possible,
-    /// Only those whose keys are remembered.
+    /// Only those whose keys are listed.
     Remembered,
     Ignored,
 }
@@ -350,7 +350,10 @@ impl Store {
         if self.table.is_set() && self.slots.find(key).is_some() {
             return None;
         }
-        if self.knows_deletes_after(common) { self.purged.delete_of(key) } else { self.applied().cloned() }
+        if self.knows_deletes_after(common) {
+            return self.purged.delete_of(key);
+        }
+        if self.purged.rules_out(key, common) { None } else { self.applied().cloned() }
     }
 
     /// Describes `entry` as a write that has lost to the write with the version `by`.

@@ -69,6 +69,7 @@ mod counters;
 mod eviction;
 mod exchange;
 mod expiry;
+mod filter;
 mod heap;
 mod index;
 mod journal;
@@ -89,6 +90,7 @@ pub(crate) use eviction::{Evictable, KeyUse};
 pub(crate) use exchange::Purges;
 pub use exchange::{Chunk, Cursor, Loser, MergePlan, SnapshotHeader};
 use expiry::Deadlines;
+use filter::KeyHash;
 use heap::HeapCosts;
 use index::{SLOT_BYTES, SlotId, Slots};
 use journal::Journal;
@@ -99,8 +101,8 @@ pub(crate) use pairs::Pair;
 use position::{LogPosition, Order};
 use purge::{Popped, PurgeQueue, QueuedTombstone};
 pub(crate) use purge::{TOMBSTONE_DIVISOR, TombstoneLifetime};
-use purged::PurgedDeletes;
-pub(crate) use purged::{KeyHash, PurgedKeys};
+use purged::{Allowance, PurgedDeletes};
+pub(crate) use purged::{PurgedCursor, PurgedKeys};
 use slot::Slot;
 use spared::Spared;
 use stamp::Epochs;
@@ -714,7 +716,8 @@ impl Store {
         };
         let Some(tombstone) = queued.purge(&mut self.slots, &mut self.ledger) else { return };
         if let Some(key) = key {
-            self.purged.record_key(key, &tombstone.version, self.ledger.records(), &mut self.epochs);
+            let allowance = Allowance { records: self.ledger.records(), evicts: self.policy.is_some() };
+            self.purged.record_key(key, &tombstone.version, allowance, &mut self.epochs);
         }
         self.purged.raise_to(tombstone.version);
         // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own version is lower.
@@ -732,8 +735,8 @@ impl Store {
     }
 
     /// Returns the next chunk of the remembered keys, for a snapshot.
-    pub(crate) fn purged_keys(&self, after: Option<KeyHash>) -> Option<PurgedKeys> {
-        self.purged.chunk(after)
+    pub(crate) fn purged_keys(&self, cursor: &mut PurgedCursor) -> Option<PurgedKeys> {
+        self.purged.chunk(cursor)
     }
 
     /// Remembers the keys that came with the snapshot which has filled this store.
@@ -742,7 +745,7 @@ impl Store {
     }
 
     /// Returns `true` if every delete after `common`, the last write shared with another replica, still has its
-    /// tombstone or has its key remembered.
+    /// tombstone or has its key listed.
     pub(crate) fn knows_deletes_after(&self, common: Option<&Version>) -> bool {
         self.purged.knows_deletes_after(common)
     }

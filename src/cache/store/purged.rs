@@ -2,31 +2,32 @@
 //!
 //! The merge after a network split needs the keys to tell a key that is new on the other side from one that this side
 //! has deleted. A snapshot passes them on, because any later replica may be the one that merges.
+//!
+//! The keys are listed up to a limit, and then move to a [`KeyFilter`]. Those from before the latest absence get a
+//! filter of their own, or a node that crashed long ago would use up the memory for a later split.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
+use super::filter::{FilterPart, KeyFilter, KeyHash};
 use super::stamp::{Epochs, Stamp};
 use crate::cache::version::Version;
 
-/// The number of keys that a store remembers, unless it has more records than that.
+/// The number of keys that a store lists, unless it has more records than that.
 const MIN_KEYS: u64 = 1024;
 /// The estimated heap memory per key, in bytes.
 const KEY_BYTES: u64 = 40;
 /// The number of keys in one [`PurgedKeys`].
 const KEYS_PER_CHUNK: usize = 256;
 
-/// Identifies an encoded key. It is not the index's hash, whose seed changes when the store has been empty.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct KeyHash(u64);
-
-impl KeyHash {
-    pub(super) fn of(key: &[u8]) -> Self {
-        Self(xxh3_64(key))
-    }
+/// The memory that a store has for purged keys.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Allowance {
+    pub(super) records: u64,
+    /// A store that evicts creates no filter: it would take the place of records to save others that may be evicted.
+    pub(super) evicts: bool,
 }
 
 /// Some or all of a store's remembered keys, on their way to a new replica.
@@ -36,47 +37,105 @@ pub(crate) struct PurgedKeys {
     /// The number of keys in all chunks.
     total: u64,
     keys: Vec<(KeyHash, Version)>,
+    filter: Option<FilterPart>,
 }
 
 impl PurgedKeys {
-    /// Returns the key after which the next chunk begins.
-    pub(crate) fn last(&self) -> Option<KeyHash> {
-        self.keys.last().map(|(key, _)| *key)
-    }
-
     pub(crate) fn append(&mut self, chunk: Self) {
         self.since = chunk.since;
         self.total = chunk.total;
         self.keys.extend(chunk.keys);
+        if let Some(part) = chunk.filter {
+            self.filter.get_or_insert_default().append(part);
+        }
     }
+}
+
+/// A snapshot's progress through the remembered keys: first the filter, then the list.
+#[derive(Debug, Default)]
+pub(crate) struct PurgedCursor {
+    /// The rest of a copy of the filter. `None` before the first chunk.
+    filter: Option<VecDeque<FilterPart>>,
+    last_key: Option<KeyHash>,
+}
+
+#[derive(Clone, Debug)]
+enum Keys {
+    /// The latest purged delete of each key.
+    Listed(BTreeMap<KeyHash, Stamp>),
+    Filtered(KeyFilter),
+    /// There were too many.
+    Unknown,
 }
 
 #[derive(Clone, Debug)]
 struct Remembered {
     /// Identifies the period in which nodes are missing.
     absence: u64,
-    /// The watermark at the start. The keys of earlier purges are unknown.
-    since: Option<Version>,
     /// The watermark at the last change of `absence`.
     absence_began: Option<Version>,
-    /// The latest purged delete of each key. `None` once there were too many.
-    keys: Option<BTreeMap<KeyHash, Stamp>>,
+    /// The watermark at which `keys` begins.
+    since: Option<Version>,
+    keys: Keys,
+    /// The keys of a period that lasts until `since`.
+    earlier: Option<KeyFilter>,
+}
+
+/// Returns a filter with `keys`, in the memory of `limit` listed ones.
+fn filter_of(keys: &BTreeMap<KeyHash, Stamp>, since: Option<Version>, limit: u64) -> KeyFilter {
+    let mut filter = KeyFilter::new(since, limit);
+    for key in keys.keys() {
+        filter.insert(*key);
+    }
+    filter
 }
 
 impl Remembered {
-    fn new(absence: u64, since: Option<Version>, keys: BTreeMap<KeyHash, Stamp>) -> Box<Self> {
-        Box::new(Self { absence, absence_began: since.clone(), since, keys: Some(keys) })
+    fn new(
+        absence: u64,
+        since: Option<Version>,
+        keys: BTreeMap<KeyHash, Stamp>,
+        earlier: Option<KeyFilter>,
+    ) -> Box<Self> {
+        Box::new(Self { absence, absence_began: since.clone(), since, keys: Keys::Listed(keys), earlier })
     }
 
-    /// Leaves fewer than `limit` keys. Those from before the latest absence go first, or a node that crashed long ago
-    /// would use up the memory for a later split. If that is not enough, all go.
-    fn make_space(&mut self, limit: u64) {
-        let Some(keys) = self.keys.as_mut().filter(|keys| keys.len() as u64 >= limit) else { return };
+    /// Makes space for a key in a full list. The keys from before the latest absence leave it first, and then all.
+    fn make_space(&mut self, allowance: Allowance) {
+        let limit = allowance.records.max(MIN_KEYS);
+        let Keys::Listed(keys) = &mut self.keys else { return };
+        if (keys.len() as u64) < limit {
+            return;
+        }
+        let filter = (!allowance.evicts).then(|| filter_of(keys, self.since.clone(), limit));
+        if self.since == self.absence_began {
+            match filter {
+                Some(filter) => self.keys = Keys::Filtered(filter),
+                None => self.give_up(),
+            }
+            return;
+        }
+        self.earlier = filter.map(|filter| filter.joined_with(self.earlier.as_ref()));
         self.since.clone_from(&self.absence_began);
         keys.retain(|_, stamp| Some(stamp.version()) > self.since);
-        if keys.len() as u64 >= limit {
-            self.keys = None;
-        }
+        self.make_space(allowance);
+    }
+
+    fn give_up(&mut self) {
+        self.keys = Keys::Unknown;
+        self.earlier = None;
+    }
+
+    /// Returns one filter with all keys, unless all of them are listed or unknown.
+    fn combined_filter(&self) -> Option<KeyFilter> {
+        let latest = match &self.keys {
+            Keys::Listed(keys) if self.earlier.is_some() => {
+                filter_of(keys, self.since.clone(), MIN_KEYS.max(keys.len() as u64))
+            }
+            Keys::Filtered(filter) => filter.clone(),
+            Keys::Listed(_) | Keys::Unknown => return None,
+        };
+        Some(latest.joined_with(self.earlier.as_ref()))
     }
 }
 
@@ -100,7 +159,13 @@ impl PurgedDeletes {
     }
 
     pub(super) fn heap_bytes(&self) -> u64 {
-        self.keys().map_or(0, |keys| keys.len() as u64 * KEY_BYTES)
+        let Some(remembered) = &self.remembered else { return 0 };
+        let latest = match &remembered.keys {
+            Keys::Listed(keys) => keys.len() as u64 * KEY_BYTES,
+            Keys::Filtered(filter) => filter.heap_bytes(),
+            Keys::Unknown => 0,
+        };
+        latest + remembered.earlier.as_ref().map_or(0, KeyFilter::heap_bytes)
     }
 
     pub(super) fn remembers_keys(&self) -> bool {
@@ -108,52 +173,79 @@ impl PurgedDeletes {
     }
 
     fn keys(&self) -> Option<&BTreeMap<KeyHash, Stamp>> {
-        self.remembered.as_ref()?.keys.as_ref()
+        match &self.remembered.as_ref()?.keys {
+            Keys::Listed(keys) => Some(keys),
+            Keys::Filtered(_) | Keys::Unknown => None,
+        }
     }
 
     /// Returns `true` if every delete after `common`, the last write shared with the other side, still has its
-    /// tombstone or has its key remembered.
+    /// tombstone or has its key listed.
     pub(super) fn knows_deletes_after(&self, common: Option<&Version>) -> bool {
-        let covers =
-            |remembered: &Remembered| remembered.keys.is_some() && remembered.since.as_ref() <= common;
+        let covers = |remembered: &Remembered| self.keys().is_some() && remembered.since.as_ref() <= common;
         self.through() <= common || self.remembered.as_deref().is_some_and(covers)
     }
 
-    /// Returns the version of the latest remembered delete of an encoded key.
+    /// Returns the version of the latest listed delete of an encoded key.
     pub(super) fn delete_of(&self, key: &[u8]) -> Option<Version> {
         self.keys()?.get(&KeyHash::of(key)).map(Stamp::version)
     }
 
-    /// Returns the chunk of remembered keys that follows `after`, unless none is left.
-    pub(super) fn chunk(&self, after: Option<KeyHash>) -> Option<PurgedKeys> {
-        let since = self.remembered.as_ref()?.since.clone();
+    /// Returns `true` if the list and the filters show that no purged delete after `common` has this encoded key.
+    pub(super) fn rules_out(&self, key: &[u8], common: Option<&Version>) -> bool {
+        let Some(remembered) = &self.remembered else { return false };
+        let key = KeyHash::of(key);
+        let latest_lack_it = match &remembered.keys {
+            Keys::Listed(keys) => !keys.contains_key(&key),
+            Keys::Filtered(filter) => !filter.contains(key),
+            Keys::Unknown => false,
+        };
+        let lacks_it = |filter: &KeyFilter| filter.reaches_back_to(common) && !filter.contains(key);
+        let earlier_lack_it =
+            remembered.since.as_ref() <= common || remembered.earlier.as_ref().is_some_and(lacks_it);
+        latest_lack_it && earlier_lack_it
+    }
+
+    /// Returns the next chunk of remembered keys, unless none is left.
+    pub(super) fn chunk(&self, cursor: &mut PurgedCursor) -> Option<PurgedKeys> {
+        let remembered = self.remembered.as_ref()?;
+        let copy_filter = || remembered.combined_filter().iter().flat_map(KeyFilter::parts).collect();
+        if let Some(part) = cursor.filter.get_or_insert_with(copy_filter).pop_front() {
+            return Some(PurgedKeys { filter: Some(part), ..PurgedKeys::default() });
+        }
         let all = self.keys()?;
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let start = cursor.last_key.map_or(Bound::Unbounded, Bound::Excluded);
         let next = all.range((start, Bound::Unbounded)).take(KEYS_PER_CHUNK);
         let keys: Vec<_> = next.map(|(key, stamp)| (*key, stamp.version())).collect();
-        if keys.is_empty() { None } else { Some(PurgedKeys { since, total: all.len() as u64, keys }) }
+        let (last_key, _) = keys.last()?;
+        cursor.last_key = Some(*last_key);
+        Some(PurgedKeys { since: remembered.since.clone(), total: all.len() as u64, keys, filter: None })
     }
 
-    /// Remembers the keys of the snapshot's sender, if all have arrived.
+    /// Takes over the list and the filter of the snapshot's sender, each if all of it has arrived.
     pub(super) fn inherit(&mut self, sent: PurgedKeys, epochs: &mut Epochs) {
-        if sent.keys.is_empty() || sent.keys.len() as u64 != sent.total {
-            return;
+        let filter = sent.filter.and_then(FilterPart::into_filter);
+        if !sent.keys.is_empty() && sent.keys.len() as u64 == sent.total {
+            let keys = sent.keys.iter().map(|(key, version)| (*key, epochs.stamp(version))).collect();
+            self.remembered = Some(Remembered::new(0, sent.since, keys, filter));
+        } else if filter.is_some() {
+            self.remembered = Some(Remembered::new(0, self.through.clone(), BTreeMap::new(), filter));
         }
-        let keys = sent.keys.iter().map(|(key, version)| (*key, epochs.stamp(version))).collect();
-        self.remembered = Some(Remembered::new(0, sent.since, keys));
     }
 
-    /// Starts or continues to remember keys. After there were too many keys, it starts again only when `absence`
-    /// changes, that is, when another node goes missing.
+    /// Starts or continues to remember keys. After there were too many, a new list starts only when `absence` changes,
+    /// that is, when another node goes missing.
     pub(super) fn remember_keys(&mut self, absence: u64) {
         match &mut self.remembered {
             Some(remembered) if remembered.absence == absence => {}
-            Some(remembered) if remembered.keys.is_some() => {
+            Some(remembered) if matches!(remembered.keys, Keys::Listed(_)) => {
                 remembered.absence = absence;
                 remembered.absence_began.clone_from(&self.through);
             }
             Some(_) | None => {
-                self.remembered = Some(Remembered::new(absence, self.through.clone(), BTreeMap::new()));
+                let earlier = self.remembered.as_deref().and_then(Remembered::combined_filter);
+                self.remembered =
+                    Some(Remembered::new(absence, self.through.clone(), BTreeMap::new(), earlier));
             }
         }
     }
@@ -162,13 +254,23 @@ impl PurgedDeletes {
         self.remembered = None;
     }
 
-    /// Remembers the delete of a key, in a store that has this many `records`.
-    pub(super) fn record_key(&mut self, key: KeyHash, version: &Version, records: u64, epochs: &mut Epochs) {
+    /// Remembers the delete of a key.
+    pub(super) fn record_key(
+        &mut self,
+        key: KeyHash,
+        version: &Version,
+        allowance: Allowance,
+        epochs: &mut Epochs,
+    ) {
         let Some(remembered) = &mut self.remembered else { return };
-        remembered.make_space(records.max(MIN_KEYS));
-        let Some(keys) = &mut remembered.keys else { return };
-        if keys.get(&key).is_none_or(|held| held < version) {
-            keys.insert(key, epochs.stamp(version));
+        remembered.make_space(allowance);
+        match &mut remembered.keys {
+            Keys::Listed(keys) if keys.get(&key).is_none_or(|held| held < version) => {
+                keys.insert(key, epochs.stamp(version));
+            }
+            Keys::Filtered(filter) if filter.is_saturated() => remembered.give_up(),
+            Keys::Filtered(filter) => filter.insert(key),
+            Keys::Listed(_) | Keys::Unknown => {}
         }
     }
 
@@ -198,9 +300,13 @@ mod tests {
     }
 
     fn purge(purged: &mut PurgedDeletes, seqs: impl Iterator<Item = u64>) {
+        purge_within(purged, seqs, Allowance { records: 0, evicts: false });
+    }
+
+    fn purge_within(purged: &mut PurgedDeletes, seqs: impl Iterator<Item = u64>, allowance: Allowance) {
         let mut epochs = Epochs::default();
         for seq in seqs {
-            purged.record_key(KeyHash::of(&seq.to_le_bytes()), &version(seq), 0, &mut epochs);
+            purged.record_key(KeyHash::of(&seq.to_le_bytes()), &version(seq), allowance, &mut epochs);
             purged.raise_to(version(seq));
         }
     }
@@ -216,28 +322,86 @@ mod tests {
 
         purge(&mut purged, 3000..=3000);
         assert!(!purged.knows_deletes_after(Some(&version(1000))));
-        assert_eq!(purged.heap_bytes(), 0);
+    }
+
+    /// Checks that no delete after `common` is ruled out. Returns how many of 1,000 other keys are.
+    fn new_keys_kept(purged: &PurgedDeletes, common: u64) -> usize {
+        let rules_out = |key: &u64| purged.rules_out(&key.to_le_bytes(), Some(&version(common)));
+        assert_eq!((common + 1..=purged.through().unwrap().seq).find(rules_out), None);
+        (1_000_000..1_001_000).filter(rules_out).count()
+    }
+
+    fn copy_of(sender: &PurgedDeletes, chunks: usize) -> PurgedDeletes {
+        let mut cursor = PurgedCursor::default();
+        let mut sent = PurgedKeys::default();
+        for chunk in std::iter::from_fn(|| sender.chunk(&mut cursor)).take(chunks) {
+            sent.append(chunk);
+        }
+        let mut receiver = PurgedDeletes::up_to(sender.through().cloned());
+        receiver.inherit(sent, &mut Epochs::default());
+        receiver
+    }
+
+    #[test]
+    fn ten_times_the_limit_costs_under_one_percent_of_the_new_keys() {
+        // The filter's size is rounded down, most of all for the second limit.
+        for records in [MIN_KEYS, 2 * MIN_KEYS - 1] {
+            let mut purged = purged_through(1);
+            purge_within(&mut purged, 2..=10 * records, Allowance { records, evicts: false });
+            assert!(new_keys_kept(&purged, 1) > 990);
+            assert_eq!(new_keys_kept(&purged, 0), 0);
+            assert!(purged.heap_bytes() <= records * KEY_BYTES);
+        }
+    }
+
+    #[test]
+    fn filters_of_different_sizes_survive_further_absences_and_snapshots() {
+        let mut purged = purged_through(1);
+        for (absence, last, records) in
+            [(1, 700, 0), (2, 1500, 0), (3, 5000, 2048), (4, 7000, 0), (5, 7100, 0)]
+        {
+            purged.remember_keys(absence);
+            let first = purged.through().unwrap().seq + 1;
+            purge_within(&mut purged, first..=last, Allowance { records, evicts: false });
+            assert_eq!(new_keys_kept(&purged, 1), 1000);
+            assert_eq!(new_keys_kept(&copy_of(&purged, usize::MAX), 1), 1000);
+            assert_eq!(new_keys_kept(&copy_of(&purged, 2), 1), 0);
+        }
+    }
+
+    #[test]
+    fn an_earlier_absence_leaves_an_empty_filter_to_a_later_one() {
+        let mut purged = purged_through(100_000);
+        purged.remember_keys(2);
+        purge(&mut purged, 100_001..=105_000);
+        assert_eq!(new_keys_kept(&purged, 100_000), 1000);
+    }
+
+    #[test]
+    fn a_saturated_filter_is_freed_and_a_store_that_evicts_has_none() {
+        for (last, evicts) in [(120 * MIN_KEYS, false), (MIN_KEYS + 2, true)] {
+            let mut purged = purged_through(1);
+            purge_within(&mut purged, 2..=last, Allowance { records: 0, evicts });
+            assert_eq!(purged.heap_bytes(), 0);
+            assert_eq!(new_keys_kept(&purged, 1), 0);
+        }
     }
 
     #[test]
     fn a_new_replica_trusts_the_keys_only_after_the_last_chunk() {
         let sender = purged_through(600);
-        let mut receiver = PurgedDeletes::up_to(sender.through().cloned());
-        let mut sent = PurgedKeys::default();
-        let mut is_complete = Vec::new();
-        while let Some(chunk) = sender.chunk(sent.last()) {
-            sent.append(chunk);
-            receiver.inherit(sent.clone(), &mut Epochs::default());
-            is_complete.push(receiver.knows_deletes_after(Some(&version(1))));
-        }
-        assert_eq!(is_complete, [false, false, true]);
+        assert!(!copy_of(&sender, 2).knows_deletes_after(Some(&version(1))));
+        let receiver = copy_of(&sender, 3);
+        assert!(receiver.knows_deletes_after(Some(&version(1))));
         assert!(!receiver.knows_deletes_after(None));
         assert!((2..=600_u64).all(|seq| receiver.delete_of(&seq.to_le_bytes()) == Some(version(seq))));
     }
 
     #[test]
     fn golden_bytes_of_purged_keys() {
-        let keys = purged_through(2).chunk(None).unwrap();
+        let purged = purged_through(2);
+        let mut keys = purged.chunk(&mut PurgedCursor::default()).unwrap();
+        keys.filter = filter_of(purged.keys().unwrap(), Some(version(1)), 1).parts().next();
         let message = Message::Purged(Box::new((PartitionId::new(3), 5, keys)));
         crate::tests::golden::check("purged-keys", &[message], encode, decode);
     }

@@ -1,0 +1,121 @@
+//! A Bloom filter of deleted keys, for a store that has purged more of them than it can list.
+//!
+//! It has no false negatives, so a merge restores no deleted record. A false positive costs the other side one new key.
+//! A snapshot carries the bits, so their positions are part of the wire format.
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::cache::version::Version;
+
+/// The number of bits that each key sets.
+const PROBES: u64 = 8;
+/// The most words for each key of the list that the filter replaces. The list takes five.
+const WORDS_PER_KEY: u64 = 4;
+/// The number of words in one [`FilterPart`].
+const WORDS_PER_PART: usize = 1024;
+
+/// Identifies an encoded key. It is not the index's hash, whose seed changes when the store has been empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct KeyHash(u64);
+
+impl KeyHash {
+    pub(super) fn of(key: &[u8]) -> Self {
+        Self(xxh3_64(key))
+    }
+
+    /// Returns the index and the mask of each of the key's bits in a filter of this many `words`, by double hashing.
+    fn bits(self, words: usize) -> impl Iterator<Item = (usize, u64)> {
+        let step = self.0.rotate_left(32) | 1;
+        let positions = (0..PROBES).map(move |probe| self.0.wrapping_add(step.wrapping_mul(probe)));
+        positions.map(move |bit| ((bit / 64) as usize & (words - 1), 1 << (bit % 64)))
+    }
+}
+
+/// See the [module documentation](self).
+#[derive(Clone, Debug)]
+pub(super) struct KeyFilter {
+    /// The deletes up to this version are unknown.
+    since: Option<Version>,
+    /// Their number is a power of two, so repeating them gives a larger filter with the same keys.
+    words: Vec<u64>,
+    /// The number of bits that are set.
+    ones: u64,
+}
+
+impl KeyFilter {
+    /// Creates an empty filter that takes less memory than a list of this many `keys`.
+    pub(super) fn new(since: Option<Version>, keys: u64) -> Self {
+        let words = 1 << (keys.max(1) * WORDS_PER_KEY).ilog2();
+        Self::from_words(since, vec![0; words])
+    }
+
+    fn from_words(since: Option<Version>, words: Vec<u64>) -> Self {
+        let ones = words.iter().map(|word| u64::from(word.count_ones())).sum();
+        Self { since, words, ones }
+    }
+
+    pub(super) fn heap_bytes(&self) -> u64 {
+        self.words.len() as u64 * 8
+    }
+
+    /// Returns `true` if so few bits are clear that most lookups are false positives.
+    pub(super) fn is_saturated(&self) -> bool {
+        self.ones > self.words.len() as u64 * 62
+    }
+
+    pub(super) fn insert(&mut self, key: KeyHash) {
+        for (index, mask) in key.bits(self.words.len()) {
+            self.ones += u64::from(self.words[index] & mask == 0);
+            self.words[index] |= mask;
+        }
+    }
+
+    pub(super) fn contains(&self, key: KeyHash) -> bool {
+        key.bits(self.words.len()).all(|(index, mask)| self.words[index] & mask != 0)
+    }
+
+    /// Returns `true` if the filter's period begins at or before `version`.
+    pub(super) fn reaches_back_to(&self, version: Option<&Version>) -> bool {
+        self.since.as_ref() <= version
+    }
+
+    /// Adds the keys of the period just before this filter's, unless they would saturate it.
+    pub(super) fn joined_with(self, earlier: Option<&Self>) -> Self {
+        let Some(earlier) = earlier else { return self };
+        let length = self.words.len().max(earlier.words.len());
+        let pairs = self.words.iter().cycle().zip(earlier.words.iter().cycle());
+        let words = pairs.take(length).map(|(ours, theirs)| ours | theirs).collect();
+        let union = Self::from_words(earlier.since.clone(), words);
+        if union.is_saturated() { self } else { union }
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = FilterPart> {
+        let total = self.words.len() as u64;
+        let chunks = self.words.chunks(WORDS_PER_PART);
+        chunks.map(move |words| FilterPart { since: self.since.clone(), total, words: words.to_vec() })
+    }
+}
+
+/// Consecutive words of a filter, on their way to a new replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FilterPart {
+    since: Option<Version>,
+    /// The number of words in all parts.
+    total: u64,
+    words: Vec<u64>,
+}
+
+impl FilterPart {
+    pub(super) fn append(&mut self, next: Self) {
+        self.since = next.since;
+        self.total = next.total;
+        self.words.extend(next.words);
+    }
+
+    /// Returns the filter if all its words have arrived.
+    pub(super) fn into_filter(self) -> Option<KeyFilter> {
+        let is_complete = self.words.len() as u64 == self.total && self.total.is_power_of_two();
+        is_complete.then(|| KeyFilter::from_words(self.since, self.words))
+    }
+}
