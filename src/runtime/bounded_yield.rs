@@ -3,6 +3,9 @@
 //! Tokio puts a task that calls `yield_now` on a list local to its worker, from which other workers cannot
 //! steal. If the next task on that worker blocks, the yielding task is stuck for as long. Racing the yield
 //! against a timer lets any free worker resume it.
+//!
+//! That needs a worker that polls Tokio's timers. If the blocked one did so last while the others slept, all timers
+//! and sockets of the runtime wait with it, until a task wakes another worker.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -50,16 +53,24 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_blocking_task_does_not_hold_up_the_yield() {
         const WATCHDOG: Duration = Duration::from_secs(60);
+        let (blocks, blocked) = tokio::sync::oneshot::channel();
         let yielding = async move {
             let mut yielder = BoundedYield::new();
             yielder.yield_now().await;
             // A task spawned from here runs next on this worker, and blocks it until the yield has returned.
             let (returned, wait) = std::sync::mpsc::channel();
-            let blocker = tokio::spawn(async move { wait.recv_timeout(WATCHDOG) });
+            let blocker = tokio::spawn(async move {
+                blocks.send(()).unwrap();
+                wait.recv_timeout(WATCHDOG)
+            });
             yielder.yield_now().await;
             let _ = returned.send(());
             blocker.await.unwrap()
         };
-        assert_eq!(tokio::spawn(yielding).await.unwrap(), Ok(()), "the yield waited for the blocked worker");
+        let yielding = tokio::spawn(yielding);
+        blocked.await.unwrap();
+        // Wakes the other worker, which polls the timers from then on.
+        tokio::spawn(async {}).await.unwrap();
+        assert_eq!(yielding.await.unwrap(), Ok(()), "the yield waited for the blocked worker");
     }
 }
