@@ -70,7 +70,8 @@
 //! default partitions. It does not cover operations and messages in flight, nor a few hundred KiB of fixed state. Nodes
 //! may have different limits. A node above its limit frees memory in this order:
 //!
-//! 1. It purges the tombstones that all owners have, before `tombstone_ttl`, and shortens its logs.
+//! 1. It purges the tombstones that all owners have, before `tombstone_ttl`, and shortens its logs. It also compacts
+//!    the [deleted keys](#network-splits-and-pauses) that it remembers while a node is missing.
 //! 2. Each of its partitions gives up the same fraction of its size. The primary chooses the keys by S3-FIFO, which
 //!    keeps the keys in use through a scan, and deletes them on all replicas. A backup tells its primary how many
 //!    records to keep, so owners that shrink together evict no more than one would. A partition with few records spares
@@ -192,8 +193,8 @@
 //! keys of the tombstones that it purges: about 40 bytes each, for as many keys as it has records, and at least 1,024.
 //! Nodes that join take that task over. Beyond that limit, a smaller Bloom filter replaces the list, and a second one
 //! covers earlier faults. A filter mistakes some new keys of the minority for deleted ones: under 1 % at ten times the
-//! limit, and all at about a hundred times. Those lose, and are reported as conflicts. A cache with `max_memory` keeps
-//! records instead of filters, so there all new keys lose beyond the limit.
+//! limit, and all at about a hundred times. Those lose, and are reported as conflicts. A node that reaches `max_memory`
+//! lowers the limit, so that the list and each filter take at most 1/32 of the partition's share of that memory.
 //!
 //! A replica that started empty on the other side has only new records, which lose only to a tombstone or a listed key.
 //! The minority's deletes last however long the split does, within [`max_memory`](#memory-and-eviction). A `Discarded`

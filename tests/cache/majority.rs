@@ -555,7 +555,16 @@ async fn a_rollout_in_the_second_hour_of_a_split_keeps_the_minoritys_new_keys() 
 // Catches: a majority that has purged more deletes than it can list, and takes every new key for a deleted one
 #[tokio::test(start_paused = true)]
 async fn many_deletes_and_a_rollout_keep_the_minoritys_new_keys() {
-    let config = config().partitions(1).tombstone_ttl(Duration::from_secs(2));
+    delete_many_during_a_split(config().partitions(1).tombstone_ttl(Duration::from_secs(2))).await;
+}
+
+// Catches: the same with a memory limit, which only the tombstones reach
+#[tokio::test(start_paused = true)]
+async fn many_deletes_keep_the_minoritys_new_keys_within_max_memory() {
+    delete_many_during_a_split(config().partitions(1).max_record_len(4096).max_memory(Some(256 << 10))).await;
+}
+
+async fn delete_many_during_a_split(config: CacheConfig) {
     let split = Split::prepare(config.clone(), 0).await;
     split.cut().await;
     split.minority.put_batch((0..3 * KEYS).map(|key| user(key, "new"))).await.unwrap();

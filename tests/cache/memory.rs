@@ -163,6 +163,35 @@ async fn local_reads_on_a_backup_protect_their_keys() {
     }
 }
 
+/// Puts 4,000 new keys. Returns the fewest records and the most bytes of memory seen on the way.
+async fn overfill(cache: &Cache, first: usize) -> (u64, u64) {
+    let (mut fewest, mut most) = (u64::MAX, 0);
+    for first in (first..first + 4000).step_by(20) {
+        cache.put_batch((first..first + 20).map(|key| user(key, &"x".repeat(100)))).await.unwrap();
+        sleep(MS * 20).await;
+        fewest = fewest.min(partitions(cache).map(|status| status.records).sum());
+        most = most.max(cache.stats().memory_bytes);
+    }
+    (fewest, most)
+}
+
+// Catches: evicted keys that are remembered for a merge, and displace records or exceed the limit.
+#[tokio::test(start_paused = true)]
+async fn a_missing_node_costs_a_full_cache_little_memory() {
+    // Each partition has as much as with 8 MiB and the default partitions.
+    const LIMIT: u64 = 128 << 10;
+    let config = config().partitions(4).replicas(3).max_record_len(4096).max_memory(Some(LIMIT));
+    let (network, nodes, all) = three_nodes(&config).await;
+    add_latency(&network);
+    overfill(&all[0], 0).await;
+    let (healthy, _) = overfill(&all[0], 4000).await;
+    split(&network, &nodes, &["c"], &["a", "b"]).await;
+    sleep(MS * 1000).await;
+    let (records, bytes) = overfill(&all[0], 8000).await;
+    assert!(bytes <= LIMIT + LIMIT / 8, "{bytes} bytes, {records} of {healthy} records");
+    assert!(records >= healthy - healthy / 8, "{records} of {healthy} records");
+}
+
 // Catches: logs that keep the writes which all owners have, on a primary, a backup or a node that is alone.
 #[tokio::test(start_paused = true)]
 async fn an_idle_cache_frees_its_logs() {

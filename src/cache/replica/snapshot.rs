@@ -12,7 +12,6 @@
 
 use super::budget::PacedSnapshot;
 use super::log::Log;
-use super::merge::holds_logs;
 use super::message::ReplicaMessage;
 use super::{Context, Mutation, Replica, ReplicaEffect, Role};
 use crate::cache::store::{Entry, PurgedCursor, PurgedKeys, SnapshotHeader, Store};
@@ -83,8 +82,7 @@ impl Replica {
         if sending.in_flight.is_some() {
             return;
         }
-        let purged = if holds_logs(ctx) { None } else { self.store.purged_keys(&mut sending.purged) };
-        let mut entries = if let Some(keys) = purged {
+        let mut entries = if let Some(keys) = self.store.purged_keys(&mut sending.purged) {
             self.outputs.push(ReplicaEffect::SendPurged { to: peer.clone(), keys });
             Vec::new()
         } else if let Some(entries) = sending.chunks.next_chunk(&self.store, ctx) {

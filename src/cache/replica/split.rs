@@ -416,7 +416,8 @@ impl Replica {
         self.rivals.expects_merge = expects_merge;
         // A peer can notice a split first, and continue the partition with this node. A joining node can get its
         // replica before it hears of the split.
-        let remembers = expects_merge || !ctx.members.confirmed || !ctx.members.complete;
+        let may_be_split = expects_merge || !ctx.members.confirmed || !ctx.members.complete;
+        let remembers = may_be_split && !holds_logs(ctx);
         let absence_count = if remembers { Some(ctx.members.departed.absence_count) } else { None };
         self.store.remember_purges(absence_count);
         let was_minority = ctx.members.side.shortfall_in_cache.is_some() || self.store.spares_deletes();

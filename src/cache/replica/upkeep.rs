@@ -18,6 +18,13 @@ const LARGE_LOG_BYTES: u64 = 32 << 10;
 /// Tombstones may take the partition's size limit divided by this while a node that has been given up may still return.
 /// [`TOMBSTONE_DIVISOR`] applies otherwise.
 const GIVEN_UP_DIVISOR: u64 = 2;
+/// Under memory pressure, the keys of purged deletes keep the partition's share of `max_memory` divided by this.
+const PURGED_KEYS_DIVISOR: u64 = 32;
+
+/// Returns one partition's share of `max_memory`.
+fn memory_share(ctx: Context<'_>) -> Option<u64> {
+    Some(ctx.config.max_memory? / u64::from(ctx.config.partitions.max(1)))
+}
 
 impl Replica {
     /// Estimates the heap memory of the data, the log and a partly received snapshot, in bytes.
@@ -118,6 +125,9 @@ impl Replica {
             if self.store.spares_deletes() && self.has_excess_tombstones(ctx) {
                 self.store.purge_down_to(0, &all_have);
             }
+            if let Some(share) = memory_share(ctx) {
+                self.store.shrink_purged_keys(share / PURGED_KEYS_DIVISOR);
+            }
         }
         self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));
     }
@@ -164,7 +174,6 @@ impl Replica {
     /// Returns true if unpurged tombstones take more than this partition's share of an eighth of
     /// `max_memory`.
     pub(super) fn has_excess_tombstones(&self, ctx: Context<'_>) -> bool {
-        let share = |max: u64| max / 8 / u64::from(ctx.config.partitions.max(1));
-        ctx.config.max_memory.is_some_and(|max| self.store.tombstone_heap_bytes() > share(max))
+        memory_share(ctx).is_some_and(|share| self.store.tombstone_heap_bytes() > share / 8)
     }
 }

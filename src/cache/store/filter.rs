@@ -10,8 +10,6 @@ use crate::cache::version::Version;
 
 /// The number of bits that each key sets.
 const PROBES: u64 = 8;
-/// The most words for each key of the list that the filter replaces. The list takes five.
-const WORDS_PER_KEY: u64 = 4;
 /// The number of words in one [`FilterPart`].
 const WORDS_PER_PART: usize = 1024;
 
@@ -43,11 +41,14 @@ pub(super) struct KeyFilter {
     ones: u64,
 }
 
+/// Returns the number of words of the largest filter that fits in `bytes`, and at least one.
+fn words_within(bytes: u64) -> usize {
+    1 << (bytes / 8).max(1).ilog2()
+}
+
 impl KeyFilter {
-    /// Creates an empty filter that takes less memory than a list of this many `keys`.
-    pub(super) fn new(since: Option<Version>, keys: u64) -> Self {
-        let words = 1 << (keys.max(1) * WORDS_PER_KEY).ilog2();
-        Self::from_words(since, vec![0; words])
+    pub(super) fn new(since: Option<Version>, max_bytes: u64) -> Self {
+        Self::from_words(since, vec![0; words_within(max_bytes)])
     }
 
     fn from_words(since: Option<Version>, words: Vec<u64>) -> Self {
@@ -57,6 +58,19 @@ impl KeyFilter {
 
     pub(super) fn heap_bytes(&self) -> u64 {
         self.words.len() as u64 * 8
+    }
+
+    /// Folds the words onto each other until they fit in `max_bytes`. Every key stays, and false positives increase.
+    pub(super) fn shrink_to(&mut self, max_bytes: u64) {
+        if self.heap_bytes() <= max_bytes {
+            return;
+        }
+        let length = words_within(max_bytes);
+        let mut folded = vec![0; length];
+        for (index, word) in self.words.iter().enumerate() {
+            folded[index % length] |= word;
+        }
+        *self = Self::from_words(self.since.take(), folded);
     }
 
     /// Returns `true` if so few bits are clear that most lookups are false positives.

@@ -101,7 +101,7 @@ pub(crate) use pairs::Pair;
 use position::{LogPosition, Order};
 use purge::{Popped, PurgeQueue, QueuedTombstone};
 pub(crate) use purge::{TOMBSTONE_DIVISOR, TombstoneLifetime};
-use purged::{Allowance, PurgedDeletes};
+use purged::PurgedDeletes;
 pub(crate) use purged::{PurgedCursor, PurgedKeys};
 use slot::Slot;
 use spared::Spared;
@@ -716,8 +716,7 @@ impl Store {
         };
         let Some(tombstone) = queued.purge(&mut self.slots, &mut self.ledger) else { return };
         if let Some(key) = key {
-            let allowance = Allowance { records: self.ledger.records(), evicts: self.policy.is_some() };
-            self.purged.record_key(key, &tombstone.version, allowance, &mut self.epochs);
+            self.purged.record_key(key, &tombstone.version, self.ledger.records(), &mut self.epochs);
         }
         self.purged.raise_to(tombstone.version);
         // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own version is lower.
@@ -732,6 +731,11 @@ impl Store {
             Some(absence) => self.purged.remember_keys(absence),
             None => self.purged.forget_keys(),
         }
+    }
+
+    /// Limits the list of remembered keys, and each of their filters, to `max_bytes`. No snapshot may be in progress.
+    pub(crate) fn shrink_purged_keys(&mut self, max_bytes: u64) {
+        self.purged.shrink_to(max_bytes);
     }
 
     /// Returns the next chunk of the remembered keys, for a snapshot.

@@ -22,14 +22,6 @@ const KEY_BYTES: u64 = 40;
 /// The number of keys in one [`PurgedKeys`].
 const KEYS_PER_CHUNK: usize = 256;
 
-/// The memory that a store has for purged keys.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Allowance {
-    pub(super) records: u64,
-    /// A store that evicts creates no filter: it would take the place of records to save others that may be evicted.
-    pub(super) evicts: bool,
-}
-
 /// Some or all of a store's remembered keys, on their way to a new replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgedKeys {
@@ -81,9 +73,13 @@ struct Remembered {
     earlier: Option<KeyFilter>,
 }
 
-/// Returns a filter with `keys`, in the memory of `limit` listed ones.
-fn filter_of(keys: &BTreeMap<KeyHash, Stamp>, since: Option<Version>, limit: u64) -> KeyFilter {
-    let mut filter = KeyFilter::new(since, limit);
+/// Returns the memory for the list of a store with this many `records`, while there is no memory pressure.
+fn list_bytes(records: u64) -> u64 {
+    records.max(MIN_KEYS) * KEY_BYTES
+}
+
+fn filter_of(keys: &BTreeMap<KeyHash, Stamp>, since: Option<Version>, max_bytes: u64) -> KeyFilter {
+    let mut filter = KeyFilter::new(since, max_bytes);
     for key in keys.keys() {
         filter.insert(*key);
     }
@@ -101,24 +97,20 @@ impl Remembered {
     }
 
     /// Makes space for a key in a full list. The keys from before the latest absence leave it first, and then all.
-    fn make_space(&mut self, allowance: Allowance) {
-        let limit = allowance.records.max(MIN_KEYS);
+    fn make_space(&mut self, max_bytes: u64) {
         let Keys::Listed(keys) = &mut self.keys else { return };
-        if (keys.len() as u64) < limit {
+        if (keys.len() as u64) < max_bytes / KEY_BYTES {
             return;
         }
-        let filter = (!allowance.evicts).then(|| filter_of(keys, self.since.clone(), limit));
+        let filter = filter_of(keys, self.since.clone(), max_bytes);
         if self.since == self.absence_began {
-            match filter {
-                Some(filter) => self.keys = Keys::Filtered(filter),
-                None => self.give_up(),
-            }
+            self.keys = Keys::Filtered(filter);
             return;
         }
-        self.earlier = filter.map(|filter| filter.joined_with(self.earlier.as_ref()));
+        self.earlier = Some(filter.joined_with(self.earlier.as_ref()));
         self.since.clone_from(&self.absence_began);
         keys.retain(|_, stamp| Some(stamp.version()) > self.since);
-        self.make_space(allowance);
+        self.make_space(max_bytes);
     }
 
     fn give_up(&mut self) {
@@ -130,7 +122,7 @@ impl Remembered {
     fn combined_filter(&self) -> Option<KeyFilter> {
         let latest = match &self.keys {
             Keys::Listed(keys) if self.earlier.is_some() => {
-                filter_of(keys, self.since.clone(), MIN_KEYS.max(keys.len() as u64))
+                filter_of(keys, self.since.clone(), list_bytes(keys.len() as u64))
             }
             Keys::Filtered(filter) => filter.clone(),
             Keys::Listed(_) | Keys::Unknown => return None,
@@ -254,16 +246,22 @@ impl PurgedDeletes {
         self.remembered = None;
     }
 
-    /// Remembers the delete of a key.
-    pub(super) fn record_key(
-        &mut self,
-        key: KeyHash,
-        version: &Version,
-        allowance: Allowance,
-        epochs: &mut Epochs,
-    ) {
+    /// Limits the list and each filter to `max_bytes`.
+    pub(super) fn shrink_to(&mut self, max_bytes: u64) {
         let Some(remembered) = &mut self.remembered else { return };
-        remembered.make_space(allowance);
+        remembered.make_space(max_bytes);
+        if let Keys::Filtered(filter) = &mut remembered.keys {
+            filter.shrink_to(max_bytes);
+        }
+        if let Some(filter) = &mut remembered.earlier {
+            filter.shrink_to(max_bytes);
+        }
+    }
+
+    /// Remembers the delete of a key, for a store with this many `records`.
+    pub(super) fn record_key(&mut self, key: KeyHash, version: &Version, records: u64, epochs: &mut Epochs) {
+        let Some(remembered) = &mut self.remembered else { return };
+        remembered.make_space(list_bytes(records));
         match &mut remembered.keys {
             Keys::Listed(keys) if keys.get(&key).is_none_or(|held| held < version) => {
                 keys.insert(key, epochs.stamp(version));
@@ -300,13 +298,13 @@ mod tests {
     }
 
     fn purge(purged: &mut PurgedDeletes, seqs: impl Iterator<Item = u64>) {
-        purge_within(purged, seqs, Allowance { records: 0, evicts: false });
+        purge_within(purged, seqs, 0);
     }
 
-    fn purge_within(purged: &mut PurgedDeletes, seqs: impl Iterator<Item = u64>, allowance: Allowance) {
+    fn purge_within(purged: &mut PurgedDeletes, seqs: impl Iterator<Item = u64>, records: u64) {
         let mut epochs = Epochs::default();
         for seq in seqs {
-            purged.record_key(KeyHash::of(&seq.to_le_bytes()), &version(seq), allowance, &mut epochs);
+            purged.record_key(KeyHash::of(&seq.to_le_bytes()), &version(seq), records, &mut epochs);
             purged.raise_to(version(seq));
         }
     }
@@ -347,7 +345,7 @@ mod tests {
         // The filter's size is rounded down, most of all for the second limit.
         for records in [MIN_KEYS, 2 * MIN_KEYS - 1] {
             let mut purged = purged_through(1);
-            purge_within(&mut purged, 2..=10 * records, Allowance { records, evicts: false });
+            purge_within(&mut purged, 2..=10 * records, records);
             assert!(new_keys_kept(&purged, 1) > 990);
             assert_eq!(new_keys_kept(&purged, 0), 0);
             assert!(purged.heap_bytes() <= records * KEY_BYTES);
@@ -362,7 +360,7 @@ mod tests {
         {
             purged.remember_keys(absence);
             let first = purged.through().unwrap().seq + 1;
-            purge_within(&mut purged, first..=last, Allowance { records, evicts: false });
+            purge_within(&mut purged, first..=last, records);
             assert_eq!(new_keys_kept(&purged, 1), 1000);
             assert_eq!(new_keys_kept(&copy_of(&purged, usize::MAX), 1), 1000);
             assert_eq!(new_keys_kept(&copy_of(&purged, 2), 1), 0);
@@ -378,12 +376,22 @@ mod tests {
     }
 
     #[test]
-    fn a_saturated_filter_is_freed_and_a_store_that_evicts_has_none() {
-        for (last, evicts) in [(120 * MIN_KEYS, false), (MIN_KEYS + 2, true)] {
-            let mut purged = purged_through(1);
-            purge_within(&mut purged, 2..=last, Allowance { records: 0, evicts });
-            assert_eq!(purged.heap_bytes(), 0);
-            assert_eq!(new_keys_kept(&purged, 1), 0);
+    fn a_saturated_filter_is_freed() {
+        let purged = purged_through(120 * MIN_KEYS);
+        assert_eq!(purged.heap_bytes(), 0);
+        assert_eq!(new_keys_kept(&purged, 1), 0);
+    }
+
+    #[test]
+    fn shrinking_forgets_no_key_of_a_list_or_a_filter() {
+        for (earlier, last) in [(1, 500), (1, 1500), (500, 550), (500, 900), (1100, 2200)] {
+            let mut purged = purged_through(earlier);
+            purged.remember_keys(2);
+            purge(&mut purged, earlier + 1..=last);
+            purged.shrink_to(5000);
+            assert!(purged.heap_bytes() <= 2 * 5000);
+            assert!(new_keys_kept(&purged, 1) > 990);
+            assert!(new_keys_kept(&copy_of(&purged, usize::MAX), 1) > 990);
         }
     }
 
@@ -401,7 +409,7 @@ mod tests {
     fn golden_bytes_of_purged_keys() {
         let purged = purged_through(2);
         let mut keys = purged.chunk(&mut PurgedCursor::default()).unwrap();
-        keys.filter = filter_of(purged.keys().unwrap(), Some(version(1)), 1).parts().next();
+        keys.filter = filter_of(purged.keys().unwrap(), Some(version(1)), 32).parts().next();
         let message = Message::Purged(Box::new((PartitionId::new(3), 5, keys)));
         crate::tests::golden::check("purged-keys", &[message], encode, decode);
     }

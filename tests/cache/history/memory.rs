@@ -150,3 +150,18 @@ async fn a_quiet_room_keeps_a_message_while_others_have_several() {
         assert_eq!(retained(&all[1], room, 1).await, 1, "{room}");
     }
 }
+
+// Catches: the keys of evicted messages, remembered for a merge that ignores them.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_history_stays_within_its_limit_while_a_node_is_missing() {
+    let (network, _nodes, all) = open_with([LIMIT; 3]).await;
+    network.cut("a", "c");
+    network.cut("b", "c");
+    sleep(20 * SECOND).await;
+    let busy = rooms(0..300);
+    for _ in 0..150 {
+        publish_to_each(&all[0], &busy, 100).await;
+    }
+    assert_bounded(&all[..2]).await;
+}
