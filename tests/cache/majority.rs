@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use muster_router::cache::{Applied, Cache, CacheConfig, CacheError, LossPolicy, Record, Table, Term};
-use muster_router::transport::memory::Network;
+use muster_router::transport::memory::{Fault, Network};
 use muster_router::{Muster, Reason, record};
 use tokio::time::{Instant, sleep};
 
@@ -589,6 +589,55 @@ async fn delete_many_during_a_split(config: CacheConfig) {
         let expected = (KEYS..2 * KEYS).contains(&key).then(|| user(key, "new"));
         assert_eq!(found, expected.as_slice());
     }
+}
+
+// Catches: a majority that forgets its purged deletes before the merge, once the nodes that it missed have ended
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_rollout_of_the_minority_keeps_its_records() {
+    for successors in [&[][..], &["d", "e"], &["f", "g"]] {
+        for pause in [0, 1, 4] {
+            let kept = records_after_a_rollout_of_the_minority(successors, Duration::from_secs(pause)).await;
+            assert_eq!(kept, 4 * KEYS, "{successors:?}, {pause} s");
+        }
+    }
+}
+
+/// Replaces two cut-off nodes of five while the majority purges unrelated deletes, and heals one link in each `pause`.
+async fn records_after_a_rollout_of_the_minority(successors: &[&str], pause: Duration) -> usize {
+    let config = config().tombstone_ttl(Duration::from_secs(2));
+    let network = Network::new();
+    network.rule("*", "*", Fault::Delay(Duration::from_millis(1)..Duration::from_millis(2)));
+    let mut nodes = Vec::from(cluster(&network, ["a", "b", "c", "d", "e"]).await);
+    let mut all = open_all(&nodes, &config).await;
+    sleep(Duration::from_secs(5)).await;
+    split(&network, &nodes, &NAMES, &["d", "e"]).await;
+    sleep(Duration::from_secs(40)).await;
+    for key in 0..4 * KEYS {
+        if all[3].put(user(key, "new")).await.is_err() {
+            all[0].put(user(key, "new")).await.unwrap();
+        }
+    }
+    all[0].delete_keys(0..200_i64).await.unwrap();
+    for (index, successor) in (3..).zip(successors) {
+        for other in NAMES {
+            network.cut(other, successor);
+        }
+        nodes[index].graceful_shutdown(WATCHDOG).await.unwrap();
+        nodes[index] = start(&network, successor).await;
+        all[index] = open(&nodes[index], &config).await;
+        sleep(Duration::from_secs(20)).await;
+    }
+    sleep(Duration::from_secs(20)).await;
+    for cut_off in &all[3..] {
+        for other in NAMES {
+            network.heal(other, &name(cut_off));
+            sleep(pause).await;
+        }
+    }
+    settled(&nodes, &all).await;
+    sleep(Duration::from_secs(10)).await;
+    count_readable(&all[0], 4 * KEYS, "new").await
 }
 
 // Catches: a cut-off node that takes itself for the last one, and discards what it has acknowledged

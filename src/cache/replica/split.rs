@@ -410,14 +410,15 @@ impl Replica {
     pub(super) fn remember_purges(&mut self, ctx: Context<'_>) {
         let is_unheard = |peer: &Peer| peer != ctx.me && !ctx.members.can_reach(peer);
         let may_return = || returning(ctx).next().is_some() || ctx.members.live.iter().any(is_unheard);
-        let may_merge = || may_return() || self.awaits_position() || self.is_merging();
+        // A missing node ends when its successor enters the view, which can be before that one's `Hello`.
+        let is_changing = !ctx.members.confirmed || !ctx.members.complete;
+        let may_merge = || is_changing || may_return() || self.awaits_position() || self.is_merging();
         let expects_merge =
             !ctx.members.departed.missing.is_empty() || (self.rivals.expects_merge && may_merge());
         self.rivals.expects_merge = expects_merge;
         // A peer can notice a split first, and continue the partition with this node. A joining node can get its
         // replica before it hears of the split.
-        let may_be_split = expects_merge || !ctx.members.confirmed || !ctx.members.complete;
-        let remembers = may_be_split && !holds_logs(ctx);
+        let remembers = (expects_merge || is_changing) && !holds_logs(ctx);
         let absence_count = if remembers { Some(ctx.members.departed.absence_count) } else { None };
         self.store.remember_purges(absence_count);
         let was_minority = ctx.members.side.shortfall_in_cache.is_some() || self.store.spares_deletes();
