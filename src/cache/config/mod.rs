@@ -464,6 +464,11 @@ impl CacheConfig {
         self.loss_policy == LossPolicy::Auto && self.write_mode != WriteMode::Strong
     }
 
+    /// Returns one partition's share of `max_memory`.
+    pub(crate) fn memory_per_partition(&self) -> Option<u64> {
+        Some(self.max_memory? / u64::from(self.partitions.max(1)))
+    }
+
     /// Returns the size of a majority of `replicas` owners.
     pub fn majority(&self) -> usize {
         self.replicas / 2 + 1

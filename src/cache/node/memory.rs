@@ -448,7 +448,7 @@ impl Memory {
         let deadline = now.saturating_add(PRESSURE);
         let evicted = shared.with_replica(index, now, |replica, context| {
             let keys = if holds_logs {
-                eviction::plan(replica.store_mut()?, level, bytes)
+                eviction::plan(replica.store_mut()?, level, bytes, context.base.config)
             } else {
                 replica.plan_eviction(bytes)
             };

@@ -21,11 +21,6 @@ const GIVEN_UP_DIVISOR: u64 = 2;
 /// Under memory pressure, the keys of purged deletes keep the partition's share of `max_memory` divided by this.
 const PURGED_KEYS_DIVISOR: u64 = 32;
 
-/// Returns one partition's share of `max_memory`.
-fn memory_share(ctx: Context<'_>) -> Option<u64> {
-    Some(ctx.config.max_memory? / u64::from(ctx.config.partitions.max(1)))
-}
-
 impl Replica {
     /// Estimates the heap memory of the data, the log and a partly received snapshot, in bytes.
     pub(crate) fn heap_bytes(&self) -> u64 {
@@ -125,7 +120,7 @@ impl Replica {
             if self.store.spares_deletes() && self.has_excess_tombstones(ctx) {
                 self.store.purge_down_to(0, &all_have);
             }
-            if let Some(share) = memory_share(ctx) {
+            if let Some(share) = ctx.config.memory_per_partition() {
                 self.store.shrink_purged_keys(share / PURGED_KEYS_DIVISOR);
             }
         }
@@ -174,6 +169,6 @@ impl Replica {
     /// Returns true if unpurged tombstones take more than this partition's share of an eighth of
     /// `max_memory`.
     pub(super) fn has_excess_tombstones(&self, ctx: Context<'_>) -> bool {
-        memory_share(ctx).is_some_and(|share| self.store.tombstone_heap_bytes() > share / 8)
+        ctx.config.memory_per_partition().is_some_and(|share| self.store.tombstone_heap_bytes() > share / 8)
     }
 }

@@ -165,3 +165,38 @@ async fn a_history_stays_within_its_limit_while_a_node_is_missing() {
     }
     assert_bounded(&all[..2]).await;
 }
+
+// Catches: the eviction of the few edits that the other side of a split needs, along with many that it does not.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn edits_on_a_full_side_of_a_split_outlast_the_heal() {
+    for (full, other) in [(2, 0), (0, 2)] {
+        let (network, _nodes, all) = open_with([LIMIT; 3]).await;
+        let (edited, cleared, busy) = (rooms(0..20), rooms(20..40), rooms(40..300));
+        let positions = publish_to_each(&all[0], &edited, 20).await;
+        network.cut("a", "c");
+        network.cut("b", "c");
+        sleep(60 * SECOND).await;
+        publish_to_each(&all[other], &edited, 1).await;
+        publish_to_each(&all[other], &cleared, 20).await;
+        sleep(SECOND).await;
+        remove_from_each(&all[full], &edited, positions).await;
+        join_all(cleared.iter().map(|room| all[full].clear(room).map(Result::unwrap))).await;
+        for _ in 0..100 {
+            let positions = publish_to_each(&all[full], &busy, 20).await;
+            remove_from_each(&all[full], &busy, positions).await;
+        }
+        assert!(all[full].stats().evictions > 0);
+        network.heal_all();
+        sleep(30 * SECOND).await;
+        for room in edited.iter().chain(&cleared) {
+            let page = all[1].read(room, Start::Last(9), 9).await.unwrap();
+            assert!(page.messages.iter().all(|message| message.payload().len() == 1), "{room}, node {full}");
+        }
+    }
+}
+
+async fn remove_from_each(history: &History, rooms: &[String], positions: Vec<Position>) {
+    join_all(rooms.iter().zip(positions).map(|(room, at)| history.remove(room, at).map(Result::unwrap)))
+        .await;
+}

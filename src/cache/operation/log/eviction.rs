@@ -13,7 +13,8 @@
 //!
 //! Heads outlast their messages by days, and could leave no space for a new one. So the messages, and likewise the
 //! writers' records, have a *reserve* that shrinks only together with the records of the last rank. The heads of the
-//! reserved messages stay with them, because a message without its head cannot be read.
+//! reserved messages stay with them, because a message without its head cannot be read. The
+//! [edits that a merge may need](edit_reserve) have reserves of a fixed size.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
@@ -22,7 +23,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Slot, Stored};
+use super::{Slot, Stored, edit_reserve};
+use crate::cache::config::CacheConfig;
 use crate::cache::store::{Evictable, Pair, Store};
 use crate::cache::term::Term;
 
@@ -146,7 +148,7 @@ impl Histogram {
 
 /// Returns the keys that `level` selects, or the first of them that take about `max_bytes`. The caller must delete them
 /// in its next write, which the store then treats as an eviction.
-pub(crate) fn plan(store: &mut Store, level: Level, max_bytes: u64) -> Vec<Term> {
+pub(crate) fn plan(store: &mut Store, level: Level, max_bytes: u64, config: &CacheConfig) -> Vec<Term> {
     let Ranking { candidates, last, reserved_logs } = Ranking::of(store);
     let ranks = candidates.chunk_by(|one, next| one.rank == next.rank);
     let count: u64 = ranks.map(|same| level.part_of(same[0].rank, same.len() as u64)).sum();
@@ -162,10 +164,11 @@ pub(crate) fn plan(store: &mut Store, level: Level, max_bytes: u64) -> Vec<Term>
     let bytes = budget.min(level.part_of(LAST, Store::without_slots(last.bytes, last.records)));
     if bytes > 0 {
         let reserved_logs = reserved_logs.into_iter().map(Box::from).collect();
-        keys.extend(plan_last_rank(store, bytes, &reserved_logs));
+        let edits = edit_reserve::reserved_keys(store, config);
+        keys.extend(plan_last_rank(store, bytes, &edits, &reserved_logs));
         if keys.is_empty() {
             // Only large heads with small messages are left.
-            keys = plan_last_rank(store, bytes, &BTreeSet::new());
+            keys = plan_last_rank(store, bytes, &edits, &BTreeSet::new());
         }
     }
     if !keys.is_empty() {
@@ -174,15 +177,20 @@ pub(crate) fn plan(store: &mut Store, level: Level, max_bytes: u64) -> Vec<Term>
     keys
 }
 
-/// Chooses records of the last rank that take `bytes`, apart from the heads of `spared_logs`.
-fn plan_last_rank(store: &mut Store, bytes: u64, spared_logs: &BTreeSet<Box<[u8]>>) -> Vec<Term> {
+/// Chooses records of the last rank that take `bytes`, apart from `spared_keys` and the heads of `spared_logs`.
+fn plan_last_rank(
+    store: &mut Store,
+    bytes: u64,
+    spared_keys: &BTreeSet<Box<[u8]>>,
+    spared_logs: &BTreeSet<Box<[u8]>>,
+) -> Vec<Term> {
     let is_spared_head = |key: &[u8]| {
         postcard::from_bytes::<(bool, &[u8])>(key)
             .is_ok_and(|(is_head, log)| is_head && spared_logs.contains(log))
     };
     store.plan_eviction_among(bytes, |key| match Kind::of(key) {
         Kind::Message { .. } | Kind::Writer { .. } => Evictable::Never,
-        Kind::Last if is_spared_head(key) => Evictable::Later,
+        Kind::Last if spared_keys.contains(key) || is_spared_head(key) => Evictable::Later,
         Kind::Last => Evictable::Now,
     })
 }

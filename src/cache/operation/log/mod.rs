@@ -47,6 +47,7 @@
 mod append;
 mod archive;
 mod edit;
+mod edit_reserve;
 pub(crate) mod eviction;
 mod extent;
 #[cfg(all(feature = "testing", feature = "history"))]
@@ -284,6 +285,7 @@ impl Slot<'_> {
     const KEY: u32 = 1;
     const WRITER: u32 = 2;
     const REMOVAL: u32 = 5;
+    const CLEAR: u32 = 6;
 
     fn key(&self, log: &Bytes) -> Term {
         encode(&self.in_log(log))
