@@ -4,10 +4,12 @@
 //! A snapshot carries the bits, so their positions are part of the wire format.
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cache::version::Version;
 
+/// Not zero, because that hash chooses the partition, and its low bits are equal for all keys of a store.
+const SEED: u64 = 1;
 /// The number of bits that each key sets.
 const PROBES: u64 = 8;
 /// The number of words in one [`FilterPart`].
@@ -19,7 +21,7 @@ pub(super) struct KeyHash(u64);
 
 impl KeyHash {
     pub(super) fn of(key: &[u8]) -> Self {
-        Self(xxh3_64(key))
+        Self(xxh3_64_with_seed(key, SEED))
     }
 
     /// Returns the index and the mask of each of the key's bits in a filter of this many `words`, by double hashing.
@@ -131,5 +133,24 @@ impl FilterPart {
     pub(super) fn into_filter(self) -> Option<KeyFilter> {
         let is_complete = self.words.len() as u64 == self.total && self.total.is_power_of_two();
         is_complete.then(|| KeyFilter::from_words(self.since, self.words))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xxhash_rust::xxh3::xxh3_64;
+
+    use super::*;
+    use crate::cache::PartitionId;
+
+    #[test]
+    fn a_small_filter_tells_the_keys_of_one_partition_apart() {
+        let is_stored = |key: &[u8; 8]| PartitionId::of_hash(xxh3_64(key), 256) == PartitionId::new(0);
+        let mut keys = (0..).map(u64::to_le_bytes).filter(is_stored).map(|key| KeyHash::of(&key));
+        let mut filter = KeyFilter::new(None, 512);
+        for key in keys.by_ref().take(60) {
+            filter.insert(key);
+        }
+        assert_eq!(keys.take(2000).filter(|key| filter.contains(*key)).count(), 0);
     }
 }
