@@ -194,7 +194,8 @@
 //! Nodes that join take that task over. Beyond that limit, a smaller Bloom filter replaces the list, and a second one
 //! covers earlier faults. A filter mistakes some new keys of the minority for deleted ones: under 1 % at ten times the
 //! limit, and all at about a hundred times. Those lose, and are reported as conflicts. A node that reaches `max_memory`
-//! lowers the limit, so that the list and each filter take at most 1/32 of the partition's share of that memory.
+//! lowers the limit. The list and each filter then keep what the records leave of half the partition's share of that
+//! memory, and at least 1/32 of the share.
 //!
 //! A replica that started empty on the other side has only new records, which lose only to a tombstone or a listed key.
 //! The minority's deletes last however long the split does, within [`max_memory`](#memory-and-eviction). A `Discarded`

@@ -120,8 +120,8 @@
 //!
 //! At `max_memory`, the largest groups on the node lose their oldest messages, on all replicas. Idempotency keys and whole
 //! groups are evicted last, once the remaining messages take less than an eighth as much memory as they do. The
-//! records of removals and clears go with those, except the latest that the other side of a split may need: they keep up
-//! to a sixteenth of `max_memory` for each kind. If a side evicts such a record, the heal can restore the messages.
+//! records of removals and clears go with those. The latest ones that the other side of a split may need stay, in up to
+//! a quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier ones' messages.
 //!
 //! Apart from `max_memory`, a node buffers up to 1 MiB of recent messages for each group with local subscribers, and a
 //! subscriber that is behind holds one page of 256 KiB, which it may share. A page also lists the group's epochs, in

@@ -561,7 +561,7 @@ async fn many_deletes_and_a_rollout_keep_the_minoritys_new_keys() {
 // Catches: the same with a memory limit, which only the tombstones reach
 #[tokio::test(start_paused = true)]
 async fn many_deletes_keep_the_minoritys_new_keys_within_max_memory() {
-    delete_many_during_a_split(config().partitions(1).max_record_len(4096).max_memory(Some(256 << 10))).await;
+    delete_many_during_a_split(config().partitions(1).max_record_len(4096).max_memory(Some(64 << 10))).await;
 }
 
 async fn delete_many_during_a_split(config: CacheConfig) {

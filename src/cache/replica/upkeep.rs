@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::split::has_outlasted;
 use super::stream::Phase;
 use super::{Context, Mutation, Replica, Role};
+use crate::cache::config::PARTITION_BYTES;
 use crate::cache::store::{Store, TOMBSTONE_DIVISOR, TombstoneLifetime};
 use crate::cache::term::Term;
 use crate::cache::version::Version;
@@ -18,7 +19,7 @@ const LARGE_LOG_BYTES: u64 = 32 << 10;
 /// Tombstones may take the partition's size limit divided by this while a node that has been given up may still return.
 /// [`TOMBSTONE_DIVISOR`] applies otherwise.
 const GIVEN_UP_DIVISOR: u64 = 2;
-/// Under memory pressure, the keys of purged deletes keep the partition's share of `max_memory` divided by this.
+/// In a full cache, the keys of purged deletes keep the partition's share of `max_memory` divided by this.
 const PURGED_KEYS_DIVISOR: u64 = 32;
 
 impl Replica {
@@ -121,7 +122,9 @@ impl Replica {
                 self.store.purge_down_to(0, &all_have);
             }
             if let Some(share) = ctx.config.memory_per_partition() {
-                self.store.shrink_purged_keys(share / PURGED_KEYS_DIVISOR);
+                let half = share.saturating_sub(PARTITION_BYTES) / 2;
+                let unused = half.saturating_sub(self.store.record_heap_bytes());
+                self.store.shrink_purged_keys(unused.max(share / PURGED_KEYS_DIVISOR));
             }
         }
         self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));

@@ -12,8 +12,10 @@ use super::{Mark, Slot};
 use crate::cache::config::CacheConfig;
 use crate::cache::store::{Pair, Store};
 
-/// Each reserve is the partition's share of `max_memory` divided by this.
-const DIVISOR: u64 = 16;
+/// Each reserve is the size of the partition's records of the last [rank](super::eviction), divided by this.
+const LAST_RANK_DIVISOR: u64 = 4;
+/// It is at least the partition's share of `max_memory` divided by this, because idle partitions shrink with busy ones.
+const SHARE_DIVISOR: u64 = 16;
 
 /// The record of an edit or a head.
 struct LogRecord<'a> {
@@ -26,7 +28,11 @@ struct LogRecord<'a> {
 type HeadsByLog<'a> = BTreeMap<&'a [u8], Vec<LogRecord<'a>>>;
 
 /// Returns the keys in both reserves.
-pub(super) fn reserved_keys(store: &Store, config: &CacheConfig) -> BTreeSet<Box<[u8]>> {
+pub(super) fn reserved_keys(
+    store: &Store,
+    last_rank_bytes: u64,
+    config: &CacheConfig,
+) -> BTreeSet<Box<[u8]>> {
     let mut removals = Vec::new();
     let mut clears = Vec::new();
     let mut heads = HeadsByLog::new();
@@ -53,7 +59,8 @@ pub(super) fn reserved_keys(store: &Store, config: &CacheConfig) -> BTreeSet<Box
     }
     removals.retain(|(epoch, record)| !open_segments.contains(&(record.log, *epoch)));
     let removals = removals.into_iter().map(|(_, record)| record).collect();
-    let max_bytes = config.memory_per_partition().unwrap_or(0) / DIVISOR;
+    let least = config.memory_per_partition().unwrap_or(0) / SHARE_DIVISOR;
+    let max_bytes = least.max(last_rank_bytes / LAST_RANK_DIVISOR);
     let reserves = [removals, clears].map(|edits| fill(edits, &heads, max_bytes));
     reserves.into_iter().flatten().map(Box::from).collect()
 }

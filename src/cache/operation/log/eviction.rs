@@ -14,7 +14,7 @@
 //! Heads outlast their messages by days, and could leave no space for a new one. So the messages, and likewise the
 //! writers' records, have a *reserve* that shrinks only together with the records of the last rank. The heads of the
 //! reserved messages stay with them, because a message without its head cannot be read. The
-//! [edits that a merge may need](edit_reserve) have reserves of a fixed size.
+//! [edits that a merge may need](edit_reserve) have reserves too.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
@@ -164,7 +164,7 @@ pub(crate) fn plan(store: &mut Store, level: Level, max_bytes: u64, config: &Cac
     let bytes = budget.min(level.part_of(LAST, Store::without_slots(last.bytes, last.records)));
     if bytes > 0 {
         let reserved_logs = reserved_logs.into_iter().map(Box::from).collect();
-        let edits = edit_reserve::reserved_keys(store, config);
+        let edits = edit_reserve::reserved_keys(store, last.bytes, config);
         keys.extend(plan_last_rank(store, bytes, &edits, &reserved_logs));
         if keys.is_empty() {
             // Only large heads with small messages are left.
