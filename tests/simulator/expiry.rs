@@ -30,3 +30,9 @@ fn two_clusters_meet_at_once_beside_an_older_release() {
 fn an_older_minority_joins_the_younger_cluster() {
     run_with_expiry(&Options::of_seed(1_798_705_778).steps(400)).unwrap();
 }
+
+// Catches: a merge that reports a conflict for a record that has expired on only one side.
+#[test]
+fn a_record_does_not_conflict_with_itself() {
+    run_with_expiry(&Options::of_seed(1_798_760_924).steps(400)).unwrap();
+}

@@ -340,6 +340,8 @@ impl Store {
                 losers.push(self.loser(entry, winner));
             }
         }
+        // A delete with the record's own version is its expiry, which one side has reached first.
+        losers.retain(|loser| loser.by != loser.version);
         Ok((Write::Merge(taken), losers))
     }
 
