@@ -84,6 +84,8 @@
 //!
 //! * A primary and its backups report the keys in use to each other every 500 ms, and at once to a new owner. A read on
 //!   any owner therefore protects a key, also through a restart, a crash or a split.
+//! * The majority of a split holds the minority's partitions too, until it has merged them and handed them back. It can
+//!   therefore evict at a heal, and end below the limit.
 //! * During a split, the minority keeps the tombstones of its users' deletes up to an eighth of the limit. If it evicts
 //!   a record that it has overwritten, the merge restores the majority's older one.
 //! * A side without a majority of `expected_nodes` cannot purge. It rejects `Async` writes too, with `NoQuorum`, once a

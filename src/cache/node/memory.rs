@@ -157,9 +157,8 @@ pub(super) struct Memory {
 
 /// Returns a shard's share of `max_memory`, by its number of partitions.
 pub(super) fn share_of_limit(shared: &Shared) -> u64 {
-    let config = &shared.settings.config;
-    let max = config.max_memory.unwrap_or(u64::MAX);
-    max / u64::from(config.partitions.max(1)) * shared.replicas.len() as u64
+    let share = shared.settings.config.memory_per_partition().unwrap_or(u64::MAX);
+    share.saturating_mul(shared.replicas.len() as u64)
 }
 
 /// Estimates the memory that eviction cannot free, given the bytes of the reply caches. It counts for at most half of
